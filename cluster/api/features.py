@@ -10,7 +10,7 @@ The command line compares these levels with the daemon's, so this module imports
 
 from typing import NamedTuple
 
-LEVEL = 12
+LEVEL = 13
 """The level of this build."""
 FIRST_LEVEL = 1
 
@@ -238,6 +238,8 @@ LEADS = Feature(12, "the role lead")
 """Rights.LEAD: an older manager could not read the cluster object."""
 TEAM_NOTICES = Feature(12, "telling a team of its problems")
 """Team.notify and Cluster.team_notices: an older manager would drop them."""
+
+# -- level 13 ------------------------------------------------------------------------------------------------
 
 
 def too_old(who: str, level: int, swarm: int) -> str:
