@@ -3,6 +3,7 @@
 # In the same way it brings other versions of nftables: nft-old, the oldest that Shoal works with, and nft-new, the newest.
 # They come from Debian's suites, by the mirror that apt has here and with signatures checked. Does nothing the second time, except for `newest`.
 # And `rclone`, the tests' server for backups to S3 and REST: from conda-forge, as Debian's cannot serve S3.
+# And `buildx` and `compose`, the plugins of Docker's client: from conda-forge.
 # And `oidc-provider`, a company's identity provider: from npm.
 set -eu
 cd "$(dirname "$0")/.."
@@ -76,21 +77,27 @@ containerd_of() {
     mv ".engines/$engine.new" ".engines/$engine"
 }
 
-# The installed one, if it can serve S3. Otherwise conda-forge's, of which only the program is needed.
-rclone_with_s3() {
-    new=$PWD/.engines/rclone.new
+# A single program from conda-forge: from_conda_forge PROGRAM PACKAGE
+from_conda_forge() {
+    command -v micromamba >/dev/null || fail "it comes from conda-forge, and there is no micromamba"
+    echo "Installing $name from conda-forge"
+    new=$PWD/.engines/$engine.new
     rm -rf "$new"
     mkdir -p "$new/bin"
+    micromamba create -y -r "$new/conda" -p "$new/all" --override-channels -c conda-forge "$2" > "$new/log" 2>&1 || fail "$(tail -n 3 "$new/log")"
+    mv "$new/all/bin/$1" "$new/bin"
+    rm -rf "$new/conda" "$new/all"
+    mv "$new" ".engines/$engine"
+}
+
+# The installed one, if it can serve S3. Otherwise conda-forge's.
+rclone_with_s3() {
     if installed=$(command -v rclone) && "$installed" serve s3 --help | grep -q -- --auth-key; then
-        ln -s "$installed" "$new/bin"
+        mkdir -p .engines/rclone/bin
+        ln -s "$installed" .engines/rclone/bin
     else
-        command -v micromamba >/dev/null || fail "it comes from conda-forge, and there is no micromamba"
-        echo "Installing rclone from conda-forge"
-        micromamba create -y -r "$new/conda" -p "$new/all" --override-channels -c conda-forge 'rclone>=1.65' > "$new/log" 2>&1 || fail "$(tail -n 3 "$new/log")"
-        mv "$new/all/bin/rclone" "$new/bin"
-        rm -rf "$new/conda" "$new/all"
+        from_conda_forge rclone 'rclone>=1.65'
     fi
-    mv "$new" .engines/rclone
 }
 
 identity_provider() {
@@ -139,12 +146,22 @@ for engine in "$@"; do
             [ -d ".engines/$engine" ] || rclone_with_s3
             continue
             ;;
+        buildx)
+            name=$engine
+            [ -d ".engines/$engine" ] || from_conda_forge docker-buildx 'docker-buildx=0.34'
+            continue
+            ;;
+        compose)
+            name=$engine
+            [ -d ".engines/$engine" ] || from_conda_forge docker-compose 'docker-compose=5.5'
+            continue
+            ;;
         oidc-provider)
             name=$engine
             [ -d ".engines/$engine" ] || identity_provider
             continue
             ;;
-        *) fail "there are 20, 26, 28, 28-containerd, containerd, containerd-1.7, podman, newest, nft-old, nft-new, rclone and oidc-provider" ;;
+        *) fail "there are 20, 26, 28, 28-containerd, containerd, containerd-1.7, podman, newest, nft-old, nft-new, rclone, buildx, compose and oidc-provider" ;;
     esac
     [ "$engine" != newest ] && [ -d ".engines/$engine" ] || unpack
 done
