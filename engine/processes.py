@@ -8,11 +8,11 @@ announces its end. Without one, it is checked once a second.
 
 import asyncio
 import os
-import signal
 from collections.abc import Callable
 from pathlib import Path
 
 from cluster.aio.clock import Clock
+from cluster.kernel.syscalls import pidfd_open, pidfd_send_signal
 from worker.ports import Process
 
 POLL = 1.0
@@ -65,14 +65,14 @@ def send_signal(process: Process, number: int) -> bool:
     Raises OSError if the kernel has no pidfds, or no such signal.
     """
     try:
-        handle = os.pidfd_open(process.pid)
+        handle = pidfd_open(process.pid)
     except ProcessLookupError:
         return False
     try:
         # Another process may have got the id before the handle was opened.
         if identify(process.pid) != process:
             return False
-        signal.pidfd_send_signal(handle, number)
+        pidfd_send_signal(handle, number)
     except ProcessLookupError:
         return False
     finally:
@@ -80,9 +80,7 @@ def send_signal(process: Process, number: int) -> bool:
     return True
 
 
-async def wait_end(
-    process: Process, clock: Clock, *, open_handle: Callable[[int], int] = os.pidfd_open
-) -> None:
+async def wait_end(process: Process, clock: Clock, *, open_handle: Callable[[int], int] = pidfd_open) -> None:
     """Wait until the process has ended, even if it is not our child."""
     try:
         handle = open_handle(process.pid)

@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import NamedTuple, NoReturn
 
 from cluster.kernel.netns import inside
+from cluster.kernel.syscalls import pidfd_open
 from cluster.rpc.environment import prepare_environment
 from testkit.waits import listens, wait_until
 
@@ -177,7 +178,7 @@ def _serve(address: str, owner: int) -> Start | None:
                 if not asked:  # a test has only looked whether we listen
                     connection.close()
                 elif pid := os.fork():
-                    children[os.pidfd_open(pid)] = (pid, connection)
+                    children[pidfd_open(pid)] = (pid, connection)
                     _tell(connection, pid)
                 else:
                     for watch, (_, other) in children.items():

@@ -8,6 +8,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from cluster.api.volume_backups import BackupStore
+from cluster.kernel.syscalls import memfd_create
 from cluster.ssh import ssh_command
 
 
@@ -29,7 +30,7 @@ def ssh_options(store: BackupStore) -> Iterator[tuple[Sequence[str], Callable[[]
 @contextmanager
 def _in_memory(content: str) -> Iterator[str]:
     """Provide the path of a file with these lines, which only this user can read."""
-    number = os.memfd_create("ssh", os.MFD_CLOEXEC)
+    number = memfd_create("ssh")
     try:
         # ssh refuses a key that others can read.
         os.fchmod(number, 0o600)

@@ -8,6 +8,8 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
+from cluster.kernel.syscalls import pidfd_open
+
 
 class DetachedProcess:
     """Starts the process, and notices its end."""
@@ -60,7 +62,7 @@ class DetachedProcess:
         self.lives = True
         try:
             # This works for any process, while only the parent of one can wait for it.
-            self._descriptor = os.pidfd_open(pid)
+            self._descriptor = pidfd_open(pid)
             asyncio.get_running_loop().add_reader(self._descriptor, self._ended)
         except ProcessLookupError:
             self._ended()

@@ -11,6 +11,7 @@ import ssl
 
 import grpc
 
+from cluster.kernel.syscalls import memfd_create
 from cluster.rpc.identity import Identity
 
 MAX_MESSAGE = 4 * 1024 * 1024
@@ -93,7 +94,7 @@ def load_identity(context: ssl.SSLContext, identity: Identity) -> None:
 
     They are in memory and never on a disk.
     """
-    memory = os.memfd_create("identity", os.MFD_CLOEXEC)
+    memory = memfd_create("identity")
     try:
         os.write(memory, (identity.certificate + identity.key).encode())
         context.load_cert_chain(f"/proc/self/fd/{memory}")

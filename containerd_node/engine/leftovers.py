@@ -11,6 +11,7 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from cluster.kernel.mountinfo import read_mounts
+from cluster.kernel.syscalls import memfd_create
 from worker.ports import EngineError
 
 _MOUNTS = Path("/proc/self/mountinfo")
@@ -85,7 +86,7 @@ async def run_program(*command: str, text: str = "") -> str:
     Raises EngineError with the output, NotInstalled.
     """
     # a pipe would break if the program does not read everything
-    stdin = os.memfd_create("told", os.MFD_CLOEXEC)
+    stdin = memfd_create("told")
     try:
         os.pwrite(stdin, text.encode(), 0)
         process = await asyncio.create_subprocess_exec(

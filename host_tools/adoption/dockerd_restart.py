@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from cluster.api.errors import Unavailable
+from cluster.kernel.syscalls import pidfd_open
 from engine.launcher import lives, pid_in
 from engine.processes import identify
 from host_tools.asking import FAILURES, ask
@@ -83,7 +84,7 @@ def kill(dockerd: Dockerd, pid: int) -> None:
     else:
         processes = [pid]
     # By descriptors, as the number of an ended process may be given to another one.
-    watches = [os.pidfd_open(process) for process in processes]
+    watches = [pidfd_open(process) for process in processes]
     try:
         # After SIGTERM, an engine in swarm mode would end its tasks.
         os.kill(pid, signal.SIGKILL)

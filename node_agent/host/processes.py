@@ -10,6 +10,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from cluster.kernel.syscalls import pidfd_open, pidfd_send_signal
+
 _END_SECONDS = 20.0
 
 
@@ -61,13 +63,13 @@ def end_process(pid: int, say: Callable[[str], None]) -> None:
     if not pid:
         return
     try:
-        watch = os.pidfd_open(pid)
+        watch = pidfd_open(pid)
     except ProcessLookupError:
         return
     try:
         for number, next_step in ((signal.SIGTERM, ": killing it"), (signal.SIGKILL, "")):
             with suppress(ProcessLookupError):
-                signal.pidfd_send_signal(watch, number)
+                pidfd_send_signal(watch, number)
             if select.select([watch], [], [], _END_SECONDS)[0]:
                 return
             say(f"Process {pid} did not end{next_step}.")

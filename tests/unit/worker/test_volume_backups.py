@@ -130,7 +130,10 @@ class Node:
 
         try:
             async with beside(give()):
-                output, said = await program.communicate()
+                # Not communicate(), which closes stdin since Python 3.12.
+                output, said, _ = await asyncio.gather(
+                    program.stdout.read(), program.stderr.read(), program.wait()
+                )
         finally:
             if program.returncode is None:
                 program.kill()
