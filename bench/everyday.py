@@ -29,7 +29,7 @@ from testkit.certificates import Authority
 from testkit.cluster_rig import Cluster
 from testkit.commands import run
 from testkit.netlab import Engine, Lab, at_once
-from testkit.registry import serve_registry
+from testkit.registry import log_in, serve_registry
 from testkit.waits import wait_until
 
 MIB, LINES, SERVICES, TASKS, EVENTS, NODES = 300, 60_000, 15, 1_000, 20, 5
@@ -324,7 +324,7 @@ def on_five_nodes(rounds: int, table: Table) -> Parties:
         with serve_registry([daemon.host for daemon in daemons], folder / "registry") as registry:
             image = f"{registry}/large"
             engines[-1].docker("commit", container, image)
-            engines[-1].docker("push", image)
+            engines[-1].docker("--config", str(log_in(folder / "client")), "push", image)
             engines[-1].docker("rmi", image)
             sockets = [[daemon.socket for daemon in daemons], [engine.socket for engine in engines]]
             for _, which, some in in_turns(rounds, sockets):

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from testkit import leftovers
+from testkit.certificates import trusted_authority
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
 from testkit.engine_choice import VARIABLE, skipped_if_refused
 from testkit.images import busybox_archive
@@ -63,6 +64,7 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ.update(GOGC="400", GOMAXPROCS="1")
     Daemon.forks = True
     home = leftovers.begin()
+    trusted_authority()  # changes the environment, which forked daemons need to be constant
     if not hasattr(config, "workerinput"):  # the process that the others are started by
         config.option.basetemp = config.option.basetemp or str(home / "t")
         leftovers.sweep(home)

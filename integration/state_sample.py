@@ -25,7 +25,7 @@ from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
 from testkit.git_server import Repository, served
 from testkit.images import busybox_archive
 from testkit.post_office import HTTP_PORT
-from testkit.registry import serve_registry
+from testkit.registry import log_in, serve_registry
 from testkit.waits import wait_until
 
 IMAGE = "shoal-lab"
@@ -220,7 +220,9 @@ def tenth(cluster: Cluster, first: Daemon, folder: Path) -> None:
     ) as registry:
         for version in ("1.0", "1.2"):
             first.docker("tag", IMAGE, f"{registry}/web:{version}")
-            first.docker("push", "--quiet", f"{registry}/web:{version}")
+            first.docker(
+                "--config", str(log_in(folder / "client")), "push", "--quiet", f"{registry}/web:{version}"
+            )
         updates = ("--auto-update", "minor", f"{registry}/web:1.0")
         first.shoal(*create, "--name", "updated", *updates, "sleep", "100000")
         first.shoal("swarm", "update", "--auto-update-at", "@every 1s")

@@ -1,7 +1,6 @@
 """A swarm whose node runs its tasks on containerd alone: no dockerd is there."""
 
 import asyncio
-import base64
 import json
 import subprocess
 from collections.abc import Iterator
@@ -15,7 +14,7 @@ from testkit.cluster_rig import Cluster, Daemon
 from testkit.commands import CommandFailed, run
 from testkit.containerd_rig import IMAGE, Containerd, load_image, needs_containerd, own_containerd
 from testkit.images import saved_image
-from testkit.registry import USER, push, serve_registry
+from testkit.registry import log_in, push, serve_registry
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, needs_containerd]
@@ -152,12 +151,10 @@ def two_names(node: Daemon) -> set[str]:
     return said if len(said) == 2 else set()
 
 
-def test_an_image_comes_from_a_registry_over_plain_http_for_those_who_may_have_it(
-    node: Daemon, tmp_path: Path
-) -> None:
-    with serve_registry([node.host], tmp_path / "registry", password="word") as registry:
-        push(node.host, saved_image(tmp_path, "any", {"Cmd": ["sleep", "100000"]}), "app:1", password="word")
-        image = f"{registry}/app:1"
+def test_a_private_image_is_pulled_only_with_credentials(node: Daemon, tmp_path: Path) -> None:
+    with serve_registry([node.host], tmp_path / "registry") as registry:
+        push(node.host, saved_image(tmp_path, "any", {"Cmd": ["sleep", "100000"]}), "private/app:1")
+        image = f"{registry}/private/app:1"
         node.docker(
             "service",
             "create",
@@ -170,12 +167,10 @@ def test_an_image_comes_from_a_registry_over_plain_http_for_those_who_may_have_i
             image,
         )
         wait_until(
-            lambda: "no basic auth credentials" in node.docker("service", "ps", "--no-trunc", "refused"),
+            lambda: "access denied" in node.docker("service", "ps", "--no-trunc", "refused"),
             what="it is refused",
         )
-        login = {"auths": {registry: {"auth": base64.b64encode(f"{USER}:word".encode()).decode()}}}
-        (tmp_path / "config.json").write_text(json.dumps(login))
-        with_login = ("--config", str(tmp_path), "service", "create", "--with-registry-auth")
+        with_login = ("--config", str(log_in(tmp_path)), "service", "create", "--with-registry-auth")
         node.docker(*with_login, "--detach", "--no-resolve-image", "--name", "private", image)
         node.wait_running("private", 1)
 
@@ -187,7 +182,7 @@ def test_images_come_and_go_by_dockers_commands(node: Daemon, archive: Path, tmp
         assert (
             node.docker("images", "--quiet", "--no-trunc", "--filter", f"reference={registry}/made") == made
         )
-        assert "Pushed" in node.docker("push", image)
+        assert "Pushed" in node.docker("--config", str(log_in(tmp_path)), "push", image)
         node.docker("tag", image, "mine:1")
         node.docker("save", "--output", str(tmp_path / "saved.tar"), "mine:1")
         assert node.docker("rmi", image, "mine:1").splitlines()[-1] == f"Deleted: {made}"

@@ -5,7 +5,8 @@ from pathlib import Path
 import pytest
 
 from testkit.cluster_rig import Cluster, Daemon
-from testkit.registry import serve_registry
+from testkit.images import saved_image
+from testkit.registry import push, serve_registry
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -25,9 +26,8 @@ def test_a_new_version_comes_and_stays(cluster: Cluster, manager: Daemon, tidy: 
     hosts = {daemon.name: daemon.host for daemon in (manager, cluster.leader())}
     with serve_registry([*hosts.values()], tmp_path / "registry") as registry:
         old, new = f"{registry}/web:1.0", f"{registry}/web:1.2"
-        for image in (old, new):
-            manager.docker("tag", "shoal-lab", image)
-            manager.docker("push", "-q", image)
+        for version in ("0.9", "1.0", "1.2"):
+            push(manager.host, saved_image(tmp_path, "web", {"Env": ["PATH=/bin"]}), f"web:{version}")
         file = tmp_path / "stack.yml"
         file.write_text(STACK.format(image=old))
         deploy = ("stack", "deploy", "--detach=true", "-c", str(file), "shop")
@@ -40,4 +40,3 @@ def test_a_new_version_comes_and_stays(cluster: Cluster, manager: Daemon, tidy: 
         manager.docker(*deploy)
         wait_until(lambda: manager.runs_image("shop_web", new), what="a task has replaced the old one")
         manager.docker("stack", "rm", "shop")
-        manager.docker("rmi", old, new)

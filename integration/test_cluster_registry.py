@@ -1,9 +1,10 @@
 """A service whose image is in a private registry: its credentials travel with it to the node that pulls, and
 without them it says why.
 
-The registry is on two nodes, behind a password.
+The registry is reachable from two nodes.
 """
 
+import base64
 import os
 import shutil
 import tempfile
@@ -16,11 +17,12 @@ import pytest
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.commands import CommandFailed, run
 from testkit.host_state import files_with
-from testkit.registry import REGISTRY, USER, serve_registry
+from testkit.images import saved_image
+from testkit.registry import PASSWORD, REGISTRY, USER, push, serve_registry
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
-PRIVATE = f"{REGISTRY}/app:1"
+PRIVATE = f"{REGISTRY}/private/app:1"
 ON_W1 = (
     "--detach",
     "--stop-grace-period",
@@ -37,11 +39,9 @@ def home(cluster: Cluster) -> Iterator[Path]:
     """A client's folder, logged in at the registry, which holds `PRIVATE`."""
     place = Path(tempfile.mkdtemp(prefix="shoal-registry-"))
     manager = cluster.daemons["m1"]
-    with serve_registry([cluster.daemons[name].host for name in ("m1", "w1")], place, password="word"):
-        with_config(manager, place, "login", "-u", USER, "-p", "word", REGISTRY)
-        manager.docker("tag", "shoal-lab", PRIVATE)
-        with_config(manager, place, "push", PRIVATE)
-        manager.docker("rmi", PRIVATE)
+    with serve_registry([cluster.daemons[name].host for name in ("m1", "w1")], place):
+        with_config(manager, place, "login", "-u", USER, "-p", PASSWORD, REGISTRY)
+        push(manager.host, saved_image(place, "any", {"Env": ["PATH=/bin"]}), "private/app:1")
         yield place
     shutil.rmtree(place, ignore_errors=True)
 
@@ -51,7 +51,7 @@ def clean(home: Path, cluster: Cluster) -> Iterator[None]:
     yield
     manager, worker = cluster.daemons["m1"], cluster.daemons["w1"]
     manager.remove_services()
-    for image in worker.docker("images", "-q", "--filter", f"reference={REGISTRY}/app").split():
+    for image in worker.docker("images", "-q", "--filter", f"reference={REGISTRY}/private/app").split():
         worker.engine("rmi", "-f", image)
     worker.engine("image", "prune", "-f")
 
@@ -97,10 +97,10 @@ def test_the_credentials_of_who_created_it_pull_the_image(
     image = task["Spec"]["ContainerSpec"]["Image"]
     assert image.startswith(f"{PRIVATE}@sha256:"), "the tag was resolved with the same credentials"
     inspected = manager.docker("service", "inspect", "app")
-    assert "word" not in inspected
+    assert PASSWORD not in inspected
     assert "auth" not in inspected.lower()
     for daemon in cluster.daemons.values():
-        found = files_with(daemon.folder / "data" / "swarm", b"dXNlcjp3b3Jk")
+        found = files_with(daemon.folder / "data" / "swarm", base64.b64encode(f"{USER}:{PASSWORD}".encode()))
         assert found == [], "credentials lie on a disk in the clear"
 
 
@@ -110,7 +110,7 @@ def test_without_credentials_it_is_rejected_and_says_why_until_it_is_given_some(
     with_config(manager, tmp_path, "service", "create", "--name", "app", *ON_W1, PRIVATE, "sleep", "1000")
     said = rejected(manager, "app")
     assert f"No such image: {PRIVATE}" in said
-    assert "no basic auth credentials" in said
+    assert "access denied" in said
     assert "(on node w1)" in said
     with_config(manager, home, "service", "update", "--with-registry-auth", "--detach", "--force", "app")
     manager.wait_running("app", 1)
@@ -131,7 +131,7 @@ def test_wrong_credentials_are_said_to_be_wrong(manager: Daemon, home: Path) -> 
 def test_docker_py_sends_the_credentials_it_logged_in_with(manager: Daemon, home: Path) -> None:
     client = docker.DockerClient(base_url=manager.url)
     try:
-        client.login("user", "word", registry=REGISTRY)
+        client.login(USER, PASSWORD, registry=REGISTRY)
         service = client.services.create(
             PRIVATE, ["sleep", "1000"], name="app", constraints=["node.hostname==w1"], stop_grace_period=0
         )
@@ -165,14 +165,17 @@ def test_an_image_is_built_pushed_and_served_without_dockers_client(
     (tmp_path / "Dockerfile").write_text(
         f"FROM {PRIVATE}\nRUN echo built > /said\nCMD cat /said; sleep 1000\n"
     )
-    built = f"{REGISTRY}/app:built"
+    built = f"{REGISTRY}/private/app:built"
 
     def shoal(*words: str, stdin: bytes = b"") -> str:
         return manager.shoal("--config", str(tmp_path / "client"), *words, stdin=stdin)
 
-    with pytest.raises(CommandFailed, match="no basic auth credentials"):
+    with pytest.raises(CommandFailed, match="access denied"):
         shoal("pull", PRIVATE)
-    assert shoal("login", "-u", USER, "--password-stdin", REGISTRY, stdin=b"word\n") == "Login Succeeded"
+    assert (
+        shoal("login", "-u", USER, "--password-stdin", REGISTRY, stdin=f"{PASSWORD}\n".encode())
+        == "Login Succeeded"
+    )
     shoal("build", "-t", built, str(tmp_path))
     shoal("push", "-q", built)
     shoal("rmi", "-f", built, PRIVATE)

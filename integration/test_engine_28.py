@@ -5,16 +5,11 @@ One node has Docker's own image store, the other containerd's. All tests run the
 ENGINE=28` or 28-containerd.
 """
 
-import hashlib
-import json
 import os
 import shutil
 import tempfile
-from collections.abc import Iterator, Sequence
-from contextlib import closing
-from http.client import HTTPConnection
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -22,8 +17,9 @@ from host_tools.purge.engine_belongings import belongings
 from integration.conftest import IMAGE
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
 from testkit.engine_choice import skip_without_dockerd
+from testkit.images import saved_image
 from testkit.netlab import Host, why_no_engine
-from testkit.registry import REGISTRY, serve_registry
+from testkit.registry import push, serve_registry
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -109,43 +105,15 @@ def test_a_container_that_joins_a_network_is_reached_from_the_other_node(swarm: 
     worker.docker("rm", "--force", "late")
 
 
-def push_index(host: Host, name: str, images: Sequence[dict[str, Any]]) -> str:
-    """One image of several, each for its platform, as `name:1` at the registry; returns its digest."""
-    kind = "application/vnd.oci.image.index.v1+json"
-    platforms = [{"architecture": image["Architecture"], "os": image["Os"]} for image in images]
-    manifests = [
-        {**image["Descriptor"], "platform": platform}
-        for image, platform in zip(images, platforms, strict=True)
-    ]
-    index = json.dumps({"schemaVersion": 2, "mediaType": kind, "manifests": manifests}).encode()
-    with host.inside(), closing(HTTPConnection(REGISTRY)) as connection:
-        connection.request("PUT", f"/v2/{name}/manifests/1", index, {"Content-Type": kind})
-        assert connection.getresponse().status == 201
-    return f"sha256:{hashlib.sha256(index).hexdigest()}"
-
-
 def test_a_task_gets_its_platforms_image_though_that_of_another_is_there(
-    swarm: Cluster, archive: Path, tmp_path: Path
+    swarm: Cluster, tmp_path: Path
 ) -> None:
     manager, worker = swarm.daemons["m1"], swarm.daemons["w1"]
     own = worker.get("/version")["Arch"]
     other = "arm64" if own == "amd64" else "amd64"
     with serve_registry([worker.host], tmp_path) as address:
-        images = []
-        for name in (own, other):
-            worker.docker(
-                "import",
-                "--platform",
-                f"linux/{name}",
-                "-c",
-                "ENV PATH=/bin",
-                str(archive),
-                f"{address}/app:{name}",
-            )
-            worker.docker("push", f"{address}/app:{name}")
-            images.append(worker.get(f"/images/{address}/app:{name}/json"))
-            worker.docker("rmi", f"{address}/app:{name}")
-        digest = push_index(worker.host, "app", images)
+        image = saved_image(tmp_path, "app", {"Env": ["PATH=/bin"]})
+        digest = push(worker.host, image, "app:1", platforms=(f"linux/{own}", f"linux/{other}"))
         worker.docker("pull", "--platform", f"linux/{other}", f"{address}/app@{digest}")
         where = (
             "--detach",

@@ -27,7 +27,7 @@ from engine.find import EngineConfig, EngineInSwarmMode, open_engine
 from engine.image_pulls import ImagePulls
 from engine.launcher import EngineLauncher, EngineMissing
 from testkit.netlab import Host, Lab
-from testkit.registry import USER, serve_registry
+from testkit.registry import PASSWORD, USER, serve_registry
 from testkit.waits import WITHIN
 from testkit.worker_rig import IMAGE, Rig, dockerd, needs_engine, unmount_below
 from worker.ports import EngineError, NoSuchImage
@@ -193,12 +193,12 @@ def test_a_container_has_neither_our_priority_nor_our_open_files(rig: Rig) -> No
 # -- a registry ----------------------------------------------------------------------------------------------
 @pytest.fixture(scope="module")
 def registry(rig: Rig) -> Iterator[str]:
-    """Behind a password, in the engine's namespace; holds the image as `REGISTRY/app:1` and nothing else."""
+    """A registry in the engine's namespace, with the single image `private/app:1`."""
     place = rig.folder / "registry"
-    with serve_registry([rig.host], place, password="word") as address:
-        image = f"{address}/app:1"
+    with serve_registry([rig.host], place) as address:
+        image = f"{address}/private/app:1"
         rig.docker("tag", IMAGE, image)
-        rig.docker("--config", str(place), "login", "-u", USER, "-p", "word", address)
+        rig.docker("--config", str(place), "login", "-u", USER, "-p", PASSWORD, address)
         rig.docker("--config", str(place), "push", image)
         yield address
 
@@ -209,15 +209,15 @@ def credentials(password: str, server: str) -> str:
 
 
 async def test_a_private_image_is_pulled_with_the_credentials_of_its_service(rig: Rig, registry: str) -> None:
-    image = f"{registry}/app:1"
+    image = f"{registry}/private/app:1"
     await asyncio.to_thread(rig.docker, "rmi", image)
     engine = DockerEngine(engine_address(rig.address), clock=CLOCK)
     try:
-        with pytest.raises(NoSuchImage, match=f"No such image: {image}: .*no basic auth credentials"):
+        with pytest.raises(NoSuchImage, match=f"No such image: {image}: .*access denied"):
             await engine.pull(image, registry_auth="")
         with pytest.raises(NoSuchImage, match=r"(?i)unauthorized"):
             await engine.pull(image, registry_auth=credentials("wrong", registry))
-        await engine.pull(image, registry_auth=credentials("word", registry))
+        await engine.pull(image, registry_auth=credentials(PASSWORD, registry))
         await engine.pull(
             image, registry_auth=""
         )  # it is here now: who may not ask the registry may still run it
@@ -241,14 +241,14 @@ async def test_a_registry_that_never_answers_keeps_no_image_that_is_here_from_ru
 
 
 async def test_tasks_that_want_the_same_image_share_one_pull(rig: Rig, registry: str) -> None:
-    image = f"{registry}/app:1"
+    image = f"{registry}/private/app:1"
     await asyncio.to_thread(rig.docker, "rmi", "-f", image)
     engine = DockerEngine(engine_address(rig.address), clock=CLOCK)
     since = rig.docker("info", "-f", "{{.SystemTime}}")
     try:
         async with asyncio.TaskGroup() as group:
             for _ in range(10):
-                group.create_task(engine.pull(image, registry_auth=credentials("word", registry)))
+                group.create_task(engine.pull(image, registry_auth=credentials(PASSWORD, registry)))
         until = rig.docker("info", "-f", "{{.SystemTime}}")
         events = rig.docker(
             "events", "--since", since, "--until", until, "--filter", "event=pull", "--format", "{{.ID}}"

@@ -1,7 +1,14 @@
 """Certificates in the files that Docker's clients and servers expect."""
 
+import atexit
 import datetime
+import hashlib
 import ipaddress
+import os
+import shutil
+import ssl
+import tempfile
+from functools import cache
 from pathlib import Path
 
 from cryptography import x509
@@ -21,29 +28,33 @@ class Authority:
     name.
     """
 
-    def __init__(self, home: Path, *addresses: str) -> None:
+    def __init__(self, home: Path, *addresses: str, name: str = "ca") -> None:
         """`addresses`: where the certified servers are reached, besides the loopback of this host."""
         self._addresses = ("127.0.0.1", *addresses)
+        self.name = named(name)
         self.home, self._key = home, ec.generate_private_key(ec.SECP256R1())
-        self._write("ca", self._sign("ca", self._key.public_key(), is_ca=True))
+        self._write("ca", self._sign(name, self._key.public_key(), is_ca=True))
 
-    def issue(self, name: str) -> None:
+    def issue(self, name: str, *addresses: str) -> None:
+        """Write a certificate and its key. `addresses` are added to those of the authority."""
         key = ec.generate_private_key(ec.SECP256R1())
-        self._write(name, self._sign(name, key.public_key(), is_ca=False))
+        self._write(name, self._sign(name, key.public_key(), *addresses, is_ca=False))
         private = key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
         )
         (self.home / ("key.pem" if name == "cert" else f"{name}-key.pem")).write_bytes(private)
 
-    def _sign(self, name: str, key: ec.EllipticCurvePublicKey, *, is_ca: bool) -> x509.Certificate:
+    def _sign(
+        self, name: str, key: ec.EllipticCurvePublicKey, *addresses: str, is_ca: bool
+    ) -> x509.Certificate:
         hosts = x509.SubjectAlternativeName(
             [
                 x509.DNSName("localhost"),
-                *(x509.IPAddress(ipaddress.ip_address(one)) for one in self._addresses),
+                *(x509.IPAddress(ipaddress.ip_address(one)) for one in (*self._addresses, *addresses)),
             ]
         )
         builder = x509.CertificateBuilder(
-            named("ca"), named(name), key, x509.random_serial_number(), NOW, NOW + datetime.timedelta(days=1)
+            self.name, named(name), key, x509.random_serial_number(), NOW, NOW + datetime.timedelta(days=1)
         )
         builder = builder.add_extension(
             x509.BasicConstraints(ca=is_ca, path_length=None), critical=True
@@ -52,6 +63,24 @@ class Authority:
 
     def _write(self, name: str, certificate: x509.Certificate) -> None:
         (self.home / f"{name}.pem").write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
+
+
+@cache
+def trusted_authority() -> Authority:
+    """Return a CA that this process and all processes that it starts later trust.
+
+    Go and OpenSSL both read SSL_CERT_DIR, so the machine's trust store stays unchanged.
+    """
+    home = Path(tempfile.mkdtemp(prefix="shoal-ca-"))
+    atexit.register(shutil.rmtree, home, ignore_errors=True)
+    authority = Authority(home, name=f"shoal test ca {os.getpid()}")
+    # OpenSSL finds a certificate by the hash of its subject, without the outer DER header.
+    subject_hash = hashlib.sha1(authority.name.public_bytes()[2:], usedforsecurity=False).digest()
+    (home / "trusted").mkdir()
+    shutil.copy(home / "ca.pem", home / "trusted" / f"{subject_hash[3::-1].hex()}.0")
+    others = os.environ.get("SSL_CERT_DIR") or ssl.get_default_verify_paths().openssl_capath
+    os.environ["SSL_CERT_DIR"] = f"{home / 'trusted'}:{others}"
+    return authority
 
 
 def self_signed(name: str, *hosts: str, days: float = 1) -> bytes:

@@ -25,6 +25,7 @@ from typing import Any, TypeVar
 
 from cluster.kernel.netns import inside
 from testkit.api_client import ask, get, import_image
+from testkit.certificates import trusted_authority
 from testkit.engine_choice import is_containerd, skip_without_dockerd
 from testkit.forked_daemon import Forked
 from testkit.images import busybox_archive
@@ -101,6 +102,7 @@ class Lab:
         self.destroy()
 
     def create(self) -> None:
+        trusted_authority()  # before any engine starts, so that it trusts the test registry
         for left in left_behind(self._tag):
             with suppress(RuntimeError):
                 _run("ip", "netns", "del", left)

@@ -22,15 +22,9 @@ from testkit.api_client import ask, get
 from testkit.cluster_rig import REPOSITORY
 from testkit.leftovers import end_all, mounts_under, processes_of
 from testkit.netlab import Host, end
-from testkit.registry import REGISTRY
 from testkit.waits import wait_until
 
-_REGISTRIES = f"""
-unqualified-search-registries = ["docker.io"]
-[[registry]]
-location = "{REGISTRY}"
-insecure = true
-"""
+_REGISTRIES = 'unqualified-search-registries = ["docker.io"]\n'
 UNPACKED = REPOSITORY / ".engines" / "podman"
 _SETTINGS = """
 [containers]

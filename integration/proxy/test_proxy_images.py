@@ -14,7 +14,7 @@ import pytest
 
 from integration.proxy.conftest import CLIS, Docker, Front
 from testkit.netlab import Engine
-from testkit.registry import USER, serve_registry
+from testkit.registry import PASSWORD, USER, serve_registry
 from testkit.waits import WITHIN
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -151,24 +151,26 @@ def test_system_commands_tell_of_both_worlds(each: Docker, direct: Docker) -> No
 @pytest.fixture(scope="session")
 def registry(engine: Engine, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """A private registry where the engine is."""
-    with serve_registry([engine.host], tmp_path_factory.mktemp("registry"), password="p") as address:
+    with serve_registry([engine.host], tmp_path_factory.mktemp("registry")) as address:
         yield address
 
 
 def test_credentials_reach_a_private_registry(docker: Docker, registry: str, tmp_path: Path) -> None:
     docker = Docker(docker.cli, docker.socket, {"DOCKER_CONFIG": str(tmp_path)})
-    image = f"{registry}/pushed:1"
+    image = f"{registry}/private/pushed:1"
     docker("tag", "bb", image)
-    assert "no basic auth credentials" in docker.refused("push", image)
-    assert "401 Unauthorized" in docker.refused("login", "-u", USER, "-p", "wrong", registry)
-    assert "Login Succeeded" in docker("login", "-u", USER, "--password-stdin", registry, stdin=b"p")
+    assert "denied" in docker.refused("push", image)
+    assert "incorrect username or password" in docker.refused("login", "-u", USER, "-p", "wrong", registry)
+    assert "Login Succeeded" in docker(
+        "login", "-u", USER, "--password-stdin", registry, stdin=PASSWORD.encode()
+    )
     assert "digest: sha256:" in docker("push", image)
     docker("rmi", image)
     assert "Downloaded newer image" in docker("pull", image) or "Image is up to date" in docker("pull", image)
     assert docker("run", "--rm", image, "echo", "pulled") == "pulled"
     docker("rmi", image)
     docker("logout", registry)
-    assert "no basic auth credentials" in docker.refused("pull", image)
+    assert "denied" in docker.refused("pull", image)
 
 
 def test_buildkit_builds_through_its_session(front: Front, direct: Docker, tmp_path: Path) -> None:
