@@ -6,16 +6,20 @@ SEEDS ?= 2000
 SIDE_BY_SIDE ?= 4
 STACKS ?= ../shared/stacks
 ENGINE ?=
+PYTHONS ?= 3.13 3.14
 ON_ENGINE = $(if $(ENGINE),export PATH="$(CURDIR)/.engines/$(ENGINE)/bin:$$PATH" SHOAL_TEST_ENGINE=$(ENGINE);)
 unexport PYTHONDONTWRITEBYTECODE  # see conftest.py
 
-.PHONY: help setup engines other-engines lint format test test-beside test-fast test-newest test-integration test-vm safety-lists sim soak demo console-demo console-picture console-pages bench clients conformance deb clean
+.PHONY: help setup engines other-engines lint format test test-beside test-fast test-newest test-pythons test-integration test-vm safety-lists sim soak demo console-demo console-picture console-pages bench clients conformance deb clean
 
 help:  ## This list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 20
 
-setup:  ## Install what is missing: venv, Python and (as root) Debian packages
+setup:  ## Create the Python environment in .venv
 	@packaging/setup.sh
+
+setup-%:  # and, as root, install a group of system packages (packaging/packages.sh)
+	@packaging/setup.sh $*
 
 engines: setup  ## Other engines and versions of nftables beside the installed ones, in .engines/
 	@packaging/engines.sh 26 28 podman nft-old nft-new
@@ -39,6 +43,9 @@ test-fast: setup  ## Unit tests, scripts, properties, short simulations (about a
 test-newest: setup  ## The tests of sockets, TLS and venvs on the newest Python that Shoal supports, if this machine has it
 	$(PY) -m testkit.newest_python
 
+test-pythons: setup  ## All fast tests on other Python versions: make test-pythons PYTHONS="3.12 3.13 3.14"
+	for version in $(PYTHONS); do $(PY) -m testkit.newest_python --all --version $$version || exit 1; done
+
 INTEGRATION := $(PY) -m pytest -q -n $(SIDE_BY_SIDE) --dist loadgroup --no-loadscope-reorder integration -m "not soak"
 
 other-engines:  # that the tests want beside the installed one
@@ -48,31 +55,32 @@ other-engines:  # that the tests want beside the installed one
 	@packaging/engines.sh rclone || echo "The tests of backups to S3 and REST servers will be skipped."
 	@packaging/engines.sh oidc-provider || echo "The tests of a company's accounts will be skipped."
 
-test-integration: setup  ## Real engines, sockets and namespaces (needs root); all on another engine: ENGINE=20, 26, 28, 28-containerd, containerd, containerd-1.7
+test-integration: setup-test  ## Real engines, sockets and namespaces (needs root); all on another engine: ENGINE=20, 26, 28, 28-containerd, containerd, containerd-1.7
 ifeq ($(ENGINE),)
 	@$(MAKE) --no-print-directory other-engines
-	$(INTEGRATION)
+	$(INTEGRATION) --junitxml=build/integration.xml
 else
 	@packaging/engines.sh $(ENGINE)
 	$(ON_ENGINE) $(INTEGRATION) --junitxml=build/engine.xml; \
 	failed=$$?; $(PY) -m testkit.engine_report docs/engines.md $(ENGINE) build/engine.xml; exit $$failed
 endif
 
-safety-lists: setup  ## Compare the containers that we make on containerd with those of the newest Docker and containerd (needs root)
+safety-lists: setup-demo  ## Compare the containers that we make on containerd with those of the newest Docker and containerd (needs root)
 	@packaging/engines.sh newest
 	$(PY) -m pytest -q integration/test_containerd_bundle.py
 
-test-vm: setup  ## Shoal on a stock Debian with systemd, in a virtual machine: SUITE=bookworm or trixie (needs root, qemu and mmdebstrap)
+test-vm: setup-demo  ## Shoal on a stock Debian with systemd, in a virtual machine: SUITE=bookworm or trixie (needs root, qemu and mmdebstrap)
 	unshare --mount $(ALONE) integration.stock_host  # programs that start meanwhile would hold its disk's mount
 
 test: export WITH_NEWEST_PYTHON = 1
 test:  ## Everything
-	@$(MAKE) --no-print-directory --jobs=2 setup other-engines  # what cannot be had yet is tried again later
+	@$(MAKE) --no-print-directory --jobs=2 setup-test other-engines  # what cannot be had yet is tried again later
 	@$(MAKE) --no-print-directory --jobs=2 test-beside test-integration
+	@$(PY) -m testkit.skip_report build/fast.xml build/integration.xml
 
 test-beside:  # in the time that the integration tests wait; each more process reads all tests once more
 	@$(call BESIDE, $(MAKE) --no-print-directory --old-file=setup lint test-newest)
-	@$(call BESIDE, $(FAST) -n 1)
+	@$(call BESIDE, $(FAST) -n 1 --junitxml=build/fast.xml)
 
 # Only the last line is shown if all is well.
 BESIDE = said=$$(mktemp); nice -n 19 $(1) > $$said 2>&1; failed=$$?; \
@@ -81,34 +89,34 @@ BESIDE = said=$$(mktemp); nice -n 19 $(1) > $$said 2>&1; failed=$$?; \
 sim: setup  ## Simulation of the consensus and of whole managers: make sim SEEDS=n
 	$(PY) -m tests.sim.run --seeds $(SEEDS)
 
-soak: setup  ## The long forms
+soak: setup-test  ## The long forms
 	$(PY) -m pytest -q tests integration -m soak
 
-demo: setup  ## A real five-node cluster on this machine, a stack on it, and two nodes killed; without dockerd: ENGINE=containerd
+demo: setup-demo  ## A real five-node cluster on this machine, a stack on it, and two nodes killed; without dockerd: ENGINE=containerd
 	@[ -z "$(ENGINE)" ] || packaging/engines.sh $(ENGINE)
 	$(ON_ENGINE) $(ALONE) integration.demo
 
-console-demo: setup  ## Five nodes with a stack, and the console in your browser
+console-demo: setup-demo  ## Five nodes with a stack, and the console in your browser
 	$(ALONE) integration.console.demo
 
-console-picture: setup  ## The picture in README.md, anew
+console-picture: setup-browser  ## The picture in README.md, anew
 	@dpkg -s fonts-inter >/dev/null 2>&1 || { apt-get update -qq && apt-get install -y -qq --no-install-recommends fonts-inter >/dev/null; } \
 		|| { echo "The picture needs the font Inter. As root, run: apt-get install fonts-inter"; exit 1; }
 	$(PY) -m testkit.console_pictures --readme docs/console.png
 
-console-pages: setup  ## Pictures of each page of the console over a real swarm, in build/pages, and what is pale or cut there
+console-pages: setup-test  ## Pictures of each page of the console over a real swarm, in build/pages, and what is pale or cut there
 	$(ALONE) integration.console.pictures build/pages
 
 conformance: setup  ## Compare stack deploy with the docker CLI over a folder of stacks: make conformance STACKS=dir
 	python3 $(STACKS)/compare.py --ignore-order --cmd '$(CURDIR)/.venv/bin/shoal -H {socket} stack deploy -c {file} teststack'
 
-clients: setup  ## Ansible describes a swarm twice, and finds nothing to change the second time (installs Ansible in a scratch folder)
+clients: setup-demo  ## Ansible describes a swarm twice, and finds nothing to change the second time (installs Ansible in a scratch folder)
 	$(ALONE) integration.third_party
 
-bench: setup  ## Every benchmark
+bench: setup-test  ## Every benchmark
 	@for file in bench/*.py; do name=$$(basename $$file .py); echo "== $$name"; $(ALONE) bench.$$name || exit 1; done
 
-bench-%: setup  # ENGINE=28: on another Docker, and beside it, where Docker is compared with
+bench-%: setup-test  # ENGINE=28: on another Docker, and beside it, where Docker is compared with
 	$(ALONE) bench.$* $(if $(ENGINE),--engine $(ENGINE))
 
 deb: setup  ## Debian packages for Debian 12 and 13 and Ubuntu 24.04, in dist/: make deb RELEASE=debian13 ARCH=arm64

@@ -121,24 +121,33 @@ def test_a_venv_that_lost_its_python_is_made_anew(host: Host) -> None:
     """) == ["shoald , installed 2"]
 
 
-def test_a_python_that_is_too_old_is_passed_over_or_named_with_the_cure(host: Host) -> None:
-    """As on Ubuntu 22.04, whose own is 3.10."""
-    said = host.run("""
+def test_an_unsupported_python_is_skipped_or_rejected_with_the_reason(host: Host) -> None:
+    """Ubuntu 22.04 ships Python 3.10."""
+    output = host.run("""
         mkdir /srv/bin; PATH=/srv/bin:$PATH; cp "$PYTHON" /srv/fit; unset PYTHON
-        printf '#!/bin/sh\\n[ "$1" = --version ] && echo Python 3.10.12\\nexit 1\\n' >/srv/bin/python3
-        printf '#!/bin/sh\\n[ "$2" = python3.11-venv ]\\n' >/srv/bin/apt-cache
-        for version in 3.11 3.12 3.13; do cp /srv/bin/python3 /srv/bin/python$version; done
+        printf '#!/bin/sh\\necho it is version 3.10\\nexit 1\\n' >/srv/bin/python3
+        for version in 3.11 3.12 3.13 3.14; do cp /srv/bin/python3 /srv/bin/python$version; done
         chmod +x /srv/bin/*; packaging/install.sh
         cp /srv/fit /srv/bin/python3.12; release 1; packaging/install.sh
     """)
-    assert said == [
+    assert output == [
         (
-            "install.sh: Shoal needs Python 3.11, 3.12 or 3.13 with venv, and this host has Python 3.10.12: "
-            "apt-get install python3.11-venv, then run this again"
+            "install.sh: cannot use python3: it is version 3.10. Shoal needs Python 3.11 to 3.14 with venv: "
+            "run packaging/packages.sh as root, or set PYTHON=/path/to/python"
         ),
         "Installing Shoal and its Python packages in /opt/shoal",
         "Installed in /opt/shoal. Start the daemon with: shoald &",
     ]
+
+
+@pytest.mark.parametrize("module", ["ctypes", "ssl", "ensurepip"])
+def test_a_python_without_a_required_module_is_rejected_before_anything_is_written(host, module):
+    output = host.run(f"""
+        mkdir /srv/lib; echo 'raise ImportError' >/srv/lib/{module}.py
+        PYTHONPATH=/srv/lib PYTHON='{sys.executable}' packaging/install.sh; ls /opt
+    """)
+    assert len(output) == 1
+    assert f"it lacks the module {module}." in output[0]
 
 
 def test_dockers_socket_is_held_by_the_program_that_is_there(host: Host) -> None:
@@ -220,7 +229,7 @@ def test_a_purged_folder_can_be_installed_to_again(host: Host, version: str) -> 
     """With all that a version of Python puts into a venv. Earlier versions of purge.sh left some of it."""
     python = sys.executable if version == "installed" else newest_python.found()
     if not python:
-        pytest.skip(newest_python.NOT_HERE)
+        pytest.skip(newest_python.NOT_HERE.format(newest_python.VERSION))
     said = host.run(f"""
         export VENV_OF='{python}'
         release 1; packaging/install.sh >/dev/null

@@ -24,25 +24,8 @@ if [ -n "$holds" ] && [ ! -e "$prefix/pyvenv.cfg" ]; then
     fail "$prefix holds other things: give Shoal a folder of its own, such as PREFIX=$prefix/shoal"
 fi
 
-fits() { "$1" -c 'import ensurepip, sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 13))' 2>/dev/null; }
-python=${PYTHON:-}
-if [ -z "$python" ]; then # a release whose own Python is older may have another one beside it
-    for candidate in python3 python3.13 python3.12 python3.11; do
-        if fits "$candidate"; then python=$candidate; break; fi
-    done
-elif ! fits "$python"; then
-    fail "$python is not Python 3.11 to 3.13 with venv: name another one, or leave PYTHON out"
-fi
-if [ -z "$python" ]; then
-    cure="install one of these, and say PYTHON=/path/of/it packaging/install.sh"
-    for version in 3.13 3.12 3.11; do
-        if apt-cache show "python$version-venv" >/dev/null 2>&1; then
-            cure="apt-get install python$version-venv, then run this again"
-            break
-        fi
-    done
-    fail "Shoal needs Python 3.11, 3.12 or 3.13 with venv, and this host has $(python3 --version 2>&1 || true): $cure"
-fi
+. packaging/python.sh
+python=$(find_python python3 python3.14 python3.13 python3.12 python3.11) || fail "$python"
 program_of() { "$1" -c 'import os, sys; print(os.path.realpath(sys.executable))'; }
 # none yet, its Python went with an upgrade of the system, or another one is asked for
 if ! "$prefix/bin/python" -m pip --version >/dev/null 2>&1 ||
@@ -54,6 +37,8 @@ echo "Installing Shoal and its Python packages in $prefix"
 "$prefix/bin/python" packaging/kept.py console/kept # here, so that a copy of this folder has it for the next host
 rm -rf build # of another version: pip would take its files for newer ones
 "$prefix/bin/python" -m pip install --quiet --disable-pip-version-check -c constraints.txt .
+"$prefix/bin/python" -P -c 'import node_agent.daemon, cli.main' ||
+    fail "the daemon does not load on $python: see the error above. Set PYTHON to another interpreter"
 mkdir -p "$prefix/share/doc" /usr/local/bin
 cp -r README.md ARCHITECTURE.md CONTRIBUTING.md CHANGELOG.md docs "$prefix/share/doc/"
 for name in shoal shoald; do

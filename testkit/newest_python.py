@@ -1,14 +1,13 @@
-"""Runs tests on the newest Python that Shoal supports, beside the installed one.
+"""Runs tests on another Python version than the one in .venv; by default the newest that Shoal supports.
 
-Some defaults of the standard library change with the version.
+    python -m testkit.newest_python                       # the tests of sockets, TLS, time and processes
+    python -m testkit.newest_python --all --version 3.13  # all fast tests
 
-    python -m testkit.newest_python
-    python -m testkit.newest_python --install  # without running them
-
-Only the tests that concern sockets, TLS, time or venvs run. The interpreter's packages are installed inside
-.venv, and are removed with it.
+The interpreter comes from PATH, pyenv or conda-forge. Its environment is created inside .venv, and is removed
+with it.
 """
 
+import argparse
 import os
 import shutil
 import subprocess
@@ -18,79 +17,89 @@ from collections.abc import Iterator
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[1]  # only the standard library is there during an installation
-VERSION = "3.13"
+VERSION = "3.14"
 TESTED = (
     "tests/unit/cluster/http",
     "tests/unit/cluster/test_bootstrap_client.py",
     "tests/unit/cluster/test_helper_process.py",
     "tests/unit/cluster/test_lanes.py",
     "tests/unit/cluster/test_session_lanes.py",
+    "tests/unit/cluster/test_syscalls.py",
     "tests/unit/docker_api/http",
     "tests/unit/node_agent/test_machine.py",
 )
-NOT_HERE = f"This machine has no Python {VERSION} with venv, as python{VERSION} or by pyenv"
-_PLACE = REPOSITORY / ".venv" / f"python{VERSION}"
+NOT_HERE = "needs Python {} with venv, from PATH, pyenv or micromamba"
 _RUNNERS = ("hypothesis", "pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist")
 
 
-def found() -> str:
+def found(version: str = VERSION) -> str:
     """Return a Python of that version that can create a venv; empty if this machine has none."""
-    return next((program for program in _candidates() if _can_make_venvs(program)), "")
+    return next((program for program in _candidates(version) if _can_make_venvs(program, version)), "")
 
 
-def _candidates() -> Iterator[str]:
-    yield from filter(None, [shutil.which(f"python{VERSION}")])
+def _conda_prefix(version: str) -> Path:
+    return REPOSITORY / ".engines" / f"python{version}"
+
+
+def _candidates(version: str) -> Iterator[str]:
+    yield from filter(None, [shutil.which(f"python{version}")])
     versions = Path(os.environ.get("PYENV_ROOT") or Path.home() / ".pyenv") / "versions"
-    yield from (
-        str(folder / "bin" / "python") for folder in sorted(versions.glob(f"{VERSION}.*"), reverse=True)
-    )
+    for prefix in (*sorted(versions.glob(f"{version}.*"), reverse=True), _conda_prefix(version)):
+        yield str(prefix / "bin" / "python")
 
 
-def _can_make_venvs(program: str) -> bool:
-    check = f"import ensurepip, ssl, sys; sys.exit('%d.%d' % sys.version_info[:2] != '{VERSION}')"
+def _can_make_venvs(program: str, version: str) -> bool:
+    check = f"import ensurepip, ssl, sys; sys.exit('%d.%d' % sys.version_info[:2] != '{version}')"
     try:
         return subprocess.run((program, "-c", check), capture_output=True, check=False).returncode == 0
     except OSError:
         return False
 
 
-def _install(program: str) -> None:
-    """Install the dependencies. Shoal's own packages are found in this folder."""
+def _download(version: str) -> str:
+    """Install the interpreter from conda-forge and return it; empty if that is not possible."""
+    if shutil.which("micromamba"):
+        prefix = _conda_prefix(version)
+        create = ("micromamba", "create", "-y", "-r", f"{prefix}.cache", "-p", str(prefix))
+        channel = ("--override-channels", "-c", "conda-forge")
+        subprocess.run((*create, *channel, f"python={version}"), capture_output=True, check=False)
+        shutil.rmtree(f"{prefix}.cache", ignore_errors=True)
+    return found(version)
+
+
+def _install(program: str, venv: Path, *, everything: bool) -> None:
+    """Create the environment, unless a previous run completed it."""
+    stamp = venv / (".all" if everything else ".installed")
+    if stamp.exists():
+        return
     project = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]
-    shutil.rmtree(_PLACE, ignore_errors=True)
-    making = _PLACE.with_name(f"{_PLACE.name}.new")
-    subprocess.run((program, "-m", "venv", "--clear", str(making)), check=True)
-    pip = (
-        str(making / "bin" / "python"),
-        "-m",
-        "pip",
-        "install",
-        "--quiet",
-        "--no-compile",
-        "--disable-pip-version-check",
-    )
-    subprocess.run(
-        (*pip, "-c", "constraints.txt", *project["dependencies"], *_RUNNERS),
-        cwd=REPOSITORY,
-        check=True,
-        capture_output=True,
-    )
-    making.rename(_PLACE)
+    packages = ("-e", ".[dev]") if everything else (*project["dependencies"], *_RUNNERS)
+    subprocess.run((program, "-m", "venv", str(venv)), check=True)
+    pip = (str(venv / "bin" / "python"), "-m", "pip", "install", "--quiet", "--disable-pip-version-check")
+    options = ("--no-compile", "-c", "constraints.txt", "--config-settings", "editable_mode=compat")
+    subprocess.run((*pip, *options, *packages), cwd=REPOSITORY, check=True)
+    stamp.touch()
 
 
 def main() -> int:
-    if sys.version_info[:2] == tuple(map(int, VERSION.split("."))):
-        print(f"All tests run on Python {VERSION} here.")
+    parser = argparse.ArgumentParser(description="Run tests on another Python version.")
+    parser.add_argument("--version", default=VERSION)
+    parser.add_argument("--all", action="store_true", help="run all fast tests")
+    parser.add_argument("--install", action="store_true", help="only create the environment")
+    options = parser.parse_args()
+    if not options.all and sys.version_info[:2] == tuple(map(int, options.version.split("."))):
+        print(f"All tests run on Python {options.version} here.")
         return 0
-    if not (_PLACE / "bin" / "python").exists():
-        program = found()
-        if not program:
-            print(f"Skipped: the tests on Python {VERSION}. {NOT_HERE}")
-            return 0
-        _install(program)
-    if sys.argv[1:] == ["--install"]:
+    program = found(options.version) or _download(options.version)
+    if not program:
+        print(f"Skipped: {NOT_HERE.format(options.version)}")
+        return int(options.all)
+    venv = REPOSITORY / ".venv" / f"python{options.version}"
+    _install(program, venv, everything=options.all)
+    if options.install:
         return 0
-    command = (str(_PLACE / "bin" / "python"), "-m", "pytest", "-q", "-p", "no:cacheprovider", *TESTED)
+    tests = ("-n", "auto", "-m", "not soak", "tests") if options.all else TESTED
+    command = (str(venv / "bin" / "python"), "-m", "pytest", "-q", "-p", "no:cacheprovider", *tests)
     return subprocess.run(command, cwd=REPOSITORY, check=False).returncode
 
 

@@ -31,7 +31,7 @@ _PACKAGES = (
     "linux-image-cloud-amd64 systemd-sysv systemd-resolved systemd-timesyncd udev dbus libpam-systemd "
     "openssh-server ca-certificates "
     "apparmor netbase procps less ufw "
-    "docker.io nftables libnftables1 iproute2 conntrack python3-venv curl"  # what README.md says
+    "docker.io nftables libnftables1 iproute2 conntrack python3-venv curl"  # as packaging/packages.sh
 )
 _AT_HOST = "127.0.0.1"
 _BOOTED_WITHIN = 900.0

@@ -19,9 +19,8 @@ def test_packages_that_could_not_be_had_end_it_and_are_tried_again(tmp_path: Pat
     shutil.copytree(ROOT / "packaging", tmp_path / "packaging")
     for name in ("pyproject.toml", "constraints.txt"):
         shutil.copy(ROOT / name, tmp_path)
-    for name, text in (("python", PYTHON), ("dpkg-query", "#!/bin/sh\necho install ok installed\n")):
-        (tmp_path / name).write_text(text)
-        (tmp_path / name).chmod(0o755)
+    (tmp_path / "python").write_text(PYTHON)
+    (tmp_path / "python").chmod(0o755)
 
     def run() -> subprocess.CompletedProcess[str]:
         env = {"PATH": f"{tmp_path}:/usr/bin:/bin", "PYTHON": str(tmp_path / "python")}

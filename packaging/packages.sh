@@ -1,0 +1,131 @@
+#!/bin/sh
+# Install missing Debian or Ubuntu packages. Never removes a package, and never replaces a container engine.
+#
+#     packaging/packages.sh             what a node needs, with Docker if the host has no engine
+#     packaging/packages.sh GROUP...    what a make target needs: python, demo, browser, test or apps
+set -eu
+PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin:/snap/bin
+export DEBIAN_FRONTEND=noninteractive
+
+NETWORK="nftables libnftables1 iproute2 conntrack curl ca-certificates"
+FEATURES="haproxy rsync restic" # HTTP ingress, volume moves, backups
+TEST_SERVERS="openssh-server docker-registry"
+updated=""
+
+fail() { echo "packages.sh: $*" >&2; exit 1; }
+has_program() { command -v "$1" >/dev/null; }
+is_installed() { dpkg-query -W -f '${db:Status-Status}\n' "$1" 2>/dev/null | grep -qx installed; }
+is_available() { LC_ALL=C apt-cache policy "$1" 2>/dev/null | grep -q 'Candidate: [^(]'; }
+is_root() { [ "$(id -u)" = 0 ]; }
+missing_of() { for package in "$@"; do is_installed "$package" || printf ' %s' "$package"; done; }
+
+update_once() {
+    if is_root && [ -z "$updated" ]; then apt-get -qq -o DPkg::Lock::Timeout=300 update; fi
+    updated=yes
+}
+
+install() {
+    missing=$(missing_of "$@")
+    [ -n "$missing" ] || return 0
+    if ! is_root; then
+        echo "Missing packages:$missing. To install them, run as root: packaging/packages.sh $groups"
+        return 0
+    fi
+    echo "Installing packages:$missing"
+    update_once
+    # shellcheck disable=SC2086
+    apt-get -qq -o DPkg::Lock::Timeout=300 install -y --no-remove --no-install-recommends $missing >/dev/null ||
+        fail "cannot install$missing: see apt's message above. No package was removed"
+}
+
+# Ubuntu 22.04 ships Python 3.10. On 3.14, pip compiles one dependency.
+install_python() {
+    install python3-venv
+    case $(python3 --version 2>&1) in
+        "Python 3.10."*) install python3.11-venv ;;
+        "Python 3.14."*) install python3-dev gcc libc6-dev ;;
+    esac
+}
+
+install_docker() {
+    if has_program dockerd || is_installed docker-ce || is_installed moby-engine; then return 0; fi
+    update_once
+    # The distribution's docker.io conflicts with every package from Docker's own repository.
+    if is_installed docker-ce-cli || is_installed containerd.io; then
+        install docker-ce docker-ce-cli docker-buildx-plugin
+        return
+    fi
+    set -- docker.io
+    for package in docker-cli docker-buildx; do # separate packages in newer releases
+        if is_available "$package"; then set -- "$@" "$package"; fi
+    done
+    if [ -d /sys/kernel/security/apparmor ]; then set -- "$@" apparmor; fi
+    install "$@" git xz-utils
+}
+
+install_engine() {
+    if has_program dockerd || is_installed docker-ce || is_installed moby-engine; then
+        echo "Keeping the installed Docker."
+    elif has_program podman; then
+        echo "Keeping the installed Podman. Start its API before shoald: systemctl enable --now podman.socket"
+    elif has_program containerd && ! is_installed docker-ce-cli; then
+        echo "Keeping the installed containerd. Start shoald with --engine containerd (docs/engines.md)."
+    else
+        install_docker
+    fi
+}
+
+# Tests start their own instances of these servers. The packages' services would listen on all addresses.
+install_test_servers() {
+    # shellcheck disable=SC2086
+    servers=$(missing_of $TEST_SERVERS)
+    [ -n "$servers" ] || return 0
+    policy=/usr/sbin/policy-rc.d
+    if is_root && [ ! -e $policy ]; then
+        trap 'rm -f $policy' EXIT
+        # shellcheck disable=SC2016
+        printf '#!/bin/sh\n[ -z "$SHOAL_NO_SERVICE_START" ] || exit 101\n' >$policy
+        chmod +x $policy
+    fi
+    export SHOAL_NO_SERVICE_START=1
+    # shellcheck disable=SC2086
+    install $servers
+    unset SHOAL_NO_SERVICE_START
+    is_root || return 0
+    for package in $servers; do
+        service=$package
+        if [ "$package" = openssh-server ]; then service=ssh; fi
+        for unit in "$service.socket" "$service.service"; do systemctl disable "$unit" >/dev/null 2>&1 || true; done
+        update-rc.d "$service" disable >/dev/null 2>&1 || true
+        echo "The tests need $package. Its service is disabled; to use it: systemctl enable --now $service"
+    done
+}
+
+groups=$*
+if ! has_program dpkg-query; then
+    [ $# != 0 ] || fail "this script needs apt. Install a container engine, Python 3.11 to 3.14, and: $NETWORK $FEATURES"
+    exit 0 # tests report what they lack
+fi
+[ $# != 0 ] || is_root || fail "must run as root"
+
+# shellcheck disable=SC2086
+for group in ${groups:-node}; do
+    case $group in
+        node) install_python; install $NETWORK $FEATURES; install_engine ;;
+        python) install_python ;;
+        demo) install $NETWORK busybox-static; install_docker ;;
+        browser) install chromium-headless-shell ;;
+        test)
+            install $NETWORK $FEATURES busybox-static pebble wireguard-go chromium-headless-shell
+            install_docker
+            install_test_servers
+            ;;
+        apps)
+            install $NETWORK $FEATURES busybox-static mmdebstrap
+            install_docker
+            TEST_SERVERS=docker-registry
+            install_test_servers
+            ;;
+        *) fail "unknown group $group: use python, demo, browser, test or apps" ;;
+    esac
+done
