@@ -245,10 +245,8 @@ def _ordered(labels: Mapping[str, str], order: str, *, is_drained: bool) -> Mapp
             "--order needs --availability drain; it sets whether a task ends before its replacement starts"
         )
     others = {key: value for key, value in labels.items() if key != DRAIN_ORDER}
-    # Without the label, a drain stops each task first.
-    if order != "start-first":
-        return others
-    return {**others, DRAIN_ORDER: order}
+    # Without the label, each service's update order applies.
+    return {**others, DRAIN_ORDER: order} if order else others
 
 
 def _post(session: Session, node: Json, spec: Json) -> None:
@@ -338,8 +336,7 @@ update = Command(
         Flag(
             "order",
             TEXT,
-            "Order of a drain: start-first or stop-first",
-            default='"stop-first"',
+            "Order of a drain: start-first or stop-first (default: each service's update order)",
             complete="start-first|stop-first",
         ),
         Flag("relay", SWITCH, "Let this worker pass packets on between nodes that do not reach each other"),

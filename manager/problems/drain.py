@@ -19,10 +19,11 @@ from cluster.api.errors import Internal
 from cluster.api.ids import Id
 from cluster.api.labels import DRAIN_ORDER
 from cluster.api.objects import Node, Service, Task
-from cluster.api.specs import START_FIRST, STOP_FIRST
+from cluster.api.specs import STOP_FIRST
 from cluster.api.states import Availability, Kind, NodeState, TaskState
 from manager.allocator import plan as allocator
 from manager.orchestrator import plan as orchestrator
+from manager.orchestrator.drift import stays_until_replaced
 from manager.orchestrator.round import Key
 from manager.orchestrator.volatile_state import Moment, VolatileState
 from manager.scheduler import plan as scheduler
@@ -32,6 +33,8 @@ from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import followed
 
+PER_SERVICE = "per-service"
+"""The order of a plain drain in which some services start their replacements first."""
 NODES_SHOWN = 10
 """Nodes in the explanation for one task."""
 NO_END = 1 << 62
@@ -84,10 +87,10 @@ class Drain(Struct, frozen=True, kw_only=True, gc=False):
 def drain(now: Snapshot, node: Node, *, order: str = "") -> Drain:
     """Return the effect of a drain.
 
-    `order`: whether a task ends before its replacement starts; empty for the order in the node's label.
+    `order`: whether a task ends before its replacement starts; empty for the order in the node's label, or
+    else that of each service.
     """
-    if not order:
-        order = START_FIRST if node.spec.labels.get(DRAIN_ORDER) == START_FIRST else STOP_FIRST
+    order = order or node.spec.labels.get(DRAIN_ORDER, "")
     tasks = [task for task in now.tasks_on(node.id).values() if _is_wanted(task)]
     tasks.sort(key=lambda task: (_name(now, task), task.id))
     slots = sorted(set(map(slot_of, tasks)))
@@ -97,6 +100,8 @@ def drain(now: Snapshot, node: Node, *, order: str = "") -> Drain:
     services = [now.services[service_id] for service_id in service_ids if service_id in now.services]
     services.sort(key=lambda service: service.spec.name)
     refusals = Refusals(after)
+    if not order:
+        order = PER_SERVICE if any(stays_until_replaced(after, task) for task in tasks) else STOP_FIRST
     return Drain(
         order=order,
         tasks=tuple(_outcome(now, after, task, refusals) for task in tasks),
@@ -109,8 +114,8 @@ def _drained(now: Snapshot, node: Node, order: str) -> Snapshot:
     """Return the state with the drained node."""
     # The order that is asked about counts, not the one in the node's label.
     labels = {key: value for key, value in node.spec.labels.items() if key != DRAIN_ORDER}
-    if order == START_FIRST:
-        labels[DRAIN_ORDER] = START_FIRST
+    if order:
+        labels[DRAIN_ORDER] = order
     spec = replace(node.spec, availability=Availability.DRAIN, labels=labels)
     return _applied(now, [Put(object=replace(node, spec=spec), base=node.version)])
 

@@ -56,7 +56,7 @@ function drain(api, id, now, renew) {
   const withData = there.filter(({ Spec: spec }) => movable(spec).length);
   const first = element("input", { type: "checkbox", onchange: ask });
   const along = element("input", { type: "checkbox", checked: withData.length > 0, disabled: true });
-  const order = () => (first.checked ? "start-first" : "stop-first");
+  const order = () => (first.checked ? "start-first" : "");
   const box = element("label", { hidden: !withData.length }, along, "Take its data along");
   let answer;
   let refusal;

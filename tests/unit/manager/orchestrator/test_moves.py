@@ -2,6 +2,7 @@
 
 from collections import Counter
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -9,7 +10,7 @@ from msgspec.structs import replace
 from cluster.api.changes import Put
 from cluster.api.extensions import Extensions
 from cluster.api.objects import Rebalance
-from cluster.api.specs import Reservations, Resources, UpdateConfig
+from cluster.api.specs import Mount, Reservations, Resources, UpdateConfig
 from cluster.api.states import Availability, NodeState, TaskState
 from tests.unit.manager.orchestrator.conftest import runs
 
@@ -231,3 +232,53 @@ def test_a_drain_that_starts_first_keeps_the_old_task_also_during_an_update_that
     world.script = runs
     world.wait(20)
     assert world.images() == ["b"] * 3
+
+
+# -- a plain drain follows the service's update order --------------------------------------------------------
+def start_first_web(make_web, *mounts: Mount, **more):
+    spec = make_web(replicas=1, update_config=UpdateConfig(order="start-first"), **more)
+    container = replace(spec.task_template.container, mounts=mounts)
+    return replace(spec, task_template=replace(spec.task_template, container_spec=container))
+
+
+def drain_and_count(world, **labels: str) -> list[int]:
+    """Drain the node of the only task. Return the number of running tasks after each step."""
+    world.settle()
+    (old,) = world.running()
+    seen = watched(world)
+    world.change_node(old.node_id, availability=Availability.DRAIN, **labels)
+    world.settle()
+    assert old.node_id not in places(world)
+    return [running for running, _ in seen]
+
+
+@pytest.mark.parametrize(
+    "mounts", [(), (Mount(type="bind", source="/etc/web", target="/etc/web", read_only=True),)]
+)
+def test_a_plain_drain_leaves_no_gap_in_a_start_first_service(world, make_web, mounts) -> None:
+    world.create(start_first_web(make_web, *mounts))
+    counts = drain_and_count(world)
+    assert (min(counts), counts[-1]) == (1, 1)
+
+
+@pytest.mark.parametrize("source", ["volume:data", "bind:/mnt/nfs/data"])
+def test_a_plain_drain_never_starts_a_second_writer(world, make_web, source: str) -> None:
+    kind, name = source.split(":")
+    world.create(start_first_web(make_web, Mount(type=kind, source=name, target="/data")))
+    counts = drain_and_count(world)
+    assert (min(counts), max(counts), counts[-1]) == (0, 1, 1)
+
+
+def test_an_explicit_drain_order_overrides_the_update_order(world, make_web) -> None:
+    world.create(start_first_web(make_web))
+    assert max(drain_and_count(world, **{"io.shoal.drain-order": "stop-first"})) == 1
+
+
+def test_a_plain_drain_empties_the_node_even_if_no_other_node_has_room(make_world, make_web) -> None:
+    world = make_world(nodes=1)
+    world.create(start_first_web(make_web))
+    assert drain_and_count(world)[-1] == 0
+    assert [task.state for task in world.wanted()] == [TaskState.PENDING]
+    world.change_node("n1", availability=Availability.ACTIVE)
+    world.settle()
+    assert places(world) == {"n1": 1}
