@@ -27,7 +27,11 @@ def identify(pid: int) -> Process | None:
     fields = stat_of(pid)
     if not fields or fields[0] in DEAD:
         return None
-    return Process(pid=pid, started=int(fields[_STARTED]), boot=_BOOT.read_text().strip())
+    return Process(pid=pid, started=int(fields[_STARTED]), boot=read_boot_id())
+
+
+def read_boot_id() -> str:
+    return _BOOT.read_text().strip()
 
 
 def stat_of(pid: int) -> list[bytes]:

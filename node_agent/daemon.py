@@ -91,6 +91,7 @@ from node_agent.metrics_page import MetricsPage, NothingElse
 from node_agent.network_mapper import SwarmNetworkMapper
 from node_agent.parts import NodeParts
 from node_agent.pid_file import pid_file
+from node_agent.recurring_errors import RecurringErrors
 from node_agent.snapshots.keeper import Saved
 from node_agent.sockets import Sockets, open_sockets
 from node_agent.state.folder import StateFolder
@@ -209,7 +210,8 @@ async def _serve(
         config, sockets, swarm, link, clock, networks=engine.networks, product=product, parts=parts
     )
 
-    loops = (Watchdog().run, inventory.run, life.run, Keeper(config, clock).run)
+    errors = RecurringErrors(clock, partial(inventory.say_of, "errors"))
+    loops = (Watchdog().run, errors.run, inventory.run, life.run, Keeper(config, clock).run)
     async with background(*loops), _signals(partial(_reload, reload, inventory)) as ending:
         # Requests wait at the socket meanwhile instead of being refused.
         await first_of(life.wait_started, partial(asyncio.wait, [ending]))

@@ -83,7 +83,7 @@ class KeptLogs:
     async def keep(self, task: AssignedTask, container_id: str) -> None:
         """Keep the log of a container that is to be removed.
 
-        Raises EngineGone, and can then be repeated. No other error may hold up the removal.
+        Raises EngineGone, and can then be repeated. The runner ignores any other error.
         """
         limits = _limits(self._text)
         own = _limits(task.keep_logs)

@@ -55,6 +55,8 @@ from worker.task_record import StopStage, TaskRecord
 
 KILLED = 137
 """The exit code of a process that was ended by SIGKILL."""
+_LOST_WITH_HOST = (255, -1, KILLED)
+"""The exit codes that engines record for a container that they find dead after a power cut."""
 STOP = "stop"
 """The value of `on_disconnect` for services whose tasks must not run where no manager can see them."""
 
@@ -76,6 +78,8 @@ class Observations(Value, frozen=True, kw_only=True):
     """True if this node has had no manager for so long that other nodes may run its tasks."""
     host_stops: bool = False
     """True if the host is shutting down, and the task must end before the engine does."""
+    host_restarted: bool = False
+    """True if the host has rebooted since the task was started."""
     attached_pid: int = 0
     """The process whose networks this daemon has set up."""
     exit_code: int | None = None
@@ -182,6 +186,8 @@ def _run(
     task: AssignedTask, known: TaskRecord, container: ContainerState | None, facts: Observations
 ) -> Action:
     """Start the container, connect it, and notice its end."""
+    if facts.host_restarted and _ended_with_host(task, container, facts):
+        return Report(state=TaskState.FAILED, message=known.status.message, err=HOST_STOPS)
     # The engine has not reported this end yet, so what it shows of the container does not count.
     if facts.exit_unknown:
         return _exit_unknown(task, known, facts)
@@ -232,6 +238,15 @@ def _watch(task: AssignedTask, known: TaskRecord, facts: Observations) -> Action
 
 
 # -- the process ended by itself -----------------------------------------------------------------------------
+def _ended_with_host(task: AssignedTask, container: ContainerState | None, facts: Observations) -> bool:
+    """True if a task from before a reboot did not exit by itself, so that its end is not a failed attempt."""
+    if facts.exit_unknown:
+        return facts.engine_silent and not _code_decides(task)
+    if container is None:
+        return True
+    return not container.running and not container.created_only and container.exit_code in _LOST_WITH_HOST
+
+
 def _exit_unknown(task: AssignedTask, known: TaskRecord, facts: Observations) -> Action:
     """Return what to do when the process has ended, but its exit code is unknown.
 

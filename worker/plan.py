@@ -39,6 +39,9 @@ class HostFacts(Value, frozen=True, kw_only=True):
 
     Tasks that mount the engine's socket get this one instead. If it is empty, they get the engine's.
     """
+    boot_id: str = ""
+    runtime_was_empty: bool = False
+    """True if this daemon found its runtime directory empty, as it is after a reboot."""
 
 
 class WantedFile(Value, frozen=True, kw_only=True):

@@ -7,6 +7,8 @@ Events and new assignments only wake it, so a lost or repeated event does no har
 
 import asyncio
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import assert_never
 
 from msgspec.structs import replace
@@ -57,6 +59,8 @@ MOST_ATTEMPTS = 3
 
 It may have removed the task's container, image or network.
 """
+PERSISTENT_AFTER = 10
+"""Consecutive failures of an operation after which it is logged as an error, and so reported as a problem."""
 DRAIN_POLL = 0.1
 """Seconds between two counts of open connections."""
 _log = logging.getLogger(__name__)
@@ -73,6 +77,12 @@ class Runner:
         self._context = context
         self._sandbox: SandboxPlan | None = None
         """The task's networks. None until this daemon has prepared them."""
+        is_other_boot = known.process is not None and context.host.boot_id not in ("", known.process.boot)
+        self._host_restarted = is_other_boot or (context.host.runtime_was_empty and bool(known.started_at))
+        self._is_just_created = False
+        """True from the creation of the container until the runner first has to wait."""
+        self._failures = 0
+        """Consecutive failures of the current operation."""
         self._attached_pid = 0
         """The process whose networks this daemon has set up. A different process needs this again."""
         was_ready = known.status.ready and known.state is TaskState.RUNNING
@@ -198,16 +208,23 @@ class Runner:
                 self._record.forget()
                 return False
             if isinstance(action, do.Wait):
+                self._is_just_created = False
                 await self._wakes.wait_change(seen)
             else:
                 await self._perform(action, container)
                 self._tell_companions()
             self._backoff.reset()
+            self._failures = 0
         except (EngineError, SandboxError) as error:
             # The action may have changed the container before it failed.
             self._inspected = None
+            self._is_just_created = False
             if not isinstance(error, EngineGone):  # this concerns all tasks, and the worker logs it once
-                _log.warning("task %s: %s; trying again", self.task.name, error)
+                self._failures += 1
+                if self._failures < PERSISTENT_AFTER:
+                    _log.warning("task %s: %s; trying again", self.task.name, error)
+                else:
+                    _log.exception("task %s is stuck: %s", self.task.name, error)
             await self._pause(seen)
         return True
 
@@ -266,6 +283,7 @@ class Runner:
             heard_manager=self._context.heard_manager(),
             cut_off=self._context.cut_off(),
             host_stops=self._context.host_stops(self.task),
+            host_restarted=self._host_restarted and not self._attached_pid,
             attached_pid=self._attached_pid,
             exit_code=self._exit.exit_code,
             exit_unknown=self._exit.exit_unknown and not self.known.cleaned,
@@ -325,17 +343,22 @@ class Runner:
         context = self._context
         match action:
             case do.Withdraw():
-                await context.sandbox.withdraw(self.task.id)
+                with self._optional("stop new connections"):
+                    await context.sandbox.withdraw(self.task.id)
                 self._record.save(replace(self.known, stop_stage=StopStage.WITHDRAWN))
             case do.Settle():
-                if await self._wait_settled():
-                    await context.sandbox.close_task(self.task.id)
+                with self._optional("stop connections from other nodes"):
+                    if await self._wait_settled():
+                        await context.sandbox.close_task(self.task.id)
                 self._record.save(replace(self.known, stop_stage=StopStage.SETTLED))
             case do.Drain():
-                await self._wait_drained()
+                with self._optional("wait for open connections"):
+                    await self._wait_drained()
                 self._record.save(replace(self.known, stop_stage=StopStage.DRAINED))
             case do.PreStop():
-                await self._pre_stop(action)
+                with self._optional("run the pre-stop hook"):
+                    await self._pre_stop(action)
+                self._record.save(replace(self.known, has_pre_stopped=True))
             case do.Stop():
                 await self._stop(action)
             case do.Clean():
@@ -347,13 +370,24 @@ class Runner:
                 if self.known.container_id:
                     # The engine removes the log with the container.
                     if context.kept_logs is not None and self.known.start_asked:
-                        await context.kept_logs.keep(self.task, self.known.container_id)
+                        with self._optional("retain the log"):
+                            await context.kept_logs.keep(self.task, self.known.container_id)
                     await context.engine.remove(self.known.container_id)
                 self._record.save(replace(self.known, removed=True))
             case do.Forget() | do.Wait():
                 pass  # `_step` does these
             case _:
                 assert_never(action)
+
+    @contextmanager
+    def _optional(self, purpose: str) -> Iterator[None]:
+        """Run a step whose failure must not block the stop or the removal of the task."""
+        try:
+            yield
+        except EngineGone:
+            raise  # The next step needs the engine too, so nothing is gained by skipping this one.
+        except Exception:  # noqa: BLE001 - logged, and reported as a problem if it recurs
+            _log.exception("task %s: failed to %s; continuing", self.task.name, purpose)
 
     # -- from the image to the start -------------------------------------------------------------------------
     async def _pull(self) -> None:
@@ -402,6 +436,7 @@ class Runner:
             self._record.reject(str(error))
         else:
             self._record.save(replace(self.known, container_id=container_id, status=status))
+            self._is_just_created = True
             # This saves a request to the engine.
             created = ContainerState(id=container_id, name=task.name, created_only=True)
             self._inspected = self._wakes.revision, created
@@ -411,16 +446,20 @@ class Runner:
         context, task = self._context, self.task
         main = context.main_of(task) if task.beside else None  # first, as it can end at any moment
         files = context.dependencies.write(task, context.host)
-        # The networks must exist on this node before the task gets its addresses there.
-        await context.sandbox.serve(context.networks(task))
-        self._sandbox = await context.sandbox.prepare(task)
-        plan = container_plan(task, context.host, self._sandbox, files)
+        plan = container_plan(task, context.host, await self._prepare_sandbox(), files)
         if main is not None:
             plan = joined(plan, main, task.shares)
         if self.known.image:
             image = await context.images.reference(self.known.image, plan.spec.image)
             plan = replace(plan, spec=replace(plan.spec, image=image))
         return plan
+
+    async def _prepare_sandbox(self) -> SandboxPlan:
+        """Create the task's networks and its resolv.conf, unless they exist."""
+        # The networks must exist on this node before the task gets its addresses there.
+        await self._context.sandbox.serve(self._context.networks(self.task))
+        self._sandbox = await self._context.sandbox.prepare(self.task)
+        return self._sandbox
 
     async def _create_from(self, plan: ContainerPlan) -> tuple[str, TaskStatus]:
         """Check the volumes and create the container.
@@ -448,6 +487,16 @@ class Runner:
         `start_asked` is stored before, so that a daemon that dies here does not start it twice.
         """
         context = self._context
+        if not self._is_just_created:
+            # The container mounts files from the runtime directory, which a reboot has emptied.
+            try:
+                context.dependencies.write(self.task, context.host)
+                await self._prepare_sandbox()
+            except EngineGone:
+                raise
+            except (EngineError, SandboxError, UnusableTask, TemplateError, OSError) as error:
+                self._record.end(TaskState.FAILED, start_failed(str(error)), refused=True)
+                return
         async with context.starts:
             # The task may have waited long for its turn.
             if self._unwanted or context.host_stops(self.task):
@@ -495,8 +544,7 @@ class Runner:
         try:
             # Found running after a restart. What was prepared for it may be missing.
             if self._sandbox is None:
-                await context.sandbox.serve(context.networks(task))
-                self._sandbox = await context.sandbox.prepare(task)
+                await self._prepare_sandbox()
             await context.sandbox.attach(task, container)
 
             # An unready task that runs already was withdrawn before the daemon's restart.
@@ -602,7 +650,6 @@ class Runner:
         error = await run_steps(self._context, self.known.container_id, self.task.pre_stop, until)
         if error:
             _log.warning("task %s: the command before its stop %s", self.task.name, error)
-        self._record.save(replace(self.known, has_pre_stopped=True))
 
     async def _stop(self, action: do.Stop) -> None:
         """Stop the container.

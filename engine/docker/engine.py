@@ -336,7 +336,8 @@ class DockerEngine:
         path = Path(shown.get("LogPath") or "")
         # Podman calls its driver the same, and writes another format.
         is_json = driver == "json-file" and not (await self._link.versions()).is_podman
-        if is_json and os.access(path, os.R_OK) and await self._link.is_on_this_host():
+        # A container that never started has no log file, and its LogPath is empty.
+        if is_json and path.name and os.access(path, os.R_OK) and await self._link.is_on_this_host():
             batches = json_file.last_lines(path, count)
             while (lines := await asyncio.to_thread(next, batches, None)) is not None:
                 yield lines

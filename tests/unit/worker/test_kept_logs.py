@@ -171,3 +171,15 @@ def test_managers_hear_whose_secrets_a_task_could_print() -> None:
 
 def _with(task: AssignedTask, spec: TaskSpec) -> AssignedTask:
     return replace(task, spec=spec, service_labels={STACK_LABEL: "shop"})
+
+
+async def test_a_failure_to_retain_the_log_does_not_block_the_removal(tmp_path: Path) -> None:
+    class BrokenLogs(KeptLogs):
+        async def keep(self, task: AssignedTask, container_id: str) -> None:
+            raise ValueError("a bug")
+
+    stage = Stage(tmp_path)
+    async with stage.daemon(BrokenLogs(tmp_path / "kept", stage.engine, stage.clock)) as daemon:
+        await daemon.complete(assigned("t1"))
+        await daemon.complete(settle=5)
+        assert stage.engine.container_of("t1") is None

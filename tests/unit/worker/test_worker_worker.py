@@ -2,19 +2,21 @@
 
 import asyncio
 import os
+import shutil
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
 from cluster.api.assignment import AssignedSecret
+from cluster.api.ends import HOST_STOPS
 from cluster.api.file_references import FileTarget, SecretReference
 from cluster.api.specs import SECOND, ContainerSpec
 from cluster.api.states import TaskState
 from cluster.api.volumes import ENDED_BEFORE
 from testkit.memory_engine import Behaviour
 from tests.unit.worker.worker_stage import Stage
-from tests.unit.worker.worker_values import assigned
+from tests.unit.worker.worker_values import HOST, assigned
 from worker.lifecycle import is_exclusive
 from worker.runner import SETTLE_LIMIT
 
@@ -560,6 +562,61 @@ async def test_a_restarted_daemon_keeps_the_files_of_what_runs_and_creates_nothi
         assert _content(path) == "hush"
         assert stage.states("t2")[-1] == "running"
     assert stage.states("t1")[-1] == "running"
+
+
+# -- reboots and optional steps ------------------------------------------------------------------------------
+async def test_a_prepared_task_gets_its_runtime_files_again_after_a_reboot(stage: Stage) -> None:
+    async with stage.daemon() as daemon:
+        await daemon.complete(with_secret(desired=READY), secrets=[SECRET])
+    path = stage.engine.plan_of(container(stage)).files[0][0]
+    shutil.rmtree(stage.folder / "secrets")
+    async with stage.daemon() as daemon:
+        await daemon.complete(with_secret(), secrets=[SECRET])
+        assert daemon.sandbox.calls == ["prepare t1", "attach t1"]
+    assert (stage.states("t1")[-1], _content(path)) == ("running", "hush")
+
+
+@pytest.mark.parametrize(
+    ("facts", "code", "error"),
+    [
+        ({"boot_id": "next"}, 255, HOST_STOPS),
+        ({"runtime_was_empty": True}, 137, HOST_STOPS),
+        ({"boot_id": "next"}, 0, ""),
+        ({"boot_id": "next"}, 3, "task: non-zero exit (3)"),
+        ({}, 255, "task: non-zero exit (255)"),
+    ],
+)
+async def test_a_power_cut_is_not_a_failure_of_the_task(stage: Stage, facts, code: int, error: str) -> None:
+    async with stage.daemon() as daemon:
+        await daemon.complete(assigned())
+    stage.engine.exit(container(stage), code)
+    stage.host = replace(HOST, **facts)
+    async with stage.daemon() as daemon:
+        await daemon.complete(assigned())
+    assert (stage.last("t1").state.ended, stage.last("t1").err) == (True, error)
+
+
+async def test_a_power_cut_is_recognized_before_the_engine_is_up(stage: Stage) -> None:
+    async with stage.daemon() as daemon:
+        await daemon.complete(assigned())
+    stage.engine.exit(container(stage), 255)
+    stage.engine.die()
+    stage.host = replace(HOST, boot_id="next")
+    async with stage.daemon() as daemon:
+        await daemon.complete(assigned(), settle=10)
+    assert stage.last("t1").err == HOST_STOPS
+
+
+@pytest.mark.parametrize("step", ["withdraw", "close_task", "open_connections"])
+async def test_a_failing_step_of_a_graceful_stop_does_not_block_the_removal(stage: Stage, step: str) -> None:
+    async def fail(_task_id: str) -> None:
+        raise ValueError("a bug")
+
+    async with stage.daemon() as daemon:
+        await daemon.complete(replace(assigned(connected=True), drain_timeout=SECOND))
+        setattr(daemon.sandbox, step, fail)
+        await daemon.complete(settle=10)
+    assert stage.engine.container_of("t1") is None
 
 
 # -- leaving -------------------------------------------------------------------------------------------------

@@ -31,6 +31,7 @@ class Stage:
         self, folder: Path, *, behave: Callable[[ContainerPlan], Behaviour] = lambda _: Behaviour()
     ) -> None:
         self.folder = folder
+        self.host = HOST
         self.clock = ManualClock()
         self.standstills = Standstills(self.clock)
         self.engine = MemoryEngine(self.clock, images=["app"], behave=behave)
@@ -81,7 +82,7 @@ class Daemon:
             standstills=stage.standstills,
             kept_logs=kept_logs,
         )
-        self.worker = Worker(HOST, ports, cores=2)
+        self.worker = Worker(stage.host, ports, cores=2)
 
     async def collect(self) -> None:
         async for message in self.reporter.messages():

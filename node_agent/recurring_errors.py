@@ -1,0 +1,74 @@
+"""Reports recurring errors of the daemon as a node problem, so that they appear in `shoal status`.
+
+Loops that must survive a bug catch the exception, log it with its traceback, and try again. This log handler
+counts those records by call site, so every such loop is covered without reporting anything itself.
+"""
+
+import logging
+import threading
+from collections.abc import Callable
+
+from msgspec import Struct
+
+from cluster.aio.clock import Clock
+from cluster.api.quoting import shortened
+
+THRESHOLD = 3
+"""Occurrences after which an error counts as recurring."""
+QUIET_PERIOD = 180.0
+"""Seconds without an occurrence after which an error is forgotten. Retry delays are shorter."""
+_REPORT_INTERVAL = 2.0
+_REPORTED_ELSEWHERE = ("manager.loops.supervisor", "manager.web.certificates")
+"""Loggers whose failures have their own entries in `shoal status`."""
+
+
+class _Occurrences(Struct):
+    summary: str
+    """Taken from the first occurrence, so that the problem's text stays the same while it lasts."""
+    last_at: float
+    count: int = 0
+
+
+class RecurringErrors(logging.Handler):
+    """Counts logged exceptions while `run` runs, and passes the current problem to `report`."""
+
+    def __init__(self, clock: Clock, report: Callable[[str], None]) -> None:
+        super().__init__(logging.ERROR)
+        self._clock = clock
+        self._report = report
+        self._errors: dict[tuple[str, int], _Occurrences] = {}
+        self._errors_lock = threading.Lock()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        error = record.exc_info[1] if record.exc_info else None
+        if error is None or record.name.startswith(_REPORTED_ELSEWHERE):
+            return
+        while isinstance(error, BaseExceptionGroup):
+            error = error.exceptions[0]
+        # The exception's own text stays in the log, because it can contain any value.
+        message = shortened(record.getMessage().partition("\n")[0], most=300)
+        now = self._clock.monotonic()
+        with self._errors_lock:
+            first = _Occurrences(summary=f"{message} ({type(error).__name__})", last_at=now)
+            seen = self._errors.setdefault((record.pathname, record.lineno), first)
+            seen.count += 1
+            seen.last_at = now
+
+    def _problem(self) -> str:
+        """Forget errors that have stopped, and describe the oldest one that recurs."""
+        oldest = self._clock.monotonic() - QUIET_PERIOD
+        with self._errors_lock:
+            self._errors = {site: seen for site, seen in self._errors.items() if seen.last_at > oldest}
+            recurring = [seen.summary for seen in self._errors.values() if seen.count >= THRESHOLD]
+        if not recurring:
+            return ""
+        return f"an internal error keeps recurring: {recurring[0]}. See `journalctl -u shoald` on that node"
+
+    async def run(self) -> None:
+        logging.getLogger().addHandler(self)
+        try:
+            while True:
+                await self._clock.sleep(_REPORT_INTERVAL)
+                self._report(self._problem())
+        finally:
+            logging.getLogger().removeHandler(self)
