@@ -229,8 +229,8 @@ class Connection:
         return self._sock.recv(65536)
 
     def end_sending(self) -> None:
-        """End our side. This does nothing over TLS, as `ssl` would end both directions."""
-        self._sock.shutdown(socket.SHUT_WR)
+        """End our side. The base class is used because `ssl` would also stop decrypting the other side."""
+        socket.socket.shutdown(self._sock, socket.SHUT_WR)
 
     def hang_up(self) -> None:
         with suppress(OSError):

@@ -40,6 +40,9 @@ class Streams(NamedTuple):
     tty: bool
     keys: str = DEFAULT
     passes_signals: bool = True
+    signals: Collection[str] = PASSED_ON
+    sends_input: bool = True
+    """False if the process's input ends at once, and nothing is read from ours."""
 
 
 def detach_keys(flags: Flags) -> str:
@@ -53,19 +56,9 @@ def detach_keys(flags: Flags) -> str:
 
 
 def check_input(session: Session, streams: Streams) -> None:
-    """Raise CliError if standard input does not fit the flags.
-
-    Piped input ends, and the program has to notice that: `shoal run -i alpine wc < file`. Over TLS, Python
-    cannot close one direction of a connection alone, so the program would wait for more input for ever.
-    """
-    if "stdin" not in streams.names:
-        return
-    if streams.tty and not os.isatty(session.stdin.fileno()):
+    """Raise CliError if standard input does not fit the flags."""
+    if "stdin" in streams.names and streams.tty and not os.isatty(session.stdin.fileno()):
         raise CliError("the input device is not a TTY; remove --tty")
-    if not streams.tty and session.endpoint.tls:
-        raise CliError(
-            "TLS cannot signal the end of piped input; use the daemon's unix socket, or remove --interactive"
-        )
 
 
 def be_with(
@@ -100,13 +93,15 @@ def be_with(
         ending.callback(connected.close)
         ending.callback(ended.close)
         if streams.passes_signals and not streams.tty:
-            ending.enter_context(_signals_passed_on(session, container))
+            ending.enter_context(_signals_passed_on(session, container, streams.signals))
         begin()
         session.out.flush()
+        if not streams.sends_input and not streams.tty:
+            connected.end_sending()
         terminal.talk(
             connected,
             tty=streams.tty,
-            source=session.stdin.fileno() if "stdin" in streams.names else None,
+            source=session.stdin.fileno() if "stdin" in streams.names and streams.sends_input else None,
             resize=lambda rows, columns: resize(session, container, rows, columns),
             keys=keys,
         )
@@ -130,7 +125,7 @@ def _exit_code(ended: Response) -> int:
 
 
 @contextmanager
-def _signals_passed_on(session: Session, container: str) -> Iterator[None]:
+def _signals_passed_on(session: Session, container: str, names: Collection[str]) -> Iterator[None]:
     """Pass signals on to the process.
 
     With a terminal, Ctrl-C is a key that the program gets, and needs no signal.
@@ -145,7 +140,7 @@ def _signals_passed_on(session: Session, container: str) -> Iterator[None]:
         with suppress(CliError), session.another_client() as client:  # it may have ended, or not have started
             client.post(f"/containers/{container}/kill", query={"signal": signal.Signals(number).name})
 
-    former = {name: signal.signal(getattr(signal, name), pass_on) for name in PASSED_ON}
+    former = {name: signal.signal(getattr(signal, name), pass_on) for name in names}
     try:
         yield
     finally:

@@ -87,6 +87,8 @@ def feed(response: Response, descriptor: int, keys: DetachKeys | None = None) ->
                 if keys is not None and keys.were_typed:
                     response.hang_up()
                     return
+        # Also if our input is closed or unreadable: the program would wait for it forever.
+        with suppress(OSError):
             response.end_sending()
 
     threading.Thread(target=send, daemon=True).start()
@@ -133,7 +135,8 @@ def talk(
         if source is not None:
             # Piped input may contain the bytes of these keys by chance.
             feed(response, source, keys if tty else None)
-        with suppress(ConnectionError):  # what became of it is asked next
+        # The caller asks next what became of the program. A BrokenPipeError is about our own output.
+        with suppress(ConnectionResetError, ConnectionAbortedError):
             show(response, framed=not tty)
 
 

@@ -100,6 +100,7 @@ from node_agent.version import VERSION
 from node_agent.watchdog import Watchdog
 from worker.ports import EngineNetworks
 from worker.standstills import Standstills
+from worker.start_gate import StartGate
 
 SCRAPED_WITHIN = 300.0
 """Seconds that a connection for metrics may stay idle between two scrapes."""
@@ -168,7 +169,7 @@ async def _serve(
     await inventory.look()
 
     # The node, which begins as what the state folder says
-    standstills = Standstills(clock)
+    standstills, start_gate = Standstills(clock), StartGate()
     parts = NodeParts(
         state=state,
         engine=engine.engine,
@@ -176,8 +177,9 @@ async def _serve(
         networks=engine.networks,
         volumes=volumes,
         run_command=Commands(link, clock).run,
-        open_engine_api=ScopedProxy(link, own_routes(link), standstills),
+        open_engine_api=ScopedProxy(link, own_routes(link), standstills, start_gate),
         standstills=standstills,
+        start_gate=start_gate,
         data_plane=data_plane,
         inventory=inventory,
         open_registries=partial(_open_registries, link, config),
@@ -325,7 +327,7 @@ def _answering(
 
     # The API of this host. What no resource answers goes to the engine.
     pages = WebPages(config.hostname, *(parse_host(host).host for host in config.hosts))
-    proxy = EngineProxy(link, RemoteContainers(swarm), parts.standstills)
+    proxy = EngineProxy(link, RemoteContainers(swarm), parts.standstills, parts.start_gate)
     server = ApiServer(routes, proxy, product=product.server, pages=pages)
 
     # The API for members of teams

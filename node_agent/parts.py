@@ -15,6 +15,7 @@ from node_agent.state.folder import StateFolder
 from worker.conversations import OpenEngineApi
 from worker.ports import Engine, EngineNetworks, ImageStore, RunCommand, VolumeStore
 from worker.standstills import Standstills
+from worker.start_gate import StartGate
 
 
 class NodeParts(Struct, frozen=True, kw_only=True):
@@ -29,6 +30,7 @@ class NodeParts(Struct, frozen=True, kw_only=True):
     open_engine_api: OpenEngineApi
     """Opens this node's Engine API, for clients of other nodes."""
     standstills: Standstills
+    start_gate: StartGate
     data_plane: DatapathChoice
     inventory: Inventory
     open_registries: OpenRegistries

@@ -20,6 +20,7 @@ from worker.plan import HostFacts
 from worker.ports import Engine, Sandbox
 from worker.reporter import Reporter
 from worker.standstills import Standstills
+from worker.start_gate import StartGate
 
 
 class WorkerPorts(Struct, frozen=True, kw_only=True):
@@ -34,6 +35,7 @@ class WorkerPorts(Struct, frozen=True, kw_only=True):
     clock: Clock
     rng: Random
     standstills: Standstills
+    start_gate: StartGate = field(default_factory=StartGate)
     kept_logs: KeptLogs | None = None
     found_host_volume: Callable[[], None] = lambda: None
     """Called when a container has a volume that leads to the host, so that the managers hear of it at once.

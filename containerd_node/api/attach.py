@@ -11,6 +11,7 @@ from contextlib import aclosing
 from cluster.aio.conversation import Conversation
 from cluster.aio.supervise import first_of
 from cluster.api.errors import Conflict
+from cluster.api.start_on_attach import START_ON_ATTACH
 from containerd_node.api.clients import Client
 from containerd_node.api.containers import Containers, expect_running
 from containerd_node.api.detaching import DetachKeys, parse
@@ -37,13 +38,19 @@ class Attach:
     async def attach(self, request: ApiRequest, one: ContainerDetails) -> Response:
         """Connect the client with the program."""
         query, keys = request.query, parse(request.query.get("detachKeys"))
-        if query.flag("stream"):
+        is_held = one.state.created_only and START_ON_ATTACH in one.state.labels
+        is_first = is_held and query.flag("stream") and one.state.id not in self._engine.attaching.direct
+        if query.flag("stream") and not is_first:
             expect_running(one)
 
         self._engine.tell(one.state.id, "attach")
 
         async def talk(wire: Conversation) -> None:
             client = Client(wire, DetachKeys(keys) if one.tty else None)
+            if is_first:
+                with self._engine.attaching.connect(one.state.id, terminal=one.tty) as streams:
+                    await first_of(lambda: streams.relay(client), client.has_left.wait)
+                return
             await first_of(lambda: self._hear(one, client, query), lambda: self._speak(one, client, query))
 
         # Older clients ask `inspect` whether the output has frames, and newer ones look at this type.

@@ -1,29 +1,47 @@
 """Connects clients with the main program of a container.
 
-Its output is read from its log, and its input goes through a named pipe.
+Its output is read from its log, and its input goes through a named pipe. A container that waits for its
+client (`START_ON_ATTACH`) has no log: all its streams are pipes to that client, so nothing is rotated away.
 """
 
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
 from containerd_node.engine import fifos
+from containerd_node.engine.direct_streams import DirectStreams
 from containerd_node.engine.link import Link
 from containerd_node.engine.logs.task_logs import TaskLogs
 from containerd_node.engine.messages import RESIZE, TerminalSize
 from containerd_node.engine.runs import Runs
+from containerd_node.engine.tasks import Tasks
 from worker.ports import LogLine
 
 
 class Attaching:
     """The input and output of containers' main programs."""
 
-    def __init__(self, link: Link, runs: Runs, logs: TaskLogs) -> None:
+    def __init__(self, link: Link, tasks: Tasks, runs: Runs, logs: TaskLogs) -> None:
         self._link = link
         self._runs = runs
         self._logs = logs
+        self._tasks = tasks
+        self.direct: dict[str, DirectStreams] = {}
+        """The streams of clients that attached before the start, by container."""
+
+    @contextmanager
+    def connect(self, container_id: str, *, terminal: bool) -> Iterator[DirectStreams]:
+        """Provide the streams of a container that has not started yet."""
+        directory = self._runs.of(container_id) / "streams"
+        with closing(DirectStreams(self._link, self._tasks, container_id)) as streams:
+            streams.open(directory, terminal=terminal)
+            self.direct[container_id] = streams
+            try:
+                yield streams
+            finally:
+                del self.direct[container_id]
 
     def make_input(self, container_id: str) -> str:
         """Make the pipe for the program's input.

@@ -169,7 +169,7 @@ class ContainerdEngine:
         )
         self.user_of = self._creation.user
         self.pause, self.resume = self._tasks.pause, self._tasks.resume
-        self.attaching = Attaching(link, self._runs, self._logs)
+        self.attaching = Attaching(link, self._tasks, self._runs, self._logs)
         transfers = Transfers(link, draw_name=draw_id, snapshotter=SNAPSHOTTER)
         self.image_store = ContainerdImageStore(self.images, transfers, draw_name=draw_id)
         self.image_commands = ImageCommands(
@@ -332,12 +332,8 @@ class ContainerdEngine:
         described = await self._describe(container_id)
         if described is None:
             raise RemovedByOthers(f"No such container: {container_id}")
-        # The shim opens these pipes when it creates the process.
-        stdout, stderr = await self._logs.open(
-            container_id, terminal=described.tty, driver=described.log_driver
-        )
-        stdin = self.attaching.make_input(container_id) if described.stdin else ""
-        stdio = Stdio(stdin=stdin, stdout=stdout, stderr=stderr, terminal=described.tty)
+        direct = self.attaching.direct.get(container_id)
+        stdio = await self._logged_stdio(container_id, described) if direct is None else direct.stdio
         self._refusals.pop(container_id, None)
         try:
             # Before the start, which has to fail if a port is in use.
@@ -348,6 +344,16 @@ class ContainerdEngine:
             self._refusals[container_id] = str(refused)
             await self.networks.unpublish(container_id)
             raise
+        if direct is not None:
+            direct.started.set()
+
+    async def _logged_stdio(self, container_id: str, described: Described) -> Stdio:
+        """Return the pipes to the container's log. The shim opens them when it creates the process."""
+        stdout, stderr = await self._logs.open(
+            container_id, terminal=described.tty, driver=described.log_driver
+        )
+        stdin = self.attaching.make_input(container_id) if described.stdin else ""
+        return Stdio(stdin=stdin, stdout=stdout, stderr=stderr, terminal=described.tty)
 
     async def stop(self, container_id: str, *, grace: float, signal: str) -> None:
         """Stop a container, and record its end."""

@@ -21,7 +21,16 @@ from cluster.http.wire import Gone, Wire
 from docker_api.http.alongside import alongside
 from docker_api.http.exchange import HIJACKING_ENDS, Exchange, while_there
 from docker_api.http.hijack import splice, takes_over
-from docker_api.http.messages import ApiRequest, ApiResponse, Json, PassToEngine, Query, as_response
+from docker_api.http.messages import (
+    ApiRequest,
+    ApiResponse,
+    Json,
+    PassToEngine,
+    Query,
+    as_response,
+    json_response,
+    no_content,
+)
 from docker_api.passthrough.body_shapes import check_shape
 from docker_api.passthrough.engine_compat import adapt, reads_body, rows_about
 from docker_api.passthrough.engine_request import EngineRequest
@@ -29,6 +38,7 @@ from engine.docker.answers import EngineAnswer, EngineReply
 from engine.docker.link import EngineLink
 from engine.docker.versions import ApiVersion, check_version
 from worker.standstills import Standstills
+from worker.start_gate import StartGate
 
 LONGEST_ERROR = 8 * 1024
 """Bytes of an engine's error that are sent unchanged.
@@ -38,6 +48,7 @@ Longer ones are shortened: they quote the client's own request.
 LASTING = (*HIJACKING_ENDS, "/archive", "/export", "/get", "/logs")
 """Ends of paths whose requests may leave HTTP, or are answered with files, images or logs."""
 _STARTS_EXEC = re.compile("/exec/[^/]+/start")
+_RELEASE = re.compile("/containers/([^/]+)/release")
 STATED_BY_US = frozenset({"server", "api-version", "docker-experimental", "ostype"})
 """Headers that every answer of ours has, so the engine's are left out."""
 
@@ -60,14 +71,24 @@ class EngineProxy:
     """Passes requests on to the engine."""
 
     def __init__(
-        self, link: EngineLink, remote: OtherEngines | None = None, standstills: Standstills | None = None
+        self,
+        link: EngineLink,
+        remote: OtherEngines | None = None,
+        standstills: Standstills | None = None,
+        start_gate: StartGate | None = None,
     ) -> None:
         """`remote`: finds containers on other nodes. `standstills`: of the containers here."""
         self._link, self._remote, self._standstills = link, remote, standstills
+        self._start_gate = start_gate or StartGate()
 
     async def pass_on(self, exchange: Exchange, request: ApiRequest, passed: PassToEngine) -> None:
         """Send the request to the engine, and its answer to the client."""
         check_version(request.version)
+        release = _RELEASE.fullmatch(request.path) if request.method == "POST" else None
+        if release and passed.through is None and self._start_gate.is_holding(release[1]):
+            error = await self._start_gate.release(release[1])
+            _respond(exchange, json_response({"message": error}, status=500) if error else no_content())
+            return
         if passed.through is None and self._remote is not None and self._remote.may_know(request):
             # If the container turns out to be on another node, the body has to be sent again.
             if request.method == "POST":

@@ -21,6 +21,7 @@ from docker_api.passthrough import image_prune
 from docker_api.passthrough.engine_proxy import EngineProxy
 from engine.docker.link import EngineLink, segment
 from worker.standstills import Standstills
+from worker.start_gate import StartGate
 
 ABOUT_CONTAINERS = (
     ("GET", "json"),
@@ -34,6 +35,7 @@ ABOUT_CONTAINERS = (
     ("GET", "export"),
     ("POST", "exec"),
     ("POST", "attach"),
+    ("POST", "release"),
     ("POST", "wait"),
     ("POST", "resize"),
     ("POST", "kill"),
@@ -58,10 +60,12 @@ class ScopedProxy:
         link: EngineLink,
         about_host: Sequence[Route] = (),
         standstills: Standstills | None = None,
+        start_gate: StartGate | None = None,
     ) -> None:
         """`about_host`: further routes of conversations that are about no container."""
         self._link = link
         self._standstills = standstills
+        self._start_gate = start_gate
         self._about_host = about_host
         self._hangups: Hangups | None = None
         """Made with the first connection, as it needs the event loop."""
@@ -77,7 +81,8 @@ class ScopedProxy:
         else:
             routes = _ScopedRoutes(self._link, container_id).routes()
         # `ours=None` refuses every path without a route, so nothing else reaches the engine.
-        server = ApiServer(routes, EngineProxy(self._link, standstills=self._standstills), ours=None)
+        proxy = EngineProxy(self._link, standstills=self._standstills, start_gate=self._start_gate)
+        server = ApiServer(routes, proxy, ours=None)
         outside, inside = await wires(self._watching())
         answering = asyncio.ensure_future(server.converse(inside))
         try:

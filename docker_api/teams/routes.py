@@ -49,6 +49,7 @@ _DEPLOYS = """
     GET /containers/{id}/archive /containers/{id}/changes /containers/{id}/export
     PUT /containers/{id}/archive
     POST /containers/{id}/exec /containers/{id}/attach /containers/{id}/wait /containers/{id}/resize
+    POST /containers/{id}/release
     POST /containers/{id}/kill /containers/{id}/pause /containers/{id}/unpause
     GET /exec/{id}/json
     POST /exec/{id}/start /exec/{id}/resize

@@ -242,6 +242,7 @@ def _worker(
         clock=parts.clock,
         rng=parts.rng,
         standstills=parts.standstills,
+        start_gate=parts.start_gate,
         kept_logs=kept_logs,
         found_host_volume=parts.inventory.look_soon,
     )

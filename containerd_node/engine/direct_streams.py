@@ -1,0 +1,90 @@
+"""Named pipes between the main process of a container and the one client that attached before its start."""
+
+import asyncio
+import fcntl
+import os
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from cluster.aio.supervise import all_of, first_of
+from containerd_node.engine import fifos
+from containerd_node.engine.execs import Client
+from containerd_node.engine.link import Link
+from containerd_node.engine.logs.segments import STDERR, STDOUT
+from containerd_node.engine.messages import CLOSE_INPUT, InputEnd
+from containerd_node.engine.tasks import Stdio, Tasks
+from worker.ports import EngineError
+
+_FINAL_PIPE_SIZE = 1 << 20
+"""The shim discards what it cannot write within two seconds of the exit, so the pipes grow to take it all."""
+
+
+class DirectStreams:
+    """The pipes of one container. `stdio` is for the shim, and `relay` serves the client."""
+
+    def __init__(self, link: Link, tasks: Tasks, container_id: str) -> None:
+        self._link, self._tasks, self._container_id = link, tasks, container_id
+        self.stdio = Stdio()
+        self.started = asyncio.Event()
+        self._outputs: dict[int, int] = {}
+        self._writers: list[int] = []
+        """Without these, an output would appear to be at its end until the shim has opened it."""
+        self._input: list[int] = []
+
+    def open(self, directory: Path, *, terminal: bool) -> None:
+        """Create the pipes. Raises OSError."""
+        directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+
+        def open_pipe(name: str, mode: int) -> int:
+            with suppress(FileExistsError):
+                os.mkfifo(directory / name, 0o600)
+            return os.open(directory / name, mode | os.O_NONBLOCK | os.O_CLOEXEC)
+
+        names = {STDOUT: "stdout"} if terminal else {STDOUT: "stdout", STDERR: "stderr"}
+        for source, name in names.items():
+            self._outputs[source] = open_pipe(name, os.O_RDONLY)
+            self._writers.append(open_pipe(name, os.O_WRONLY))
+        self._input.append(open_pipe("stdin", os.O_RDWR))
+        paths = {name: str(directory / name) for name in ("stdin", *names.values())}
+        self.stdio = Stdio(**paths, terminal=terminal)
+
+    def close(self) -> None:
+        for pipes in ([*self._outputs.values()], self._writers, self._input):
+            _close_all(pipes)
+
+    async def relay(self, client: Client) -> None:
+        """Copy all streams until the process has exited and the client has its last output."""
+
+        async def copy_outputs() -> None:
+            copies = (self._copy_output(client, source) for source in self._outputs)
+            await all_of((self._wait_exit(), *copies))
+
+        await self.started.wait()
+        await first_of(copy_outputs, partial(self._copy_input, client))
+
+    async def _wait_exit(self) -> None:
+        await self._tasks.wait(self._container_id)
+        for pipe in self._outputs.values():
+            with suppress(OSError):  # the host may have a lower limit
+                fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, _FINAL_PIPE_SIZE)
+        _close_all(self._writers)
+
+    async def _copy_output(self, client: Client, source: int) -> None:
+        while data := await fifos.read(self._outputs[source]):
+            await client.hear(source, data)
+
+    async def _copy_input(self, client: Client) -> None:
+        """Copy the input and pass its end on. Never returns, because output may follow."""
+        while data := await client.read():
+            await fifos.write(self._input[0], data)
+        if not self.stdio.terminal:
+            _close_all(self._input)
+            with suppress(EngineError):  # the process may have exited
+                await self._link.call(CLOSE_INPUT, InputEnd(container_id=self._container_id, stdin=True))
+        await asyncio.Event().wait()
+
+
+def _close_all(descriptors: list[int]) -> None:
+    while descriptors:
+        os.close(descriptors.pop())
