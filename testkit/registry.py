@@ -300,9 +300,11 @@ class _Handler(BaseHTTPRequestHandler):
             backend.sock = socket.socket(socket.AF_UNIX)
             backend.sock.connect(str(self.server.backend))
             is_chunked = "Transfer-Encoding" in self.headers
+            # Engines send one Accept line for each media type.
+            fields = {name: ", ".join(self.headers.get_all(name, ())) for name in self.headers}
             body = self._read_body()
             with suppress(ConnectionError):  # docker-registry may respond before it has read the body
-                backend.request(self.command, self.path, body, dict(self.headers), encode_chunked=is_chunked)
+                backend.request(self.command, self.path, body, fields, encode_chunked=is_chunked)
             for _ in body:
                 pass
             response = backend.getresponse()
