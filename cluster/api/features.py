@@ -242,6 +242,8 @@ TEAM_NOTICES = Feature(12, "telling a team of its problems")
 # -- level 13 ------------------------------------------------------------------------------------------------
 ATTACHED_START = Feature(13, "attaching to a container before it starts")
 """The container label `START_ON_ATTACH`. An older node ignores it, and the client then reads the log."""
+UPDATE_HINTS = Feature(13, "recording versions that automatic updates skip")
+"""ImageUpdates.skipped and outside_policy. Below this level, they are not stored."""
 
 
 def too_old(who: str, level: int, swarm: int) -> str:
