@@ -10,7 +10,7 @@ PYTHONS ?= 3.13 3.14
 ON_ENGINE = $(if $(ENGINE),export PATH="$(CURDIR)/.engines/$(ENGINE)/bin:$$PATH" SHOAL_TEST_ENGINE=$(ENGINE);)
 unexport PYTHONDONTWRITEBYTECODE  # see conftest.py
 
-.PHONY: help setup engines other-engines lint format test test-beside test-fast test-newest test-pythons test-integration test-vm safety-lists sim soak demo console-demo console-picture console-pages bench clients conformance deb clean
+.PHONY: help setup engines other-engines lint format test test-beside test-fast test-newest test-pythons test-integration test-apps test-vm safety-lists sim soak demo console-demo console-picture console-pages bench clients conformance deb clean
 
 help:  ## This list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 20
@@ -64,6 +64,11 @@ else
 	$(ON_ENGINE) $(INTEGRATION) --junitxml=build/engine.xml; \
 	failed=$$?; $(PY) -m testkit.engine_report docs/engines.md $(ENGINE) build/engine.xml; exit $$failed
 endif
+
+test-apps: setup-apps  ## Real applications, and a comparison with Docker Compose (needs root); more sequences: APP_SEEDS=1-20
+	@packaging/engines.sh 28 compose buildx
+	@$(PY) -m integration.apps.image_builder >/dev/null
+	APP_SEEDS=$(APP_SEEDS) $(PY) -m pytest -q integration/apps
 
 safety-lists: setup-demo  ## Compare the containers that we make on containerd with those of the newest Docker and containerd (needs root)
 	@packaging/engines.sh newest

@@ -21,6 +21,7 @@ from testkit.images import busybox_archive
 from testkit.netlab import why_no_engine
 from testkit.plane_rig import Machines, machines
 
+collect_ignore = ["apps"]  # only `make test-apps` names that directory
 IMAGE = "shoal-lab"
 LONGEST = (
     "console", "test_cluster_recovery", "cluster", "planes", "faults", "extensions", "proxy",

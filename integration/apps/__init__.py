@@ -1,0 +1,1 @@
+"""Real applications under `shoal up`, and Docker Compose as the reference. `make test-apps` runs these tests."""
