@@ -23,8 +23,8 @@ from cluster.api.teams import (
 )
 from manager.controlapi.control import admit
 from manager.controlapi.teams import changed
-from manager.problems.troubles.status import status
 from testkit.snapshots import applied, holding
+from tests.remedies.admission import status
 
 DAY = 24 * 3600 * SECOND
 TEAMS = Teams(

@@ -17,8 +17,8 @@ from manager.image_updates import plan
 from manager.image_updates.reasons import reasons
 from manager.orchestrator.update import PATIENCE
 from manager.problems.notify.plan import updates_done
-from manager.problems.troubles.status import status
 from manager.store.image_versions import image_of
+from tests.remedies.admission import status
 from tests.unit.manager.orchestrator.conftest import World, breaks, runs, web
 
 DAY = 24 * 3600

@@ -14,12 +14,12 @@ from cluster.api.states import NodeState
 from cluster.api.wireguard import WIREGUARD, TunnelEnd, TunnelPlan, TunnelSettings, TunnelStep, tunnel_address
 from manager.controlapi.clusters import update
 from manager.leader.tunnel_steps import behind, plan
-from manager.problems.troubles.status import status
 from manager.store.peers import peer_of, tunnel_plan
 from manager.store.snapshot import Snapshot
 from node_agent.membership.node_tunnel import in_next_tunnel, moved
 from node_agent.state.folder import NodeFacts
 from testkit.snapshots import applied, holding
+from tests.remedies.admission import status
 
 NAMES = {1: "m1", 2: "m2", 3: "m3", 4: "w1"}
 ON, OFF = {WIREGUARD: "true"}, {WIREGUARD: "false"}

@@ -25,7 +25,7 @@ from cluster.api.specs import (
 from cluster.api.states import Availability, NodeState, TaskState
 from cluster.api.volumes import STICKY
 from manager.orchestrator.companions import lacking_main
-from manager.problems.why import of_service
+from tests.remedies.admission import of_service
 
 BESIDE = Extensions(companion_of="vpn")
 

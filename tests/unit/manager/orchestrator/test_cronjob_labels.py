@@ -12,9 +12,9 @@ from cluster.api.features import SCHEDULES
 from cluster.api.schedules import Schedule
 from cluster.api.specs import SECOND, GlobalMode, ReplicatedJobMode, RestartPolicy, ServiceMode
 from cluster.api.states import TaskState
-from manager.problems.why import of_service
 from manager.runs.cronjob import CronJob, as_crontab, job_of
 from manager.runs.due import times_of
+from tests.remedies.admission import of_service
 
 LABELS = {"swarm.cronjob.enable": "true", "swarm.cronjob.schedule": "* * * * *"}
 ONCE = RestartPolicy(condition="none")

@@ -23,11 +23,11 @@ from cluster.api.web import Web, WebRoute
 from manager.controlapi.control import admit
 from manager.orchestrator.data_versions.plan import forget
 from manager.orchestrator.data_versions.uses import uses
-from manager.problems.troubles.status import status
 from manager.secrets.secret_readers import data_for, readers
 from manager.store.apply import apply
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from testkit.certificates import Authority
+from tests.remedies.admission import status
 
 AGE_KEY = b"# created: 2026\nAGE-SECRET-KEY-1GFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPQ4EGAEX\n"
 SSH_KEY = Ed25519PrivateKey.generate().private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption())

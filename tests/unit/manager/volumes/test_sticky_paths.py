@@ -16,10 +16,10 @@ from cluster.api.volume_copies import VolumeFacts
 from cluster.api.volumes import DRAIN_VOLUMES
 from manager.controlapi.control import admit
 from manager.dispatcher.assign import with_new_folders
-from manager.problems.troubles.status import status
 from manager.volumes.listing import volumes
 from manager.volumes.moves import plan
 from manager.volumes.moves.plan import move_of
+from tests.remedies.admission import status
 from tests.unit.manager.orchestrator.conftest import web
 from tests.unit.manager.volumes.moves.test_move_plan import Moving
 

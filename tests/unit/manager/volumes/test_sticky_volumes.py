@@ -37,10 +37,9 @@ from cluster.api.volumes import ENDED_BEFORE
 from docker_api.resources.volumes import shown
 from manager.controlapi.control import admit
 from manager.problems.drain import TaskOutcome, drain
-from manager.problems.troubles.status import status
-from manager.problems.why import of_service
 from manager.store.volumes import decided_at
 from manager.volumes.listing import volumes
+from tests.remedies.admission import of_service, status
 from tests.unit.manager.orchestrator.conftest import runs
 from tests.unit.manager.volumes.volume_world import UNLABELLED, VolumeWorld, database
 

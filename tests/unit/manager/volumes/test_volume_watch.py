@@ -12,11 +12,11 @@ from cluster.api.features import LEVEL
 from cluster.api.ids import Id
 from cluster.api.second_copies import SecondCopy
 from cluster.api.volumes import FencedCopy
-from manager.problems.troubles.status import status
 from manager.store.store import Store
 from manager.volumes.second_copies.plan import due
 from manager.volumes.watch import LOOK_EVERY, VolumeWatch, expected_volumes, plan
 from testkit.memory_proposer import MemoryProposer
+from tests.remedies.admission import status
 from tests.unit.manager.volumes.moves.test_move_plan import Moving
 
 

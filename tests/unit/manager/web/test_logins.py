@@ -17,9 +17,8 @@ from data_plane.web.plan import SITES, maps
 from manager.allocator.stage import Allocator
 from manager.controlapi.control import admit
 from manager.loops.leader_loop import News
-from manager.problems.troubles.status import status
-from manager.problems.why import of_service
 from manager.store.snapshot import UNCHANGED, Snapshot
+from tests.remedies.admission import of_service, status
 from tests.unit.manager.web.test_web_names import SWARM, allocated, create, done, endpoint, put, told, update
 
 WIKI, SIGN_ON = WebRoute(host="wiki.example.org", port=80), WebRoute(host="auth.example.org", port=9091)

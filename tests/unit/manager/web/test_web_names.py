@@ -48,13 +48,12 @@ from manager.dispatcher.assign import assigned_task
 from manager.dispatcher.endpoints import complete, step
 from manager.dispatcher.views import Views
 from manager.loops.leader_loop import News
-from manager.problems.troubles.status import status
-from manager.problems.why import of_service
 from manager.store.apply import apply
 from manager.store.snapshot import EMPTY_SNAPSHOT, UNCHANGED, Snapshot
 from manager.web.certificates.plan import names_in_use
 from manager.web.web_names import given
 from testkit.certificates import Authority
+from tests.remedies.admission import of_service, status
 
 APP, API = (
     WebRoute(host="app.example.org", port=3000),

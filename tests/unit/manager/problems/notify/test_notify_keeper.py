@@ -24,10 +24,10 @@ from cluster.api.teams import Team, Teams
 from manager.load.levels import Forecast, Subject
 from manager.problems.notify.delivery import Undelivered
 from manager.problems.notify.keeper import MANY, Notifier, try_out
-from manager.problems.troubles.status import status
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from testkit.memory_proposer import MemoryProposer
+from tests.remedies.admission import status
 from tests.unit.manager.refusing_proposer import RefusingProposer
 
 
@@ -219,16 +219,16 @@ async def test_what_is_refused_for_good_holds_up_nothing_and_is_dropped() -> Non
 async def test_of_several_notices_only_the_refused_one_is_dropped() -> None:
     rig = Rig()
     await rig.found("secret:ops")
-    rig.refuses = {"network bad": Undelivered("400 no such thing", is_final=True)}
+    rig.refuses = {"network-bad": Undelivered("400 no such thing", is_final=True)}
     async with rig.led():
         for name in ("bad", "good"):
             network = Network(
-                id=name, spec=NetworkSpec(name=f"network {name}"), pending_reason="no free subnet"
+                id=name, spec=NetworkSpec(name=f"network-{name}"), pending_reason="no free subnet"
             )
             await rig.proposer.propose([Put(object=network)])
         await rig.clock.advance(60)
-        assert [title for _, title in rig.got if "network good" in title] == [
-            "+Network network good has no addresses"
+        assert [title for _, title in rig.got if "network-good" in title] == [
+            "+Network network-good has no addresses"
         ]
         (said,) = (
             one for one in status(rig.store.snapshot, at=0).troubles if one.problem.startswith("notify")

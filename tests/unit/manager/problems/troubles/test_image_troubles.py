@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from cluster.api.changes import Put
 from cluster.api.extensions import Extensions
 from manager.problems.troubles.images import images_from_nodes, unkept_images
-from manager.problems.troubles.status import status
+from tests.remedies.admission import status
 from tests.unit.manager.orchestrator.conftest import World, web
 
 PINNED, EARLIER = f"web:1@sha256:{'a' * 64}", f"web:1@sha256:{'b' * 64}"

@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from cluster.api.changes import Put
 from cluster.api.states import NodeState
-from manager.problems.troubles.status import status
+from tests.remedies.admission import status
 from tests.unit.manager.orchestrator.conftest import World
 
 SAID = "the leader's autoscaler fails, so services are not scaled by load: KeyError: 'cpu: 5'"

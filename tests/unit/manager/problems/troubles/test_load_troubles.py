@@ -10,8 +10,8 @@ from cluster.api.contracts import HeardScaling
 from cluster.api.extensions import Extensions
 from cluster.api.specs import Placement, ServiceSpec
 from manager.problems.troubles.load import is_at_its_most
-from manager.problems.troubles.status import status
 from manager.problems.troubles.trouble import Trouble
+from tests.remedies.admission import status
 from tests.unit.manager.orchestrator.conftest import World, web
 
 SAID = "4 of 2..4: cpu 95% of 70%: 6 would do, and 4 is the most"

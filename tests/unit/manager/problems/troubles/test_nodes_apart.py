@@ -9,9 +9,10 @@ from cluster.api.changes import Put
 from cluster.api.objects import Cluster, NodeStatus
 from cluster.api.reports import NodeDescription
 from cluster.api.states import NodeState
+from cluster.api.wireguard import TunnelEnd
 from data_plane.trouble import lost_address
 from manager.leader.membership import gone
-from manager.problems.troubles.status import status
+from tests.remedies.admission import status
 from tests.unit.manager.orchestrator.conftest import World
 
 
@@ -65,6 +66,9 @@ def test_in_a_tunnel_they_need_a_relay() -> None:
     world.do(Put(object=replace(cluster, wireguard="10.9.0.0/20"), base=cluster.version))
     for name, other in (("n1", "n2"), ("n2", "n1")):
         say(world, name, other)
+        node = world.now.nodes[name]
+        description = replace(node.description, tunnel=TunnelEnd(key=name))
+        world.do(Put(object=replace(node, description=description), base=node.version))
     [trouble] = status(world.now, at=world.at.wall).troubles
     assert trouble.cure is not None
     assert trouble.cure.command == "shoal node update --relay NODE"

@@ -14,9 +14,8 @@ from cluster.api.reports import ContainerStatus
 from cluster.api.schedules import Run, Runs, RunState, Schedule
 from cluster.api.specs import ReplicatedJobMode, ServiceMode
 from cluster.api.states import TaskState
-from manager.problems.troubles.status import status
 from manager.problems.troubles.trouble import Trouble
-from manager.problems.why import of_service
+from tests.remedies.admission import of_service, status
 from tests.unit.manager.orchestrator.conftest import World, runs, web
 
 NIGHTLY = Schedule(expression="0 3 * * *", timezone="Europe/Berlin")

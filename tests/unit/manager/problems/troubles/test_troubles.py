@@ -38,9 +38,9 @@ from cluster.api.steps import Step
 from cluster.api.volumes import RestorePhase, VolumeBackup, VolumeRestore
 from manager.problems.troubles.managers import UNREACHED, missed
 from manager.problems.troubles.placement import keeps_data
-from manager.problems.troubles.status import status
 from manager.problems.troubles.trouble import Action, Trouble, listed
-from manager.problems.why import of_service, stops_for_good
+from manager.problems.why import stops_for_good
+from tests.remedies.admission import of_service, status
 from tests.unit.manager.orchestrator.conftest import Script, World, runs, web
 
 AT_ONCE = RestartPolicy(delay=0)

@@ -17,10 +17,10 @@ from cluster.api.volume_backups import KEEP
 from cluster.api.volumes import VolumeBackup
 from manager.controlapi.backup_repository import repository_of
 from manager.controlapi.control import admit
-from manager.problems.troubles.status import status
 from manager.volumes.backups import plan
 from manager.volumes.backups.commands import dump_command
 from manager.volumes.backups.plan import DAY, Source
+from tests.remedies.admission import status
 from tests.unit.manager.volumes.backups.test_restores import Restoring
 from tests.unit.manager.volumes.volume_world import database
 

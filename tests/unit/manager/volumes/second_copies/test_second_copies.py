@@ -30,7 +30,6 @@ from cluster.api.specs import SECOND, Mount, ServiceSpec, VolumeOptions
 from cluster.api.states import Kind, NodeState, TaskState
 from cluster.api.volume_copies import LOOK, PREPARE, USE, CopyProgress, VolumeFacts, VolumeOrder
 from manager.controlapi.control import admit
-from manager.problems.troubles.status import status
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from manager.store.volumes import decided_at, has_copy
@@ -39,6 +38,7 @@ from manager.volumes.moves.copies import NodeFailed
 from manager.volumes.moves.mover import Mover
 from manager.volumes.second_copies.keeper import LOOK_EVERY, CopyKeeper
 from testkit.memory_proposer import MemoryProposer
+from tests.remedies.admission import status
 from tests.unit.manager.volumes.moves.test_move_plan import Moving, database
 
 MINUTE = 60 * SECOND

@@ -10,10 +10,10 @@ from cluster.api.errors import Unavailable
 from cluster.api.objects import Secret
 from cluster.api.specs import SECOND, SecretSpec
 from cluster.api.states import Kind
-from manager.problems.troubles.status import status
 from manager.web.certificates.acme import Faulty, Refused, Unreachable, Window, refusal_in
 from manager.web.certificates.answers import certificates
 from manager.web.certificates.reach import Blocked
+from tests.remedies.admission import status
 from tests.unit.manager.web.certificates.rig import DAY, HOUR, Rig
 
 APP = "app.example.org"

@@ -17,12 +17,11 @@ from cluster.api.web import Web, WebRoute, WebSite
 from docker_api.http.timestamps import timestamp
 from docker_api.resources import views
 from manager.controlapi.control import Control
-from manager.problems.troubles.status import status
-from manager.problems.why import of_service
 from manager.store.store import Store
 from node_agent.metrics import certificate_ends
 from testkit.certificates import NOW, self_signed
 from testkit.memory_proposer import MemoryProposer
+from tests.remedies.admission import of_service, status
 
 DAY = 24 * 3600 * SECOND
 SHOP = "shop.example"

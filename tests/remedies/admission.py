@@ -1,0 +1,186 @@
+"""`status` and `why` for tests: each command that they recommend must be admitted in that cluster state.
+
+Import these instead of the manager's functions. Every scenario in the unit tests then also checks its
+remediation: the real CLI sends it to the real API routes, and the control API decides on it against the same
+snapshot. Nothing is committed.
+"""
+
+import asyncio
+import atexit
+import contextlib
+import io
+import os
+import re
+import shlex
+import shutil
+import tempfile
+import threading
+from functools import cache, wraps
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from cli import main as cli
+from cli.errors import CliError, SilentExit
+from cluster.aio.clock import SystemClock
+from cluster.api.changes import ChangeSet, Put
+from cluster.api.errors import Conflict
+from cluster.api.features import LEVEL
+from cluster.api.root_ca import RootCA
+from cluster.api.states import Kind
+from docker_api.http.listeners import bind_unix
+from docker_api.http.messages import ApiResponse
+from docker_api.http.routing import Route
+from docker_api.http.server import ApiServer
+from docker_api.resources.nodes import Nodes
+from docker_api.resources.orchestration import Orchestration
+from docker_api.resources.repositories import Repositories
+from docker_api.resources.runs import RunsOfJobs
+from docker_api.resources.second_copies import SecondCopies
+from docker_api.resources.secrets import Files
+from docker_api.resources.services import Services
+from docker_api.resources.shared_images import SharedImages
+from docker_api.resources.swarm import SwarmResource
+from docker_api.resources.tasks import Tasks
+from docker_api.resources.volume_backups import VolumeBackups
+from docker_api.resources.volume_moves import VolumeMoves
+from docker_api.resources.volumes import Volumes
+from engine.docker.address import EngineAddress
+from engine.docker.link import EngineLink
+from manager.controlapi.control import admit
+from manager.problems import why
+from manager.problems.troubles import status as problems
+from manager.store.apply import apply
+from node_agent import machine
+from testkit.certificates import Authority
+from tests.remedies.commands import commands_in, parse
+
+NOT_CONTROL_API = re.compile(
+    r"shoald|shoal (doctor|status|system df|node (ls|ps)|service (why|logs|history|ps)|user|network create"
+    r"|volume (ls|rm)|swarm (unlock|join-token)|.* --notify-test)"
+)
+"""Commands that only read, or that a host executes. They are parsed here, and run in the integration tests."""
+NEEDS_USER_DATA = re.compile(r".*\b(FILE|SECRET|SERVICE)\b")
+"""Only the user can fill in these placeholders. The integration tests run such commands with real values."""
+SAMPLES = {"CONDITION": "node.role==manager", "YOU@EXAMPLE.COM": "ann@example.com"}
+_checked = set()
+
+
+class _DryRunSwarm:
+    """The API's view of a cluster that is fixed at one snapshot."""
+
+    node_id = no_leader = ""
+    is_manager = True
+    draw_id = draw_secret = draw_unlock_key = staticmethod(machine.draw_id)
+
+    def __init__(self):
+        self.snapshot = None
+        self.is_admitted = False
+
+    def managers(self):
+        return {}
+
+    def latest(self):
+        return self.snapshot
+
+    async def read(self):
+        return self.snapshot
+
+    async def execute(self, command):
+        admit(self.snapshot, command)
+        self.is_admitted = True
+        raise Conflict("dry run")  # keeps the CLI from waiting for the result
+
+    async def ping(self, _):
+        return ApiResponse(headers={"Shoal-Feature-Level": str(LEVEL)})
+
+    async def backups(self, volume):
+        return []
+
+
+@cache
+def _serve():
+    swarm, clock = _DryRunSwarm(), SystemClock()
+    directory = Path(tempfile.mkdtemp(prefix="remedies-"))
+    atexit.register(shutil.rmtree, directory, ignore_errors=True)
+    Authority(directory)
+    no_engine = EngineLink(EngineAddress("none", path=str(directory / "no-engine")))
+    resources = (
+        Services(swarm, clock, SharedImages(swarm, no_engine)),
+        *(resource(swarm) for resource in (Tasks, Nodes, Orchestration, RunsOfJobs, Repositories)),
+        *(VolumeMoves(swarm), SecondCopies(swarm), VolumeBackups(swarm, swarm.backups)),
+        Volumes(swarm, lambda *_: no_engine),
+        Files(swarm, Kind.SECRET),
+        SwarmResource(swarm, clock, draw_serial=machine.draw_serial),
+    )
+    routes = [route for resource in resources for route in resource.routes()]
+    routes += [Route(method, "/_ping", swarm.ping) for method in ("GET", "HEAD")]
+    serving = ApiServer(routes, None, ours=None).run([bind_unix(str(directory / "api.sock"))])
+    threading.Thread(target=asyncio.run, args=(serving,), daemon=True).start()
+    return swarm, directory
+
+
+def _with_root_ca(snapshot, certificate):
+    """Most scenarios omit the cluster's CA, which the API shows with every node."""
+    cluster = snapshot.cluster
+    if cluster.root_ca.cert:
+        return snapshot
+    change = Put(object=replace(cluster, root_ca=RootCA(cert=certificate)), base=cluster.version)
+    return apply(snapshot, snapshot.version + 1, ChangeSet(at=0, changes=(change,)))[0]
+
+
+def _rejection(snapshot, words):
+    """Run the command and return its error; empty if it was admitted or had nothing to change."""
+    swarm, directory = _serve()
+    swarm.snapshot, swarm.is_admitted = _with_root_ca(snapshot, (directory / "ca.pem").read_text()), False
+    words = [SAMPLES.get(word, word) for word in words]
+    output = io.TextIOWrapper(io.BytesIO(), write_through=True)
+    error = ""
+    with contextlib.redirect_stdout(output), contextlib.redirect_stderr(output):
+        try:
+            cli.run(["--config", str(directory), "-H", f"unix://{directory}/api.sock", *words])
+        except SilentExit:
+            error = output.buffer.getvalue().decode()
+        except CliError as failure:
+            error = failure.text
+    return "" if swarm.is_admitted else error
+
+
+def assert_admitted(snapshot, command):
+    """A placeholder NODE must work for at least one node."""
+    parse(command)
+    if NOT_CONTROL_API.match(command) or NEEDS_USER_DATA.match(command):
+        return
+    words = shlex.split(command)[1:]
+    nodes = list(snapshot.nodes) if "NODE" in words else [""]
+    errors = []
+    for node in nodes:
+        errors.append(_rejection(snapshot, [node if word == "NODE" else word for word in words]))
+        if not errors[-1]:
+            return
+    raise AssertionError(f"the recommended command `{command}` is rejected: {errors}")
+
+
+def _check(snapshot, texts):
+    # Tests poll; checking each command once per test keeps them fast.
+    test = os.environ.get("PYTEST_CURRENT_TEST")
+    for command in (command for text in texts for command in commands_in(text)):
+        if (test, command) not in _checked:
+            _checked.add((test, command))
+            assert_admitted(snapshot, command)
+
+
+@wraps(problems.status)
+def status(snapshot, **options):
+    result = problems.status(snapshot, **options)
+    for problem in (*result.troubles, *result.notes, *result.soon):
+        fix = (problem.cure.text, problem.cure.command) if problem.cure else ()
+        _check(options.get("whole") or snapshot, (problem.reason, problem.meanwhile, *fix))
+    return result
+
+
+@wraps(why.of_service)
+def of_service(snapshot, service, **options):
+    result = why.of_service(snapshot, service, **options)
+    _check(snapshot, (*result.reasons, *(reason for task in result.tasks for reason in task.reasons)))
+    return result

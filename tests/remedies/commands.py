@@ -1,0 +1,134 @@
+"""Finds the `shoal` and `shoald` commands that a text or the source code recommends, and parses them."""
+
+import ast
+import re
+import shlex
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+import click
+
+from cli import main as cli
+from cli.command import Command, descend
+from cli.errors import Usage
+from cli.flags.grammar import TEXT, read
+from node_agent.main import main as shoald
+
+ROOT = Path(__file__).parents[2]
+PACKAGES = (
+    "cli", "cluster", "compose_specs", "console", "containerd_node", "data_plane", "docker_api", "engine",
+    "host_tools", "manager", "node_agent", "stack_specs", "worker",
+)  # fmt: skip
+COMPUTED = "COMPUTED"
+"""Stands for an expression in an f-string."""
+_QUOTED = re.compile(r"`(shoald? [^`]+)`?")
+_BARE = re.compile(
+    r"(?:^|[:(] ?|\s{2}|\n|\b(?:run|type|see|with|then|or) |&& )(shoald? [a-z-].*?)(?=[;)`\n]|[,.:] | says | \(|  | &&| \||\.?$)"
+)
+
+
+class Shape(NamedTuple):
+    """A command without its values: `volume rm` with `--node`."""
+
+    path: str
+    flags: tuple[str, ...]
+
+    def __str__(self):
+        return " ".join((self.path, *(f"--{flag}" for flag in self.flags)))
+
+
+def commands_in(text):
+    """Return the commands in backquotes, and those that start a line or follow a colon."""
+    bare = _BARE.findall(_QUOTED.sub("`", text))
+    return [*_QUOTED.findall(text), *filter(_starts_with_command, bare)]
+
+
+def _starts_with_command(text):
+    """Tell a command from a sentence about the program, such as "shoald did not start"."""
+    program, word, *_ = text.split()
+    commands = cli.COMMANDS if program == "shoal" else shoald.list_commands(click.Context(shoald))
+    return word in commands or word.startswith("--")
+
+
+def _strings(node):
+    """Yield the line and text of each string below a node, except docstrings."""
+    match node:
+        case ast.Expr(value=ast.Constant()):
+            pass
+        case ast.Constant(value=str(text)):
+            yield node.lineno, text
+        case ast.JoinedStr(values=parts):
+            yield (
+                node.lineno,
+                "".join(part.value if isinstance(part, ast.Constant) else COMPUTED for part in parts),
+            )
+        case _:
+            for child in ast.iter_child_nodes(node):
+                yield from _strings(child)
+
+
+@cache
+def recommended_in_source():
+    """Return the location and text of each command in a string of the product's source."""
+    found = []
+    for path in sorted(path for package in PACKAGES for path in (ROOT / package).rglob("*.py")):
+        source = path.read_text()
+        if re.search(r"shoald? ", source):
+            for line, text in _strings(ast.parse(source)):
+                found += [(f"{path.relative_to(ROOT)}:{line}", command) for command in commands_in(text)]
+    return found
+
+
+def _is_placeholder(word):
+    return COMPUTED in word or word == "..." or bool(re.search(r"\b[A-Z]{2,}", word))
+
+
+def parse(command):
+    """Check a command with the real grammar and return its shape. Raises Usage.
+
+    A command without any argument may only name the command or flag, so its arguments are not counted.
+    """
+    program, *words = shlex.split(command)
+    if program == "shoald":
+        return _parse_daemon(words)
+    words = cli._read_global_flags(cli.Root(), words).args
+    if words[:2] == ("swarm", "adopt"):  # the CLI hands these over
+        return _parse_daemon(words[1:])
+    call = descend(cli.Root(), program, words)
+    if not isinstance(call.command, Command):
+        if call.args and call.args[0] != "--help" and not _is_placeholder(call.args[0]):
+            raise Usage(f"unknown command {call.args[0]}")
+        return Shape(call.path, ())
+    # A placeholder is no valid duration or number, so such flags only have to take a value.
+    has_placeholders = any(map(_is_placeholder, call.args))
+    flags = [
+        flag._replace(kind=TEXT) if has_placeholders and not flag.kind.switch else flag
+        for flag in call.command.flags
+    ]
+    arguments = call.args
+    if len(arguments) == 1 and any(f"--{flag.name}" in arguments and not flag.kind.switch for flag in flags):
+        return Shape(call.path, (arguments[0].removeprefix("--"),))
+    parsed = read(arguments, flags, interspersed=call.command._interspersed)
+    if parsed.args and COMPUTED not in parsed.args:  # an expression may stand for several words
+        call.command.arity.check(len(parsed.args), call.path)
+    return Shape(call.path, tuple(sorted(parsed.flags.names())))
+
+
+def _parse_daemon(words):
+    command, path, flags = shoald, "shoald", []
+    while words:
+        word, *words = words
+        if word.startswith("-"):
+            name, has_value, _ = word.partition("=")
+            option = next((one for one in command.params if name in (*one.opts, *one.secondary_opts)), None)
+            if option is None and name != "--help":
+                raise Usage(f"unknown flag {name}")
+            flags.append(name.lstrip("-"))
+            if option is not None and not option.is_flag and not has_value:
+                words = words[1:]
+        elif isinstance(command, click.Group) and not _is_placeholder(word):
+            command, path = command.get_command(click.Context(command), word), f"{path} {word}"
+            if command is None:
+                raise Usage(f"unknown command {word}")
+    return Shape(path, tuple(sorted(flags)))
