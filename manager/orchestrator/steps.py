@@ -23,6 +23,7 @@ from cluster.api.objects import JobStatus, Service, Task
 from cluster.api.specs import (
     EndpointSpec,
     HealthConfig,
+    Mount,
     ReplicatedJobMode,
     RestartPolicy,
     ServiceMode,
@@ -35,11 +36,24 @@ from manager.orchestrator.policies import UNSTARTED, is_paused, is_rolling_back
 from manager.orchestrator.round import Round
 from manager.orchestrator.slots import is_final
 from manager.orchestrator.update import ended
+from manager.store.templates import PLAIN, template_from
+from manager.store.volumes import name_of
 
 _RETRIES = RestartPolicy(condition=UNSTARTED, max_attempts=5)
 """A step that a node could not start is tried on another one. One that has failed is not repeated."""
 _ONCE = ServiceMode(replicated_job=ReplicatedJobMode(max_concurrent=1, total_completions=1))
 _NO_CHECK = HealthConfig(test=("NONE",))
+NOT_INHERITED = (
+    # Traffic: nothing connects to a hook.
+    *("readiness", "web", "publish_on", "network_ip", "endpoint_affinity", "endpoint_prefer_local"),
+    # When tasks start, and how many: `plan` decides that for a hook.
+    *("depends_on", "schedule", "autoscale", "rebalance", "restart_backoff", "companion_of"),
+    *("update_canary", "update_promote_after", "auto_update"),
+    # Commands and signals for the service's own process, which does not run in a hook.
+    *("pre_start", "post_start", "pre_stop", "files_in_place", "volume_move_cmd"),
+    *("backup_schedule", "backup_keep", "backup_cmd", "restore_cmd"),
+)
+"""The fields of `Extensions` that a hook does not get from its service. It inherits any other option."""
 
 
 def plan(service: Service, round_: Round) -> bool:
@@ -181,6 +195,7 @@ def _spec(service: Service, step: Step) -> ServiceSpec:
         user=step.user or container.user,
         dir=step.dir or container.dir,
         env=(*container.env, *step.env),
+        mounts=_mounts(service),
         # The image's own check expects the service's program, not the step's.
         healthcheck=_NO_CHECK,
     )
@@ -195,11 +210,18 @@ def _spec(service: Service, step: Step) -> ServiceSpec:
     )
 
 
-def _extensions(options: Extensions) -> Extensions:
-    """Return the options of the service that its containers are created with."""
-    return Extensions(
-        devices=options.devices,
-        device_requests=options.device_requests,
-        run=options.run,
-        image_from=options.image_from,
+def _mounts(service: Service) -> tuple[Mount, ...]:
+    """Return the service's mounts, with the volume names of its first slot.
+
+    A name such as `{{.Service.Name}}-data` would otherwise expand to another, empty volume for the job.
+    """
+    template = template_from(service.spec, service.extensions)
+    return tuple(
+        replace(mount, source=name_of(mount, template, service.id, 1) or mount.source)
+        for mount in template.spec.container.mounts
     )
+
+
+def _extensions(options: Extensions) -> Extensions:
+    """Return the options of the job: all of the service's options except `NOT_INHERITED`."""
+    return replace(options, **{name: getattr(PLAIN, name) for name in NOT_INHERITED})

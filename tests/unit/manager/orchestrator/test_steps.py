@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from cluster.api.extensions import Dependency, Extensions
 from cluster.api.objects import Service, Task, UpdateStatus
-from cluster.api.specs import NetworkAttachmentConfig, UpdateConfig
+from cluster.api.specs import Mount, NetworkAttachmentConfig, UpdateConfig
 from cluster.api.states import Availability, NodeState, TaskState, UpdateState
 from cluster.api.steps import Step
 from manager.orchestrator.dependencies import unmet
@@ -316,3 +316,34 @@ def test_two_steps_never_run_at_the_same_time(world, make_web, database, seed) -
             world.report(task.id, TaskState.COMPLETE)
     world.wait(60)
     assert world.images() == ["z"]
+
+
+def test_a_hook_inherits_placement_and_safety_options_but_not_those_for_traffic(
+    world, make_web, database
+) -> None:
+    inherited = Extensions(
+        sticky_paths=("/srv/db",), on_disconnect="stop", keep_logs="1h", image_from="nodes"
+    )
+    options = replace(inherited, pre_start=(MIGRATE,), pre_stop=(MIGRATE,), endpoint_affinity="client-ip")
+    world.create(make_web(), extensions=options)
+    world.settle()
+    assert database.job.extensions == inherited
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("data", "data"),
+        ("{{.Service.Name}}-{{.Task.Slot}}", "web-1"),
+        ("cache-{{.Node.ID}}", "cache-{{.Node.ID}}"),
+    ],
+)
+def test_a_hook_mounts_the_volume_of_its_service(world, make_web, database, source, expected) -> None:
+    spec = make_web()
+    container = replace(
+        spec.task_template.container, mounts=(Mount(type="volume", source=source, target="/d"),)
+    )
+    template = replace(spec.task_template, container_spec=container)
+    world.create(replace(spec, task_template=template), extensions=ONE)
+    world.settle()
+    assert [mount.source for mount in database.job.spec.task_template.container.mounts] == [expected]
