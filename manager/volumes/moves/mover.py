@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from cluster.aio.clock import Clock
 from cluster.aio.latest import Latest
 from cluster.aio.rounds import Rounds
+from cluster.aio.supervise import first_of
 from cluster.api.changes import Change
 from cluster.api.errors import FailedPrecondition, ShoalError
 from cluster.api.ids import DrawId, Id
@@ -103,6 +104,8 @@ class Mover:
         await self._jobs.run(self._begin_jobs, tables=("volumes", "nodes"), look_every=LOOK_EVERY)
 
     async def _begin_jobs(self, now: Snapshot) -> None:
+        # A drain tries every node, including those that an earlier move failed to reach.
+        self._refused = {name: nodes for name, nodes in self._refused.items() if plan.is_draining(now, name)}
         for volumes in plan.moves(now):
             names, move_id = [volume.id for volume in volumes], move_of(volumes[0]).id
             if len(self._moving) < AT_ONCE and self._jobs.begin(names, partial(self._move, move_id)):
@@ -233,7 +236,7 @@ class Mover:
     # -- drained nodes ---------------------------------------------------------------------------------------
     async def _send_away(self, name: str) -> None:
         """Begin to move a volume off its drained node. If no node can take it, wait before trying again."""
-        avoid = self._refused.setdefault(name, set())
+        avoid, nodes = self._refused.setdefault(name, set()), self._store.snapshot.nodes
         changes = plan.send_away(
             self._store.snapshot, name, self._draw_id(), avoid=avoid, at=self._clock.wall()
         )
@@ -241,7 +244,11 @@ class Mover:
         volume = self._store.snapshot.volumes.get(name)
         if volume is None or volume.move is None:
             # Every node may be full or refuse. Later, the ones that failed are tried again.
-            await self._clock.sleep(LOOK_EVERY)
+            # A node update, such as a new drain or a new label, may remove the obstacle.
+            await first_of(
+                partial(self._clock.sleep, LOOK_EVERY),
+                partial(self._store.latest.until, lambda snapshot: snapshot.nodes is not nodes),
+            )
             avoid.clear()
 
     # -- old copies ------------------------------------------------------------------------------------------

@@ -524,7 +524,7 @@ def send_away(now: Snapshot, name: str, move_id: Id, *, avoid: Collection[Id], a
         reasons.append(reason)
     reason = "; ".join(reasons[:MOST_REASONS]) or "no other node is ready"
     volume = moves_admission.with_home(now, name)
-    if volume.moved is not None and volume.moved.error == reason:
+    if _drain_error(now, volume) == reason:
         return ()
     return [Put(object=replace(volume, moved=MoveEnd(id=move_id, error=reason, at=at)), base=volume.version)]
 
@@ -532,9 +532,22 @@ def send_away(now: Snapshot, name: str, move_id: Id, *, avoid: Collection[Id], a
 def why_it_stays(now: Snapshot, name: str) -> str:
     """Return why a drained node still has a volume that does not move; empty if the next try may succeed."""
     volume = now.volumes.get(name)
-    if volume is not None and volume.moved is not None and volume.moved.error:
-        return volume.moved.error
-    return _unmovable(now, name)
+    return ("" if volume is None else _drain_error(now, volume)) or _unmovable(now, name)
+
+
+def _drain_error(snapshot: Snapshot, volume: Volume) -> str:
+    """Return the error of the volume's last move, unless that move ended before its node was drained."""
+    node = snapshot.nodes.get(volume.home)
+    if volume.moved is None or node is None or volume.moved.at < node.updated_at:
+        return ""
+    return volume.moved.error
+
+
+def is_draining(snapshot: Snapshot, name: str) -> bool:
+    """True if the volume's primary node is being drained with its volumes."""
+    volume = snapshot.volumes.get(name)
+    node = None if volume is None else snapshot.nodes.get(volume.home)
+    return node is not None and gives_volumes_away(node)
 
 
 def _unmovable(now: Snapshot, name: str) -> str:

@@ -365,12 +365,20 @@ def test_a_drained_node_gives_its_volumes_to_those_that_can_run_the_tasks() -> N
     assert not list(plan.leaving(world.now))
 
     world.do(*plan.give_up(world.volumes, "no", at=2))
-    world.do(*plan.send_away(world.now, "data", "m2", avoid=(other,), at=3))
+    world.do(*plan.send_away(world.now, "data", "m2", avoid=(other,), at=world.at.wall))
     assert not world.volumes
     (trouble,) = status(world.now, at=world.at.wall).troubles
     assert trouble.title == f"volume data stays on {world.home}, which is drained"
     assert "memory: needs 6 GiB" in trouble.reason
     assert not plan.send_away(world.now, "data", "m3", avoid=(other,), at=4), "the reason is stored once"
+
+    # The next drain does not report that error, and stores its own even if the text is the same.
+    world.change_node(world.home, availability=Availability.ACTIVE)
+    world.wait(240)
+    world.change_node(world.home, availability=Availability.DRAIN, **{DRAIN_VOLUMES: "move"})
+    assert plan.why_it_stays(world.now, "data") == ""
+    world.do(*plan.send_away(world.now, "data", "m4", avoid=(other,), at=world.at.wall))
+    assert "memory: needs 6 GiB" in plan.why_it_stays(world.now, "data")
 
 
 @pytest.mark.parametrize(
@@ -383,7 +391,7 @@ def test_a_volume_without_a_home_says_too_why_it_stays_on_a_drained_node(replica
     world.change_node(world.home, availability=Availability.DRAIN, **{DRAIN_VOLUMES: "move"})
     world.settle()
     assert list(plan.leaving(world.now)) == ["data"]
-    world.do(*plan.send_away(world.now, "data", "m1", avoid=(), at=1))
+    world.do(*plan.send_away(world.now, "data", "m1", avoid=(), at=world.at.wall))
     assert reason in plan.why_it_stays(world.now, "data")
     (trouble,) = status(world.now, at=world.at.wall).troubles
     assert trouble.title == f"volume data stays on {world.home}, which is drained"
