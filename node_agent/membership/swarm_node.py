@@ -62,6 +62,8 @@ patience costs little. Hosts that shut down do not use it (`GONE_MS`).
 """
 TELL_WITHIN = 4.0
 """Seconds in which a node that stops or leaves tries to tell the managers."""
+ANNOUNCE_WITHIN = 8.0
+"""Seconds to get an absence stored: enough to notice a dead leader, and to reach its successor."""
 END_TASKS_WITHIN = 60.0
 """Seconds that the tasks of a leaving node have to end. Then their containers are killed."""
 
@@ -417,6 +419,7 @@ class SwarmNode:
         try:
             async with asyncio.timeout(TELL_WITHIN):
                 await self._hand_over()
+            async with asyncio.timeout(ANNOUNCE_WITHIN):
                 if self.worker_side is not None:
                     await self.worker_side.session.announce_away(GONE_MS if host_stops else AWAY_MS)
         except (TimeoutError, ShoalError) as late:

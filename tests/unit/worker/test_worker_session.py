@@ -371,3 +371,17 @@ async def test_a_restart_is_announced_with_the_last_word_of_the_last_session(tmp
         assert acted.manager.heard[-1] == Beat(away_ms=30_000)
         await acted.pass_time(10)
         assert len(acted.dialled) == 1, "a new session would say that the node is back"
+
+
+async def test_an_announcement_is_repeated_if_the_leader_changes_before_storing_it(tmp_path: Path) -> None:
+    async with play(tmp_path) as acted, asyncio.TaskGroup() as group:
+        deposed = acted.manager
+        deposed.says(NoLeader("this manager does not lead any more"))
+        announcing = group.create_task(acted.session.announce_away(30_000))
+        await acted.pass_time(1)
+        assert acted.manager is not deposed
+        assert not announcing.done()
+        acted.manager.says(WELCOME)
+        await acted.pass_time()
+        assert Beat(away_ms=30_000) in acted.manager.heard
+        assert announcing.done()
