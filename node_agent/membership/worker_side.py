@@ -21,6 +21,7 @@ from cluster.rpc.identity import Identity
 from cluster.rpc.pool import Remotes
 from data_plane.peer_monitor import IcmpEcho, PeerMonitor
 from data_plane.plane import DataPlane
+from engine.processes import read_boot_id
 from node_agent import machine
 from node_agent.addresses import split_port
 from node_agent.console_server import open_console
@@ -99,6 +100,7 @@ async def working(
     `tunnel`: what this node reports of the swarm's WireGuard tunnel, if there is one.
     """
     secrets = parts.runtime / "secrets"
+    runtime_was_empty = not secrets.exists()
     # This comes first, because secrets must never be written to a disk.
     ensure_tmpfs(secrets)
     described = OwnDescription(parts.inventory.description, identity, tunnel)
@@ -151,6 +153,7 @@ async def working(
                 reporter=reporter,
                 fetcher=fetcher,
                 kept_logs=kept_logs,
+                runtime_was_empty=runtime_was_empty,
             )
             meter = UsageMeter(lambda: worker.processes, parts.clock, passed_on=plane.passed_on)
             load = LoadMeter(lambda: worker.questioned, parts.engine, plane, parts.clock)
@@ -221,6 +224,7 @@ def _worker(
     reporter: Reporter,
     fetcher: ImageFetcher,
     kept_logs: KeptLogs,
+    runtime_was_empty: bool,
 ) -> Worker:
     """Build what runs the tasks, over this host's engine and network."""
     host = HostFacts(
@@ -229,6 +233,8 @@ def _worker(
         hostname=description.hostname,
         architecture=description.platform.architecture,
         socket=parts.socket,
+        boot_id=read_boot_id(),
+        runtime_was_empty=runtime_was_empty,
     )
     ports = WorkerPorts(
         engine=parts.engine,
