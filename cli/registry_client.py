@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from cli.errors import CliError
 from cluster.http.registry import (
+    Busy,
     Credentials,
     Document,
     NotInRegistry,
@@ -74,6 +75,8 @@ class RegistryClient:
         except Unreachable as gone:
             cure = "" if self._is_insecure else " (--insecure takes any certificate, or asks without TLS)"
             raise CliError(f"cannot ask the registry: {gone}{cure}") from gone
+        except Busy as busy:
+            raise CliError(f"the registry is temporarily unavailable: {busy}. Try again later") from busy
         except RegistryError as refused:
             raise CliError(f"the registry refused: {refused}; log in with `shoal login`") from refused
         return Manifest(document.digest, document.media_type, document.text)

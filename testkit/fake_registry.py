@@ -1,21 +1,29 @@
-"""A registry on loopback that causes the trouble which a test needs.
+"""An in-memory registry for fault injection: it can be busy, truncate responses, or serve invalid content.
 
-It can be busy, break off answers, require a token, redirect requests, or use any certificate.
+By default it demands what Docker Hub demands: TLS, a Bearer token with the right scope, following blob
+redirects to another host without that token, and paging through tag lists. Tests that need no faults use the
+real registry in `testkit.registry`.
 """
 
 import hashlib
 import json
+import os
 import ssl
+import tempfile
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any, NamedTuple
+from urllib.parse import parse_qs, urlsplit
+
+import pytest
 
 from testkit.certificates import Authority
 
 OCI = "application/vnd.oci.image"
+TAGS_PER_PAGE = 100
 
 
 class Asked(NamedTuple):
@@ -42,6 +50,10 @@ class FakeRegistry(ThreadingHTTPServer):
         self.host = f"127.0.0.1:{self.server_port}"
         self.url = f"http://{self.host}"
         self.content: dict[str, bytes] = {}
+        self.tags: list[str] = []
+        self.blob_store: FakeRegistry | None = None
+        """The server that blob downloads are redirected to. Without one, no token is required either."""
+        self.is_blob_store = False
         self.asked: list[Asked] = []
         self.trouble: Callable[[Asked], Trouble | None] = lambda _: None
         """Called with each request. Returns the trouble to answer with, or None for the right answer."""
@@ -71,10 +83,15 @@ class FakeRegistry(ThreadingHTTPServer):
 
     def keep(self, reference: str, manifest: bytes) -> str:
         self.content |= {f"app/manifests/{name}": manifest for name in (reference, _digest(manifest))}
+        self.tags.append(reference)
         return _digest(manifest)
 
     def count(self, method: str, path: str) -> int:
-        return sum(one.method == method and path in one.path for one in self.asked)
+        """Count the requests, without those that only lead to a token."""
+        asked = (
+            one for one in self.asked if self.blob_store is None or one.authorization.startswith("Bearer")
+        )
+        return sum(one.method == method and path in one.path for one in asked)
 
     def handle_error(self, *_: object) -> None:
         """Ignore clients that hang up."""
@@ -83,6 +100,7 @@ class FakeRegistry(ThreadingHTTPServer):
 class _Handler(BaseHTTPRequestHandler):
     server: FakeRegistry
     protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
 
     def _serve(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
@@ -90,6 +108,12 @@ class _Handler(BaseHTTPRequestHandler):
         self.server.asked.append(asked)
         if (trouble := self.server.trouble(asked)) is not None:
             self._say(trouble.status, trouble.body, trouble.fields)
+        elif self.server.is_blob_store and asked.authorization:
+            self._say(400, b"Only one auth mechanism allowed")
+        elif self.server.blob_store is not None and (response := self._enforce(asked, body)) is not None:
+            self._say(response.status, response.body, response.fields)
+        elif "/tags/list" in self.path:
+            self._list_tags()
         elif self.command == "POST":
             self._say(202, b"", {"Location": f"{self.path}1?state=a%2Fb"})
         elif self.command == "PUT":
@@ -101,6 +125,36 @@ class _Handler(BaseHTTPRequestHandler):
             self._say(404, b'{"errors": [{"code": "MANIFEST_UNKNOWN", "message": "manifest unknown"}]}')
         else:
             self._give(found)
+
+    def _enforce(self, asked: Asked, body: bytes) -> Trouble | None:
+        """Return a token, a challenge or a redirect, or None if the registry serves the request itself."""
+        assert self.server.blob_store is not None
+        url = urlsplit(self.path)
+        if url.path == "/token":
+            scope = parse_qs(body.decode() or url.query).get("scope", [""])[0]
+            if "push" in scope and not (asked.authorization or body):
+                scope = "repository:app:pull"
+            return Trouble(200, body=json.dumps({"token": f"for-{scope}"}).encode())
+        scope = "repository:app:pull" if self.command in ("GET", "HEAD") else "repository:app:pull,push"
+        scope = "" if url.path == "/v2/" else scope
+        if not asked.authorization.startswith(f"Bearer for-{scope}"):
+            challenge = f'Bearer realm="{self.server.url}/token",service="fake",scope="{scope}"'
+            error = b'{"errors": [{"code": "UNAUTHORIZED", "message": "authentication required"}]}'
+            return Trouble(401, {"WWW-Authenticate": challenge}, error)
+        key = url.path.removeprefix("/v2/")
+        if self.command == "GET" and "/blobs/" in key and key in self.server.content:
+            self.server.blob_store.content = self.server.content
+            self.server.blob_store.breaks_off = self.server.breaks_off
+            return Trouble(307, {"Location": f"{self.server.blob_store.url}{url.path}"})
+        return None
+
+    def _list_tags(self) -> None:
+        url = urlsplit(self.path)
+        last = parse_qs(url.query).get("last", [""])[0]
+        tags = sorted({tag for tag in self.server.tags if tag > last})
+        page = tags[:TAGS_PER_PAGE]
+        link = {"Link": f'<{url.path}?last={page[-1]}>; rel="next"'} if page != tags else {}
+        self._say(200, json.dumps({"name": "app", "tags": page or None}).encode(), link)
 
     def do_GET(self) -> None:
         self._serve()
@@ -143,17 +197,41 @@ def _digest(content: bytes) -> str:
 
 
 @contextmanager
-def fake_registry(certificates: Path | None = None) -> Iterator[FakeRegistry]:
-    """Run a registry until the block ends.
+def fake_registry() -> Iterator[FakeRegistry]:
+    """Run a registry with Docker Hub's demands, whose certificate this process trusts."""
+    with ExitStack() as stack:
+        home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        authority = Authority(home, name=home.name)
+        # In place of the system's bundle, which each client would take 40 ms to load.
+        # A second registry adds its CA to that of the first.
+        bundle = authority.home / "fake-registries.pem"
+        outer = Path(os.environ.get("SSL_CERT_FILE", ""))
+        others = outer.read_text() if outer.name == bundle.name else ""
+        bundle.write_text((authority.home / "ca.pem").read_text() + others)
+        stack.enter_context(pytest.MonkeyPatch.context()).setenv("SSL_CERT_FILE", str(bundle))
+        registry, store = (stack.enter_context(_serve(authority)) for _ in range(2))
+        registry.blob_store, store.is_blob_store = store, True
+        yield registry
 
-    With `certificates`, an empty folder, it only speaks TLS, and writes the certificate of its CA there as
-    ca.pem.
+
+@contextmanager
+def bare_registry(certificates: Path | None = None) -> Iterator[FakeRegistry]:
+    """Run a registry without tokens or redirects, for tests that script authentication or transport.
+
+    It uses plain HTTP. With `certificates`, an empty directory, it uses TLS with an untrusted CA, whose
+    certificate it writes there as ca.pem.
     """
+    with _serve(None if certificates is None else Authority(certificates)) as registry:
+        yield registry
+
+
+@contextmanager
+def _serve(authority: Authority | None) -> Iterator[FakeRegistry]:
     with FakeRegistry() as registry:
-        if certificates is not None:
-            Authority(certificates).issue("server")
+        if authority is not None:
+            authority.issue("server")
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-            context.load_cert_chain(certificates / "server.pem", certificates / "server-key.pem")
+            context.load_cert_chain(authority.home / "server.pem", authority.home / "server-key.pem")
             registry.socket = context.wrap_socket(registry.socket, server_side=True)
             registry.url = f"https://{registry.host}"
         thread = threading.Thread(target=registry.serve_forever, kwargs={"poll_interval": 0.02})

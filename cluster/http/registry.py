@@ -40,7 +40,7 @@ CERTIFICATES = Path("/etc/docker/certs.d")
 LARGEST_DOCUMENT = 16 << 20
 """Bytes of a manifest or a config. Registries take manifests of 4 MiB at most."""
 _TAGS_IN_A_PAGE = 1000
-_MOST_PAGES = 100
+_MOST_TAGS = 100_000
 _PIECE = 1 << 20
 _SILENCE = 60.0
 _TRIES = 5
@@ -198,15 +198,23 @@ class RegistryClient:
     def tags(self) -> list[str]:
         """Return all tags of the repository, in the registry's order. Most registries send them in pages."""
         url, tags = f"{self._url}/tags/list?n={_TAGS_IN_A_PAGE}", list[str]()
-        for _ in range(_MOST_PAGES):
+        # Registries choose their own page size: Quay's is 100 at most.
+        requested = set[str]()
+        while url not in requested and max(len(tags), len(requested)) <= _MOST_TAGS:
+            requested.add(url)
             page = self._read(url, {})
+            content = json_object(page.text)
+            if content is None:
+                raise RegistryError(f"{_shown(url)}: the response is not a tag list: {page.text[:40]!r}")
             # A repository whose last tag was removed has null.
-            tags += map(str, (json_object(page.text) or {}).get("tags") or ())
+            tags += map(str, content.get("tags") or ())
             following = _NEXT.search(page.headers.get("Link") or "")
             if following is None:
                 return tags
             url = urljoin(url, following[1])
-        raise RegistryError(f"{_shown(url)} has more than {_MOST_PAGES * _TAGS_IN_A_PAGE} tags")
+        if url in requested:
+            raise RegistryError(f"{_shown(url)}: the registry links to a page that it has already returned")
+        raise RegistryError(f"{_shown(url)} has more than {_MOST_TAGS} tags")
 
     def _read(self, url: str, headers: Mapping[str, str]) -> _Page:
         """Return a document. If the connection breaks, it is read again."""
@@ -344,7 +352,7 @@ class RegistryClient:
                 elif answer.status == 404:
                     raise NotInRegistry(_words(answer))
                 else:
-                    raise RegistryError(_words(answer))
+                    raise (_Denied if answer.status in (401, 403) else RegistryError)(_words(answer))
 
     def _answer(self, host: str, challenge: str) -> str:
         """Return the authorization for a host that requires one.
@@ -387,17 +395,21 @@ class RegistryClient:
                 answer = self._ask("POST", realm, form, urlencode(refresh).encode(), shown={})
             else:
                 answer = self._ask("GET", _with_query(realm, wanted), shown={urlsplit(realm).netloc: basic})
-        except RegistryError as refused:
-            raise RegistryError(f"unauthorized: {refused}") from refused
+        except _Denied as refused:
+            raise RegistryError(f"unauthorized: {str(refused).removeprefix('unauthorized: ')}") from refused
+        except RegistryError as failed:
+            # Not Unreachable, since the registry itself has responded and must not be retried without TLS.
+            kind = Busy if isinstance(failed, Busy) else RegistryError
+            raise kind(f"the token server failed: {failed}") from failed
         with answer:
             try:
                 content = json_object(answer.read(LARGEST_DOCUMENT)) or {}
             except (OSError, HTTPException) as broken:
-                raise RegistryError(f"unauthorized: {realm} broke off: {broken}") from broken
+                raise RegistryError(f"the token server failed: {realm} broke off: {broken}") from broken
         # Servers for OAuth 2 have the second name for it.
         token = content.get("token") or content.get("access_token")
         if not token:
-            raise RegistryError(f"unauthorized: {realm} gives no token")
+            raise RegistryError(f"the token server failed: {realm} returned no token")
         return str(token)
 
     def _open(
@@ -457,6 +469,10 @@ class RegistryClient:
                     f"certificate {file} cannot be used: {wrong.strerror or wrong}"
                 ) from wrong
         return context
+
+
+class _Denied(RegistryError):
+    """The server rejects the credentials, or they do not permit the request."""
 
 
 class _BrokenOff(Unreachable):
@@ -528,7 +544,10 @@ def _compare(url: str, wanted: str, digest: str) -> None:
 def _words(refused: HTTPResponse) -> str:
     """Return the registry's first error, as Docker shows it."""
     try:
-        [first, *_] = (json_object(refused.read(LARGEST_DOCUMENT)) or {})["errors"]
+        content = json_object(refused.read(LARGEST_DOCUMENT)) or {}
+        if "details" in content:  # Docker Hub's token server
+            return str(content["details"])
+        [first, *_] = content["errors"]
         return f"{str(first.get('code', '')).lower().replace('_', ' ')}: {first.get('message', '')}"
     except (ValueError, KeyError, TypeError, AttributeError, OSError, HTTPException):
         return f"{_shown(refused.url)}: {refused.status} {refused.reason}"

@@ -21,7 +21,7 @@ from cluster.http.registry import (
     Unreachable,
     Way,
 )
-from testkit.fake_registry import Asked, FakeRegistry, Trouble, fake_registry
+from testkit.fake_registry import Asked, FakeRegistry, Trouble, bare_registry, fake_registry
 
 ME = Credentials("me", "secret")
 BASIC = "Basic bWU6c2VjcmV0"
@@ -30,6 +30,12 @@ BASIC = "Basic bWU6c2VjcmV0"
 @pytest.fixture
 def registry() -> Iterator[FakeRegistry]:
     with fake_registry() as one:
+        yield one
+
+
+@pytest.fixture
+def bare() -> Iterator[FakeRegistry]:
+    with bare_registry() as one:
         yield one
 
 
@@ -131,31 +137,31 @@ def test_a_layer_that_breaks_off_goes_on_at_its_next_byte(
     assert digest
 
 
-def test_a_push_that_outlives_its_token_gets_another(registry: FakeRegistry, pauses: list[float]) -> None:
-    behind_a_token(registry, "/token", good_for=3)
-    pushing = client(registry, pauses, actions="pull,push")
+def test_a_push_that_outlives_its_token_gets_another(bare: FakeRegistry, pauses: list[float]) -> None:
+    behind_a_token(bare, "/token", good_for=3)
+    pushing = client(bare, pauses, actions="pull,push")
     for number in range(4):
         assert not pushing.has_blob(f"sha256:{number}")
         pushing.put_blob(f"sha256:{number}", 3, lambda: io.BytesIO(b"abc"))
     pushing.put_manifest("1", Document("x", b"{}"))
-    uploads = [asked for asked in registry.asked if asked.method == "PUT" and "uploads" in asked.path]
+    uploads = [asked for asked in bare.asked if asked.method == "PUT" and "uploads" in asked.path]
     assert uploads[0].path.endswith("uploads/1?state=a%2Fb&digest=sha256%3A0")
-    assert registry.content["app/blobs/uploads/1"] == b"abc"
+    assert bare.content["app/blobs/uploads/1"] == b"abc"
 
 
 # -- where it leads ------------------------------------------------------------------------------------------
-def test_a_token_address_may_have_a_query(registry: FakeRegistry, pauses: list[float]) -> None:
-    registry.has("1", b"")
-    behind_a_token(registry, f"{registry.url}/token?account=x")
-    client(registry, pauses).manifest("1")
-    [asked] = [one for one in registry.asked if "token" in one.path]
+def test_a_token_address_may_have_a_query(bare: FakeRegistry, pauses: list[float]) -> None:
+    bare.has("1", b"")
+    behind_a_token(bare, f"{bare.url}/token?account=x")
+    client(bare, pauses).manifest("1")
+    [asked] = [one for one in bare.asked if "token" in one.path]
     assert (asked.path, asked.authorization) == (
         "/token?account=x&service=s&scope=repository%3Aapp%3Apull",
         BASIC,
     )
-    behind_a_token(registry, "/token", scope="repository:other/app:pull")
-    client(registry, pauses).manifest("1")
-    assert registry.asked[-2].path == "/token?service=s&scope=repository%3Aother%2Fapp%3Apull"
+    behind_a_token(bare, "/token", scope="repository:other/app:pull")
+    client(bare, pauses).manifest("1")
+    assert bare.asked[-2].path == "/token?service=s&scope=repository%3Aother%2Fapp%3Apull"
 
 
 @pytest.mark.parametrize(
@@ -167,58 +173,56 @@ def test_a_token_address_may_have_a_query(registry: FakeRegistry, pauses: list[f
     ],
 )
 def test_a_registry_may_offer_several_ways_to_say_who_one_is(
-    registry: FakeRegistry, pauses: list[float], challenge: str
+    bare: FakeRegistry, pauses: list[float], challenge: str
 ) -> None:
-    registry.has("1", b"")
+    bare.has("1", b"")
 
     def check(asked: Asked) -> Trouble | None:
         if "token" in asked.path:
             return Trouble(200, body=b'{"token": "t"}')
         return None if asked.authorization else Trouble(401, {"WWW-Authenticate": challenge})
 
-    registry.trouble = check
-    client(registry, pauses).manifest("1")
-    assert registry.asked[-1].authorization == (BASIC if "oken" not in challenge else "Bearer t")
+    bare.trouble = check
+    client(bare, pauses).manifest("1")
+    assert bare.asked[-1].authorization == (BASIC if "oken" not in challenge else "Bearer t")
 
 
 def test_an_identity_token_is_exchanged_and_a_registry_token_shown(
-    registry: FakeRegistry, pauses: list[float]
+    bare: FakeRegistry, pauses: list[float]
 ) -> None:
-    registry.has("1", b"")
-    behind_a_token(registry, "/token")
-    client(registry, pauses, Credentials(identity_token="i")).manifest("1")
-    assert [one.method for one in registry.asked if "token" in one.path] == ["POST"]
-    client(registry, pauses, Credentials(registry_token="t1")).manifest("1")
-    assert registry.asked[-1].authorization == "Bearer t1"
-    assert sum("token" in one.path for one in registry.asked) == 1
+    bare.has("1", b"")
+    behind_a_token(bare, "/token")
+    client(bare, pauses, Credentials(identity_token="i")).manifest("1")
+    assert [one.method for one in bare.asked if "token" in one.path] == ["POST"]
+    client(bare, pauses, Credentials(registry_token="t1")).manifest("1")
+    assert bare.asked[-1].authorization == "Bearer t1"
+    assert sum("token" in one.path for one in bare.asked) == 1
 
 
 def test_a_redirect_on_the_registry_keeps_the_token_and_one_to_another_host_does_not(
-    registry: FakeRegistry, pauses: list[float]
+    bare: FakeRegistry, pauses: list[float]
 ) -> None:
-    digest = registry.has("1", b"")
-    with fake_registry() as other:
-        other.content = dict(registry.content)
-        behind_a_token(registry, "/token")
-        check = registry.trouble
+    digest = bare.has("1", b"")
+    with bare_registry() as other:
+        other.content = dict(bare.content)
+        behind_a_token(bare, "/token")
+        check = bare.trouble
         for place, asked in (
-            (f"/v2/app/manifests/{digest}", registry.asked),
+            (f"/v2/app/manifests/{digest}", bare.asked),
             (f"{other.url}/v2/app/manifests/1", other.asked),
         ):
             moved = Trouble(307, {"Location": place})
-            registry.trouble = lambda one, moved=moved: (
-                check(one) or (moved if one.path.endswith("/1") else None)
-            )
-            assert client(registry, pauses).manifest("1").digest == digest
-            assert bool(asked[-1].authorization) == (asked is registry.asked)
+            bare.trouble = lambda one, moved=moved: check(one) or (moved if one.path.endswith("/1") else None)
+            assert client(bare, pauses).manifest("1").digest == digest
+            assert bool(asked[-1].authorization) == (asked is bare.asked)
         moved = Trouble(202, {"Location": f"{other.url}/upload"})
-        registry.trouble = lambda one: check(one) or (moved if one.method == "POST" else None)
-        client(registry, pauses).put_blob("sha256:1", 1, lambda: io.BytesIO(b"x"))
+        bare.trouble = lambda one: check(one) or (moved if one.method == "POST" else None)
+        client(bare, pauses).put_blob("sha256:1", 1, lambda: io.BytesIO(b"x"))
         assert (other.asked[-1].method, other.asked[-1].authorization) == ("PUT", "")
         other.trouble = lambda _: Trouble(401, {"WWW-Authenticate": "Basic realm=x"})
-        registry.trouble = lambda one: Trouble(302, {"Location": f"{other.url}/x"})
+        bare.trouble = lambda one: Trouble(302, {"Location": f"{other.url}/x"})
         with pytest.raises(RegistryError, match="no basic auth credentials"):
-            client(registry, pauses).manifest("1")
+            client(bare, pauses).manifest("1")
         assert not any(one.authorization for one in other.asked)
 
 
@@ -286,21 +290,21 @@ def test_a_proxy_is_asked_for_the_hosts_for_which_docker_asks_it() -> None:
 
 
 def test_a_proxy_of_the_environment_is_asked(
-    registry: FakeRegistry, pauses: list[float], monkeypatch: pytest.MonkeyPatch
+    bare: FakeRegistry, pauses: list[float], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("http_proxy", registry.url)
-    digest = registry.has("1", b"")
-    registry.content["app/manifests/1"] = registry.content[f"app/manifests/{digest}"]
+    monkeypatch.setenv("http_proxy", bare.url)
+    digest = bare.has("1", b"")
+    bare.content["app/manifests/1"] = bare.content[f"app/manifests/{digest}"]
     with pytest.raises(NotInRegistry):
         RegistryClient(Way("http://far.example"), "app", ME, pause=pauses.append).manifest("1")
-    assert registry.asked[-1].path == "http://far.example/v2/app/manifests/1"
+    assert bare.asked[-1].path == "http://far.example/v2/app/manifests/1"
 
 
 # -- certificates --------------------------------------------------------------------------------------------
 def test_a_certificate_counts_if_any_does_or_if_its_authority_is_in_the_folder(
     tmp_path: Path, pauses: list[float]
 ) -> None:
-    with fake_registry(tmp_path) as registry:
+    with bare_registry(tmp_path) as registry:
         registry.has("1", b"")
         with pytest.raises(Unreachable, match="CERTIFICATE_VERIFY_FAILED"):
             client(registry, pauses).manifest("1")
@@ -327,3 +331,39 @@ def test_tags_come_in_pages_and_those_of_an_empty_repository_are_none(
     assert client(registry, pauses).tags() == ["a", "b", "c"]
     registry.trouble = lambda _: Trouble(200, body=b'{"name": "app", "tags": null}')
     assert client(registry, pauses).tags() == []
+
+
+def test_small_pages_do_not_lower_the_tag_limit(bare: FakeRegistry) -> None:
+    bare.tags = [f"1.0.{number}" for number in range(10_050)]
+    assert client(bare, []).tags() == sorted(bare.tags)
+
+
+@pytest.mark.parametrize(
+    ("page", "message"),
+    [
+        (Trouble(200, {"Link": '<list?last=a>; rel="next"'}, b'{"tags": []}'), "already returned"),
+        (Trouble(200, body=b"<html>Sign in</html>"), "not a tag list"),
+    ],
+)
+def test_an_invalid_tag_list_is_an_error(bare: FakeRegistry, page: Trouble, message: str) -> None:
+    bare.trouble = lambda _: page
+    with pytest.raises(RegistryError, match=message):
+        client(bare, []).tags()
+
+
+@pytest.mark.parametrize(
+    ("response", "kind", "message"),
+    [
+        (Trouble(429), Busy, "^the token server failed: .* 429"),
+        (Trouble(503), Busy, "^the token server failed: .* 503"),
+        (Trouble(404), RegistryError, "^the token server failed: .* 404"),
+        (Trouble(401, body=b'{"details": "wrong password"}'), RegistryError, "^unauthorized: wrong password"),
+    ],
+)
+def test_only_rejected_credentials_are_reported_as_unauthorized(
+    registry: FakeRegistry, response: Trouble, kind: type[Exception], message: str
+) -> None:
+    registry.trouble = lambda asked: response if asked.path.startswith("/token") else None
+    with pytest.raises(RegistryError, match=message) as raised:
+        client(registry, []).tags()
+    assert raised.type is kind

@@ -14,7 +14,7 @@ from containerd_node.engine.registry_ways import (
     refusal_of,
     ways_to,
 )
-from testkit.fake_registry import FakeRegistry, Trouble, fake_registry
+from testkit.fake_registry import FakeRegistry, Trouble, bare_registry
 from worker.ports import EngineError
 
 SETTINGS = RegistrySettings(
@@ -95,7 +95,7 @@ async def greet(name: str, *urls: str) -> None:
 
 
 async def test_a_password_does_not_go_in_the_clear_where_tls_answers(tmp_path: Path) -> None:
-    with fake_registry(tmp_path) as safe, fake_registry() as clear:
+    with bare_registry(tmp_path) as safe, bare_registry() as clear:
         safe.trouble = lambda asked: Trouble(401, {"WWW-Authenticate": "Basic realm=x"})
         with pytest.raises(EngineError, match="401"):
             await greet(safe.host, safe.url, f"http://{safe.host}")
@@ -107,7 +107,7 @@ async def test_a_password_does_not_go_in_the_clear_where_tls_answers(tmp_path: P
 async def test_credentials_are_the_registrys_and_not_its_mirrors(tmp_path: Path) -> None:
     """Also if the mirror's name has the registry's in it."""
     basic = Trouble(401, {"WWW-Authenticate": "Basic realm=x"})
-    with fake_registry() as mirror, fake_registry() as own:
+    with bare_registry() as mirror, bare_registry() as own:
         for one in (mirror, own):
             one.trouble = lambda asked: None if asked.authorization else basic
         await greet(own.host, f"{mirror.url}/{own.host}", own.url)
@@ -125,7 +125,7 @@ async def test_a_busy_registry_is_waited_for_once_its_mirrors_have_failed() -> N
         left = list(troubles)
         registry.trouble = lambda _: left.pop(0) if left else None
 
-    with fake_registry() as mirror, fake_registry() as own:
+    with bare_registry() as mirror, bare_registry() as own:
         busy(mirror, [Trouble(404)])
         busy(own, [Trouble(503)])
         await first_that_answers(
