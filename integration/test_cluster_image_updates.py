@@ -26,8 +26,11 @@ def test_a_new_version_comes_and_stays(cluster: Cluster, manager: Daemon, tidy: 
     hosts = {daemon.name: daemon.host for daemon in (manager, cluster.leader())}
     with serve_registry([*hosts.values()], tmp_path / "registry") as registry:
         old, new = f"{registry}/web:1.0", f"{registry}/web:1.2"
-        for version in ("0.9", "1.0", "1.2"):
-            push(manager.host, saved_image(tmp_path, "web", {"Env": ["PATH=/bin"]}), f"web:{version}")
+        for version in ("1.0", "1.2", "2.0"):
+            image = saved_image(tmp_path, "web", {"Env": ["PATH=/bin"]}, created="2026-05-01T00:00:00Z")
+            push(manager.host, image, f"web:{version}")
+        push(manager.host, saved_image(tmp_path, "web", {}), "web:1.3", platforms=("linux/s390x",))
+        push(manager.host, saved_image(tmp_path, "web", {}, created="2021-05-01T00:00:00Z"), "web:1.20")
         file = tmp_path / "stack.yml"
         file.write_text(STACK.format(image=old))
         deploy = ("stack", "deploy", "--detach=true", "-c", str(file), "shop")
@@ -39,4 +42,7 @@ def test_a_new_version_comes_and_stays(cluster: Cluster, manager: Daemon, tidy: 
             manager.shoal("swarm", "update", "--auto-update-at", "off")
         manager.docker(*deploy)
         wait_until(lambda: manager.runs_image("shop_web", new), what="a task has replaced the old one")
+        why = manager.shoal("service", "why", "shop_web")
+        assert "web:1.20 was built on 2021-05-01, long before the current image" in why
+        assert "web:2.0 is newer; --auto-update major would update to it" in why
         manager.docker("stack", "rm", "shop")

@@ -73,7 +73,7 @@ from docker_api.teams.sessions import Sessions
 from engine.docker.commands import Commands
 from engine.docker.link import EngineLink
 from engine.docker.volumes import DockerVolumes
-from manager.image_updates.keeper import Registries
+from manager.image_updates.selection import Registries
 from node_agent import logs, machine
 from node_agent.config import Config, exposed, parse_host
 from node_agent.docker_socket.keeper import Keeper

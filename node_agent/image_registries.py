@@ -6,29 +6,32 @@ itself, and uses the mirrors and insecure registries that the engine knows.
 
 import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from datetime import datetime
 from typing import TypeVar
 
 import msgspec
 
-from cluster.api.errors import Unavailable
-from cluster.api.specs import Platform
-from cluster.http.registry import RegistryClient, RegistryError, json_object, platforms_of
+from cluster.api.errors import NotFound, Unavailable
+from cluster.api.specs import SECOND, Platform
+from cluster.http.registry import NotInRegistry, RegistryClient, RegistryError, json_object, platforms_of
 from containerd_node.engine.references import digest_in, full_name
 from containerd_node.engine.registry_ways import (
     RegistrySettings,
+    Ways,
     credentials_in,
     first_that_answers,
     in_thread,
     ways_of,
 )
 from engine.docker.link import EngineLink
+from manager.image_updates.selection import ImageInfo
 from worker.ports import EngineError
 
 T = TypeVar("T")
 
 
 class ImageRegistries:
-    """Implements `manager.image_updates.keeper.Registries`."""
+    """Implements `manager.image_updates.selection.Registries`."""
 
     def __init__(self, engine: EngineLink, options: Mapping[str, object]) -> None:
         """`options`: the engine's, as the configuration has them. A running dockerd may have more."""
@@ -36,7 +39,8 @@ class ImageRegistries:
         self._settings = msgspec.convert(options, RegistrySettings)
 
     async def tags(self, repository: str, auth: str) -> Sequence[str]:
-        return await self._ask(repository, auth, lambda client: in_thread(client.tags))
+        # A pull-through cache lists only the tags that it holds.
+        return await self._ask(repository, auth, lambda client: in_thread(client.tags), Ways.without_mirrors)
 
     async def digest(self, image: str, auth: str) -> str:
         # A full name always has a tag.
@@ -46,32 +50,28 @@ class ImageRegistries:
             # Some registries only answer a GET, which Docker Hub counts as a pull.
             return await in_thread(client.resolve, tag) or (await in_thread(client.manifest, tag)).digest
 
-        return await self._ask(image, auth, look)
+        # A mirror may still have an earlier push of the tag.
+        return await self._ask(image, auth, look, Ways.with_mirrors_last)
 
-    async def platforms(self, image: str, auth: str) -> tuple[Platform, ...]:
-        async def look(client: RegistryClient) -> tuple[Platform, ...]:
-            manifest = json.loads((await in_thread(client.manifest, digest_in(image))).text)
-            config = None
-            if "manifests" not in manifest:
-                config = json_object(await in_thread(client.config, manifest["config"]["digest"]))
-            platforms = []
-            for platform in platforms_of(manifest, config or {}):
-                # Attestations about a build are listed like images.
-                if platform.get("os") != "unknown":
-                    platforms.append(_platform(platform.get("architecture", ""), platform.get("os", "")))
-            return tuple(platforms)
+    async def inspect(self, image: str, auth: str) -> ImageInfo:
+        return await self._ask(image, auth, lambda client: in_thread(_inspect, client, digest_in(image)))
 
-        return await self._ask(image, auth, look)
-
-    async def _ask(self, image: str, auth: str, ask: Callable[[RegistryClient], Awaitable[T]]) -> T:
-        """Ask the registry of an image, or a mirror. Raises Unavailable with the reason."""
+    async def _ask(
+        self,
+        image: str,
+        auth: str,
+        ask: Callable[[RegistryClient], Awaitable[T]],
+        choose: Callable[[Ways], Ways] = lambda ways: ways,
+    ) -> T:
+        """Query the registry of an image, or a mirror. Raises NotFound or Unavailable with the reason."""
         name = full_name(image)
         try:
-            ways = await ways_of(name, await self._known_settings())
+            ways = choose(await ways_of(name, await self._known_settings()))
             return await first_that_answers(name, ways, credentials_in(auth), ask)
         except (EngineError, RegistryError) as refused:
-            raise Unavailable(str(refused)) from refused
-        except (ValueError, KeyError, TypeError) as broken:
+            kind = NotFound if isinstance(refused.__cause__, NotInRegistry) else Unavailable
+            raise kind(str(refused)) from refused
+        except (ValueError, KeyError, TypeError, AttributeError) as broken:
             raise Unavailable(f"the registry's answer about {image} cannot be read") from broken
 
     async def _known_settings(self) -> RegistrySettings:
@@ -87,6 +87,28 @@ class ImageRegistries:
         )
 
 
-def _platform(architecture: str, system: str) -> Platform:
-    """Return a platform for the scheduler. Like Docker's client, it leaves out which ARM it is."""
-    return Platform(architecture="" if architecture == "arm" else architecture, os=system)
+def _inspect(client: RegistryClient, digest: str) -> ImageInfo:
+    """Fetch the platforms and the build time of an image."""
+    top = manifest = json.loads(client.manifest(digest).text)
+    if "manifests" in top:
+        # Build attestations are listed like images. All platforms are built at about the same time.
+        images = [one for one in top["manifests"] or () if one.get("platform", {}).get("os") != "unknown"]
+        if not images:
+            return ImageInfo((Platform(architecture="unknown", os="unknown"),))
+        manifest = json.loads(client.manifest(images[0]["digest"]).text)
+    config = json_object(client.config(manifest["config"]["digest"])) if "config" in manifest else None
+    platforms = (
+        Platform(architecture=one.get("architecture", ""), os=one.get("os", ""))
+        for one in platforms_of(top, config or {})
+    )
+    return ImageInfo(tuple(platforms), _build_time(config or {}))
+
+
+def _build_time(config: Mapping[str, object]) -> int:
+    """Return an image's build time in ns since 1970, or 0 if it is unknown."""
+    try:
+        created = datetime.fromisoformat(str(config.get("created")))
+    except ValueError:
+        return 0
+    # Reproducible builds use a fixed date from before Docker existed, such as 1970 or 1980.
+    return int(created.timestamp()) * SECOND if created.year >= 2013 else 0

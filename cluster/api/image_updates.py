@@ -69,3 +69,7 @@ class ImageUpdates(Value, frozen=True, kw_only=True):
     """Why the last look failed."""
     failing_since: int = 0
     """The time of the first of these looks in a row."""
+    skipped: str = ""
+    """Why the last check skipped a version that the policy allows, such as for a missing platform."""
+    outside_policy: str = ""
+    """A newer image that the policy does not allow, without its digest."""

@@ -70,8 +70,12 @@ class Ways(NamedTuple):
         )
 
     def without_mirrors(self) -> "Ways":
-        """Return the ways for uploads, which mirrors do not accept."""
+        """Return the ways for uploads and tag lists, which only the registry itself can serve."""
         return self._replace(ways=self.ways[-1:]) if self.registry == HUB else self
+
+    def with_mirrors_last(self) -> "Ways":
+        """Return the ways for resolving a tag, for which a mirror is only a fallback."""
+        return self._replace(ways=(self.ways[-1], *self.ways[:-1])) if self.registry == HUB else self
 
 
 def addresses_of(host: str) -> Sequence[str]:
@@ -219,7 +223,8 @@ async def first_that_answers(
                 return await ask(client)
             except RegistryError as refused:
                 errors.append(refused)
-        raise refusal_of(errors)
+        # The cause is the most telling error: a busy registry may still have the image.
+        raise refusal_of(errors) from next((one for one in errors if isinstance(one, Busy)), errors[-1])
     finally:
         given_up.set()
 

@@ -158,6 +158,7 @@ def service(
 def _image_updates(memory: ImageUpdates) -> Json:
     """Return what automatic updates of a service have found and done."""
     shown = {"Asked": memory.asked, "Newer": memory.newer, "Failed": memory.failed, "Error": memory.fault}
+    shown |= {"Skipped": memory.skipped, "OutsidePolicy": memory.outside_policy}
     shown = {member: value for member, value in shown.items() if value}
     if not memory.looked_at:
         return shown

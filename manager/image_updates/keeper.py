@@ -6,20 +6,18 @@ fails.
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Generic, Protocol, TypeVar
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
 
 from cluster.aio.clock import Clock
 from cluster.aio.rounds import Rounds
 from cluster.api.changes import Change
 from cluster.api.errors import ShoalError, Unavailable
 from cluster.api.ids import DrawId, Id
-from cluster.api.image_updates import ImageUpdates, policy_of
-from cluster.api.images import name_of, split_tag
+from cluster.api.images import name_of
 from cluster.api.objects import Service
-from cluster.api.specs import Platform
 from manager.image_updates import plan
-from manager.image_updates.versions import is_version, newest
+from manager.image_updates.selection import ImageSelector, Registries, placement_platforms, required_platforms
 from manager.loops.commit import commit
 from manager.loops.leader_loop import Proposal
 from manager.store.image_versions import image_of
@@ -28,7 +26,6 @@ from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 LOOK_EVERY = 5.0
 """Seconds between two looks for services that are due."""
@@ -36,21 +33,8 @@ ASKED_AT_ONCE = 8
 """Services for which registries are asked at the same time."""
 AGAIN = 600.0
 """Seconds until a registry is asked again after an error."""
-
-
-class Registries(Protocol):
-    """Asks image registries. `auth`: the credentials, as X-Registry-Auth has them.
-
-    All methods raise ShoalError with the registry's reason.
-    """
-
-    async def tags(self, repository: str, auth: str) -> Sequence[str]: ...
-
-    async def digest(self, image: str, auth: str) -> str: ...
-
-    async def platforms(self, image: str, auth: str) -> tuple[Platform, ...]:
-        """Return the platforms that the image is for; none if it does not say."""
-        ...
+LOOKUP_TIMEOUT = 600.0
+"""Seconds for all registry requests about one service."""
 
 
 OpenRegistries = Callable[[], Awaitable[Registries]]
@@ -60,27 +44,6 @@ OpenRegistries = Callable[[], Awaitable[Registries]]
 async def no_registries() -> Registries:
     """For managers without an engine, as in simulations."""
     raise Unavailable("this manager cannot ask registries")
-
-
-class _Answers(Generic[T]):
-    """Answers of registries, so that each question is asked once for all services that are due together."""
-
-    def __init__(self, ask: Callable[[str, str], Awaitable[T]]) -> None:
-        self._ask = ask
-        self._known: dict[tuple[str, str], T] = {}
-        self._turns: dict[tuple[str, str], asyncio.Lock] = {}
-
-    async def of(self, name: str, auth: str) -> T:
-        """Return the answer about an image or repository. An error is not remembered."""
-        question = (name, auth)
-        async with self._turns.setdefault(question, asyncio.Lock()):
-            if question not in self._known:
-                self._known[question] = await self._ask(name, auth)
-            return self._known[question]
-
-    def forget(self) -> None:
-        self._known.clear()
-        self._turns.clear()
 
 
 class ImageUpdater:
@@ -93,15 +56,13 @@ class ImageUpdater:
         self._store = store
         self._proposer = proposer
         self._open = open_
-        self._opened: Registries | None = None
+        self._opened: ImageSelector | None = None
         self._clock = clock
         self._draw_id = draw_id
         self._busy: set[Id] = set()
         """Services that are being looked up or updated."""
         self._failed: dict[Id, tuple[tuple[str, str], float]] = {}
         """Failed questions: the image and the credentials, and when to ask again."""
-        self._tags = _Answers(self._ask_tags)
-        self._digests = _Answers(self._ask_digest)
 
     async def run(self) -> None:
         self._busy.clear()
@@ -115,9 +76,8 @@ class ImageUpdater:
         """Start a task for each service that is due."""
         now, wall, at = self._store.snapshot, self._clock.wall(), self._clock.monotonic()
         # All that were due together have their answers. Later questions may have others.
-        if not self._busy:
-            self._tags.forget()
-            self._digests.forget()
+        if not self._busy and self._opened is not None:
+            self._opened.expire()
         # These first: with a short schedule, a service is always due for another look.
         for service in plan.to_update(now, wall):
             if service.id not in self._busy:
@@ -134,7 +94,9 @@ class ImageUpdater:
     async def _look(self, service: Service) -> None:
         """Ask a service's registry for a newer version, and store the answer."""
         try:
-            newest_image = await self._newest(service)
+            required = required_platforms(self._store.snapshot, service)
+            async with self._deadline():
+                selection = await (await self._selector()).select(service, required)
         except ShoalError as refused:
             fault = str(refused)
             log.info("no new version for %s is known: %s", service.spec.name, fault)
@@ -145,44 +107,25 @@ class ImageUpdater:
         else:
             self._failed.pop(service.id, None)
             await self._store_if_possible(
-                lambda now: plan.looked(now, service, newest_image, self._clock.wall())
+                lambda now: plan.looked(now, service, selection, self._clock.wall())
             )
         finally:
             self._busy.discard(service.id)
 
-    async def _newest(self, service: Service) -> str:
-        """Return the newest image that the service's policy allows, with its digest."""
-        policy = policy_of(service.extensions.auto_update)
-        assert policy is not None
-        repository, tag = plan.repository_and_tag(service)
-        failed = (service.image_updates or ImageUpdates()).failed
-        chosen = tag
-        if is_version(tag, policy.follows):
-            tags = await self._tags.of(repository, service.registry_auth)
-            failed_tag = ""
-            if name_of(failed).startswith(f"{repository}:"):
-                failed_tag = split_tag(failed)[1]
-            chosen = newest(tag, tags, policy.follows, failed_tag)
-        image = await self._pinned(repository, chosen, service)
-        # The failed version is the newest one, but the present one may have been pushed again.
-        if image == failed and chosen != tag:
-            return await self._pinned(repository, tag, service)
-        return image
-
-    async def _pinned(self, repository: str, tag: str, service: Service) -> str:
-        image = f"{repository}:{tag}"
-        return f"{image}@{await self._digests.of(image, service.registry_auth)}"
-
-    async def _registries(self) -> Registries:
+    async def _selector(self) -> ImageSelector:
         if self._opened is None:
-            self._opened = await self._open()
+            registries = await self._open()
+            self._opened = self._opened or ImageSelector(registries)
         return self._opened
 
-    async def _ask_tags(self, repository: str, auth: str) -> Sequence[str]:
-        return await (await self._registries()).tags(repository, auth)
-
-    async def _ask_digest(self, image: str, auth: str) -> str:
-        return await (await self._registries()).digest(image, auth)
+    @asynccontextmanager
+    async def _deadline(self) -> AsyncIterator[None]:
+        """Limit the requests for one service, so that a slow registry does not block the others."""
+        try:
+            async with self._clock.limit(LOOKUP_TIMEOUT):
+                yield
+        except TimeoutError as late:
+            raise Unavailable(f"the registry did not respond within {LOOKUP_TIMEOUT:.0f} s") from late
 
     # -- updating --------------------------------------------------------------------------------------------
     async def _update(self, service: Service) -> None:
@@ -190,7 +133,9 @@ class ImageUpdater:
         assert service.image_updates is not None
         image = service.image_updates.newer
         try:
-            platforms = await (await self._registries()).platforms(image, service.registry_auth)
+            async with self._deadline():
+                info = await (await self._selector()).inspect(image, service.registry_auth)
+            platforms = placement_platforms(info)
             await self._commit(lambda now: plan.updated(now, service.id, image, platforms, self._draw_id()))
             log.info("service %s is updated to %s", service.spec.name, image)
         except ShoalError as refused:

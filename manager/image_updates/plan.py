@@ -14,15 +14,16 @@ from msgspec.structs import replace
 
 from cluster.api.changes import Change, Put
 from cluster.api.commands import UpdateService
-from cluster.api.features import AUTO_UPDATES
+from cluster.api.features import AUTO_UPDATES, UPDATE_HINTS
 from cluster.api.ids import Id
 from cluster.api.image_updates import AUTO_UPDATE_AT, DAILY_AT_FOUR, DIGEST, ImageUpdates, policy_of
-from cluster.api.images import name_of, split_tag
+from cluster.api.images import name_of
 from cluster.api.objects import Service
 from cluster.api.specs import SECOND, Platform
 from cluster.api.states import UpdateState
 from manager.controlapi.control import admit
 from manager.controlapi.deeds import deed
+from manager.image_updates.selection import Selection
 from manager.runs.due import Times, times_of
 from manager.store.image_versions import image_of, is_chosen_by_swarm, with_image
 from manager.store.snapshot import Snapshot
@@ -33,6 +34,8 @@ WINDOW = 3600 * SECOND
 """Nanoseconds after its time in which an update may begin."""
 AT_ONCE = 4
 """Services that are updated at the same time, as all of them may need the same disks and registry."""
+SLOW_AFTER = 600 * SECOND
+"""Nanoseconds after which an update no longer counts for AT_ONCE, so that it cannot block the others."""
 _MOVING = (UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED)
 _ENDED = (None, UpdateState.COMPLETED, UpdateState.ROLLBACK_COMPLETED)
 
@@ -62,12 +65,12 @@ def due(now: Snapshot, at: int) -> Iterator[Service]:
             not_due_from = looked_at
 
 
-def looked(now: Snapshot, before: Service, newest: str, at: int) -> Sequence[Change]:
+def looked(now: Snapshot, before: Service, selection: Selection, at: int) -> Sequence[Change]:
     """Store the newest version that a registry has. `before`: the service for which it was asked."""
     service = now.services.get(before.id)
     if service is None or not _asks_the_same(service, before):
         return ()
-    memory = service.image_updates or ImageUpdates()
+    memory, newest = service.image_updates or ImageUpdates(), selection.image
     is_newer = newest not in (image_of(service.spec), memory.failed) and not _is_as_named(service, newest)
     after = replace(
         memory,
@@ -77,6 +80,8 @@ def looked(now: Snapshot, before: Service, newest: str, at: int) -> Sequence[Cha
         fault="",
         failing_since=0,
     )
+    if now.feature_level >= UPDATE_HINTS.level:
+        after = replace(after, skipped=selection.skipped, outside_policy=selection.outside_policy)
     return (Put(object=replace(service, image_updates=after, history=()), base=service.version),)
 
 
@@ -136,7 +141,8 @@ def to_update(now: Snapshot, at: int) -> Sequence[Service]:
             continue
         state = None if status is None else status.state
         # Updates that users have begun do not hold up the others.
-        moving += state in _MOVING and is_chosen_by_swarm(service)
+        is_recent = at - service.update_started_at < SLOW_AFTER
+        moving += state in _MOVING and is_chosen_by_swarm(service) and is_recent
         policy = policy_of(service.extensions.auto_update)
         is_open = memory.newer and memory.open_until >= at
         if is_open and state in _ENDED and policy is not None and not policy.only_tells:
@@ -164,6 +170,8 @@ def updated(
         looked_at=memory.looked_at,
         asked=memory.asked or former,
         failed=memory.failed if is_same_tag else "",
+        skipped=memory.skipped,
+        outside_policy=memory.outside_policy,
     )
     changes = list[Change]()
     for change in admit(now, command).changes:
@@ -183,9 +191,3 @@ def refused(now: Snapshot, service_id: Id, reason: str) -> Sequence[Change]:
         return ()
     after = replace(service.image_updates, open_until=0, fault=reason)
     return (Put(object=replace(service, image_updates=after, history=()), base=service.version),)
-
-
-def repository_and_tag(service: Service) -> tuple[str, str]:
-    """Return what is asked for in the registry. An image without a tag has Docker's default one."""
-    repository, tag = split_tag(image_of(service.spec))
-    return repository, tag or "latest"

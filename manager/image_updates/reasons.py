@@ -4,10 +4,11 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 
 from cluster.api.image_updates import AUTO_UPDATE_AT, DAILY_AT_FOUR, ImageUpdates, policy_of
-from cluster.api.images import name_of
+from cluster.api.images import name_of, split_tag
 from cluster.api.objects import Service
 from cluster.api.specs import SECOND
 from manager.image_updates.plan import times
+from manager.image_updates.versions import required_policy
 from manager.runs.due import zone, zone_in
 from manager.store.image_versions import image_of
 from manager.store.snapshot import Snapshot
@@ -35,7 +36,24 @@ def reasons(now: Snapshot, service: Service, at: int) -> Iterator[str]:
             following = f"it follows {_next_time(now, at)}; to have it now"
         yield f"image: {newer_version(service)}; {following}: {command_for(service)}"
     elif memory.looked_at:
-        yield f"image: {name_of(image)} is the newest for {option}; the next look is {_next_time(now, at)}"
+        newest = "the newest usable version" if memory.skipped else "the newest"
+        yield f"image: {name_of(image)} is {newest} for {option}; the next check is {_next_time(now, at)}"
+    if memory.skipped:
+        yield f"image: {option} skipped a version: {memory.skipped}"
+    if memory.outside_policy:
+        yield f"image: {_describe_outside_policy(service, memory.outside_policy)}"
+
+
+def _describe_outside_policy(service: Service, newer: str) -> str:
+    """Describe a newer version that the policy excludes, and the policy that would allow it."""
+    container = service.spec.task_template.container
+    policy = required_policy(split_tag(container.image)[1], split_tag(newer)[1])
+    if not policy:
+        return f"{newer} is newer, but is a different variant, which automatic updates never switch to"
+    text = f"{newer} is newer; --auto-update {policy} would update to it"
+    if policy == "major" and any(mount.type == "volume" and mount.source for mount in container.mounts):
+        return f"{text}, but is not allowed with a volume. Read its upgrade notes and update manually"
+    return text
 
 
 def newer_version(service: Service) -> str:

@@ -74,8 +74,9 @@ def remembered(before: Service, after: Service) -> ImageUpdates | None:
     if image != left:
         return ImageUpdates(failed=_failed(memory, left, image))
     if after.extensions.auto_update != before.extensions.auto_update:
-        return replace(memory, looked_at=0, newer="", open_until=0)
-    return memory
+        return replace(memory, looked_at=0, newer="", open_until=0, skipped="", outside_policy="")
+    # The update may bring new credentials, so a failed check is repeated at once.
+    return replace(memory, looked_at=0) if memory.fault else memory
 
 
 def _failed(memory: ImageUpdates, left: str, image: str) -> str:

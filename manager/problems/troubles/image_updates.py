@@ -6,6 +6,7 @@ from cluster.api.image_updates import policy_of
 from cluster.api.specs import SECOND
 from cluster.api.states import Kind
 from manager.image_updates.reasons import command_for, newer_version
+from manager.problems.troubles.registry_login import renew_ecr_login
 from manager.problems.troubles.trouble import Cure, Trouble
 from manager.store.snapshot import Snapshot
 
@@ -27,7 +28,8 @@ def of_image_updates(now: Snapshot, at: int) -> Iterator[Trouble]:
                 title=f"{name} gets no new versions of its image",
                 reason=memory.fault,
                 meanwhile="it is tried again",
-                cure=Cure(
+                cure=renew_ecr_login(service, memory.fault)
+                or Cure(
                     text="If the registry asks for a login",
                     command=f"shoal service update --with-registry-auth {name}",
                 ),

@@ -20,6 +20,7 @@ from manager.orchestrator.update import no_way_back
 from manager.problems.task_reasons import data_left_behind, end_of, left_ended, ways_to_go_on
 from manager.problems.troubles.load import fewer
 from manager.problems.troubles.placement import labelled, suits_no_node, to_be_placed
+from manager.problems.troubles.registry_login import renew_ecr_login
 from manager.problems.troubles.survey import Odd, Survey
 from manager.problems.troubles.trouble import NAMED, Action, Cure, Trouble, listed
 from manager.problems.why import nowhere, of_task, short_of_room
@@ -147,7 +148,7 @@ def _failing(now: Snapshot, service: Service, odd: Odd, at: int) -> Trouble:
         end_of(last) if last.state.ended else successor.status.err,
         meanwhile="; ".join(meanwhile),
         # The last change is the likely cause, and to undo it helps at once.
-        cure=_go_back(now, service) or _look(service, last),
+        cure=_renew_login(service, last) or _go_back(now, service) or _look(service, last),
     )
 
 
@@ -190,8 +191,12 @@ def _failing_alike(services: Sequence[Service], odd: Odd) -> Trouble:
         ids=tuple(service.id for service in services),
         title=f"{listed(names, more='more services')} fail again and again",
         reason=end_of(last),
-        cure=_why("Mend that, and they start by themselves", *names),
+        cure=_renew_login(services[0], last) or _why("Mend that, and they start by themselves", *names),
     )
+
+
+def _renew_login(service: Service, failed: Task) -> Cure | None:
+    return renew_ecr_login(service, failed.status.err) if failed.state is TaskState.REJECTED else None
 
 
 def _look(service: Service, failed: Task) -> Cure:

@@ -13,6 +13,7 @@ from cluster.api.image_updates import AUTO_UPDATE_AT
 from cluster.api.objects import Cluster, Service
 from cluster.api.specs import ContainerSpec, Platform, ServiceSpec, TaskSpec
 from manager.image_updates.keeper import ImageUpdater
+from manager.image_updates.selection import ImageInfo
 from manager.store.image_versions import image_of
 from manager.store.store import Store
 from testkit.memory_proposer import MemoryProposer
@@ -38,8 +39,8 @@ class Registry:
         self.asked.append(image)
         return f"sha256:{image.rpartition('.')[2]:>064}"
 
-    async def platforms(self, image: str, auth: str) -> tuple[Platform, ...]:
-        return (Platform(architecture="arm64", os="linux"),)
+    async def inspect(self, image: str, auth: str) -> ImageInfo:
+        return ImageInfo((Platform(architecture="arm64", os="linux"),))
 
 
 async def test_the_newest_version_is_found_and_taken() -> None:

@@ -10,12 +10,16 @@ from cluster.api.extensions import Extensions
 from cluster.api.features import LEVEL
 from cluster.api.image_updates import AUTO_UPDATE_AT, ImageUpdates
 from cluster.api.objects import Service
-from cluster.api.specs import SECOND, ContainerSpec, Platform
+from cluster.api.specs import SECOND, ContainerSpec, Platform, UpdateConfig
 from cluster.api.states import TaskState
+from cluster.api.steps import Step
 from manager.controlapi.control import admit
 from manager.image_updates import plan
 from manager.image_updates.reasons import reasons
+from manager.image_updates.selection import Selection, required_platforms
 from manager.orchestrator.update import PATIENCE
+from manager.orchestrator.update_deadline import HOOK_DEADLINE, PROGRESS_DEADLINE
+from manager.orchestrator.volatile_state import VolatileState
 from manager.problems.notify.plan import updates_done
 from manager.store.image_versions import image_of
 from tests.remedies.admission import status
@@ -53,7 +57,7 @@ def memory(world: World) -> ImageUpdates:
 def look(world: World, newest: str) -> None:
     """Ask the registry if it is time for that, and do what follows."""
     for due in [*plan.due(world.now, world.at.wall)]:
-        world.do(*plan.looked(world.now, due, newest, world.at.wall))
+        world.do(*plan.looked(world.now, due, Selection(newest), world.at.wall))
     for waiting in plan.to_update(world.now, world.at.wall):
         platforms = (Platform(architecture="amd64", os="linux"),)
         world.do(*plan.updated(world.now, waiting.id, newest, platforms, f"r{world.now.version}"))
@@ -89,7 +93,7 @@ def deploy(
 def test_a_new_version_comes_at_the_next_time_and_not_before(swarm: World) -> None:
     look(swarm, NEW)  # nothing is due
     assert not memory(swarm).newer
-    swarm.do(*plan.looked(swarm.now, service(swarm), NEW, swarm.at.wall))
+    swarm.do(*plan.looked(swarm.now, service(swarm), Selection(NEW), swarm.at.wall))
     [reason] = reasons(swarm.now, service(swarm), swarm.at.wall)
     assert reason == (
         "image: app:1.1.0 is newer; it follows at 2024-10-05 04:00 UTC; to have it now: "
@@ -174,7 +178,7 @@ def test_an_image_without_a_known_digest_is_only_replaced_by_who_follows_digests
 
 def test_a_version_that_never_gets_ready_goes_back_after_a_while(swarm: World) -> None:
     until_four(swarm)
-    swarm.do(*plan.looked(swarm.now, service(swarm), NEW, swarm.at.wall))
+    swarm.do(*plan.looked(swarm.now, service(swarm), Selection(NEW), swarm.at.wall))
     swarm.do(*plan.updated(swarm.now, "s1", NEW, (), "r1"))
     while swarm.images() != [NEW]:
         for step in (swarm.orchestrate, swarm.equip, swarm.place, swarm.work):
@@ -287,9 +291,110 @@ def test_only_some_services_are_updated_at_a_time(swarm: World) -> None:
     look(swarm, OLD)
     until_four(swarm)
     for due in [*plan.due(swarm.now, swarm.at.wall)]:
-        swarm.do(*plan.looked(swarm.now, due, NEW, swarm.at.wall))
+        swarm.do(*plan.looked(swarm.now, due, Selection(NEW), swarm.at.wall))
     for _ in range(2):
         for waiting in plan.to_update(swarm.now, swarm.at.wall):
             swarm.do(*plan.updated(swarm.now, waiting.id, NEW, (), f"r{swarm.now.version}"))
         swarm.orchestrate()
     assert sum(image_of(one.spec) == NEW for one in swarm.now.services.values()) == plan.AT_ONCE
+
+    swarm.time += plan.SLOW_AFTER / SECOND
+    assert len(plan.to_update(swarm.now, swarm.at.wall)) == plan.AT_ONCE, "stuck updates block no others"
+
+
+def begin(world: World, platforms: tuple[Platform, ...] = ()) -> None:
+    until_four(world)
+    world.do(*plan.looked(world.now, service(world), Selection(NEW), world.at.wall))
+    world.do(*plan.updated(world.now, "s1", NEW, platforms, "begin"))
+    world.settle()
+
+
+def change(world: World, **fields: object) -> None:
+    world.do(Put(object=replace(service(world), **fields), base=service(world).version))
+    world.settle()
+
+
+@pytest.mark.parametrize("canaries", ["", "1"])
+@pytest.mark.parametrize("cause", ["no node fits", "the pull hangs"])
+def test_an_update_without_progress_is_rolled_back(swarm: World, cause: str, canaries: str) -> None:
+    for node in [*swarm.now.nodes.values()]:
+        description = replace(node.description, platform=Platform(architecture="x86_64", os="linux"))
+        swarm.do(Put(object=replace(node, description=description), base=node.version))
+    assert required_platforms(swarm.now, service(swarm)) == [description.platform]
+    change(swarm, extensions=Extensions(auto_update="minor", update_canary=canaries))
+    swarm.script = lambda task: (
+        TaskState.PREPARING if swarm.image(task) == NEW and task.is_wanted else runs(task)
+    )
+    begin(swarm, (Platform(architecture="arm64", os="linux"),) if cause == "no node fits" else ())
+    swarm.wait(PROGRESS_DEADLINE, step=300)
+    assert swarm.status()[0] == "updating"
+    swarm.wait(300, step=60)
+    assert swarm.status()[0] == "rollback_completed"
+    assert (swarm.images(), memory(swarm).failed) == ([OLD], ""), "it never ran, so it is tried again"
+
+
+def test_a_new_leader_restarts_the_deadline(swarm: World) -> None:
+    swarm.script = lambda task: None if swarm.image(task) == NEW else runs(task)
+    begin(swarm)
+    swarm.time += 10 * PROGRESS_DEADLINE
+    swarm.volatile = VolatileState(since=swarm.time)
+    swarm.wait(60, step=60)
+    assert swarm.status()[0] == "updating"
+
+
+def test_a_slow_update_that_makes_progress_completes(swarm: World) -> None:
+    config = UpdateConfig(parallelism=1, delay=3600 * SECOND)
+    change(swarm, spec=web(OLD, replicas=3, update_config=config))
+    begin(swarm)
+    swarm.wait(4 * 3600, step=600)
+    assert (swarm.status()[0], swarm.images()) == ("completed", [NEW] * 3)
+
+
+def test_the_deadline_never_interrupts_a_migration(swarm: World) -> None:
+    change(swarm, extensions=Extensions(auto_update="minor", pre_start=(Step(command=("migrate",)),)))
+    for task in [task for task in swarm.now.tasks.values() if task.service_id != "s1"]:
+        swarm.report(task.id, TaskState.COMPLETE)
+    swarm.wait(60, step=30)
+    begin(swarm)
+    [hook] = [task for task in swarm.now.tasks.values() if task.service_id != "s1" and not task.state.ended]
+    swarm.wait(HOOK_DEADLINE + 600, step=600)
+    assert swarm.status() == (
+        "paused",
+        "update paused because web.pre-start is still running after 360 minutes",
+    )
+    assert swarm.now.tasks[hook.id].state is TaskState.RUNNING
+    assert swarm.images() == [OLD]
+
+
+def test_why_names_skipped_versions_and_the_policy_for_a_newer_one(swarm: World) -> None:
+    selection = Selection(OLD, "app:1.1.0 is not published for linux/amd64", "app:2.0.0")
+    swarm.do(*plan.looked(swarm.now, service(swarm), selection, swarm.at.wall))
+    assert [*reasons(swarm.now, service(swarm), swarm.at.wall)][1:] == [
+        "image: --auto-update minor skipped a version: app:1.1.0 is not published for linux/amd64",
+        "image: app:2.0.0 is newer; --auto-update major would update to it",
+    ]
+
+
+def test_an_expired_ecr_password_has_a_remediation(swarm: World) -> None:
+    image = "123456789012.dkr.ecr.eu-west-1.amazonaws.com/app:1.0.0"
+    deploy(swarm, image, by_person=True)
+    swarm.wait(10)
+    look(swarm, image)
+    expired = "denied: Your authorization token has expired. Reauthenticate and try again."
+    swarm.do(*plan.not_looked(swarm.now, service(swarm), expired, swarm.at.wall))
+    [task] = swarm.running()
+    swarm.report(task.id, TaskState.FAILED)
+    for _ in range(4):
+        swarm.script = lambda _: None
+        swarm.wait(60, step=30)
+        for task in swarm.wanted():
+            swarm.report(task.id, TaskState.REJECTED, err=f"No such image: {image}: {expired}")
+    swarm.settle()
+    found = status(swarm.now, at=swarm.at.wall)
+    problems = {one.problem: one.cure for one in (*found.troubles, *found.notes)}
+    for cure in (problems["failing"], problems["versions-unknown"]):
+        assert cure is not None
+        assert "aws ecr get-login-password --region eu-west-1 | shoal login" in cure.text
+        assert cure.command == "shoal service update --with-registry-auth web"
+    deploy(swarm, image, by_person=True)
+    assert [*plan.due(swarm.now, swarm.at.wall)], "the new password is tried at once"

@@ -1,0 +1,210 @@
+"""Selects the image for an automatic update: the best tag whose image can replace the current one.
+
+A higher tag is not enough. Registries publish an index before all of its platforms are built, and keep tags
+of abandoned numbering schemes. So candidates are inspected, best first, until one qualifies.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Generic, NamedTuple, Protocol, TypeVar
+
+from cluster.api.constraints import architecture, is_platform
+from cluster.api.errors import NotFound, ShoalError
+from cluster.api.image_updates import DIGEST, ImageUpdates, policy_of
+from cluster.api.images import digest_of, name_of, split_tag
+from cluster.api.objects import Service
+from cluster.api.specs import SECOND, Platform
+from manager.image_updates import versions
+from manager.store.image_versions import image_of
+from manager.store.snapshot import Snapshot
+
+T = TypeVar("T")
+
+MAX_AGE_DIFFERENCE = 180 * 24 * 3600 * SECOND
+"""How much older than the current image an update may be. Old release series get backports for a while."""
+MAX_CANDIDATES = 10
+"""Images inspected in one search. Docker Hub counts each as a pull."""
+_MAX_CACHED = 4096
+
+
+class ImageInfo(NamedTuple):
+    """What a registry reports about an image."""
+
+    platforms: tuple[Platform, ...] = ()
+    """Empty if the image does not specify any."""
+    created: int = 0
+    """The build time in ns since 1970; 0 if unknown."""
+
+
+class Registries(Protocol):
+    """Queries image registries. `auth`: the credentials, in the format of X-Registry-Auth.
+
+    All methods raise ShoalError with the registry's reason.
+    """
+
+    async def tags(self, repository: str, auth: str) -> Sequence[str]: ...
+
+    async def digest(self, image: str, auth: str) -> str: ...
+
+    async def inspect(self, image: str, auth: str) -> ImageInfo: ...
+
+
+class Selection(NamedTuple):
+    """The result of a search. `skipped` and `outside_policy` are as in `ImageUpdates`."""
+
+    image: str
+    """The newest usable image with its digest, or the current image."""
+    skipped: str = ""
+    outside_policy: str = ""
+
+
+class _Cache(Generic[T]):
+    """Responses of registries, so that services with the same image share one request."""
+
+    def __init__(self, fetch: Callable[[str, str], Awaitable[T]]) -> None:
+        self._fetch = fetch
+        self._responses: dict[tuple[str, str], T] = {}
+        self._locks: dict[tuple[str, str], asyncio.Lock] = {}
+
+    async def fetch(self, name: str, auth: str) -> T:
+        """Return the response for an image or repository. Errors are not cached."""
+        key = (name, auth)
+        async with self._locks.setdefault(key, asyncio.Lock()):
+            if key not in self._responses:
+                self._responses[key] = await self._fetch(name, auth)
+            return self._responses[key]
+
+    def clear(self, *, above: int = 0) -> None:
+        if len(self._locks) > above:
+            self._responses.clear()
+            self._locks.clear()
+
+
+class ImageSelector:
+    """Searches registries for updates, and caches their responses."""
+
+    def __init__(self, registries: Registries) -> None:
+        self._tags = _Cache(registries.tags)
+        self._digests = _Cache(registries.digest)
+        self._images = _Cache(registries.inspect)
+
+    def expire(self) -> None:
+        """Forget tags and their digests. What was inspected by digest cannot change."""
+        self._tags.clear()
+        self._digests.clear()
+        self._images.clear(above=_MAX_CACHED)
+
+    async def inspect(self, image: str, auth: str) -> ImageInfo:
+        return await self._images.fetch(image, auth)
+
+    async def select(self, service: Service, required: Iterable[Platform]) -> Selection:
+        """Return the best image that the service's policy allows, and that has the required platforms."""
+        policy = policy_of(service.extensions.auto_update)
+        assert policy is not None
+        current, auth = image_of(service.spec), service.registry_auth
+        repository, tag = split_tag(current)
+        tag = tag or "latest"
+        failed = (service.image_updates or ImageUpdates()).failed
+        newer = list[str]()
+        if versions.is_version(tag, policy.follows):
+            failed_tag = split_tag(failed)[1] if split_tag(failed)[0] == repository else ""
+            tags = await self._tags.fetch(repository, auth)
+            # In a thread, because parsing 100,000 tags would delay the leader's heartbeats.
+            newer = await asyncio.to_thread(versions.newer_tags, tag, tags, policy.follows, failed_tag)
+
+        required = tuple(required)
+        image, skipped = await self._find_usable(service, tag, newer, required)
+        if not image:
+            # The current tag may have been pushed again.
+            image, reason = await self._find_usable(service, tag, [tag], required)
+            skipped = skipped or reason
+        outside = ""
+        if policy.follows != DIGEST and versions.parse_tag(tag) is not None:
+            with suppress(ShoalError):  # only a hint, which must not prevent the update
+                best, tags = split_tag(image)[1] or tag, await self._tags.fetch(repository, auth)
+                others = await asyncio.to_thread(versions.tags_outside_policy, best, tags, policy.follows)
+                outside, _ = await self._find_usable(service, tag, others, required)
+        return Selection(image or current, skipped, name_of(outside))
+
+    async def _find_usable(
+        self, service: Service, tag: str, candidates: Sequence[str], required: Sequence[Platform]
+    ) -> tuple[str, str]:
+        """Return the first usable image, if any, and why a better one was skipped."""
+        current, auth = image_of(service.spec), service.registry_auth
+        repository, failed = split_tag(current)[0], (service.image_updates or ImageUpdates()).failed
+        skipped, abandoned, inspected = "", set[tuple[int, ...]](), 0
+        for other in candidates:
+            if abandoned and versions.release_series(tag, other) in abandoned:
+                continue
+            if (inspected := inspected + 1) > MAX_CANDIDATES:
+                break
+            name = f"{repository}:{other}"
+            try:
+                image = f"{name}@{await self._digests.fetch(name, auth)}"
+                if image == current:
+                    return image, skipped
+                if image == failed:
+                    continue
+                info = await self.inspect(image, auth)
+            except NotFound as error:
+                if other == tag:
+                    raise
+                skipped = skipped or f"{name} is listed, but cannot be fetched: {error}"
+                continue
+            if other != tag and is_much_older(info, await self._inspect_current(service, tag)):
+                abandoned.add(versions.release_series(tag, other))
+                built = datetime.fromtimestamp(info.created // SECOND, UTC)
+                skipped = skipped or f"{name} was built on {built:%Y-%m-%d}, long before the current image"
+            elif missing := missing_platforms(info, required):
+                skipped = skipped or f"{name} is not published for {', '.join(missing)}"
+            else:
+                return image, skipped
+        return "", skipped
+
+    async def _inspect_current(self, service: Service, tag: str) -> ImageInfo:
+        """Inspect the service's image, or what its tag names now if the registry has deleted that digest."""
+        image, auth = image_of(service.spec), service.registry_auth
+        if digest_of(image):
+            with suppress(NotFound):
+                return await self.inspect(image, auth)
+        with suppress(NotFound):
+            name = f"{split_tag(image)[0]}:{tag}"
+            return await self.inspect(f"{name}@{await self._digests.fetch(name, auth)}", auth)
+        return ImageInfo()
+
+
+def required_platforms(snapshot: Snapshot, service: Service) -> list[Platform]:
+    """Return the platforms of the nodes that run the service's tasks, or else of those that ran them."""
+    tasks = [task for task in snapshot.tasks_of(service.id).values() if task.node_id in snapshot.nodes]
+    current = [task for task in tasks if task.is_wanted] or tasks
+    platforms = {snapshot.nodes[task.node_id].description.platform for task in current}
+    if not platforms:
+        # It has never run. Without a mixed cluster, its future nodes are known all the same.
+        platforms = {node.description.platform for node in snapshot.nodes.values()}
+        return list(platforms) if len(platforms) == 1 else []
+    return list(platforms)
+
+
+def missing_platforms(info: ImageInfo, required: Iterable[Platform]) -> list[str]:
+    """Return the names of the required platforms that the image lacks."""
+    missing = {
+        f"{platform.os}/{architecture(platform.architecture)}"
+        for platform in required
+        if info.platforms and not any(is_platform(offered, platform) for offered in info.platforms)
+    }
+    return sorted(missing)
+
+
+def is_much_older(candidate: ImageInfo, current: ImageInfo) -> bool:
+    return 0 < candidate.created < current.created - MAX_AGE_DIFFERENCE
+
+
+def placement_platforms(info: ImageInfo) -> tuple[Platform, ...]:
+    """Return an image's platforms for the scheduler. Like Docker's client, omit the name of 32-bit ARM."""
+    return tuple(
+        Platform(architecture="" if platform.architecture == "arm" else platform.architecture, os=platform.os)
+        for platform in info.platforms
+        if platform.os != "unknown"
+    )

@@ -1,0 +1,90 @@
+"""An automatic update selects only an image that can replace the current one."""
+
+from collections.abc import Sequence
+
+from cluster.api.errors import NotFound, Unavailable
+from cluster.api.extensions import Extensions
+from cluster.api.images import split_tag
+from cluster.api.objects import Service
+from cluster.api.specs import SECOND, Platform
+from manager.image_updates.selection import ImageInfo, ImageSelector, Selection
+from tests.unit.manager.orchestrator.conftest import web
+
+AMD64, ARM64, ARM = (Platform(architecture=name, os="linux") for name in ("amd64", "arm64", "arm"))
+X86_NODE, ARM_NODE = (Platform(architecture=name, os="linux") for name in ("x86_64", "aarch64"))
+
+
+def built(year: float, *platforms: Platform) -> ImageInfo:
+    return ImageInfo(platforms or (AMD64, ARM64), int((year - 1970) * 365.25 * 86400) * SECOND)
+
+
+class Registry:
+    """Has images by tag. The digest of a tag is `sha256:TAG`."""
+
+    def __init__(self, images: dict[str, ImageInfo]) -> None:
+        self.images = images
+        self.inspected: list[str] = []
+
+    async def tags(self, repository: str, auth: str) -> Sequence[str]:
+        return list(self.images)
+
+    async def digest(self, image: str, auth: str) -> str:
+        return f"sha256:{split_tag(image)[1]}"
+
+    async def inspect(self, image: str, auth: str) -> ImageInfo:
+        tag = image.partition("@sha256:")[2]
+        self.inspected.append(tag)
+        if tag not in self.images:
+            raise NotFound("manifest unknown")
+        return self.images[tag]
+
+
+def pinned(tag: str) -> str:
+    return f"app:{tag}@sha256:{tag}"
+
+
+async def select(registry: Registry, image: str, policy: str, *nodes: Platform) -> Selection:
+    service = Service(id="s1", spec=web(image), extensions=Extensions(auto_update=policy))
+    return await ImageSelector(registry).select(service, nodes or (X86_NODE,))
+
+
+async def test_a_version_is_skipped_until_it_has_the_platforms_of_the_tasks() -> None:
+    registry = Registry({"1.0": built(2026), "1.1": built(2026, AMD64), "1.2": built(2026, ARM)})
+    assert await select(registry, pinned("1.0"), "minor") == Selection(
+        pinned("1.1"), "app:1.2 is not published for linux/amd64"
+    )
+    assert (await select(registry, pinned("1.0"), "minor", X86_NODE, ARM_NODE)).image == pinned("1.0")
+    registry.images["1.2"] = built(2026)
+    assert await select(registry, pinned("1.0"), "minor", X86_NODE, ARM_NODE) == Selection(pinned("1.2"))
+
+
+async def test_an_incomplete_push_of_the_same_tag_is_skipped() -> None:
+    current = "app:latest@sha256:earlier"
+    assert await select(Registry({"latest": built(2026, ARM64)}), current, "digest") == Selection(
+        current, "app:latest is not published for linux/amd64"
+    )
+
+
+async def test_a_much_older_image_is_not_an_update() -> None:
+    legacy = {f"{major}.{minor}.1": built(2021.5) for major in (14, 20) for minor in range(30)}
+    registry = Registry({"4.6.2": built(2026.5), "5.0.0": built(2026.3), **legacy})
+    assert await select(registry, pinned("4.6.2"), "major") == Selection(
+        pinned("5.0.0"), "app:20.29.1 was built on 2021-07-02, long before the current image"
+    )
+    assert len(registry.inspected) == 4, "one image shows that a series is abandoned"
+    assert (await select(registry, "app:4.6.2@sha256:deleted", "major")).image == pinned("5.0.0")
+    assert (await select(registry, pinned("4.6.2"), "minor")).outside_policy == "app:5.0.0"
+
+
+async def test_an_image_without_a_build_time_is_an_update() -> None:
+    registry = Registry({"1.0": built(2026), "1.1": ImageInfo()})
+    assert (await select(registry, pinned("1.0"), "minor")).image == pinned("1.1")
+
+
+async def test_a_digest_is_followed_where_tags_cannot_be_listed() -> None:
+    class Unlisted(Registry):
+        async def tags(self, repository: str, auth: str) -> Sequence[str]:
+            raise Unavailable("denied")
+
+    selection = await select(Unlisted({"16.4": built(2026)}), "app:16.4@sha256:earlier", "patch")
+    assert selection == Selection(pinned("16.4"))
