@@ -10,7 +10,7 @@ The other modules are parts that several commands share. They belong together as
     stacks                stack_files (the steps in order), stack_prepare, stack_plan, deployment
     waiting for services  progress (the loop), convergence (the decision), reasons
     programs              target, main_process, terminal, detach_keys
-    builds                build_context, ignored_files, base_images, build_trace, build_display
+    builds                build_context, ignored_files, build_session, build_trace, build_display
     registries            registry, credential_store, image_transfer, transfer
 
 A module imports only what every command needs. The rest is imported in the function that uses it, because an

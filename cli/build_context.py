@@ -22,7 +22,7 @@ from cli.tree_archive import EntryFilter, packed
 
 OUTSIDE = ".dockerfile-from-outside"
 """The name that a Dockerfile from outside the folder gets in the archive."""
-_REMOTE = ("http://", "https://", "git://", "git@", "github.com/")
+_REMOTE = ("http://", "https://", "git://", "ssh://", "git@", "github.com/")
 _ARCHIVES = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd")
 """How compressed archives begin: gzip, bzip2, xz and zstd."""
 
@@ -35,8 +35,17 @@ class Context(NamedTuple):
     archive: Iterator[bytes] | None
     remote: str = ""
     """The address from which the daemon fetches the context."""
-    text: str = ""
-    """The text of the Dockerfile, if it is on this host."""
+
+
+def is_remote(source: str) -> bool:
+    """True if a build context is the address of a git repository or an archive."""
+    return source.startswith(_REMOTE)
+
+
+def default_dockerfile(directory: str) -> str:
+    """Return the name of a directory's Dockerfile. Docker also accepts it in lower case."""
+    exists = [name for name in ("Dockerfile", "dockerfile") if os.path.lexists(os.path.join(directory, name))]
+    return exists[0] if exists else "Dockerfile"
 
 
 def build_context(source: str, dockerfile: str, stdin: BinaryIO) -> Context:
@@ -45,7 +54,7 @@ def build_context(source: str, dockerfile: str, stdin: BinaryIO) -> Context:
     The builder only sees the archive. So a Dockerfile from outside the folder (`-f ../Dockerfile`) is added
     to it, under another name.
     """
-    if source.startswith(_REMOTE):
+    if is_remote(source):
         return Context(dockerfile or "Dockerfile", None, source)
     if source == "-":
         return _piped(dockerfile, stdin)
@@ -57,25 +66,19 @@ def build_context(source: str, dockerfile: str, stdin: BinaryIO) -> Context:
     extra: dict[str, bytes] = {}
     if dockerfile == "-":
         # It belongs to no folder, so it is sent beside the files.
-        name, text = OUTSIDE, stdin.read()
-        extra[OUTSIDE] = text
+        name, extra[OUTSIDE] = OUTSIDE, stdin.read()
     else:
         # Links are followed, as only its real place tells whether the file is within the folder.
-        path = os.path.realpath(dockerfile or os.path.join(folder, "Dockerfile"))
+        path = os.path.realpath(dockerfile or os.path.join(folder, default_dockerfile(folder)))
         name = os.path.relpath(path, folder)
         if not os.path.isfile(path):
             raise CliError(
                 f"unable to prepare context: unable to evaluate symlinks in Dockerfile path: {path}: no "
                 "such file"
             )
-        text = Path(path).read_bytes()
         if name.startswith("../"):
-            name, extra[OUTSIDE] = OUTSIDE, text
-    return Context(
-        name,
-        packed(folder, ".", _chooser(ignored_in(folder, name), kept=name), extra),
-        text=text.decode("utf-8", "replace"),
-    )
+            name, extra[OUTSIDE] = OUTSIDE, Path(path).read_bytes()
+    return Context(name, packed(folder, ".", _chooser(ignored_in(folder, name), kept=name), extra))
 
 
 def ignored_in(folder: str, dockerfile: str) -> IgnoredFiles:
@@ -142,5 +145,4 @@ def _piped(dockerfile: str, stdin: BinaryIO) -> Context:
         raise CliError("standard input is empty; pipe a Dockerfile or an archive in")
     if dockerfile:
         raise CliError("a Dockerfile was piped in and --file names another; remove one of them")
-    text = head + stdin.read()
-    return Context("Dockerfile", _alone(text), text=text.decode("utf-8", "replace"))
+    return Context("Dockerfile", _alone(head + stdin.read()))

@@ -167,14 +167,17 @@ class Client:
         except OSError as failed:
             raise self.unreachable(failed) from failed
 
-    def _connect(self, *, timeout: float | None) -> Connection:
-        """Return a new connection, with TLS if the endpoint has certificates."""
+    def open_socket(self, *, timeout: float | None = None) -> socket.socket:
+        """Return a connected socket, with TLS if the endpoint has certificates."""
         sock, tls = self.dial(timeout=timeout), self.endpoint.tls
         try:
-            return Connection(sock if tls is None else _tls_socket(sock, self.endpoint.host, tls))
+            return sock if tls is None else _tls_socket(sock, self.endpoint.host, tls)
         except OSError as failed:
             sock.close()
             raise self.unreachable(failed) from failed
+
+    def _connect(self, *, timeout: float | None) -> Connection:
+        return Connection(self.open_socket(timeout=timeout))
 
     def _exchange(
         self, connection: Connection, method: str, target: str, *, body: Json, headers: Headers | None

@@ -11,12 +11,15 @@ import os
 import re
 import shlex
 import signal
+import subprocess
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 
+from cli import ssh
 from cli.docker_config import read_config
 from cli.endpoint import Endpoint
-from cli.errors import CliError
+from cli.errors import CliError, SilentExit
 from cli.session import Session
 
 FOLDERS = tuple(
@@ -24,7 +27,7 @@ FOLDERS = tuple(
 )
 """The folders of packages. The user's own plugins come first."""
 PACKAGES = {
-    "buildx": "docker-buildx in Debian and Ubuntu, or docker-buildx-plugin from Docker",
+    "buildx": "docker-buildx (Debian 13, Ubuntu) or docker-buildx-plugin (Docker's repository)",
     "compose": (
         "docker-compose in Debian 13, docker-compose-v2 in Ubuntu, or docker-compose-plugin from Docker"
     ),
@@ -32,23 +35,26 @@ PACKAGES = {
 """The plugins that users miss most, with the packages that have them."""
 
 
-def step_aside(session: Session, words: Sequence[str], reason: str = "") -> None:
+def step_aside(session: Session, words: Sequence[str]) -> None:
     """Replace this process with the plugin that the first word names.
 
     So the plugin gets all signals, and its exit code is ours.
 
-    `reason`: why a plugin is needed, for the error. Returns if the word names no plugin that we know. Raises
+    Returns if the word names no plugin that we know. Raises
     CliError for a known plugin that is not installed.
     """
-    program = _program(session.config_dir, words[0])
+    program = find_plugin(session.config_dir, words[0])
     if not program:
         package = PACKAGES.get(words[0])
         if package is None:
             return
         raise CliError(
-            f"{reason}`{words[0]}` is a plugin of Docker's client that is not installed here; install "
+            f"`{words[0]}` is a plugin of Docker's client that is not installed here; install "
             f"{package}{_instead(words)}"
         )
+    if session.endpoint.address.startswith("ssh://"):
+        # This process has to stay, because it provides the connection.
+        raise SilentExit(run_plugin(session, words, session.env).returncode)
     # The new program begins without what is still in our buffer.
     session.out.flush()
     # Python ignores this signal, and the plugin would inherit that.
@@ -58,6 +64,34 @@ def step_aside(session: Session, words: Sequence[str], reason: str = "") -> None
         command_line(program, str(session.config_dir), session.endpoint, words),
         environment(session.env, sys.argv[0]),
     )
+
+
+def run_plugin(
+    session: Session, words: Sequence[str], env: Mapping[str, str], *, capture: bool = False
+) -> subprocess.CompletedProcess[bytes]:
+    """Run an installed plugin as a child process. `capture`: return its output, and give it no input."""
+    program, daemon = find_plugin(session.config_dir, words[0]), session.endpoint
+    session.out.flush()
+    with (
+        ssh.local_socket(daemon) if daemon.address.startswith("ssh://") else nullcontext(daemon) as endpoint,
+        subprocess.Popen(
+            command_line(program, str(session.config_dir), endpoint, words),
+            env=environment(env, sys.argv[0]),
+            stdin=subprocess.DEVNULL if capture else None,
+            stdout=subprocess.PIPE if capture else None,
+            stderr=subprocess.STDOUT if capture else None,
+        ) as plugin,
+    ):
+        try:
+            output, _ = plugin.communicate()
+        except KeyboardInterrupt:
+            # A terminal has sent Ctrl+C to the plugin too, and a second signal would skip its cleanup.
+            if not session.err.isatty():
+                plugin.terminate()
+            plugin.communicate()
+            raise
+    code = plugin.returncode
+    return subprocess.CompletedProcess(plugin.args, 128 - code if code < 0 else code, output)
 
 
 def _instead(words: Sequence[str]) -> str:
@@ -93,7 +127,7 @@ def environment(env: Mapping[str, str], ours: str) -> dict[str, str]:
     return {**kept, "DOCKER_CLI_PLUGIN_ORIGINAL_CLI_COMMAND": ours}
 
 
-def _program(config_dir: str | os.PathLike[str], name: str) -> str:
+def find_plugin(config_dir: str | os.PathLike[str], name: str) -> str:
     """Return the path of a plugin; empty if it is not installed."""
     # This is Docker's rule for the names of plugins. It also keeps `../` out of the path.
     if not re.fullmatch("[a-z][a-z0-9]*", name):

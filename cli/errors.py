@@ -84,17 +84,6 @@ class Unconverged(CliError):
     code = 2
 
 
-class NeedsPlugin(CliError):
-    """Only a plugin of Docker's client can do this, so `main` runs it instead.
-
-    `command`: the words that come before the typed ones, such as `buildx build`.
-    """
-
-    def __init__(self, message: str, *command: str) -> None:
-        super().__init__(message)
-        self.command = command
-
-
 class SilentExit(CliError):
     """Ends the process with an exit code and no message.
 

@@ -19,7 +19,7 @@ from cli import output, usage
 from cli.command import HELP, CommandGroup, Entry, descend, in_full, run_call
 from cli.endpoint import DEFAULT_HOST, Tls
 from cli.environment import Environment
-from cli.errors import CliError, NeedsPlugin, SilentExit, Usage
+from cli.errors import CliError, SilentExit, Usage
 from cli.flags.grammar import SWITCH, TEXT, Flag, Flags, ParsedArguments, UnknownFlag, read
 from cli.session import Session
 from cli.versions import VERSION
@@ -262,12 +262,6 @@ def run(args: Sequence[str]) -> int:
         _explain_or_run_plugin(here, call.args)
     try:
         run_call(here, call)
-    except NeedsPlugin as needed:
-        # Some commands find out late that only a plugin of Docker's client can do the work, such as a build
-        # with a flag of buildx. The plugin replaces this process.
-        from cli import client_plugins  # noqa: PLC0415 - as below
-
-        client_plugins.step_aside(here, (*needed.command, *call.args), f"{needed.message}: ")
     except Usage as wrong:
         raise wrong.of(call.command.usage_line(call.path), call.path) from None
     finally:

@@ -10,7 +10,10 @@ from __future__ import annotations
 
 import socket
 import subprocess
+import tempfile
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
 from cli.endpoint import Endpoint
 from cli.errors import CliError
@@ -23,6 +26,44 @@ def dial(at: Endpoint) -> socket.socket:
     The connection is one end of a pair of sockets, and the process has the other. So the rest of the client
     uses it like any other socket.
     """
+    ours, theirs = socket.socketpair()
+    try:
+        _attach(at, theirs)
+    except CliError:
+        ours.close()
+        raise
+    return ours
+
+
+@contextmanager
+def local_socket(at: Endpoint) -> Iterator[Endpoint]:
+    """Provide a private Unix socket that leads to the daemon, for Docker's plugins.
+
+    Given the ssh:// address, they would run `docker` on the remote host and bypass Shoal.
+    """
+    with tempfile.TemporaryDirectory(prefix="shoal-") as directory, socket.socket(socket.AF_UNIX) as listener:
+        path = f"{directory}/shoal.sock"
+        listener.bind(path)
+        listener.listen()
+
+        def accept() -> None:
+            with suppress(OSError):
+                while True:
+                    connection, _ = listener.accept()
+                    # The plugin reports the closed connection.
+                    with suppress(CliError):
+                        _attach(at, connection)
+
+        threading.Thread(target=accept, daemon=True).start()
+        try:
+            yield Endpoint(address=f"unix://{path}", path=path)
+        finally:
+            with suppress(OSError):
+                listener.shutdown(socket.SHUT_RDWR)
+
+
+def _attach(at: Endpoint, theirs: socket.socket) -> None:
+    """Hand a socket over to a new `ssh` process, which connects it to the daemon."""
     where = ("-H", f"unix://{at.path}") if at.path else ()
     port = ("-p", str(at.port)) if at.port else ()
     command = (
@@ -41,7 +82,6 @@ def dial(at: Endpoint) -> socket.socket:
         "system",
         "dial-stdio",
     )
-    ours, theirs = socket.socketpair()
     with theirs:
         try:
             # In a session of its own, as Ctrl-C must reach this process, and not `ssh`.
@@ -49,7 +89,5 @@ def dial(at: Endpoint) -> socket.socket:
                 command, stdin=theirs.fileno(), stdout=theirs.fileno(), start_new_session=True
             )
         except OSError as missing:
-            ours.close()
             raise CliError(f"cannot run ssh for {at.address}: {missing.strerror}") from missing
     threading.Thread(target=process.wait, daemon=True).start()  # otherwise it would remain as a zombie
-    return ours

@@ -88,7 +88,8 @@ def _selected(
     named = [disabled[name] for name in names if name in disabled]
     profiles = [*profiles, *chain.from_iterable(service.profiles for service in named)]
     enabled = selecting.by_names(selecting.by_profiles(model.services, profiles), names)
-    return selecting.without_unused(replace(model, services=enabled)), _others(model.services, enabled)
+    disabled = _others(model.services, enabled)
+    return selecting.without_unused(replace(model, services=enabled), disabled), disabled
 
 
 def _others(services: Mapping[str, Service], enabled: Mapping[str, Service]) -> dict[str, Service]:

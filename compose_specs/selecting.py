@@ -38,8 +38,17 @@ def by_names(services: Mapping[str, Service], names: Sequence[str]) -> dict[str,
     return _only(services, selected)
 
 
-def without_unused(model: Model) -> Model:
-    """Return the project without networks, volumes and other objects that none of its services uses."""
+def build_dependencies(service: Service) -> list[str]:
+    """Return the services whose images are `additional_contexts` of this service's build."""
+    contexts = service.build.additional_contexts.values() if service.build else ()
+    return [context.removeprefix("service:") for context in contexts if context.startswith("service:")]
+
+
+def without_unused(model: Model, disabled: Mapping[str, Service]) -> Model:
+    """Return the project without networks, volumes and other objects that none of its services uses.
+
+    A `disabled` service is still built if another build needs its image, so its build secrets are retained.
+    """
     networks: set[str] = set()
     volumes: set[str] = set()
     configs: set[str] = set()
@@ -52,6 +61,9 @@ def without_unused(model: Model) -> Model:
         secrets.update(secret.source for secret in service.secrets)
         # The source of other mounts is a path or an image, which may have the name of a volume.
         volumes.update(mount.source for mount in service.volumes if mount.type == "volume")
+    built, others = list(model.services.values()), dict(disabled)
+    for service in built:  # grows while it is traversed
+        built += [others.pop(name) for name in build_dependencies(service) if name in others]
         if service.build is not None:
             secrets.update(secret.source for secret in service.build.secrets)
     return replace(

@@ -1,70 +1,132 @@
-"""`build`: builds an image from a Dockerfile with the engine's own builder.
+"""`build`: builds an image from a Dockerfile.
 
-The folder is sent as an archive while it is read. The engine builds with BuildKit, unless a flag only works
-with its classic builder. Flags that need yet another builder are left to the `buildx` plugin.
-
-BuildKit would ask this client for registry credentials, in a protocol of its own. To avoid that, base images
-from registries with a login are pulled before.
+Docker's buildx plugin does the work if it is installed. Otherwise this module uploads the context to the
+engine's build API, and `build_session` serves BuildKit's requests for credentials, secrets and SSH agents.
+docs/adr/0007-builds-with-buildx.md explains the choice.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping, Set
+import os
+import subprocess
+from collections.abc import Iterable, Mapping
+from contextlib import ExitStack
 from io import StringIO
 from pathlib import Path
 from typing import TextIO
 
-from cli import registry
-from cli.base_images import base_images
-from cli.build_context import Context, build_context
+from cli import client_plugins, registry
+from cli.build_context import Context, build_context, is_remote
 from cli.build_display import BuildDisplay, traced
-from cli.client import find, json_lines
+from cli.client import json_lines
 from cli.command import Command
 from cli.docker_config import proxies, read_config
-from cli.errors import CliError, NeedsPlugin
+from cli.errors import CliError, SilentExit
 from cli.flags import values
-from cli.flags.build import BUILDX, ONLY_CLASSIC, OTHERS, PLACES, needs_buildx
-from cli.flags.grammar import Flags, ParsedArguments
+from cli.flags.build import BUILDX, MOUNTS, ONLY_CLASSIC, OTHERS, PLACES, buildx_arguments, needs_buildx
+from cli.flags.grammar import Flags, ParsedArguments, read
 from cli.http import Response
-from cli.image_names import parsed as parsed_name
-from cli.image_transfer import pull
 from cli.render import short_id
 from cli.session import Session
 from cli.transfer import follow, told_if_slow
-from stack_specs.images import HUB
 
 
 def _build(session: Session, parsed: ParsedArguments) -> None:
-    """Build an image, and print its id.
-
-    The whole build is one request: its parameters and headers have the options and credentials, its body is
-    the folder, and the answer reports the steps.
-    """
+    """Build an image, and show the progress."""
     flags, (source,) = parsed.flags, parsed.args
-    if needed := needs_buildx(flags):
-        raise NeedsPlugin(f"--{needed} needs a builder beside the engine", "buildx", "build")
+    if not _should_use_buildx(session, flags, source):
+        _build_with_api(session, flags, source)
+    elif code := _run_buildx(session, flags, source, capture=False).returncode:
+        raise SilentExit(code)
+
+
+def build_quietly(session: Session, arguments: Iterable[str]) -> None:
+    """Run `build` with these arguments. Its output is only shown in the CliError of a failed build."""
+    flags, (source,) = read(list(arguments), build.flags)
+    if not _should_use_buildx(session, flags, source):
+        quiet = session.apart(out=StringIO(), err=session.err)
+        _build_with_api(quiet, flags.with_value("quiet", True), source)
+        return
+    result = _run_buildx(session, flags.with_value("progress", "plain"), source, capture=True)
+    if result.returncode:
+        raise CliError(result.stdout.decode("utf-8", "replace").strip())
+
+
+def _buildx_feature(flags: Flags, source: str) -> str:
+    """Return the part of a build that only buildx supports; empty if the engine's API is enough."""
+    if is_remote(source) and (flags.text("file") == "-" or os.path.isabs(flags.text("file"))):
+        return "a local Dockerfile for a remote context"
+    return needs_buildx(flags)
+
+
+def _uses_buildkit(session: Session, flags: Flags) -> bool:
+    return flags.any(*MOUNTS) or (session.env.get("DOCKER_BUILDKIT") != "0" and not flags.any(*ONLY_CLASSIC))
+
+
+def _should_use_buildx(session: Session, flags: Flags, source: str) -> bool:
+    """Choose the builder, which may take a request. Raises CliError if buildx is required but missing."""
+    is_installed = bool(client_plugins.find_plugin(session.config_dir, "buildx"))
+    if feature := _buildx_feature(flags, source):
+        if not is_installed:
+            raise CliError(
+                f"{feature} requires Docker's buildx plugin, which is not installed. "
+                f"Install {client_plugins.PACKAGES['buildx']}"
+            )
+        return True
+    # Older versions of buildx ignore the variable, and all of them write to the configuration directory.
+    is_read_only = os.path.exists(session.config_dir) and not os.access(session.config_dir, os.W_OK)
+    if not is_installed or is_read_only or session.env.get(registry.VARIABLE):
+        return False
+    from cli.build_session import supports_sessions  # noqa: PLC0415 - `--help` does not need it
+
+    return flags.any(*MOUNTS) or (_uses_buildkit(session, flags) and supports_sessions(session.client))
+
+
+def _run_buildx(
+    session: Session, flags: Flags, source: str, *, capture: bool
+) -> subprocess.CompletedProcess[bytes]:
+    # The node fetches registry tokens: this machine may neither reach nor trust the token server.
+    env = {"BUILDKIT_NO_CLIENT_TOKEN": "1", **session.env}
+    # As with `docker build`, the image must end up on the node, whatever `buildx use` has selected.
+    if not _buildx_feature(flags, source):
+        env["BUILDX_BUILDER"] = "default"
+    words = ("buildx", "build", *buildx_arguments(flags), source)
+    return client_plugins.run_plugin(session, words, env, capture=capture)
+
+
+def _build_with_api(session: Session, flags: Flags, source: str) -> None:
+    """Build with one request: its parameters have the options, and its body is the context."""
+    from cli.build_session import serve_session  # noqa: PLC0415 - as above
+
     context = build_context(source, flags.text("file"), session.stdin)
-    has_buildkit = session.env.get("DOCKER_BUILDKIT") != "0" and not flags.any(*ONLY_CLASSIC)
-    config = read_config(session.config_dir)
+    has_buildkit = _uses_buildkit(session, flags)
     credentials = registry.all_credentials(session)
     arguments = _arguments(flags, session.env)
     # A build behind a proxy has no other way out, so Docker's client passes on those of config.json, too.
-    arguments |= proxies(config, session.endpoint.address, arguments)
-    # The classic builder takes the credentials from a header. BuildKit would ask this client for them.
-    if has_buildkit and credentials:
-        servers = {registry.host(server) for server in credentials}
-        _fetch_private(session, flags, base_images(context.text, arguments), servers)
-
+    arguments |= proxies(read_config(session.config_dir), session.endpoint.address, arguments)
     parameters = {**query(flags, context, arguments), "version": "2" if has_buildkit else "1"}
+    # The classic builder and Podman take the credentials from this header.
     headers = {"X-Registry-Config": registry.encoded(credentials)}
-    with told_if_slow(session, "sending the folder to the builder"):
-        response = session.client.stream(
-            "/build", parameters, method="POST", body=context.archive, headers=headers
-        )
     quiet = flags.on("quiet")
-    with response:
-        image = _followed(response, StringIO() if quiet else session.out)
+    with ExitStack() as stack:
+        if has_buildkit:
+            serving = serve_session(
+                session.client, credentials, session.env, secrets=flags.many("secret"), ssh=flags.many("ssh")
+            )
+            if session_id := stack.enter_context(serving):
+                parameters["session"] = session_id
+            elif flags.any(*MOUNTS):
+                raise CliError(
+                    "cannot pass secrets or SSH keys to the build: the daemon did not open a BuildKit "
+                    "session. Build as an administrator on a node with Docker Engine"
+                )
+        with told_if_slow(session, "sending the folder to the builder"):
+            response = session.client.stream(
+                "/build", parameters, method="POST", body=context.archive, headers=headers
+            )
+        with response:
+            image = _followed(response, StringIO() if quiet else session.out)
     if quiet:
         session.say(image)
     elif has_buildkit and "tag" not in flags:  # with a name, the engine prints the id itself
@@ -90,18 +152,6 @@ def _followed(response: Response, out: TextIO) -> str:
     return ""
 
 
-def _fetch_private(session: Session, flags: Flags, images: Iterable[str], servers: Set[str]) -> None:
-    """Pull the base images from registries for which there is a login, unless the engine has them."""
-    for image in images:
-        domain = parsed_name(image).domain
-        # The login for Docker Hub is stored under the address of its first API.
-        server = registry.host(registry.INDEX) if domain == HUB else domain
-        if server not in servers:
-            continue
-        if flags.on("pull") or find(session.client, f"/images/{image}/json") is None:
-            pull(session, image, None if flags.on("quiet") else session.err, platform=flags.text("platform"))
-
-
 def query(flags: Flags, context: Context, arguments: Mapping[str, str | None]) -> dict[str, object]:
     """Return the parameters of the request. Pure. Lists are JSON, except those that the API repeats."""
     parameters: dict[str, object] = {}
@@ -115,7 +165,9 @@ def query(flags: Flags, context: Context, arguments: Mapping[str, str | None]) -
         "rm": flags.value("rm", True),
         "buildargs": json.dumps(arguments),
         "labels": json.dumps(values.pairs(flags.many("label"))),
-        "cachefrom": json.dumps(flags.many("cache-from")),
+        "cachefrom": json.dumps(
+            [image for listed in flags.many("cache-from") for image in listed.split(",")]
+        ),
         "extrahosts": flags.many("add-host"),
     }
     for flag_name, place in (("security-opt", "securityopt"), ("ulimit", "ulimits")):

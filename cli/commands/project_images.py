@@ -11,7 +11,7 @@ from cli.command import Command
 from cli.commands.project import FLAGS, read
 from cli.errors import CliError
 from cli.flags import values
-from cli.flags.grammar import MAP, SWITCH, TEXT, Flag, ParsedArguments
+from cli.flags.grammar import LIST, MAP, SWITCH, TEXT, Flag, ParsedArguments
 from cli.image_transfer import push
 from cli.project import building
 from cli.project.pulled import pull_for_next_up
@@ -90,7 +90,12 @@ def _build(session: Session, parsed: ParsedArguments) -> None:
     if not services:
         session.warn("No services to build")
     services = {name: _with_arguments(service, flags.many("build-arg")) for name, service in services.items()}
-    building.build_all(session, project, services, no_cache=flags.on("no-cache"), pull=flags.on("pull"))
+    passed_on = [f"--{name}" for name in ("no-cache", "pull") if flags.on(name)]
+    passed_on += [
+        f"--{name}={flags.text(name)}" for name in ("builder", "provenance", "sbom") if name in flags
+    ]
+    passed_on += [f"--ssh={key}" for key in flags.many("ssh")]
+    building.build_all(session, project, services, flags=passed_on, all_platforms=True)
     if flags.on("push"):
         _push_built(session, project, [*services], is_quiet=flags.on("quiet"))
 
@@ -102,7 +107,7 @@ def _with_arguments(service: Service, typed: Sequence[str]) -> Service:
 
 
 # -- the table of commands -----------------------------------------------------------------------------------
-_BUILDX = "this needs Docker's buildx; after `docker compose build`, type: shoal up --no-build"
+_BUILDX = "use `shoal compose build` with this flag, then `shoal up --no-build`"
 pull = Command(
     "pull",
     _pull,
@@ -137,11 +142,15 @@ build = Command(
     flags=(
         *FLAGS,
         Flag("build-arg", MAP, "Set variables of the build"),
+        Flag("builder", TEXT, "Name of the buildx builder"),
         Flag("no-cache", SWITCH, "Build all steps again"),
+        Flag("provenance", TEXT, "Provenance attestation to add, as in mode=max"),
         Flag("pull", SWITCH, "Ask registries for newer base images"),
         Flag("push", SWITCH, "Push the images afterwards"),
         Flag("quiet", SWITCH, "Show no progress, which is always so", short="q", hidden=True),
+        Flag("sbom", TEXT, "SBOM attestation to add, as in true"),
+        Flag("ssh", LIST, "SSH agent or keys to expose to the builds, as default or ID=KEY"),
         Flag("with-dependencies", SWITCH, "Include the services that these depend on"),
     ),
-    instead=dict.fromkeys(("builder", "check", "memory", "m", "print", "provenance", "sbom", "ssh"), _BUILDX),
+    instead=dict.fromkeys(("check", "memory", "m", "print"), _BUILDX),
 )

@@ -60,7 +60,7 @@ def watching_for(session: Session, project: Project) -> Watching:
         service = project.model.services[name]
         if files:
             before = _image(session, project, name)
-            image = building.with_files(session, project.model.name, name, before, files)
+            image = building.with_files(session, project, name, before, files)
         else:
             (image,) = building.build_all(session, project, {name: service}).values()
         # No registry has this image, so the nodes get it from one another.

@@ -1,15 +1,15 @@
 """The flags of `build`, with the parameter of the request for each.
 
-Docker's client has three builders: the engine's classic one, BuildKit within the engine, and `buildx`, which
-is a plugin. This client uses the first two, and the tables say which flags need another one.
+The engine has a classic builder and BuildKit. Docker's `buildx` plugin drives BuildKit with more features
+than the engine's API offers. The tables say which flags need which of them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 from cli.flags.entries import EXTRA_HOSTS, LABELS, NO_TRUST, ULIMIT
-from cli.flags.grammar import BYTES, COMMA_LIST, INT, LIST, SWITCH, TEXT, Flag, Flags
+from cli.flags.grammar import BYTES, INT, LIST, SWITCH, TEXT, Flag, Flags
 
 # -- flags of the engine's builders --------------------------------------------------------------------------
 PLACES: Mapping[Flag, str] = {
@@ -39,7 +39,7 @@ PLACES: Mapping[Flag, str] = {
 OTHERS = (
     Flag("add-host", EXTRA_HOSTS, "Names to add to the hosts file, as HOST:IP"),
     Flag("build-arg", LIST, "Values of the Dockerfile's ARGs, as NAME=VALUE"),
-    Flag("cache-from", COMMA_LIST, "Images whose layers may be used again"),
+    Flag("cache-from", LIST, "Images whose layers may be used again"),
     Flag("compress", SWITCH, "Has no effect", hidden=True),
     NO_TRUST,
     Flag(
@@ -54,32 +54,27 @@ OTHERS = (
     Flag("label", LABELS, "Labels of the image"),
     Flag("quiet", SWITCH, "Show the image's ID alone", short="q"),
     Flag("rm", SWITCH, "Remove intermediate containers", default="true"),
+    Flag("secret", LIST, "Secrets to expose to the build, as id=NAME,src=FILE or id=NAME,env=VARIABLE"),
     Flag("security-opt", LIST, "Security options"),
+    Flag("ssh", LIST, "SSH agent or keys to expose to the build, as default or ID=SOCKET|KEY[,KEY]"),
     Flag("tag", LIST, "Names of the image, as NAME[:TAG]", short="t"),
     Flag("ulimit", ULIMIT, "Resource limits, as NAME=SOFT[:HARD]"),
 )
 
+MOUNTS = ("secret", "ssh")
+"""Flags that require a BuildKit session."""
+
 # -- flags of the plugin -------------------------------------------------------------------------------------
 BUILDX = tuple(
-    Flag(name, kind, "For docker buildx", hidden=True)
-    for name, kind in {
-        "attest": TEXT,
-        "build-context": TEXT,
-        "builder": TEXT,
-        "cache-to": TEXT,
-        "output": TEXT,
-        "progress": TEXT,
-        "provenance": TEXT,
-        "sbom": TEXT,
-        "secret": TEXT,
-        "ssh": TEXT,
-        "load": SWITCH,
-        "push": SWITCH,
-    }.items()
+    Flag(name, kind, "For docker buildx", short={"output": "o", "debug": "D"}.get(name, ""), hidden=True)
+    for kind, names in (
+        (LIST, "allow annotation attest build-context cache-to no-cache-filter output policy"),
+        (TEXT, "builder call metadata-file progress provenance sbom"),
+        (SWITCH, "check debug load push"),
+    )
+    for name in names.split()
 )
-"""Flags that only the `buildx` plugin supports. They are read here, so that the command can see whether the
-plugin is needed, and run it.
-"""
+"""Flags that only the `buildx` plugin supports."""
 AS_WITHOUT = {
     "load": ("true",),
     "progress": ("auto", "plain", "tty"),
@@ -103,11 +98,28 @@ ONLY_CLASSIC = (
 
 
 def needs_buildx(flags: Flags) -> str:
-    """Return the name of a flag that needs the plugin; empty if the engine's own builder can do the build.
-
-    Pure.
-    """
+    """Return a flag that needs the plugin; empty if the engine's API can do the build. Pure."""
     for flag in BUILDX:
         if flag.name in flags and str(flags.value(flag.name)).lower() not in AS_WITHOUT.get(flag.name, ()):
-            return flag.name
+            return f"--{flag.name}"
+    if "," in flags.text("platform"):
+        return "--platform with several values"
+    # The API takes image names, and no cache backends such as type=local,src=DIR.
+    if any("=" in source for source in flags.many("cache-from")):
+        return "--cache-from type=..."
     return ""
+
+
+def buildx_arguments(flags: Flags) -> Iterator[str]:
+    """Yield the flags as `docker buildx build` takes them. Pure."""
+    for name in flags.names():
+        value = flags.value(name)
+        if name == NO_TRUST.name:
+            continue
+        if isinstance(value, bool):
+            yield f"--{name}" if value else f"--{name}=false"
+            continue
+        for item in value if isinstance(value, list | tuple) else (value,):
+            text = "{Name}={Soft}:{Hard}".format(**item) if name == "ulimit" else str(item)
+            # These two are switches with an optional value.
+            yield from (f"--{name}={text}",) if name in ("provenance", "sbom") else (f"--{name}", text)

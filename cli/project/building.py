@@ -12,22 +12,20 @@ import os
 import re
 import shutil
 import tempfile
-from collections.abc import Iterator, Mapping
-from io import StringIO
+from collections.abc import Mapping, Sequence
+from contextlib import closing
 
 from cli.client import find
 from cli.errors import CliError
 from cli.session import Session
 from compose_specs.model import Build, Model, Service
 from compose_specs.project import Project
+from compose_specs.selecting import build_dependencies
+from compose_specs.swarm.shared import Read
 from stack_specs import images
 from stack_specs.errors import Fault
 from stack_specs.names import NAMESPACE
 
-_BUILDX = (
-    *("additional_contexts", "cache_to", "entitlements", "no_cache_filter", "platforms", "secrets", "ssh"),
-)
-"""Keys that only BuildKit's own client understands."""
 _OWN_TAG = re.compile("[0-9a-f]{12}")
 """The tag that tells a build apart: the beginning of its id."""
 _KEPT = 2
@@ -49,23 +47,44 @@ def build_all(
     project: Project,
     names: Mapping[str, Service],
     *,
-    no_cache: bool = False,
-    pull: bool = False,
+    flags: Sequence[str] = (),
+    all_platforms: bool = False,
+    read: Read | None = None,
 ) -> dict[str, str]:
-    """Build the images of these services. Returns the image of each, with the tag that tells it apart."""
-    built = {}
-    for name, service in names.items():
-        assert service.build is not None
-        for key in _BUILDX:
-            if getattr(service.build, key):
-                fault = Fault(
-                    ("services", name, "build", key),
-                    "needs Docker's buildx",
-                    f"build {image_name(project.model.name, name, service)} with it, then use --no-build",
-                )
-                raise CliError(str(project.error(fault)))
-        built[name] = _built(session, project.model.name, name, service, no_cache=no_cache, pull=pull)
-    return built
+    """Build the images of these services. Returns the image of each, with the tag that tells it apart.
+
+    `flags`: more flags of `shoal build`. `all_platforms`: build all of `platforms`, not only one to run.
+    `read`: reads secret files that cannot be used as they are on disk, such as encrypted ones.
+    """
+    services = {**project.disabled, **project.model.services, **names}
+    built: dict[str, str] = {}
+
+    def build(name: str, dependents: tuple[str, ...]) -> None:
+        if name in dependents:
+            cycle = " -> ".join((*dependents, name))
+            raise Fault(
+                ("services", name, "build", "additional_contexts"), f"form a cycle: {cycle}", "remove one"
+            )
+        if name not in built:
+            for dependency in build_dependencies(services[name]):
+                build(dependency, (*dependents, name))
+            built[name] = _build_image(
+                session,
+                project,
+                name,
+                services[name],
+                built,
+                flags=flags,
+                all_platforms=all_platforms,
+                read=read,
+            )
+
+    try:
+        for name in names:
+            build(name, ())
+    except Fault as fault:
+        raise CliError(str(project.error(fault))) from fault
+    return {name: built[name] for name in names}
 
 
 def built_before(session: Session, project: Project, names: Mapping[str, Service]) -> dict[str, str]:
@@ -84,8 +103,9 @@ def as_if_built(session: Session, project: Project, names: Mapping[str, Service]
     images_of = {}
     for name, service in names.items():
         session.say(f"Would build {name}")
-        image = newest_build(session, project, name, service)
-        images_of[name] = image or image_name(project.model.name, name, service)
+        image = image_name(project.model.name, name, service)
+        built = find(session.client, f"/images/{image}/json")
+        images_of[name] = image if built is None else _with_own_tag(image, str(built["Id"]))
     return images_of
 
 
@@ -95,10 +115,24 @@ def is_build(image: str) -> bool:
 
 
 def newest_build(session: Session, project: Project, name: str, service: Service) -> str | None:
-    """Return the newest image that was built for a service; None if there is none."""
-    image = image_name(project.model.name, name, service)
+    """Return the newest image that was built for a service; None if there is none.
+
+    The image gets its own tag here if another tool has built it.
+    """
+    return _tag_build(session, image_name(project.model.name, name, service))
+
+
+def _tag_build(session: Session, image: str) -> str | None:
+    """Tag an image with its ID, and return the new name; None if the node does not have the image."""
     built = find(session.client, f"/images/{image}/json")
-    return None if built is None else _with_own_tag(image, str(built["Id"]))
+    if built is None:
+        return None
+    # The usual tag moves with the next build. Services use this one, which stays.
+    name = _with_own_tag(image, str(built["Id"]))
+    if name not in (built.get("RepoTags") or ()):
+        repository, _, tag = name.rpartition(":")
+        session.client.post(f"/images/{built['Id']}/tag", None, {"repo": repository, "tag": tag})
+    return name
 
 
 def _with_own_tag(image: str, image_id: str) -> str:
@@ -107,36 +141,58 @@ def _with_own_tag(image: str, image_id: str) -> str:
     return f"{repository}:{image_id.removeprefix('sha256:')[:12]}"
 
 
-def _built(session: Session, project: str, name: str, service: Service, *, no_cache: bool, pull: bool) -> str:
-    """Build one image, and return its name with its own tag."""
+def _build_image(
+    session: Session,
+    project: Project,
+    name: str,
+    service: Service,
+    built: Mapping[str, str],
+    *,
+    flags: Sequence[str] = (),
+    all_platforms: bool = False,
+    read: Read | None = None,
+) -> str:
+    """Build one image, and return its name with its own tag. `built`: the images of its dependencies."""
     assert service.build is not None
-    from cli.commands.build import build  # noqa: PLC0415 - many projects build nothing
+    from cli.client_plugins import find_plugin  # noqa: PLC0415 - many projects build nothing
+    from cli.commands.build import build_quietly  # noqa: PLC0415 - as above
+    from cli.project import build_flags  # noqa: PLC0415 - as above
 
-    image = image_name(project, name, service)
-    with tempfile.TemporaryDirectory() as folder:
-        # The output of a build is for people. Its id comes in a file.
-        id_file = os.path.join(folder, "id")
-        words = [*_words(service.build, folder), "--tag", image, "--iidfile", id_file]
-        words += ["--label", f"{NAMESPACE}={project}"]  # by which `down --rmi` finds it
-        words += ["--no-cache"] * (no_cache or service.build.no_cache)
-        words += ["--pull"] * (pull or service.build.pull)
-        if service.platform:
-            words += ["--platform", service.platform]
-        session.say(f"Building {name}")
-        # The builder prints the image's id, which says nothing to a user of the project.
-        quiet = session.apart(out=StringIO(), err=session.err)
-        build.run(quiet, "shoal build", [*words, "--quiet", service.build.context])
-        quiet.close()
-        with open(id_file, encoding="utf-8") as written:
-            image_id = written.read().strip()
-    repository, _, tag = _with_own_tag(image, image_id).rpartition(":")
-    # The usual tag moves with the next build. Services use this one, which stays.
-    session.client.post(f"/images/{image_id}/tag", None, {"repo": repository, "tag": tag})
+    image = image_name(project.model.name, name, service)
+    secrets, env = build_flags.secret_flags(project, service.build, read)
+    # An attestation contains timestamps, so each build would get a new ID and restart its service.
+    env["BUILDX_NO_DEFAULT_ATTESTATIONS"] = "1"
+    optional = build_flags.optional_flags(service.build)
+    if optional and not find_plugin(session.config_dir, "buildx"):
+        session.warn(
+            f"WARNING: building {name} without {' '.join(optional)}: Docker's buildx plugin is not installed"
+        )
+        optional = []
+    platforms = build_flags.platforms(service, project.environment, all_platforms=all_platforms)
+    session.say(f"Building {name}")
+    session.out.flush()
+    with tempfile.TemporaryDirectory() as directory:
+        arguments = [
+            *build_flags.build_flags(service.build, built, directory),
+            *secrets,
+            *optional,
+            *flags,
+            *([f"--platform={','.join(platforms)}"] if platforms else []),
+            f"--label={NAMESPACE}={project.model.name}",  # by which `down --rmi` finds it
+            *(f"--tag={image}", "--load", service.build.context),
+        ]
+        with closing(session.apart(out=session.out, err=session.err, env=env)) as builder:
+            build_quietly(builder, arguments)
+    # The ID is looked up by name: with containerd's image store, older buildx versions report another digest.
+    tagged = _tag_build(session, image)
+    if tagged is None:
+        raise CliError(f"cannot use the image of {name}: the builder did not load {image} into the node")
+    repository, _, tag = tagged.rpartition(":")
     _remove_older(session, repository, keep=tag)
-    return f"{repository}:{tag}"
+    return tagged
 
 
-def with_files(session: Session, project: str, name: str, image: str, files: Mapping[str, str]) -> str:
+def with_files(session: Session, project: Project, name: str, image: str, files: Mapping[str, str]) -> str:
     """Return an image with these files on top of another one. `files`: by their places in the container."""
     with tempfile.TemporaryDirectory() as folder:
         lines, removed = [f"FROM {image}"], []
@@ -154,39 +210,7 @@ def with_files(session: Session, project: str, name: str, image: str, files: Map
             lines.append(f"RUN {json.dumps(['rm', '-rf', '--', *removed])}")
         settings = Build(context=folder, dockerfile_inline="\n".join(lines))
         # Under a name of its own, so that `--no-build` never finds it.
-        return _built(
-            session, project, f"{name}-watched", Service(build=settings), no_cache=False, pull=False
-        )
-
-
-def _words(settings: Build, folder: str) -> Iterator[str]:
-    """Yield the flags of `shoal build` for these settings."""
-    # The text is in the Compose file, but the builder reads a file.
-    if settings.dockerfile_inline:
-        path = os.path.join(folder, "Dockerfile")
-        with open(path, "w", encoding="utf-8") as written:
-            written.write(settings.dockerfile_inline)
-        yield from ("--file", path)
-    elif settings.dockerfile:
-        yield from ("--file", os.path.join(settings.context, settings.dockerfile))
-    for name, value in settings.args.items():
-        yield from ("--build-arg", f"{name}={value}")
-    for name, value in settings.labels.items():
-        yield from ("--label", f"{name}={value}")
-    for flag, texts in (
-        ("--cache-from", settings.cache_from),
-        ("--add-host", [entry.replace("=", ":", 1) for entry in settings.extra_hosts]),
-        ("--tag", settings.tags),
-    ):
-        for text in texts:
-            yield from (flag, text)
-    for flag, text in (
-        ("--target", settings.target),
-        ("--network", settings.network),
-        ("--shm-size", settings.shm_size),
-    ):
-        if text:
-            yield from (flag, text)
+        return _build_image(session, project, f"{name}-watched", Service(build=settings), {})
 
 
 def _remove_older(session: Session, repository: str, *, keep: str) -> None:

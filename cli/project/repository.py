@@ -10,12 +10,14 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 from cli import stack_prepare
+from cli.build_context import is_remote
 from cli.errors import CliError
 from cli.project import building, places
 from cli.project.planning import Choices, Plan, Source, plan_project
@@ -23,10 +25,13 @@ from cli.repository_files import RepositoryFiles
 from cli.session import Session
 from cli.tree_archive import unpack
 from compose_specs.files import Choice
+from compose_specs.model import Build
 from compose_specs.project import Project
 from compose_specs.reading import read_project
+from compose_specs.selecting import build_dependencies
 from stack_specs.errors import Fault, StackError
 
+_REGISTRY_CACHE = re.compile("(type=registry,ref=)?[^=,]+")
 _EARLIEST = 10**9
 """Files get a time after this one, which depends on their content."""
 
@@ -60,7 +65,7 @@ def project_of(job: Mapping[str, Any], files: RepositoryFiles) -> tuple[Project,
         project = read_project(choice, files=tree, env={"PWD": here, **job["Variables"]}, here=here)
     except StackError as refused:
         raise CliError(str(refused).replace(f"{top}/", "")) from refused
-    _check_builds(project, top)
+    check_builds(project, top)
     return project, Source(read=tree.read, is_copy=True)
 
 
@@ -69,7 +74,7 @@ def planned_project(session: Session, job: Mapping[str, Any], files: RepositoryF
     project, source = project_of(job, files)
     for warning in project.warnings:
         session.warn(warning)
-    images = building.build_all(session, project, building.buildable(project.model))
+    images = building.build_all(session, project, building.buildable(project.model), read=source.read)
     plan = plan_project(session, project, images, Choices(prune=job["Prune"]), source)
     if refusal := stack_prepare.refusal(session, plan.prepared, plan.existing, prune=plan.prune):
         return {"Refusal": refusal}
@@ -86,16 +91,42 @@ def check_doubts(plan: Plan) -> None:
         raise CliError(f"{doubt}. Start that node, or take it out of the swarm")
 
 
-def _check_builds(project: Project, top: str) -> None:
-    """Refuse to build from folders of this host."""
-    for name, service in project.model.services.items():
-        if service.build is None:
-            continue
-        dockerfile = os.path.join(service.build.context, service.build.dockerfile or "Dockerfile")
-        for path in (service.build.context, dockerfile):
-            if "://" not in path and not is_within(top, path):
-                fault = Fault(("services", name, "build"), f"{path} is not in the repository", "commit it")
-                raise CliError(str(project.error(fault)))
+def check_builds(project: Project, top: str) -> None:
+    """Reject builds that would use files, keys or privileges of the manager. Raises CliError."""
+    services, disabled = list(project.model.services.items()), dict(project.disabled)
+    for name, service in services:  # grows while it is traversed
+        services += [
+            (other, disabled.pop(other)) for other in build_dependencies(service) if other in disabled
+        ]
+        if service.build is not None:
+            for key, problem, hint in _host_access(service.build, top):
+                raise CliError(str(project.error(Fault(("services", name, "build", *key), problem, hint))))
+
+
+def _host_access(build: Build, top: str) -> Iterator[tuple[tuple[str, ...], str, str]]:
+    """Yield the key, problem and hint for each setting that reaches outside of the repository."""
+    paths = [
+        context
+        for context in (build.context, *build.additional_contexts.values())
+        if not is_remote(context) and not context.startswith(("docker-image://", "service:"))
+    ]
+    # With a remote context, only an absolute path is a local file.
+    if not is_remote(build.context) or os.path.isabs(build.dockerfile):
+        paths.append(os.path.join(build.context, build.dockerfile))
+    for path in paths:
+        if not os.path.isabs(path) or not is_within(top, path):
+            yield (), f"{path} is not in the repository", "commit it"
+    restricted = {
+        "ssh": build.ssh,
+        "entitlements": build.entitlements,
+        "privileged": build.privileged,
+        "cache_to": [cache for cache in build.cache_to if cache != "type=inline"],
+        "cache_from": [cache for cache in build.cache_from if not _REGISTRY_CACHE.fullmatch(cache)],
+        "additional_contexts": [name for name in build.additional_contexts if "=" in name],
+    }
+    for key, value in restricted.items():
+        if value:
+            yield (key,), "is not allowed in a git deployment", "remove it, or build the image in CI"
 
 
 def is_within(top: str, path: str) -> bool:

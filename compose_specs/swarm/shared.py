@@ -78,7 +78,7 @@ def secret_requests(model: Model, environment: Mapping[str, str], read: Read) ->
         if secret.driver:
             body["Driver"] = {"Name": secret.driver, "Options": dict(secret.driver_opts)}
         else:
-            body["Data"] = _encoded(_data(path, secret, environment, read))
+            body["Data"] = _encoded(read_data(path, secret, environment, read))
         # With Compose, a changed file counts from the next `up` on, so existing secrets get its content.
         yield SecretRequest(name=secret.name, body=body, rotate=True)
 
@@ -91,7 +91,9 @@ def config_requests(model: Model, environment: Mapping[str, str], read: Read) ->
             continue
         body = _body(model.name, config)
         data = (
-            config.content.encode() if config.content else _data(("configs", key), config, environment, read)
+            config.content.encode()
+            if config.content
+            else read_data(("configs", key), config, environment, read)
         )
         body["Data"] = _encoded(data)
         yield ConfigRequest(name=config.name, body=body, rotate=True)
@@ -150,7 +152,7 @@ def _body(project: str, item: Secret | Config) -> dict[str, Json]:
     return body
 
 
-def _data(path: KeyPath, item: Secret | Config, environment: Mapping[str, str], read: Read) -> bytes:
+def read_data(path: KeyPath, item: Secret | Config, environment: Mapping[str, str], read: Read) -> bytes:
     """Return the content of a config or secret. Raises a Fault if its file or variable is missing."""
     if item.environment:
         if item.environment not in environment:

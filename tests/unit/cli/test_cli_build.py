@@ -15,7 +15,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cli.base_images import base_images
 from cli.build_context import build_context
 from cli.build_display import BuildDisplay, traced
 from cli.build_trace import read_trace
@@ -75,7 +74,7 @@ def test_a_folder_is_sent_without_what_is_ignored_and_with_its_dockerfile(tmp_pa
         (tmp_path / name).write_text("FROM x")
     (tmp_path / ".dockerignore").write_text("big\nDockerfile\n!big/keep\n")
     context = build_context(str(tmp_path), "", io.BytesIO())
-    assert (context.dockerfile, context.text) == ("Dockerfile", "FROM x")
+    assert context.dockerfile == "Dockerfile"
     assert names(context.archive) == [
         ".",
         "./.dockerignore",
@@ -91,28 +90,13 @@ def test_a_folder_is_sent_without_what_is_ignored_and_with_its_dockerfile(tmp_pa
 
 def test_a_dockerfile_or_an_archive_may_be_piped_in(tmp_path: Path) -> None:
     alone = build_context("-", "", io.BytesIO(b"FROM x\n"))
-    assert (names(alone.archive), alone.text) == (["Dockerfile"], "FROM x\n")
+    assert names(alone.archive) == ["Dockerfile"]
     (tmp_path / "f").write_text("")
     packed = b"".join(build_context(str(tmp_path), "-", io.BytesIO(b"FROM y")).archive or ())
     assert b"".join(build_context("-", "", io.BytesIO(packed)).archive or ()) == packed
     assert build_context("https://example.com/x.git", "", io.BytesIO()).remote == "https://example.com/x.git"
     with pytest.raises(CliError, match="standard input is empty"):
         build_context("-", "", io.BytesIO())
-
-
-def test_the_images_that_a_dockerfile_builds_on_are_found() -> None:
-    text = """
-    ARG REG=docker.io
-    ARG TAG
-    FROM --platform=linux/amd64 ${REG}/a:$TAG AS first
-    ARG TAG=inner
-    from first as second
-    FROM ${OTHER:-b} \\
-      AS third
-    FROM scratch
-    COPY --from=first / /
-    """
-    assert base_images(text, {"TAG": "2", "REG": None}) == ["docker.io/a:2", "b"]
 
 
 def test_a_trace_is_read_and_one_that_is_none_is_refused() -> None:

@@ -98,7 +98,7 @@ def test_the_daemon_on_the_command_line_is_the_only_one() -> None:
             ("compose", "up"),
             "`compose` is a plugin of Docker's client that is not installed here; install docker-compose",
         ),
-        (("build", "--push", "."), "--push needs a builder beside the engine: `buildx` is a plugin"),
+        (("build", "--push", "."), "--push requires Docker's buildx plugin, which is not installed"),
         (("checkpoint", "ls"), "`checkpoint` does not exist here"),
     ],
 )
