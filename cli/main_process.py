@@ -96,6 +96,7 @@ def be_with(
             ending.enter_context(_signals_passed_on(session, container, streams.signals))
         begin()
         session.out.flush()
+        session.err.flush()
         if not streams.sends_input and not streams.tty:
             connected.end_sending()
         terminal.talk(

@@ -19,6 +19,7 @@ from cluster.aio.supervise import background, first_of
 from cluster.api.assignment import AssignedTask
 from cluster.api.reports import TaskStatus
 from cluster.api.specs import SECOND
+from cluster.api.start_on_attach import START_ON_ATTACH
 from cluster.api.states import TaskState
 from cluster.api.templates import TemplateError
 from cluster.api.volume_options import volume_options_of
@@ -44,6 +45,7 @@ from worker.ports import (
 )
 from worker.readiness import Prober, ReadinessState
 from worker.record_keeper import RecordKeeper
+from worker.start_gate import NO_CLIENT, RELEASE_WITHIN
 from worker.steps import run_steps
 from worker.task_record import StopStage, TaskRecord
 from worker.volume_checks import check_volumes
@@ -307,7 +309,8 @@ class Runner:
             case do.Start():
                 self._starts = True
                 try:
-                    await self._start()
+                    is_held = START_ON_ATTACH in self.task.spec.container.labels
+                    await (self._start_for_client() if is_held else self._start())
                 finally:
                     self._starts = False
             case do.Attach():
@@ -518,6 +521,24 @@ class Runner:
         started = await self._look()
         if started is not None:
             self._record.save(replace(self.known, started_at=started.started_at))
+
+    async def _start_for_client(self) -> None:
+        """Start the container once its client has attached, and give the client the result."""
+        context = self._context
+        with context.start_gate.hold(self.known.container_id) as hold:
+            first = await first_of(
+                lambda: self._wakes.until(lambda _: self._unwanted or context.host_stops(self.task)),
+                hold.released.wait,
+                lambda: context.clock.sleep(RELEASE_WITHIN),
+            )
+            if first == 1:
+                await self._start()
+            elif first == 2:
+                self._record.end(TaskState.FAILED, NO_CLIENT)
+            if self.known.state.ended:
+                hold.error = self.known.status.err or hold.error
+            elif self.known.start_asked:
+                hold.error = ""
 
     def _make_again(self) -> bool:
         """Create a task that never ran again, beginning with its image.

@@ -23,6 +23,7 @@ from cluster.api.specs import (
     SecurityProfile,
     TmpfsOptions,
 )
+from cluster.api.start_on_attach import START_ON_ATTACH
 from cluster.api.values import Value
 from cluster.api.volume_options import KEPT, is_local_volume
 from cluster.api.volumes import STICKY
@@ -52,8 +53,8 @@ def create_body(plan: ContainerPlan, engine: EngineVersions, *, labels_files: bo
         "WorkingDir": spec.dir,
         "User": spec.user,
         "Tty": spec.tty,
-        "OpenStdin": spec.open_stdin,
-        "StdinOnce": False,
+        "OpenStdin": spec.open_stdin or START_ON_ATTACH in spec.labels,
+        "StdinOnce": START_ON_ATTACH in spec.labels,
         "StopSignal": spec.stop_signal,
         "Entrypoint": list(spec.command) or None,
         "Cmd": list(spec.args) or None,

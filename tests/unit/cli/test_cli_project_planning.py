@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import os
-from pathlib import Path
 from typing import Any
 
-import pytest
-
-from cli.commands.project_run import as_run, has_unread_pipe, refuse_file
-from cli.errors import CliError
+from cli.commands.project_run import as_run
 from cli.flags.grammar import Flags
 from cli.project.control import deployed_followers_of
 from cli.project.deployed import DeployedProject
 from cli.project.planning import Choices, adjusted, lost_variables, restarted_after
+from cli.project.run_streams import has_unread_input
 from cli.stack_plan import KEEP, UPDATE, ExistingStack, Step
 from compose_specs.files import Choice
 from compose_specs.swarm.project import Facts, planned
@@ -147,23 +144,10 @@ def test_a_run_publishes_the_service_s_ports_only_if_asked() -> None:
     assert run.body["EndpointSpec"] == {"Ports": [{"TargetPort": 80, "PublishMode": "host"}]}
 
 
-def test_a_file_that_nothing_would_read_is_refused(tmp_path: Path) -> None:
-    """A script that imports a dump would go on as if it were imported."""
-    dump = tmp_path / "dump.sql"
-    dump.write_text("select 1\nselect 2\n")
-    with dump.open("rb", buffering=0) as file:
-        stdin = file.fileno()
-        with pytest.raises(CliError, match="does not read its input"):
-            refuse_file(stdin)
-        file.readline()
-        refuse_file(stdin)  # the rest of a script, or of a loop's list
-    refuse_file(stdin)  # closed
-
-
 def test_a_pipe_that_nothing_has_read_is_noticed() -> None:
     reading, writing = os.pipe()
     with open(reading, "rb"), open(writing, "wb", buffering=0) as pipe:
-        assert not has_unread_pipe(reading)
+        assert not has_unread_input(reading)
         pipe.write(b"select")
-        assert has_unread_pipe(reading)
-    assert not has_unread_pipe(reading)
+        assert has_unread_input(reading)
+    assert not has_unread_input(reading)

@@ -1,0 +1,112 @@
+"""Connects the standard streams of `project run` to its container, on any node.
+
+The node creates the container and holds it (`worker.start_gate`). The client attaches and then releases it,
+so the streams are exact from the first byte. Nodes below feature level 13 start the container at once. During
+an upgrade, the output of those comes from the log, with a warning.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import sys
+import termios
+import time
+from contextlib import suppress
+from functools import partial
+
+from cli import main_process, terminal
+from cli.commands.run import start_code
+from cli.errors import ApiError, CliError
+from cli.main_process import Streams
+from cli.project.deployed import ENDED, ProjectTask
+from cli.session import Session
+from cluster.visible import visible
+
+_NOT_RUN = 125
+"""As with `docker run`, the exit code if the command did not run."""
+_POLL_INTERVAL = 0.1
+_REPORT_AFTER = 3.0
+"""Seconds after which the user is told what the container waits for."""
+_NOT_HELD = (404, 409)
+_SIGNALS = ("SIGINT", "SIGQUIT", "SIGUSR1", "SIGUSR2")
+"""Signals that are forwarded. SIGHUP and SIGTERM end the client, which then stops the container."""
+
+
+def run_attached(session: Session, service_id: str, *, is_held: bool, tty: bool, interactive: bool) -> int:
+    """Stay attached to the job's container until it exits, and return its exit code.
+
+    `is_held`: the job asks its node to wait for this client.
+    """
+    streams = Streams(("stdin", "stdout", "stderr"), tty, signals=_SIGNALS, sends_input=interactive)
+    begun, last_reason = time.monotonic(), ""
+    while True:
+        for found in session.client.list("/tasks", {"service": [service_id]}):
+            task, reason = ProjectTask("", "", found), visible(str(found["Status"].get("Err") or ""))
+            if is_held and task.container and task.state == "starting":
+                release = partial(_release, session, task.container)
+                try:
+                    return main_process.be_with(session, task.container, streams, begin=release)
+                except ApiError as error:
+                    if error.status not in _NOT_HELD:
+                        raise
+            elif task.state == "running" or task.state in ENDED:
+                if not task.container or _container_status(session, task.container) == "created":
+                    raise CliError(f"the container did not start: {reason}", code=_NOT_RUN)
+                return _follow_started(session, task.container, streams)
+            elif reason and reason != last_reason and time.monotonic() - begun >= _REPORT_AFTER:
+                last_reason = reason
+                session.warn(f"Waiting: {reason}")
+        time.sleep(_POLL_INTERVAL)
+
+
+def _release(session: Session, container: str) -> None:
+    """Start the held container."""
+    try:
+        session.client.post(f"/containers/{container}/release")
+    except ApiError as error:
+        if error.status in _NOT_HELD:
+            raise
+        raise CliError(error.message, code=start_code(error.said)) from error
+
+
+def _container_status(session: Session, container: str) -> str:
+    return str(session.client.get(f"/containers/{container}/json")["State"]["Status"])
+
+
+# -- older nodes ---------------------------------------------------------------------------------------------
+
+
+class _HasExitedError(Exception):
+    """The process exited before the client attached, so the engine would never close the stream."""
+
+
+def _follow_started(session: Session, container: str, streams: Streams) -> int:
+    """Show the output of a container that did not wait for its client, and return its exit code."""
+
+    def check_running() -> None:
+        if _container_status(session, container) != "running":
+            raise _HasExitedError
+
+    if streams.tty:
+        with suppress(_HasExitedError):
+            return main_process.be_with(session, container, streams, begin=check_running, has_begun=True)
+    else:
+        session.warn(
+            "WARNING: the command gets no input, and binary output may be damaged: a node runs an older "
+            "version of Shoal. Upgrade all nodes, or use `shoal project exec -T`"
+        )
+    query = {"follow": True, "stdout": True, "stderr": True}
+    with session.client.stream(f"/containers/{container}/logs", query) as response:
+        terminal.show(response, framed=not streams.tty)
+    code = int(session.client.post(f"/containers/{container}/wait")["StatusCode"])
+    if not code and not streams.tty and streams.sends_input and has_unread_input(session.stdin.fileno()):
+        raise CliError("the command did not receive its input", code=_NOT_RUN)
+    return code
+
+
+def has_unread_input(descriptor: int) -> bool:
+    """True if a file or a pipe has bytes that can be read now."""
+    try:
+        return int.from_bytes(fcntl.ioctl(descriptor, termios.FIONREAD, bytes(4)), sys.byteorder) > 0
+    except OSError:
+        return False
