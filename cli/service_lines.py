@@ -33,6 +33,7 @@ from cli.option_places import (
 from cli.service_spec import KnownIds
 from stack_specs import service_options
 from stack_specs.difference import Change, changes, restarts
+from stack_specs.names import NAMESPACE, is_user_defined
 
 Json = dict[str, Any]
 
@@ -229,6 +230,7 @@ def changed(
     options = _separate_options(merged)
     _rename_networks(merged, known.networks)
     spec = service_update.update(merged, flags, known=known)
+    _add_stack_alias(spec, before, networks)
     if addresses := _separate_addresses(spec):
         options["PublishOn"] = addresses
 
@@ -243,6 +245,19 @@ def changed(
     # Only this form has one place for each fact, so the two are compared in it.
     after = _merged({"Spec": spec, "Shoal": options}, networks)
     return ChangedService(spec, options, restarts(changes(before, after)))
+
+
+def _add_stack_alias(spec: Json, before: Json, networks: Mapping[str, str]) -> None:
+    """Give a stack's service its short name on new networks, as a deploy of the file would."""
+    stack = (spec.get("Labels") or {}).get(NAMESPACE)
+    if not stack:
+        return
+    alias = str(spec["Name"]).removeprefix(f"{stack}_")
+    joined = {network["Target"] for network in before["TaskTemplate"]["Networks"]}
+    for network in spec["TaskTemplate"].get("Networks") or ():
+        name, aliases = networks.get(network["Target"], network["Target"]), network.get("Aliases") or ()
+        if name not in joined and is_user_defined(name) and alias not in aliases:
+            network["Aliases"] = [*aliases, alias]
 
 
 def _remove(merged: Json, line: Line) -> None:

@@ -112,6 +112,10 @@ class _Editor:
                 yield self._without(parent.value, entry, parent)
             else:
                 yield from self.edits(node, tuple(rest), value, before)
+        elif isinstance(node, yaml.SequenceNode) and key == "networks" and value:
+            # A list of networks has no place for settings, so it becomes a mapping.
+            networks: dict[str, Value] = {str(item.value): {} for item in node.value}
+            yield self._replaced(parent, name, node, {**networks, str(rest[0]): _nested(rest[1:], value)})
         elif isinstance(node, yaml.SequenceNode):
             yield from self._variable(parent, name, node, str(rest[0]), value)
         elif value is not None:  # a key without a value
@@ -148,9 +152,9 @@ class _Editor:
     def _variable(
         self, parent: yaml.MappingNode, name: yaml.Node, node: yaml.SequenceNode, key: str, value: Value
     ) -> Iterator[Edit]:
-        """Change an item such as `LOG=info`: variables and labels can be written as a list."""
+        """Change an item such as `LOG=info`: variables, labels and networks can be written as a list."""
         item = next((item for item in node.value if str(item.value).partition("=")[0] == key), None)
-        written = f"{key}={value}"
+        written = key if value == {} else f"{key}={value}"
         if item is None:
             if value is not None:
                 yield self._new_items(node, [written])

@@ -10,6 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from cli.service_lines import Line, changed
+from cli.service_spec import KnownIds
 from cluster.api.commands import Command, CreateNetwork, CreateService, DeployStack, UpdateService
 from cluster.api.extensions import Extensions
 from cluster.api.objects import DeployedService
@@ -28,12 +30,15 @@ from cluster.api.specs import (
     StackSpec,
     TaskSpec,
 )
+from docker_api.resources import views
+from docker_api.resources.requests import as_value
 from docker_api.resources.service_file import NewFile, rewritten, with_change
 from docker_api.resources.stacks import as_deployed, shown
 from manager.controlapi.control import admit
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from stack_specs.edit import changed_lines, patch
 from testkit.snapshots import applied
+from tests.unit.stack_specs.stack_files import planned
 
 TEXT = """\
 services:
@@ -214,3 +219,23 @@ def test_a_privilege_has_no_key_either() -> None:
     first = deployed()
     container = replace(CONTAINER, privileges=Privileges(no_new_privileges=True))
     assert "have no key" in written(first, update(first, service(container))).problem
+
+
+@pytest.mark.parametrize("line", ["back", "name=back,alias=www"])
+@pytest.mark.parametrize("networks", ["", "[default]", "\n      - default", "{default: }"])
+def test_a_network_added_in_the_console_is_deployed_unchanged_from_the_file(networks: str, line: str) -> None:
+    text = "services:\n  web:\n    image: nginx:1\n" + (f"    networks: {networks}\n" if networks else "")
+    first = after(deployed(text), CreateNetwork(id="n2", spec=NetworkSpec(name="back")))
+    names = {"n1": "shop_default", "n2": "back"}
+    known = KnownIds(networks={name: key for key, name in names.items()}, secrets={}, configs={})
+    shown_service = {"Spec": views.service_spec(first.services["web"].spec)}
+    spec = changed(shown_service, [], [Line("network", "", line)], networks=names, known=known).spec
+    file = written(first, update(first, as_value(spec, ServiceSpec)))
+
+    (request,) = planned(file.text).services
+    in_file = {network["Target"]: network["Aliases"] for network in request.body["TaskTemplate"]["Networks"]}
+    in_service = {
+        names[network["Target"]]: network.get("Aliases") for network in spec["TaskTemplate"]["Networks"]
+    }
+    assert in_file.keys() == in_service.keys()
+    assert in_file["back"] == in_service["back"]
