@@ -240,6 +240,14 @@ def _networks(stack: Stack, used: list[str], stack_name: str) -> tuple[NetworkRe
 def _network(network: Network, key: str, stack_name: str) -> NetworkRequest:
     """Return the request for a network."""
     name = network.name or scoped(stack_name, key)
+    # Docker creates such a network on one node, and then rejects every service that uses it.
+    if network.driver in ("bridge", "macvlan", "ipvlan"):
+        raise Fault(
+            ("networks", key, "driver"),
+            f"The network {name} cannot be used with services. Only networks scoped to the swarm can be "
+            "used, such as those created with the overlay driver",
+            f"remove `driver: {network.driver}`, or write `driver: overlay`",
+        )
     body: dict[str, Json] = {
         "Name": name,
         "Driver": network.driver or "overlay",

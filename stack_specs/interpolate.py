@@ -8,6 +8,7 @@ exactly, even where they are surprising, because files rely on them:
 - After $NAME without braces, everything from a `-` or `?` belongs to it: "$HOST-db" is "db" without HOST.
 - A default ends at the first closing brace, and variables in it are not replaced.
 - In an error text with a hyphen, the part after the hyphen counts as a default: ${TAG?set-me} is "me".
+  Docker is silent then, and we warn.
 - An error is dropped if a later variable of the same value is set. Docker is silent then, and we warn.
 - A variable that is not set becomes an empty text. Docker is silent then, too, and we warn once for each
   variable.
@@ -103,6 +104,8 @@ class _Interpolation:
                 if complaint is not None and replacement.complaint is None:
                     self._warnings.append(f"{dotted(path)}: {complaint}")
                 complaint = replacement.complaint
+            if warning := _hyphen_in_message(reference, replacement.text):
+                self._warnings.append(f"{dotted(path)}: {warning}")
             # One warning names all places of a variable, so they are collected.
             if replacement.unset:
                 self.unset.setdefault(replacement.unset, []).append(dotted(path))
@@ -146,6 +149,17 @@ def substitute(reference: re.Match[str], env: Mapping[str, str], template: str) 
     if written in env:
         return _Replacement(env[written], None)
     return _Replacement("", None, unset=written)
+
+
+def _hyphen_in_message(reference: re.Match[str], result: str) -> str:
+    """Return a warning for ${NAME?message} with a hyphen, which ignores the variable; otherwise empty."""
+    written = re.fullmatch(r"(\w+):?\?.*-.*", reference["named"] or reference["braced"] or "", re.DOTALL)
+    if written is None:
+        return ""
+    return (
+        f"{reference[0]} becomes {result!r}, whatever the value of {written[1]}: as in Docker, the text "
+        "after a hyphen is a default. Remove the hyphen from the message"
+    )
 
 
 def _default_if_empty(value: str | None, _: str, default: str) -> _Replacement:

@@ -20,6 +20,12 @@ def test_only_networks_in_use_are_made() -> None:
     assert [network.name for network in requests.networks] == ["shop_n", "shop_default"]
 
 
+def test_a_network_of_one_host_is_rejected_before_anything_is_created() -> None:
+    message = refusal(stack_of("networks: [n]", "networks: {n: {driver: bridge}}"))
+    assert "The network shop_n cannot be used with services" in message
+    assert "driver: overlay" in message
+
+
 def test_a_network_s_body() -> None:
     settings = (
         "driver_opts: {encrypted: ''}, attachable: true, internal: true, enable_ipv6: true, labels: [a=b], "

@@ -147,3 +147,11 @@ def test_any_text_is_filled_or_refused(template: str, env: dict[str, str]) -> No
     except Fault as fault:
         result = fault.problem
     assert isinstance(result, str)
+
+
+@pytest.mark.parametrize("template", ["${N?set-me}", "${N:?set-me}", "${UNSET?set:-me}", "$N?set-me"])
+def test_a_hyphen_in_an_error_message_is_reported(template: str) -> None:
+    warnings: list[str] = []
+    assert interpolate({"key": template, "other": "${UNSET:-what?-no}"}, ENV, warnings)["key"] == "me"
+    (warning,) = warnings
+    assert warning.startswith(f"key: {template} becomes 'me'")
