@@ -127,13 +127,7 @@ def _stop(
     session: Session, project: DeployedProject, parts: Sequence[Part], first: ProjectTask, code_from: str
 ) -> int:
     """Stop all services, and return the exit code of one."""
-    running = [task for task in tasks_of(session, project, parts) if task.state not in ENDED]
-    for part in parts:
-        # An update needs the present version of the service, which may have changed while the logs were
-        # shown.
-        service = session.client.get(f"/services/{project.services[part.service]['ID']}")
-        control.change(session, service, control.stopped(service["Spec"]))
-    control.wait_until_ended(session, project, running)
+    control.stop_services(session, project, dict.fromkeys(part.service for part in parts))
     if not code_from or code_from == first.service:
         return first.exit_code
     tasks = tasks_of(session, project, [Part(code_from)])

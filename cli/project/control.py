@@ -15,14 +15,14 @@ from cli.client import Json
 from cli.convergence import STATES
 from cli.daemon_level import require
 from cli.errors import ApiError, CliError
-from cli.project.deployed import ENDED, DeployedProject, ProjectTask
+from cli.project.deployed import ENDED, DeployedProject, Part, ProjectTask, tasks_of
 from cli.session import Session
 from cluster.api.features import SIGNALS
+from cluster.api.project_data import STOPPED_REPLICAS
 from compose_specs.project import Project
 from stack_specs.names import RESTARTS_AFTER
 
-REPLICAS = "shoal.stopped-replicas"
-"""The label of a stopped service, with the number of replicas that it had."""
+REPLICAS = STOPPED_REPLICAS
 _NOWHERE = "node.hostname == stopped-by-project"
 """A constraint on the id of a node would be mistaken for the home of the service's folders."""
 _PAUSE = 0.2
@@ -33,7 +33,7 @@ _PAUSE = 0.2
 
 def is_stopped(service: Json) -> bool:
     """True if `stop` has stopped the service."""
-    return REPLICAS in (service["Spec"].get("Labels") or {})
+    return STOPPED_REPLICAS in (service["Spec"].get("Labels") or {})
 
 
 def stopped(spec: Mapping[str, Any]) -> dict[str, Any]:
@@ -42,13 +42,13 @@ def stopped(spec: Mapping[str, Any]) -> dict[str, Any]:
     labels = after["Labels"] = dict(after.get("Labels") or {})
     mode = after.get("Mode") or {}
     # It is stopped already, and its present number of 0 must not replace the one to come back to.
-    if REPLICAS in labels:
+    if STOPPED_REPLICAS in labels:
         return after
     if mode.get("Replicated") is not None:
-        labels[REPLICAS] = str(mode["Replicated"].get("Replicas", 1))
+        labels[STOPPED_REPLICAS] = str(mode["Replicated"].get("Replicas", 1))
         mode["Replicated"]["Replicas"] = 0
     elif mode.get("Global") is not None:
-        labels[REPLICAS] = "global"
+        labels[STOPPED_REPLICAS] = "global"
         placement = after["TaskTemplate"].setdefault("Placement", {})
         placement["Constraints"] = [*(placement.get("Constraints") or ()), _NOWHERE]
     return after
@@ -57,7 +57,7 @@ def stopped(spec: Mapping[str, Any]) -> dict[str, Any]:
 def started(spec: Mapping[str, Any]) -> dict[str, Any]:
     """Return the spec as it was before `stopped`."""
     after = copy.deepcopy(dict(spec))
-    replicas = (after.get("Labels") or {}).pop(REPLICAS, None)
+    replicas = (after.get("Labels") or {}).pop(STOPPED_REPLICAS, None)
     if replicas == "global":
         placement = after["TaskTemplate"]["Placement"]
         placement["Constraints"] = [text for text in placement["Constraints"] if text != _NOWHERE]
@@ -81,14 +81,29 @@ def with_dependencies(project: DeployedProject, services: Mapping[str, Json]) ->
     def add(names: Iterable[str], waiting: tuple[str, ...] = ()) -> None:
         for name in names:
             if name in project.services and name not in (*ordered, *waiting):
-                service = project.services[name]
-                awaited = (service.get("Shoal") or {}).get("DependsOn") or ()
-                others = [str(other["Service"]).removeprefix(f"{project.name}_") for other in awaited]
-                add(others, (*waiting, name))
-                ordered[name] = service
+                add(_dependencies(project, name), (*waiting, name))
+                ordered[name] = project.services[name]
 
     add(services)
     return ordered
+
+
+def _dependencies(project: DeployedProject, name: str) -> list[str]:
+    awaited = (project.services[name].get("Shoal") or {}).get("DependsOn") or ()
+    return [str(other["Service"]).removeprefix(f"{project.name}_") for other in awaited]
+
+
+def stop_order(project: DeployedProject, names: Collection[str]) -> list[list[str]]:
+    """Group services into batches, each of which comes before everything that it depends on.
+
+    Dependencies through services that are not among `names` count too.
+    """
+    depth = dict.fromkeys(project.services, 0)
+    for name in reversed(with_dependencies(project, project.services)):
+        for other in _dependencies(project, name):
+            if other in depth:
+                depth[other] = max(depth[other], depth[name] + 1)
+    return [[name for name in names if depth[name] == level] for level in sorted({depth[n] for n in names})]
 
 
 def followers_of(renewed: Collection[str], project: Project) -> dict[str, str]:
@@ -122,6 +137,42 @@ def change(session: Session, service: Json, spec: Mapping[str, Any]) -> None:
     query = {"version": service["Version"]["Index"], "registryAuthFrom": "spec"}
     answer = session.client.post(f"/services/{service['ID']}/update", spec, query)
     session.pass_warnings_on(answer)
+
+
+def stop_in_order(
+    session: Session,
+    project: DeployedProject,
+    names: Collection[str],
+    stop: Callable[[list[str]], object],
+    *,
+    patience: float | None = None,
+) -> list[ProjectTask]:
+    """Call `stop` for dependents first, and wait for each batch. Return the tasks that were stopped.
+
+    A service stays reachable by name until everything that depends on it has exited.
+    """
+    stopped_tasks = []
+    for batch in stop_order(project, names):
+        tasks = tasks_of(session, project, [Part(name) for name in batch])
+        stop(batch)
+        wait_until_ended(session, project, tasks, patience=patience)
+        stopped_tasks += [task for task in tasks if task.state not in ENDED]
+    return stopped_tasks
+
+
+def stop_services(
+    session: Session, project: DeployedProject, names: Collection[str], *, patience: float | None = None
+) -> list[ProjectTask]:
+    """Stop services, which stay in the swarm. Return the tasks that were stopped."""
+
+    def stop(batch: list[str]) -> None:
+        for name in batch:
+            # The service may have changed while others stopped.
+            service = session.client.get(f"/services/{project.services[name]['ID']}")
+            if (spec := stopped(service["Spec"])) != service["Spec"]:
+                change(session, service, spec)
+
+    return stop_in_order(session, project, names, stop, patience=patience)
 
 
 def wait_until_ended(

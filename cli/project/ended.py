@@ -18,15 +18,15 @@ def ended_services(session: Session, project: DeployedProject) -> set[str]:
     """Return the services that have to be started again."""
     # Mostly all services run, and their tasks need not be asked for.
     return ended_among(
-        session, project, [name for name, service in project.services.items() if _lacks_tasks(service)]
+        session,
+        project,
+        [name for name, service in project.services.items() if _lacks_tasks(service) or is_stopped(service)],
     )
 
 
 def ended_among(session: Session, project: DeployedProject, names: Iterable[str]) -> set[str]:
-    """Return those of the named services that have to be started again. Stopped ones have not ended."""
-    by_service: dict[str, list[ProjectTask]] = {
-        name: [] for name in names if not is_stopped(project.services[name])
-    }
+    """Return those of the named services that have to be started again."""
+    by_service: dict[str, list[ProjectTask]] = {name: [] for name in names}
     for task in tasks_of(session, project, [Part(name) for name in by_service]):
         by_service[task.service].append(task)
     return {name for name, tasks in by_service.items() if has_ended(project.services[name], tasks)}
@@ -43,6 +43,9 @@ def has_ended(service: Json, tasks: Sequence[ProjectTask]) -> bool:
     # A schedule or a person starts its next run.
     if shoal.get("Runs") is not None:
         return False
+    # Its replicas return with the start, except for those that had exited before the stop.
+    if is_stopped(service):
+        return any(task.state in ("complete", "failed", "rejected") for task in tasks)
     update = str((service.get("UpdateStatus") or {}).get("State") or "")
     if update.endswith("paused") and not shoal.get("Canaries"):
         return True

@@ -1,4 +1,4 @@
-"""What nodes have of the data of a Compose project: the answer of `POST /shoal/data`."""
+"""Compose projects: the label of stopped services, and the response of `POST /shoal/data`."""
 
 from collections.abc import Mapping
 
@@ -6,6 +6,9 @@ import msgspec
 from msgspec import Struct
 
 from cluster.api.ids import Id
+
+STOPPED_REPLICAS = "shoal.stopped-replicas"
+"""The label of a service that `project stop` has stopped, with the number of replicas that it had."""
 
 
 class HostPath(Struct, frozen=True, kw_only=True, rename="pascal"):

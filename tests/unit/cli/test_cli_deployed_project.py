@@ -11,7 +11,7 @@ import pytest
 from cli.commands import project_control
 from cli.errors import ApiError, CliError
 from cli.flags.grammar import Flags, ParsedArguments
-from cli.project.control import is_stopped, restarted, started, stopped, with_dependencies
+from cli.project.control import is_stopped, restarted, started, stop_order, stopped, with_dependencies
 from cli.project.deployed import DeployedProject, Part, ProjectTask, check_manager, newest, slot_of
 
 SHOP = DeployedProject("shop", {name: {"Spec": {}} for name in ("web", "web-api", "db")})
@@ -104,6 +104,17 @@ def test_start_takes_along_what_a_service_depends_on() -> None:
     shop = DeployedProject("shop", services)
     assert [*with_dependencies(shop, {"web": services["web"]})] == ["db", "mq", "api", "web"]
     assert [*with_dependencies(shop, {"db": services["db"]})] == ["db"]
+
+
+def test_dependents_stop_before_their_dependencies() -> None:
+    edges = {"db": [], "api": ["db", "removed"], "web": ["api"], "backup": ["db"], "mail": []}
+    services = {
+        name: {"Shoal": {"DependsOn": [{"Service": f"shop_{other}"} for other in others]}}
+        for name, others in edges.items()
+    }
+    shop = DeployedProject("shop", services)
+    assert stop_order(shop, edges) == [["web", "backup", "mail"], ["api"], ["db"]]
+    assert stop_order(shop, ["db", "web"]) == [["web"], ["db"]]
 
 
 def test_a_manager_that_cannot_work_is_not_taken_for_a_worker() -> None:

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.api.changes import Put
+from cluster.api.project_data import STOPPED_REPLICAS
 from cluster.api.states import Availability, NodeState, TaskState
 
 
@@ -178,3 +179,17 @@ def test_a_slot_and_its_service_in_one_round_change_a_task_once(world, make_web,
     slots = [("s1", number, "") for number in (1, 2)]
     world.do(*world.want([*slots, "s1"] if slots_first else ["s1", *slots]).changes)
     assert world.tasks() == []
+
+
+def test_a_stopped_service_keeps_its_tasks_until_it_starts_with_fewer(world, make_web) -> None:
+    world.create(make_web(replicas=3))
+    world.settle()
+    world.update(replace(make_web(replicas=0), labels={STOPPED_REPLICAS: "3"}))
+    world.settle()
+    assert [task.state for task in world.now.tasks.values()] == [TaskState.SHUTDOWN] * 3
+    assert world.want().changes == []
+
+    world.update(make_web(replicas=2))
+    world.settle()
+    assert [task.slot for task in world.running()] == [1, 2]
+    assert {task.slot for task in world.now.tasks.values()} == {1, 2}
