@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cli import stack_plan, stack_prepare
+from cli import shared_volumes, stack_plan, stack_prepare
 from cli.client import Json, own_swarm, pass_on_refusal
 from cli.deployment import deploy, existing_stack
 from cli.errors import ApiError, CliError
@@ -111,8 +111,10 @@ def deploy_checked(
     session: Session, stack: PreparedStack, existing: ExistingStack, options: DeployOptions
 ) -> list[str]:
     """Deploy the stack, unless the managers would refuse a part of it. Returns the ids of its services."""
-    if refusal := stack_prepare.refusal(session, stack, existing, prune=options.prune):
+    shared: list[Json] = []
+    if refusal := stack_prepare.refusal(session, stack, existing, prune=options.prune, shared=shared):
         raise CliError(refusal)
+    shared_volumes.confirm(session, shared)
     try:
         services = deploy(session, stack, existing, options)
     except StackError as refused:

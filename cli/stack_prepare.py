@@ -239,10 +239,12 @@ def refusal(
     *,
     prune: bool,
     is_careful: bool = False,
+    shared: list[Json] | None = None,
 ) -> str:
     """Return the managers' first refusal, in the words that the deploy would use; empty if there is none.
 
     Their warnings are shown. `is_careful`: a change that stops a service for good counts as refused.
+    `shared`: gets the warnings about volumes with several writers.
 
     An older daemon, and Docker's, cannot check requests. Then the deploy itself finds out.
     """
@@ -264,6 +266,8 @@ def refusal(
         else:
             warnings.append(answer["Message"])
     session.pass_warnings_on({"Warnings": warnings})
+    if shared is not None:
+        shared += [answer for answer in answers if answer.get("SharedVolume")]
     if not refusals:
         return ""
     # The deploy would stop at this request.

@@ -144,9 +144,13 @@ class Stacks:
             session: Session, options: DeployOptions, files: StackFiles, variables: Variables
         ) -> Json:
             stack, existing = prepared(session, options, files, variables, order)
-            refusal = stack_prepare.refusal(session, stack, existing, prune=options.prune, is_careful=True)
+            shared: list[Json] = []
+            refusal = stack_prepare.refusal(
+                session, stack, existing, prune=options.prune, is_careful=True, shared=shared
+            )
             answer: Json = {
-                "steps": list(map(stack_plan.as_json, stack_files.steps(stack, existing, options)))
+                "steps": list(map(stack_plan.as_json, stack_files.steps(stack, existing, options))),
+                **_shared_volumes(shared),
             }
             if refusal:
                 answer["refusal"] = _placed(refusal, stack)
@@ -303,11 +307,17 @@ def _shown_plan(order: Json, session: Session, project: Edited) -> Json:
     """Return the steps of a project's deploy."""
     plan = _plan_of(session, project, order)
     answer: Json = {"steps": list(map(stack_plan.as_json, plan.steps))}
+    shared: list[Json] = []
     if refusal := stack_prepare.refusal(
-        session, plan.prepared, plan.existing, prune=plan.prune, is_careful=True
+        session, plan.prepared, plan.existing, prune=plan.prune, is_careful=True, shared=shared
     ):
         answer["refusal"] = _placed(refusal, plan.prepared)
-    return answer
+    return {**answer, **_shared_volumes(shared)}
+
+
+def _shared_volumes(findings: Sequence[Json]) -> Json:
+    """Return the warnings that the page shows beside its Deploy button."""
+    return {"sharedVolumes": [finding["Message"] for finding in findings]} if findings else {}
 
 
 def _deployed_project(order: Json, session: Session, project: Edited) -> Json:

@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from cli import shared_volumes
 from cli.client import Json
 from cli.command import ONE_OR_MORE, Command
 from cli.commands.project import FLAGS, deployed, read, typed_name
@@ -72,16 +73,11 @@ def _stop_services(
     session: Session, project: DeployedProject, services: Mapping[str, Json], patience: int | None
 ) -> None:
     tasks = tasks_of(session, project, [Part(name) for name in services])
-    running = [task for task in tasks if task.state not in ENDED]
-    if running:
+    if any(task.state not in ENDED for task in tasks):
         session.say(f"Stopping {', '.join(services)}")
         # Programs may take their time to stop, so this is shown before.
         session.out.flush()
-    for service in services.values():
-        if not control.is_stopped(service):
-            control.change(session, service, control.stopped(service["Spec"]))
-    control.wait_until_ended(session, project, running, patience=patience)
-    for task in running:
+    for task in control.stop_services(session, project, services, patience=patience):
         session.say(f"Container {project.container_name(task)}  Stopped")
 
 
@@ -104,8 +100,8 @@ def _restart(session: Session, parsed: ParsedArguments) -> None:
     flags = parsed.flags
     files, project = _files_and_project(session, flags)
     chosen = _chosen(project, parsed.args)
-    _restart_all(session, parsed, project, chosen, files)
-    if flags.on("no-deps"):
+    warn_of_timeout(session, flags)
+    if not _restart_all(session, parsed, project, chosen, files) or flags.on("no-deps"):
         return
     followers: Iterable[str]
     if files is None:
@@ -141,10 +137,17 @@ def _restart_all(
     project: DeployedProject,
     names: Iterable[str],
     files: Project | None,
-) -> None:
+) -> bool:
+    """Restart services after their dependencies, as Compose does. Return False if Ctrl+C ended that.
+
+    So the dependencies of a service are running while it shuts down.
+    """
     specs = {name: control.restarted(project.services[name]["Spec"]) for name in names}
     specs = _with_edits(session, files, specs)
-    _change_and_wait(session, parsed, project, "Restarting", specs)
+    return all(
+        _change_and_wait(session, parsed, project, "Restarting", {name: specs[name] for name in batch})
+        for batch in reversed(control.stop_order(project, specs))
+    )
 
 
 def _change_and_wait(
@@ -153,12 +156,11 @@ def _change_and_wait(
     project: DeployedProject,
     doing: str,
     specs: Mapping[str, dict[str, Any]],
-) -> None:
-    """Give services other specs, and wait until they run.
+) -> bool:
+    """Give services other specs, and wait until they run. Returns False if Ctrl+C has ended that.
 
     `doing`: the word that tells people what they wait for, as programs may take long to stop.
     """
-    warn_of_timeout(session, parsed.flags)
     services = {name: project.services[name] for name in specs}
     session.say(f"{doing} {', '.join(services)}")
     session.out.flush()
@@ -171,7 +173,7 @@ def _change_and_wait(
     begun = {name: iteration(service) for name, service in services.items()}
     patience = parsed.flags.number("wait-timeout")
     deadline = None if patience is None else time.monotonic() + patience
-    wait_until_running(session, project.name, ids, begun, deadline=deadline)
+    return wait_until_running(session, project.name, ids, begun, deadline=deadline)
 
 
 def _scale(session: Session, parsed: ParsedArguments) -> None:
@@ -184,8 +186,11 @@ def _scale(session: Session, parsed: ParsedArguments) -> None:
         typed, number = scaled(word)
         name = project.part(typed).service
         # The number replaces the one that a stopped service had.
-        specs[name] = control.started(project.services[name]["Spec"])
+        service = project.services[name]
+        has_exited = control.is_stopped(service) and ended_among(session, project, [name])
+        specs[name] = (control.restarted if has_exited else control.started)(service["Spec"])
         set_replicas(specs[name], number)
+        shared_volumes.check_service(session, specs[name], service)
         numbers.append(f"{name} to {number}")
     session.say(f"Scaling {', '.join(numbers)}")
     session.out.flush()
@@ -255,14 +260,20 @@ def _wait(session: Session, parsed: ParsedArguments) -> None:
     """Wait until the containers have ended, and exit with the last code that is not 0."""
     project = deployed(session, parsed.flags)
     tasks = {task.task["ID"]: task for task in tasks_of(session, project, project.parts(parsed.args))}
+    if not tasks:
+        raise CliError(f"cannot wait: {', '.join(parsed.args)} has no containers")
     # Some may have ended before this command. They count, too.
     ended = {task_id: task.task for task_id, task in tasks.items() if task.state in ENDED}
     ended |= control.wait_until_ended(session, project, tasks.values())
     last_failure = 0
     for task_id, task in ended.items():
-        status = (task or {}).get("Status") or {}
-        code = int((status.get("ContainerStatus") or {}).get("ExitCode") or 0)
         name = project.container_name(tasks[task_id])
+        latest = tasks[task_id]._replace(task=task or {})
+        if latest.state not in ("complete", "failed", "shutdown") or not latest.container:
+            session.warn(f'container "{name}" has no exit code: it was removed, lost, or never started')
+            last_failure = last_failure or 1
+            continue
+        code = latest.exit_code
         session.say(f'container "{name}" exited with status code {code}')
         last_failure = code or last_failure
     if last_failure:

@@ -8,7 +8,7 @@ progress         after the request, the command follows the service until it has
 
 from __future__ import annotations
 
-from cli import daemon_level, extensions, image_digests, lookup, registry, service_spec
+from cli import daemon_level, extensions, image_digests, lookup, registry, service_spec, shared_volumes
 from cli.command import Command
 from cli.flags.grammar import ParsedArguments
 from cli.flags.service import CREATE
@@ -33,6 +33,7 @@ def _create(session: Session, parsed: ParsedArguments) -> None:
         headers["X-Registry-Auth"] = auth
     # An older daemon would ignore the options that it does not know, and still report success.
     daemon_level.refuse_ignored(client, headers, added=daemon_level.sticky_labels(spec))
+    shared_volumes.check_service(session, spec, headers=headers)
 
     service = client.post("/services/create", spec, headers=headers)
     session.pass_warnings_on(service)

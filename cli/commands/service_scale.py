@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from cli import shared_volumes
 from cli.client import Json
 from cli.command import Command
 from cli.errors import CliError, Unconverged, Usage
@@ -59,6 +60,7 @@ def _scale_one(session: Session, name: str, replicas: str, flags: Flags) -> str:
     service = session.client.get(f"/services/{name}")
     spec = service["Spec"]
     set_replicas(spec, count)
+    shared_volumes.check_service(session, spec, service)
     answer = session.client.post(
         f"/services/{service['ID']}/update",
         spec,

@@ -8,7 +8,16 @@ requests instead.
 
 from __future__ import annotations
 
-from cli import daemon_level, extensions, image_digests, lookup, registry, service_spec, service_update
+from cli import (
+    daemon_level,
+    extensions,
+    image_digests,
+    lookup,
+    registry,
+    service_spec,
+    service_update,
+    shared_volumes,
+)
 from cli.client import Json
 from cli.command import Command
 from cli.convergence import iteration
@@ -62,6 +71,7 @@ def _update(session: Session, parsed: ParsedArguments) -> None:
     if auth:
         headers["X-Registry-Auth"] = auth
     daemon_level.refuse_ignored(client, headers, added=daemon_level.sticky_labels(spec, before))
+    shared_volumes.check_service(session, spec, service, headers)
     answer = client.post(f"/services/{service['ID']}/update", spec, query, headers=headers)
     session.pass_warnings_on(answer)
     for flag, value in service_update.idle_removals(before, flags, known=known):

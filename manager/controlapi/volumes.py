@@ -26,6 +26,7 @@ from cluster.api.volume_options import is_local_volume
 from cluster.api.volumes import STICKY, FencedCopy
 from manager.controlapi.admission import Admission, replacement
 from manager.controlapi.backup_repository import SET_UP, settings_of
+from manager.controlapi.shared_volumes import shared_volumes
 from manager.store.snapshot import Snapshot
 from manager.store.templates import template_from
 from manager.store.volumes import (
@@ -51,6 +52,7 @@ def volume_warnings(now: Snapshot, service: Service, before: Service | None = No
     """Warn about what a user may not expect of sticky volumes. An update does not repeat earlier warnings."""
     if not service.spec.task_template.container.mounts:
         return
+    yield from (shared.message for shared in shared_volumes(now, service, before))
     known = set() if before is None else set(_warnings(now, before))
     yield from (warning for warning in _warnings(now, service) if warning not in known)
 
@@ -64,15 +66,6 @@ def _warnings(now: Snapshot, service: Service) -> Iterator[str]:
         if sticky_label(mount) == "true" and not is_followed:
             reason = _why_not(mount, has_slots=has_slots)
             yield f"label {STICKY} of volume {mount.source or mount.target} has no effect: {reason}"
-    # A name with a template such as {{.Task.Slot}} differs between the first two slots.
-    # A path of a host is one for all tasks anyway.
-    second = followed_by(now, template, service.id, 2)
-    shared = [name for name in names if name in second and not is_path(name)]
-    if shared and mode_of(spec) is Mode.REPLICATED and replicas_of(spec) > 1:
-        yield (
-            f"all tasks share {volume_called(shared[0])}, so they run on one node; for a volume each, put "
-            f"{{{{.Task.Slot}}}} into its name, or label it {STICKY}=false to have one on each node"
-        )
     starts_first = spec.update_config is not None and spec.update_config.order == START_FIRST
     if names and starts_first:
         yield (
@@ -83,8 +76,8 @@ def _warnings(now: Snapshot, service: Service) -> Iterator[str]:
     if loose and not names and starts_first and mode_of(spec) is Mode.REPLICATED:
         yield (
             "update order start-first: each new task starts beside the old one, so perhaps on another node "
-            f"with an empty {volume_called(loose[0])}; use stop-first, or label the volume {STICKY}=true to "
-            "keep its tasks with its data"
+            f"with an empty {volume_called(loose[0])}, or on the same node as a second writer; use "
+            f"stop-first, or label the volume {STICKY}=true to keep its tasks with its data"
         )
     if service.extensions.backup_schedule and settings_of(now) is None:
         yield f"nothing is saved before the swarm has a repository for backups: {SET_UP}"

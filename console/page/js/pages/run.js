@@ -91,7 +91,7 @@ export function show(root, { api, model, parameters: { from } }) {
       "div",
       { class: "buttons kinds" },
       kinds,
-      element("a", { class: "button", href: "/stacks?deploy=" }, "A Compose file"),
+      element("a", { class: "button", href: "/stacks?deploy=" }, "A stack file"),
     ),
     place,
   );

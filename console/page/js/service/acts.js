@@ -5,6 +5,7 @@ import { path } from "../api.js";
 import { BACK, offerBack } from "../back.js";
 import { element } from "../dom.js";
 import { count, lasting, plain, series, shortened } from "../words.js";
+import { createSharing } from "./check.js";
 import { LEAVES_DATA, leavesData } from "./data.js";
 import { RESTARTED, differences, imageOf, summary, whole } from "./differences.js";
 import { createLookup, pinned } from "./images.js";
@@ -71,7 +72,10 @@ export function actsOf({ api, id, now, tasks, go }) {
   const mode = service()?.Spec.Mode ?? {};
   const staying = (renew) => createStaying({ api, now, ids: [id], renew });
   return [
-    mode.Replicated && { name: "Scale", ask: () => scale(api, id, service, name) },
+    mode.Replicated && {
+      name: "Scale",
+      ask: (renew) => scale(api, id, service, name, createSharing(api, renew)),
+    },
     !mode.ReplicatedJob &&
       !mode.GlobalJob && {
         name: "Change the image",
@@ -85,7 +89,7 @@ export function actsOf({ api, id, now, tasks, go }) {
   ];
 }
 
-function scale(api, id, service, name) {
+function scale(api, id, service, name, sharingOf) {
   const now = () => service()?.Spec.Mode.Replicated?.Replicas ?? 1;
   const input = element("input", {
     type: "number",
@@ -133,9 +137,16 @@ function scale(api, id, service, name) {
       const many =
         // Probably a digit too many.
         from && to >= 10 * from && to >= 50 ? ` That is ${Math.floor(to / from)} times as many.` : "";
+      const will = `${plain(name())} goes from ${from} to ${count(to, "task")}: ${does}.${many}`;
+      const sharing =
+        to > from && service() ? sharingOf(service(), { Spec: edited(service(), give(to)) }) : "";
+      if (sharing === undefined) return { will };
       return {
-        will: `${plain(name())} goes from ${from} to ${count(to, "task")}: ${does}.${many}`,
+        will: sharing
+          ? [element("div", {}, will), element("div", { class: "failed" }, plain(sharing))]
+          : will,
         name: `Run ${count(to, "task")}`,
+        plain: Boolean(sharing),
       };
     },
     act: () => change(api, id, give(wanted()), { inFile }),
@@ -320,10 +331,11 @@ export function backTo({ api, id, model, spec, shoal, version, main, tasks }) {
   return {
     name,
     main,
-    ask: (renew) => stepping(createStaying({ api, now: () => model.now, ids: [id], renew })),
+    ask: (renew) =>
+      stepping(createStaying({ api, now: () => model.now, ids: [id], renew }), createSharing(api, renew)),
   };
 
-  function stepping(stay) {
+  function stepping(stay, sharingOf) {
     const inFile = createInFile({ api, id });
     const headers = version && { "X-Shoal-Extensions": encoded(shoal ?? {}) };
     return {
@@ -333,15 +345,18 @@ export function backTo({ api, id, model, spec, shoal, version, main, tasks }) {
         inFile.propose(present.length ? { Spec: spec, headers } : undefined);
         if (!present.length) return { will: "It is like this already." };
         const isLeft = leavesData(service().Spec, spec);
+        const sharing = sharingOf(service(), { Spec: spec, headers });
         const lines = [
           ...summary(present).map((line) => element("div", {}, plain(line))),
           element("div", {}, goingBack(service().Spec, tasks())),
           isLeft ? element("div", {}, LEAVES_DATA) : element("div", {}, stay.says()),
+          ...(sharing ? [element("div", { class: "failed" }, plain(sharing))] : []),
         ];
+        if (sharing === undefined) return { will: lines };
         return {
           will: lines,
           name: version || isOther ? name : "Go back to this",
-          plain: isLeft || !stay.isSafe(),
+          plain: isLeft || Boolean(sharing) || !stay.isSafe(),
         };
       },
       act: () =>

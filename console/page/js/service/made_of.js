@@ -6,6 +6,7 @@ import { element } from "../dom.js";
 import { mayDeploy } from "../rights.js";
 import { count, plain, sentence, shortened } from "../words.js";
 import { paceOf } from "./acts.js";
+import { checkChange } from "./check.js";
 import { LEAVES_DATA, leavesData } from "./data.js";
 import { differences, facts, summary, whole as comparable, wordOf } from "./differences.js";
 import { createLookup, pinned } from "./images.js";
@@ -88,18 +89,7 @@ export function effectOf(before, after, restarts, tasks) {
  * Return why the managers would refuse a change, or no node could run it; empty if neither, or if they cannot
  * say.
  */
-export async function refusalOf(api, { ID: id, Version: { Index: version } }, { Spec: spec, headers }) {
-  const asked = {
-    Kind: "service",
-    ID: id,
-    Version: version,
-    Spec: spec,
-    Header: headers?.["X-Shoal-Extensions"] ?? "",
-  };
-  const found = await api.post("/shoal/stacks/check?warnings=1", [asked]).catch(() => []);
-  const [first] = (found ?? []).filter((one) => !one.Warning || one.Stops);
-  return first ? sentence(first.Message.replace(/^service \S+: /, "")) : "";
-}
+export const refusalOf = async (api, service, change) => (await checkChange(api, service, change)).refusal;
 
 /** Return the names of networks, secrets or configs by their IDs. */
 const namesIn = (now, kind) =>
@@ -518,7 +508,7 @@ function createEffect({ api, id, model, tasks, edits, names, ask, list, said, dr
       will.replaceChildren(element("p", { class: "failed" }, plain(`${whose ?? ""}${refusal.text}`)));
       return;
     }
-    const why = await refusalOf(api, service, found);
+    const { refusal: why, sharing } = await checkChange(api, service, found);
     if (mine !== question) return;
     if (why) {
       will.replaceChildren(element("p", { class: "failed" }, plain(why)));
@@ -548,7 +538,7 @@ function createEffect({ api, id, model, tasks, edits, names, ask, list, said, dr
     planned = edited;
     offerIt();
     function offerIt() {
-      risk.textContent = `${plain(lookup.lack())} ${stay.says()}`.trim();
+      risk.textContent = [plain(lookup.lack()), plain(sharing), stay.says()].filter(Boolean).join(" ");
       renew(buttons, mine, () =>
         deeds([
           {
@@ -565,7 +555,9 @@ function createEffect({ api, id, model, tasks, edits, names, ask, list, said, dr
           },
         ]),
       );
-      buttons.querySelector("button").classList.toggle("main", !isLeft && !lookup.lack() && stay.isSafe());
+      buttons
+        .querySelector("button")
+        .classList.toggle("main", !isLeft && !sharing && !lookup.lack() && stay.isSafe());
     }
   }
 

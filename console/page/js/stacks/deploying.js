@@ -490,8 +490,11 @@ function createPlanning(page) {
         !draft.marks.length &&
         !isReplaced() &&
         stay.isSafe() &&
+        !answer.sharedVolumes &&
         !steps.some((step) => step.stops || leaves(step));
-      risk.textContent = stay.says();
+      risk.textContent = [...(answer.sharedVolumes ?? []).map((one) => plain(sentence(one))), stay.says()]
+        .join(" ")
+        .trim();
       risk.hidden = !risk.textContent;
       button.querySelector("button")?.classList.toggle("main", changes && isSafe);
     }
@@ -577,8 +580,9 @@ function withoutRestart(warning) {
 }
 
 /** Return the warnings with one entry for all services of an image, and only the first ones of many. */
-function warningsOf({ warnings = [] }) {
-  const lines = [...new Set(warnings.map(withoutRestart).filter(Boolean))].map((warning) =>
+function warningsOf({ warnings = [], sharedVolumes = [] }) {
+  const others = warnings.filter((warning) => !sharedVolumes.includes(warning));
+  const lines = [...new Set(others.map(withoutRestart).filter(Boolean))].map((warning) =>
     element("p", { class: "soft warning" }, plain(sentence(warning))),
   );
   const more = lines.slice(TOLD);

@@ -405,7 +405,7 @@ def test_what_users_may_not_expect_is_said_at_once() -> None:
     home = started(world).node_id
     assert warnings(world, database("other", name="a")) == ()
     (shared,) = warnings(world, database("other", name="a", replicas=2))
-    assert shared.startswith("all tasks share volume other, so they run on one node")
+    assert shared.startswith("service a: 2 tasks can write to volume other at the same time")
     assert warnings(world, database("other-{{.Task.Slot}}", name="a", replicas=2)) == ()
     (order,) = warnings(world, database("other", name="a", update_config=UpdateConfig(order="start-first")))
     assert order.startswith("update order start-first has no effect")

@@ -1,0 +1,96 @@
+"""A change that gives a volume more writers is reported, and no other change is."""
+
+import pytest
+from msgspec.structs import replace
+
+from cluster.api.autoscale import Autoscale
+from cluster.api.changes import ChangeSet, Put
+from cluster.api.extensions import Extensions
+from cluster.api.objects import Service
+from cluster.api.project_data import STOPPED_REPLICAS
+from cluster.api.specs import (
+    ContainerSpec,
+    GlobalMode,
+    Mount,
+    Placement,
+    ReplicatedJobMode,
+    ReplicatedMode,
+    ServiceMode,
+    ServiceSpec,
+    TaskSpec,
+)
+from manager.controlapi.shared_volumes import shared_volumes
+from manager.store.apply import apply
+from manager.store.snapshot import Snapshot
+
+DATA = Mount(type="volume", source="data", target="/data")
+PATH = Mount(type="bind", source="/srv/db", target="/data")
+
+
+def service(replicas=1, mount=DATA, *, name="db", mode=None, per_node=0, labels=None, **extensions):
+    template = TaskSpec(
+        container_spec=ContainerSpec(image="db", mounts=(mount,)), placement=Placement(max_replicas=per_node)
+    )
+    mode = mode or ServiceMode(replicated=ReplicatedMode(replicas=replicas))
+    spec = ServiceSpec(name=name, labels=labels or {}, mode=mode, task_template=template)
+    return Service(id=name, spec=spec, extensions=Extensions(**extensions))
+
+
+def job(concurrent):
+    mode = ServiceMode(replicated_job=ReplicatedJobMode(max_concurrent=concurrent, total_completions=5))
+    return service(name="job", mode=mode)
+
+
+def warnings(before, after, *others):
+    changes = tuple(Put(object=other) for other in others)
+    snapshot, error = apply(Snapshot(), 1, ChangeSet(at=0, changes=changes))
+    assert error is None
+    return list(shared_volumes(snapshot, after, before))
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "ends_exclusive_use"),
+    [
+        (service(1), service(2), True),
+        (service(1, PATH), service(2, PATH), True),
+        (service(1), service(1, autoscale=Autoscale(max=3, cpu=50)), True),
+        (service(2, per_node=1), service(2), True),
+        (service(0, labels={STOPPED_REPLICAS: "1"}), service(2), True),
+        (service(2), service(3), False),
+        (service(0), service(2), False),
+        (None, service(2), False),
+        (None, job(2), False),
+        (service(2, replace(DATA, read_only=True)), service(2), False),
+        (None, service(2, replace(DATA, source="data-{{.Node.ID}}")), False),
+    ],
+)
+def test_more_writers_are_reported(before, after, ends_exclusive_use):
+    (warning,) = warnings(before, after)
+    assert warning.ends_exclusive_use is ends_exclusive_use
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        (None, service(1)),
+        (service(2), service(2)),
+        (service(3), service(2)),
+        (service(0, labels={STOPPED_REPLICAS: "2"}), service(2)),
+        (None, service(2, replace(DATA, read_only=True))),
+        (None, service(2, replace(DATA, source=""))),
+        (None, service(2, replace(DATA, source="data-{{.Task.Slot}}"))),
+        (None, service(2, replace(PATH, source="/var/run/docker.sock"))),
+        (None, service(2, per_node=1)),
+        (None, service(mode=ServiceMode(global_=GlobalMode()))),
+    ],
+)
+def test_other_changes_are_not_reported(before, after):
+    assert warnings(before, after) == []
+
+
+def test_writers_of_other_services_count_except_for_jobs():
+    (warning,) = warnings(None, service(name="second"), service())
+    assert "2 tasks (1 of other services) can write to volume data" in warning.message
+    assert warnings(None, service(name="second"), service(1, replace(DATA, read_only=True))) == []
+    assert warnings(None, job(1), service()) == []
+    assert warnings(None, service(), job(1)) == []
