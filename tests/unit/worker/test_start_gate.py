@@ -13,7 +13,7 @@ from worker.start_gate import NO_CLIENT, RELEASE_WITHIN
 
 
 def held(**fields):
-    task = assigned("run", **fields)
+    task = replace(assigned("run"), **fields)
     container = replace(task.spec.container, labels={START_ON_ATTACH: "true"})
     return replace(task, spec=replace(task.spec, container_spec=container))
 

@@ -421,7 +421,8 @@ def test_what_users_may_not_expect_is_said_at_once() -> None:
     *_, nameless = warnings(world, database("", name="a"))
     assert nameless.endswith("has no effect: it has no name, so each task makes one for itself")
     elsewhere = {"placement": Placement(constraints=(f"node.hostname!={home}",))}
-    (excluded,) = warnings(world, database(name="a", template=elsewhere))
+    second_writer, excluded = warnings(world, database(name="a", template=elsewhere))
+    assert "2 tasks (1 of other services) can write to volume data" in second_writer
     assert excluded == f"no task can start: its constraints exclude {home}, which has the data of volume data"
     with pytest.raises(
         FailedPrecondition, match=f"service db would stop for good: its constraints exclude {home}"
