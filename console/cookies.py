@@ -22,6 +22,20 @@ Browsers send the cookie only with the second request, as it is SameSite=Strict.
 """
 
 
+def read_cookies(request: web.Request) -> Mapping[str, str]:
+    """Return the cookies of a request, split at semicolons only, as browsers do.
+
+    `request.cookies` also splits at spaces and pairs up quotes, so an unrelated cookie could hide or replace
+    one of ours.
+    """
+    cookies = {}
+    for pair in ";".join(request.headers.getall("Cookie", ())).split(";"):
+        name, equals, value = pair.lstrip(" ").partition("=")
+        if equals:
+            cookies[name] = value.strip('" ')  # aiohttp quotes values that contain "="
+    return cookies
+
+
 def is_led_here(request: web.Request) -> bool:
     """True if another site has led the browser here, which then does not send the cookie of a person."""
     return request.headers.get("Sec-Fetch-Site") not in (None, "none", "same-origin")

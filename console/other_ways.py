@@ -11,7 +11,7 @@ from aiohttp import web
 
 from cli.endpoint import endpoint
 from console.answers import headers_for, json_answer
-from console.cookies import AGAIN, COOKIE, entered, is_led_here, remember
+from console.cookies import AGAIN, COOKIE, entered, is_led_here, read_cookies, remember
 from console.daemon import Daemon, Refused
 
 WAYS, PASSKEY, ASK_PASSKEY = "/enter/ways", "/enter/passkey", "/enter/passkey/begin"
@@ -101,7 +101,7 @@ class OtherWays:
     async def _from_company(self, request: web.Request) -> web.Response:
         """Sign the person in who comes back from there."""
         remembered = remembered_in(request)
-        token = request.cookies.get(COOKIE, "") if remembered.connects else ""
+        token = read_cookies(request).get(COOKIE, "") if remembered.connects else ""
         if remembered.connects and not token:
             if is_led_here(request):
                 return web.Response(text=AGAIN, content_type="text/html", headers=headers_for())
@@ -119,6 +119,6 @@ class OtherWays:
 def remembered_in(request: web.Request) -> Remembered:
     """Return what the browser remembers of its way to the company's provider; nothing if it has not begun."""
     try:
-        return Remembered(*json.loads(urlsafe_b64decode(request.cookies[ATTEMPT])))
+        return Remembered(*json.loads(urlsafe_b64decode(read_cookies(request)[ATTEMPT])))
     except (KeyError, ValueError, TypeError):
         return Remembered()

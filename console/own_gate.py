@@ -15,6 +15,7 @@ from cli.errors import CliError
 from cli.session import Session
 from cluster.aio.clock import SystemClock
 from console.answers import NONCE, PAGE, error_answer, headers_for, json_answer
+from console.cookies import read_cookies
 from console.daemon import Daemon, Refused
 from console.guards import CODE_LASTS, Guards, Refusal, policy
 from console.removed import Removed
@@ -82,11 +83,11 @@ class OwnGate:
         if refusal := self._guards.refuse(request.headers, changes=changes, enters=token is not None):
             return _refused(request, refusal)
 
-        browser = self._guards.browser(request.cookies, request.host)
+        browser = self._guards.browser(read_cookies(request), request.host)
         if token is None and not has_code:
             if browser is not None:
                 return self._visitor._replace(sign_in=str(browser.id))
-            return _refused(request, self._guards.why_out(request.cookies, request.host), asks=True)
+            return _refused(request, self._guards.why_out(read_cookies(request), request.host), asks=True)
         if token is None:
             refusal = await self._check_code(request)
         else:
@@ -114,7 +115,7 @@ class OwnGate:
 
     async def _browsers(self, request: web.Request) -> web.Response:
         """Return the browsers that are signed in, and whether there is a valid code."""
-        own = self._guards.browser(request.cookies, request.host)
+        own = self._guards.browser(read_cookies(request), request.host)
         browsers = [{**browser._asdict(), "own": browser == own} for browser in self._guards.browsers]
         return json_answer({"browsers": browsers, "code": self._guards.has_code(at=time.monotonic())})
 

@@ -22,7 +22,7 @@ from cli.endpoint import endpoint
 from cli.errors import CliError
 from cluster.api.web import PASS
 from console.answers import headers_for
-from console.cookies import remember
+from console.cookies import read_cookies, remember
 from console.daemon import Daemon, Refused
 from console.guards import name_in
 from console.visitors import Visitor
@@ -78,7 +78,7 @@ class SignOn:
 
     async def _visit(self, question: web.Request, host: str) -> web.Response:
         """Return who has the pass. Raises Refused, CliError, OSError."""
-        shown = question.cookies.get(PASS, "")
+        shown = read_cookies(question).get(PASS, "")
         if not shown:
             raise Refused(HTTPStatus.UNAUTHORIZED, "sign in first")
         body = {"Host": host, "Shown": shown, "Teams": question.query.getall("team", [])}
@@ -94,13 +94,13 @@ class SignOn:
     async def _enter(self, question: web.Request, ticket: str, wanted: str) -> web.Response:
         """Give the browser a pass for its ticket, and open the page that was wanted."""
         host = name_in(question.headers["X-Forwarded-Host"])
-        body = {"Host": host, "Browser": question.cookies.get(BROWSER, ""), "Ticket": ticket}
+        body = {"Host": host, "Browser": read_cookies(question).get(BROWSER, ""), "Ticket": ticket}
         answer = web.Response(status=303, headers={**headers_for(), "Location": wanted})
         try:
             given = await self._daemon.ask("POST", "/shoal/sign-in/application/ticket", body)
         except Refused:
             # Another page of this browser may have been first. Without cookies, this would never end.
-            if PASS in question.cookies:
+            if PASS in read_cookies(question):
                 return answer
             raise
         remember(answer, PASS, given["Pass"])
@@ -124,7 +124,7 @@ def _lead(question: web.Request, host: str) -> web.Response:
             f"tab, at https://{host}/, then come back to this one and send it again.",
         )
     # Pages that are opened at the same time share the text.
-    browser = question.cookies.get(BROWSER) or secrets.token_urlsafe(24)
+    browser = read_cookies(question).get(BROWSER) or secrets.token_urlsafe(24)
     # Others may see the address of the page. Without the text itself, the ticket is worth nothing to them.
     digest = hashlib.sha256(browser.encode()).hexdigest()
     wanted = f"https://{host}{question.headers.get('X-Forwarded-Uri', '/')}"

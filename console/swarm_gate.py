@@ -15,7 +15,7 @@ from cluster.aio.clock import SystemClock
 from cluster.api.web import SIGN_ON
 from console import sign_on
 from console.answers import error_answer, headers_for, json_answer
-from console.cookies import AGAIN, COOKIE, entered, is_led_here, set_cookie
+from console.cookies import AGAIN, COOKIE, entered, is_led_here, read_cookies, set_cookie
 from console.daemon import Daemon, Refused
 from console.guards import refuse_foreign
 from console.removed import Removed
@@ -71,7 +71,7 @@ class SwarmGate:
         if (answer := await self._signing_in.answer(request)) is not None:
             return answer
 
-        token = request.cookies.get(COOKIE, "")
+        token = read_cookies(request).get(COOKIE, "")
         if not token:
             if is_page and is_led_here(request):
                 return web.Response(text=AGAIN, content_type="text/html", headers=headers_for())
@@ -148,7 +148,7 @@ class SwarmGate:
     async def _sign_out(self, request: web.Request) -> web.Response:
         """End the session, with its pages and terminals."""
         # The cookie is there, as `admit` refuses requests without it.
-        token = request.cookies[COOKIE]
+        token = read_cookies(request)[COOKIE]
         visitor = await self._known(token, address_of(request), again=False)
         try:
             # This comes first: if it fails, the session is still open, and the browser keeps its cookie.
@@ -165,7 +165,7 @@ class SwarmGate:
 
     async def _change_password(self, request: web.Request) -> web.Response:
         """Change the person's password. All sessions end, and this browser gets a new one."""
-        token = request.cookies[COOKIE]
+        token = read_cookies(request)[COOKIE]
         visitor = await self._known(token, address_of(request), again=False)
         try:
             session = await visitor.daemon.ask("POST", "/shoal/account/password", await request.json())
@@ -184,7 +184,7 @@ class SwarmGate:
 
     async def _give_ticket(self, request: web.Request) -> web.Response:
         """Lead a person who is signed in back to an application."""
-        visitor = await self._known(request.cookies[COOKIE], address_of(request), again=False)
+        visitor = await self._known(read_cookies(request)[COOKIE], address_of(request), again=False)
         try:
             return await sign_on.give_ticket(request, visitor)
         except Refused as refused:

@@ -3,7 +3,7 @@ behind the names.
 """
 
 import asyncio
-import json
+import re
 import shutil
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
@@ -15,6 +15,7 @@ import pytest
 from cluster.api.specs import PortConfig
 from cluster.api.web import WebAnswers, WebRoute, WebSite
 from integration.test_web_proxy import Echo, Server
+from testkit.browsers import curl_flags, with_cookies
 from testkit.netlab import Host, why_no_engine
 from testkit.plane_rig import Machines, Rig, network, rig
 from testkit.plane_tasks import Task
@@ -66,15 +67,11 @@ async def asked(client: Host, node: Host, *flags: str, times: int = 20) -> Count
         "-s",
         "-m",
         str(WITHIN),
-        "-H",
-        "Host: app.example.org",
-        "-H",
-        "Connection: close",
-        *flags,
+        *curl_flags("-H", "Host: app.example.org", "-H", "Connection: close", *flags),
         *[f"http://{node.address}/"] * times,
     )
     said = await asyncio.to_thread(client.run, *command)
-    return Counter(json.loads(f"{one}}}")["task"] for one in said.split("}")[:-1])
+    return Counter(re.findall(r'"task": "([^"]*)"', said))
 
 
 async def test_every_node_answers_for_every_task_and_nothing_but_the_proxy_gets_behind_the_name(
@@ -124,6 +121,9 @@ async def test_a_client_with_a_cookie_stays_with_its_task_through_every_node_unt
                 )
         assert len(set(chosen.values())) > 1, "eight clients are shared out"
         jar, task = next((jar, task) for jar, task in chosen.items() if task != tasks[0].id)
+        seat = Path(jar).read_text().split()[-1]
+        among_others = await asked(world, two.host, "-b", with_cookies(f"shoal={seat}"))
+        assert among_others.keys() == {task}
         gone = next(one for one in tasks if one.id == task)
         await cluster.set_ready(gone, ready=False)
         (after,) = await asked(world, three.host, "-b", jar, "-c", jar, times=4)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from testkit.browsers import curl_flags
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.netlab import Host
 from testkit.pebble import pebble
@@ -20,12 +21,18 @@ SETTINGS = ("console", "acme-email", "acme-server", "acme-root")
 def asking(client: Host, node: Host, root: Path, jar: Path) -> Callable[..., str]:
     """Return a browser without a window, which comes to one node."""
     options = ("-s", "-m", "20", "--cacert", str(root), "--connect-to", f"::{node.address}:")
-    cookies = ("-b", str(jar), "-c", str(jar), "-H", "Accept: text/html")
+    cookies = ("-b", str(jar), "-c", str(jar))
 
     def ask(path: str, *more: str) -> str:
         """Return the status and the answer. Without a connection, the status is 000."""
         command = client.command(
-            "curl", *options, *cookies, "-w", "%{http_code}", *more, f"https://{SITE}{path}"
+            "curl",
+            *options,
+            *curl_flags(*cookies, *more),
+            "--compressed",
+            "-w",
+            "%{http_code}",
+            f"https://{SITE}{path}",
         )
         answer = subprocess.run(command, capture_output=True, text=True, check=False).stdout
         return f"{answer[-3:]} {answer[:-3]}"
@@ -52,6 +59,8 @@ def test_people_sign_in_at_any_node_and_go_on_without_a_manager(
             form = (
                 "-H",
                 f"Origin: https://{SITE}",
+                "-H",
+                "Sec-Fetch-Site: same-origin",
                 "--data-urlencode",
                 f"password={PASSWORD}",
                 "-d",

@@ -14,7 +14,7 @@ import ssl
 import threading
 import time
 from base64 import b64encode
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -37,6 +37,7 @@ from cluster.api.web import (
 )
 from data_plane.web.driver import PROXY_SOCKET, NoProxy, WebProxy, proxy_owner
 from data_plane.web.plan import vouching
+from testkit.browsers import CHROME, COOKIES, FIREFOX, curl_flags, with_cookies
 from testkit.certificates import self_signed
 from testkit.netlab import Host, Lab, why_not
 from testkit.waits import WITHIN, wait_until
@@ -58,6 +59,8 @@ class Echo(BaseHTTPRequestHandler):
             "path": self.path,
             **{key.lower(): value for key, value in self.headers.items()},
         }
+        if "Cookie" in self.headers:
+            said["cookie"] = "; ".join(self.headers.get_all("Cookie", ()))
         body = json.dumps(said | self.extra()).encode()
         self.send_response(200)
         self.send_header("Content-Type", "application/json")
@@ -136,13 +139,15 @@ def site(port: int, *places: str, users: tuple[str, ...] = (), compress: bool = 
     return WebSite(routes=routes, ports={80: port}, users=users, compress=compress)
 
 
-def curl(host: Host, url: str, *flags: str) -> str:
-    """What a client on this host gets; every name leads to the host itself."""
-    return host.run("curl", "-s", "-m", str(WITHIN), "-k", "--connect-to", f"::{host.address}:", *flags, url)
+def curl(host: Host, url: str, *flags: str, browser: Mapping[str, str] = CHROME) -> str:
+    """Return the response that a browser on this host gets. Every name resolves to the host itself."""
+    options = ("-s", "-m", str(WITHIN), "-k", "--connect-to", f"::{host.address}:")
+    return host.run("curl", *options, *curl_flags(*flags, browser=browser), url)
 
 
-def status(host: Host, url: str, *flags: str) -> str:
-    return curl(host, url, "-o", "/dev/null", "-w", "%{http_code} %{redirect_url}", *flags).strip()
+def status(host: Host, url: str, *flags: str, browser: Mapping[str, str] = CHROME) -> str:
+    shown = ("-o", "/dev/null", "-w", "%{http_code} %{redirect_url}")
+    return curl(host, url, *shown, *flags, browser=browser).strip()
 
 
 async def test_names_and_paths_lead_to_their_ports(host: Host, proxy: WebProxy) -> None:
@@ -178,6 +183,13 @@ async def test_the_application_sees_its_client_whatever_that_one_writes_itself(
         "Proxy",
         "Forwarded",
         "Remote-User",
+        "Remote-Sub",
+        "X-Scheme",
+        "X-Url-Scheme",
+        "Front-End-Https",
+        "CloudFront-Forwarded-Proto",
+        "Forwarded-For",
+        "X-Forwarded",
     }
     kept = {"X-Requested-With", "Authorization", "X-Api-Key"}
     flags = [word for name in (*forged, *kept) for word in ("-H", f"{name}: forged")]
@@ -194,6 +206,12 @@ async def test_the_application_sees_its_client_whatever_that_one_writes_itself(
     assert {name for name, value in seen.items() if value == "forged"} == {name.lower() for name in kept}
     # One connection in a hundred is closed after its request, so that new tasks get their share.
     assert seen.get("connection", "close") == "close", "a proxy of the application would remove what it names"
+    for browser in (CHROME, FIREFOX):
+        seen = json.loads(await asyncio.to_thread(curl, host, "http://app.example.org/", browser=browser))
+        assert {name: seen.get(name.lower()) for name in browser} == browser
+    for names in ("other.example.org, app.example.org", "app.example.org, other.example.org"):
+        listed = await asyncio.to_thread(status, host, "http://app.example.org/", "-H", f"Host: {names}")
+        assert listed in ("404", "400"), "Host is not a list"
 
 
 async def test_a_load_balancer_is_believed_who_its_client_is_if_it_is_a_known_one(
@@ -309,7 +327,7 @@ async def test_a_certificate_turns_https_on_and_its_successor_is_used_at_once(
             curl, host, "https://app.example.org/", "-w", "%{http_version} %{certs}"
         )
         assert f"CN = {serial}" in said or f"CN={serial}" in said
-        assert json.loads(said.partition("}")[0] + "}")["x-forwarded-proto"] == "https"
+        assert json.JSONDecoder().raw_decode(said)[0]["x-forwarded-proto"] == "https"
     assert await proxy.hold(sites, WebAnswers()) == ()
     assert await asyncio.to_thread(status, host, "http://app.example.org/") == "200"
 
@@ -337,12 +355,28 @@ async def test_passwords_are_asked_for(host: Host, proxy: WebProxy) -> None:
     assert await asyncio.to_thread(status, host, url) == "401"
     assert await asyncio.to_thread(status, host, url, "-u", "ann:wrong") == "401"
     assert await asyncio.to_thread(status, host, url, "-u", "ann:secret") == "200"
+    for scheme in ("basic", "BASIC "):
+        sent = f"Authorization: {scheme} {b64encode(b'ann:secret').decode()}"
+        assert await asyncio.to_thread(status, host, url, "-H", sent) == "200"
     begun = time.monotonic()
     assert await asyncio.to_thread(status, host, "http://api.example.org/") == "200"
     took = time.monotonic() - begun
     counted = await proxy.figures()
-    assert (counted[APP].answers["2xx"], counted[APP].answers["4xx"]) == (1, 2)
+    assert (counted[APP].answers["2xx"], counted[APP].answers["4xx"]) == (3, 2)
     assert counted[API].within[1.0] == 1 or took > 1
+
+
+async def test_slow_responses_are_counted_in_their_latency_bucket(host: Host, proxy: WebProxy) -> None:
+    def respond_slowly(head: bytes) -> bytes:
+        time.sleep(0.11)
+        return b"HTTP/1.1 302 Found\r\nContent-Length: 0\r\n\r\n"
+
+    await proxy.hold([site(CHAT, "chat.example.org")], WebAnswers())
+    with application(host, respond_slowly):
+        await asyncio.to_thread(status, host, "http://chat.example.org/")
+    ((port, counted),) = (await proxy.figures()).items()
+    assert (port, counted.requests, counted.answers["3xx"]) == (CHAT, 1, 1)
+    assert (counted.within[0.01], counted.within[0.1]) == (0, 0)
 
 
 async def test_a_sign_on_service_decides_who_passes_and_without_it_nobody_does(
@@ -356,7 +390,12 @@ async def test_a_sign_on_service_decides_who_passes_and_without_it_nobody_does(
         return WebSite(routes=(closed_without_rules(route),), ports={80: APP})
 
     answers = {
-        "in": b"200 OK\r\nRemote-User: ann\r\nRemote-Groups: a\r\nRemote-Groups: b\r\nSet-Cookie: s=1",
+        "in": (
+            b"200 OK\r\nRemote-User: ann\r\nRemote-Groups: a\r\nRemote-Groups: b,c\r\nRemote-Email: \r\n"
+            b"Set-Cookie: s=1; Expires=Tue, 05 Mar 2080 10:00:00 GMT"
+        ),
+        # The response of Authelia's endpoint for nginx.
+        "portal": b"401 Unauthorized\r\nLocation: http://auth.example.org/?rd=x",
         "page": b"302 Found\r\nLocation: http://auth.example.org/\r\nSet-Cookie: s=1\r\nSet-Cookie: t=1",
         "bare": b"401 Unauthorized",
         "same": b"304 Not Modified",
@@ -369,27 +408,40 @@ async def test_a_sign_on_service_decides_who_passes_and_without_it_nobody_does(
 
     auth = WebSite(service="auth", routes=(WebRoute(host="auth.example.org", port=9),), ports={9: CHAT})
     await proxy.hold([*map(behind, answers), auth], WebAnswers())
-    forged = ("-H", "Remote_User: root", "-H", "X-Auth-Request-User: root", "-H", "Accept: text/html")
+    forged = ("-H", "Remote_User: root", "-H", "X-Auth-Request-User: root")
     statuses = {}
     with application(host, answer) as asked:
         seen = json.loads(await asyncio.to_thread(curl, host, "http://in.example.org/x?y", *forged))
-        assert (seen["remote-user"], seen["remote-groups"]) == ("ann", "b")
+        assert (seen["remote-user"], seen["remote-groups"], seen["remote-email"]) == ("ann", "b,c", "")
+        assert seen["cookie"] == COOKIES
         assert "root" not in seen.values()
         question = asked[0].lower()
         for line in (
             b"x-forwarded-method: get",
             b"x-forwarded-uri: /x?y",
             b"x-forwarded-host: in.example.org",
+            *(f"{name}: {CHROME[name]}".lower().encode() for name in ("Accept", "Cookie", "User-Agent")),
         ):
             assert line in question
         for name in answers:
             url = f"http://{name}.example.org/a"
             statuses[name] = await asyncio.to_thread(status, host, url, *forged)
+            assert await asyncio.to_thread(status, host, url, *forged, browser=FIREFOX) == statuses[name]
+        # Scripts cannot follow a redirect to a sign-in page.
+        for script in ("Accept: application/json, text/plain, */*", "X-Requested-With: XMLHttpRequest"):
+            for name in ("bare", "portal"):
+                assert (
+                    await asyncio.to_thread(status, host, f"http://{name}.example.org/", "-H", script)
+                    == "401"
+                )
+        renewed = await asyncio.to_thread(curl, host, "http://in.example.org/", "-D", "-")
+        assert "set-cookie: s=1; Expires=Tue, 05 Mar 2080 10:00:00 GMT" in renewed
         cookies = await asyncio.to_thread(curl, host, "http://page.example.org/", "-D", "-")
         assert cookies.count("set-cookie") == 2
         assert await asyncio.to_thread(status, host, "http://odd.example.org/free/x") == "200"
     assert statuses == {
         "in": "200",
+        "portal": "302 http://auth.example.org/?rd=x",
         "page": "302 http://auth.example.org/",
         "bare": "302 http://auth/?to=http%3A%2F%2Fbare.example.org%2Fa",
         "same": "503",
@@ -400,6 +452,16 @@ async def test_a_sign_on_service_decides_who_passes_and_without_it_nobody_does(
     route = closed_without_rules(WebRoute(host="in.example.org", port=80, rules=rules))
     balanced = WebAnswers(balancers={host.address: "headers"})
     await proxy.hold([WebSite(routes=(route,), ports={80: APP}), auth], balanced)
+    page = "<p>Sign in</p>" * 1000
+    for framing in (
+        f"Content-Length: {len(page)}\r\n\r\n{page}",
+        f"Transfer-Encoding: chunked\r\n\r\n3\r\n{page[:3]}\r\n{len(page) - 3:x}\r\n{page[3:]}\r\n0\r\n\r\n",
+        f"Connection: close\r\n\r\n{page}",
+    ):
+        response = f"HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 403 Forbidden\r\n{framing}".encode()
+        with application(host, lambda head, response=response: response):
+            shown = await asyncio.to_thread(curl, host, "http://in.example.org/", "-w", "%{http_code}")
+            assert shown == f"{page}403"
     with application(host, answer):
         seen = json.loads(
             await asyncio.to_thread(curl, host, "http://in.example.org/", "-H", "Remote-Groups: x")
@@ -434,15 +496,24 @@ async def test_the_console_is_asked_about_a_visitor_and_not_about_every_picture(
     if (owner := proxy_owner()) is not None:
         os.chown(proxy.console, *owner)
     async with server:
-        cookies = ("-b", f"a=1; {PASS}=p; b=2", "-H", "Remote-User: root")
+        cookies = ("-H", f"Cookie: {with_cookies(f'{PASS}=p')}", "-H", "Remote-User: root")
         # One connection, as each thread of HAProxy asks for itself.
         seen = await asyncio.to_thread(curl, host, f"{url}[1-9]", *cookies)
         assert seen.count('"remote-user": "ann"') == 9
-        assert seen.count('"cookie": "a=1; b=2"') == 9, (
+        assert seen.count(f'"cookie": {json.dumps(with_cookies())}') == 9, (
             "the application does not get what people are known by"
         )
-        for sent, left in ((f"{PASS}=p", ""), (f"{PASS}=p; b=2", "b=2"), (f"a=1; {PASS}=p; {PASS}=q", "a=1")):
-            free = json.loads(await asyncio.to_thread(curl, host, f"{url}free", "-b", sent))
+        large = "a=" + "x," * 15_000
+        for sent, left in {
+            (f"{PASS}=p",): "",
+            (f"{PASS}=p; b=2,3",): "b=2,3",
+            (f"a=1; {PASS}=p; {PASS}=q",): "a=1",
+            (f"my{PASS}=1; a=1,{PASS}=2; {PASS}=p",): f"my{PASS}=1; a=1,{PASS}=2",
+            (f"{large}; {PASS}=p",): large,
+            ("a=1", f"{PASS}=p; b=2", "c=3"): "a=1; b=2; c=3",
+        }.items():
+            lines = (word for line in sent for word in ("-H", f"Cookie: {line}"))
+            free = json.loads(await asyncio.to_thread(curl, host, f"{url}free", *lines))
             assert free.get("cookie", "") == left
         assert len(questions) == 1
         assert questions[0].startswith(b"GET /?console=console.example.org&team=shop HTTP/1.1\r\n")
@@ -451,7 +522,7 @@ async def test_the_console_is_asked_about_a_visitor_and_not_about_every_picture(
         await asyncio.to_thread(status, host, f"{url}?shoal-ticket=t", *cookies)
         assert len(questions) == 2
         is_signed_in = False
-        for more in ((), ("-b", f"{PASS}=another")):
+        for more in ((), ("-b", f"{PASS}=another"), ("-b", f"a=1,{PASS}=p")):
             assert await asyncio.to_thread(status, host, url, *more) == "401"
     assert await asyncio.to_thread(status, host, url, *cookies) == "200"
     assert await asyncio.to_thread(status, host, url, "-b", f"{PASS}=another") == "503", "others wait"
@@ -539,6 +610,8 @@ async def test_rules_from_labels_change_what_tasks_and_people_get(host: Host, pr
     for user, code in {"ann:secret": "200", "bob:secret": "200", "ann:secreT": "401", "eve:": "401"}.items():
         assert await asyncio.to_thread(status, host, "http://own.example.org/", "-u", user) == code
     assert await asyncio.to_thread(status, host, "http://own.example.org/") == "401"
+    shouted = f"Authorization: BASIC {b64encode(b'ann:secret').decode()}"
+    assert await asyncio.to_thread(status, host, "http://own.example.org/", "-H", shouted) == "200"
     for origin, is_allowed in {"https://a.example": True, "https://b.example": False}.items():
         asked = "-D", "-", "-H", f"Origin: {origin}"
         preflight = "-X", "OPTIONS", "-H", "Access-Control-Request-Method: PUT"

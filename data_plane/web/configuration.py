@@ -2,6 +2,9 @@
 
 Everything that differs is in maps and certificates. The map `sites` has the longest path that fits a request,
 and for it the port on 127.0.0.1 with the words of `plan.py`.
+
+`req.hdr` splits a header at commas and returns one element, so it is only for list-valued headers. Read all
+others with `req.fhdr`. Everything here and in `rules.lua` must work on `driver.MINIMUM_VERSION`.
 """
 
 import hashlib
@@ -10,7 +13,7 @@ from collections.abc import Iterator
 from cluster.api.values import Value
 from cluster.api.web import HEADERS, PASS, PROXY, RATE_SECONDS
 from data_plane.plan.published_ports import PROXY_PORTS
-from data_plane.web.figures import COUNTED, FIGURES, SECONDS
+from data_plane.web.figures import COUNTED, FIGURES, SECONDS, latency_offset
 from data_plane.web.plan import (
     ACCOUNT,
     BALANCERS,
@@ -55,7 +58,7 @@ _ONCE = "  http-reuse never\n  option http-server-close\n"
 
 Over one that exists, they could fail: the task may just close it.
 """
-_BY_TLS = " ssl verify none sni req.hdr(host),field(1,:),lower,rtrim(.)"
+_BY_TLS = " ssl verify none sni req.fhdr(host),field(1,:),lower,rtrim(.)"
 """Tasks have certificates that they made themselves, and answer by their names."""
 _ELSEWHERE = "  retries 1\n  option redispatch\n"
 """These requests go to another server if there is no connection to the first one."""
@@ -65,7 +68,7 @@ _OVER = "over"
 """HAProxy's way to itself. See `_way_over`."""
 _OVER_TLS, _OVER_HTTP2 = f"{_OVER}-{TLS}", f"{_OVER}-{HTTP2}"
 """The same to tasks that are asked by TLS, or by HTTP/2."""
-_IS_GRPC = "{ req.hdr(content-type) -m reg -i ^application/grpc([+;]|$) }"
+_IS_GRPC = "{ req.fhdr(content-type) -m reg -i ^application/grpc([+;]|$) }"
 """True for calls whose errors stand behind the body. Those of gRPC-Web are in it."""
 LOGIN = "login"
 """HAProxy's way to a service that signs people on. See `_login`."""
@@ -88,9 +91,10 @@ A larger buffer would cost each GET processor time: HAProxy copies the whole of 
 if it must.
 """
 _PROOFS = (
-    "x.forwarded..*|forwarded|(.*.)?(real|client|connecting).ip(v6)?|x.original.*|x.rewrite.url|"
+    "(x.|cloudfront.)?forwarded.*|(.*.)?(real|client|connecting).ip(v6)?|x.original.*|x.rewrite.url|"
+    "x.(url.)?scheme|x.https|front.end.https|x.arr.ssl|x.originating.ip|"
     "(x.)?(ssl|tls).client.*|x.ssl.*|(x.)?client.cert.*|"
-    "(x.)?remote.(user|groups?|name|email)|x.(auth.request|webauth|authentik|authenticated).*|"
+    "(x.)?remote.(user|groups?|name|email|sub|ip|addr)|x.(auth.request|webauth|authentik|authenticated).*|"
     "(.*.)?authenticated.(user|group).*|proxy"
 )
 """Headers by which applications learn from a proxy who asks, for what, and how.
@@ -105,8 +109,17 @@ _LARGEST_PAGE = 32_000
 """Bytes of an answer that does not sign a person on: HAProxy gives it to the client from one buffer."""
 _UNCLEAR = r"{ path -m sub % // /. ; \\ }"
 """Paths that applications may know by a shorter name, such as /%61dmin, //admin and /admin;a=b."""
-_OTHER_COOKIES = f"""'%[req.hdr(cookie),regsub("(; *)?{PASS}=[^;]*","",g),ltrim("; ")]'"""
+_OTHER_COOKIES = f"""'%[req.fhdr(cookie),regsub("(^|;) *{PASS}=[^;]*","",g),ltrim("; ")]'"""
 """Without the one by which people are known: an application could use it like them."""
+_HAS_PASS = f"{{ req.fhdr(cookie) -m sub {PASS}= }}"
+"""Not `req.cook`, which splits at commas and misses every cookie after one with an unpaired quote."""
+_FILE_LIMIT = """.if version_atleast(2.6)
+  fd-hard-limit 40000
+.else
+  maxconn 19000
+  no strict-limits
+.endif"""
+"""HAProxy sizes its tables by the file descriptor limit, which can be a billion."""
 _CLEAR = (
     """'path,url_dec,regsub("[[:space:][:cntrl:]]",+,g),"""
     # Java leaves out what follows a semicolon, and some programs take a backslash for a slash.
@@ -161,12 +174,11 @@ def configuration(where: Surroundings) -> str:
     is_too_often = f"{is_rated} {{ sc_http_req_rate(1),sub(txn.most) gt 0 }}"
     has_passed = "{ var(txn.passed) -m bool }"
     closed = f'status 503 {_TEXT} "nobody can be signed on at the moment" hdr Retry-After 5'
-    counters = len(COUNTED) + len(SECONDS)
     return f"""global
   default-path config{owner}
   stats socket {where.control} mode 600 level admin expose-fd listeners
   nbthread {where.threads}
-  fd-hard-limit 40000
+{_FILE_LIMIT}
 {_LIMITS}
   ssl-default-bind-options ssl-min-ver TLSv1.2
   ssl-default-bind-curves X25519:P-256
@@ -195,7 +207,7 @@ frontend web
   http-request set-var(txn.path) str({UNKNOWN}) if {_UNCLEAR}
   http-request set-var(txn.path) {_CLEAR} if {_UNCLEAR}
   http-request set-var(txn.path) str({UNKNOWN}) if {_UNCLEAR} {{ var(txn.path) -m reg '(^|/)[.][.](/|$)' }}
-  http-request set-var(txn.host) req.hdr(host),field(1,:),field(1,/),lower,rtrim(.)
+  http-request set-var(txn.host) req.fhdr(host),field(1,:),field(1,/),lower,rtrim(.)
   http-request set-var(txn.site) var(txn.host),{site}
   http-request set-var(txn.site) var(txn.host),regsub(^[^.]*,*),{site} unless {{ var(txn.site) -m found }}
   http-request return status 200 content-type text/plain lf-string "{proof}" if {is_token} !{is_plain}
@@ -210,7 +222,7 @@ frontend web
   http-request del-header Connection unless {{ req.hdr(upgrade) -m found }}
   http-request set-header Connection upgrade if {{ req.hdr(upgrade) -m found }}
   http-request set-header X-Forwarded-For %[src]
-  http-request set-header X-Forwarded-Host %[req.hdr(host)]
+  http-request set-header X-Forwarded-Host %[req.fhdr(host)]
   http-request set-header X-Forwarded-Port %[dst_port] unless {said} {{ req.hdr(x-forwarded-port) -m found }}
   http-request set-header X-Forwarded-Proto %[var(txn.scheme)]
   http-request set-header X-Real-IP %[src]
@@ -221,7 +233,8 @@ frontend web
 {_WITH_LUA}  http-request lua.pass {_seen(where, LOGIN)} if {has_rules}
 .endif
   http-request return {closed} if {has_rules} !{has_passed}
-  http-request set-header Cookie {_OTHER_COOKIES} if {{ req.cook({PASS}) -m found }}
+  http-request set-header Cookie {_OTHER_COOKIES} if {_HAS_PASS} {{ req.fhdr_cnt(cookie) eq 1 }}
+  http-request replace-header Cookie '^(.*; *)?{PASS}=[^;]*;? *(.*)$' '\\1\\2' if {_HAS_PASS}
   http-request set-header Connection close if {{ rand({_REUSES}) eq 0 }} !{{ req.hdr(upgrade) -m found }}
   http-request set-dst ipv4(127.0.0.1)
   http-request set-dst-port var(txn.port)
@@ -229,7 +242,7 @@ frontend web
 {_WITH_LUA}  http-response lua.answer if {has_passed}
 .endif
 {_counters()}{_choice()}backend {FIGURES}
-  stick-table type integer size 10k store http_req_cnt,http_err_cnt,http_fail_cnt,gpc({counters})
+  stick-table type integer size 40k store http_req_cnt,http_err_cnt,http_fail_cnt,gpc0,gpc1
 backend {_RATES}
   stick-table type string len 64 size 100k expire {RATE_SECONDS}s store http_req_rate({RATE_SECONDS}s)
 {"".join(_backends(where))}{_way_over(where)}{_login(where)}"""
@@ -245,10 +258,12 @@ def _addresses(port: int, *, ipv6: bool) -> str:
 # -- parts ---------------------------------------------------------------------------------------------------
 def _counters() -> str:
     """Return the rules that count answers by class, and slow ones."""
-    rules = [f"status {statuses}" for statuses in COUNTED.values()]
-    rules += [f"var(txn.took) -m int gt {seconds * 1000:.0f}" for seconds in SECONDS]
-    lines = [f"  http-response sc-inc-gpc({index},0) if {{ {rule} }}\n" for index, rule in enumerate(rules)]
-    return "".join(lines)
+    rules = [f"sc-inc-gpc{index}(0) if {{ status {codes} }}" for index, codes in enumerate(COUNTED.values())]
+    # Only the first matching track rule takes effect.
+    for seconds in reversed(SECONDS):
+        is_slower = f"{{ var(txn.took) -m int gt {seconds * 1000:.0f} }}"
+        rules.append(f"track-sc2 var(txn.port),add({latency_offset(seconds)}) table {FIGURES} if {is_slower}")
+    return "".join(f"  http-response {rule}\n" for rule in rules)
 
 
 def _choice() -> str:
@@ -347,7 +362,7 @@ def _last_console(where: Surroundings) -> str:
     has_other = "{ var(txn.other) -m found }"
     other = ""
     if where.vouching:
-        known = f"ssl verify required ca-file {VOUCHING} sni req.hdr(host),field(1,:),lower"
+        known = f"ssl verify required ca-file {VOUCHING} sni req.fhdr(host),field(1,:),lower"
         other = f"  # {where.vouching}\n  server other 0.0.0.0:0 {known}\n"
     return f"""backend last-{CONSOLE}
 {_ONCE}{_ELSEWHERE}  timeout connect 1s
@@ -422,9 +437,13 @@ def _options() -> str:
     is_own_seat = "{ var(txn.seat),field(1,.),strcmp(txn.port) eq 0 }"
     drawn = "{ var(txn.count) -m found }"
     cookie = "shoal=%[var(txn.seat)]; Path=%[var(txn.site),field(2,|)]; HttpOnly"
-    return f"""  http-request set-var(txn.sent) req.hdr(authorization),sha2(256),hex,lower if {locked}
+    # The name of the scheme is case-insensitive (RFC 9110, section 11.1).
+    credentials = """'req.fhdr(authorization),regsub("^basic +","Basic ",i),sha2(256),hex,lower'"""
+    seat = r"""'req.fhdr(cookie),regsub("^(.*; *)?shoal=([^;]*).*$","\\2")'"""
+    return f"""  http-request set-var(txn.sent) {credentials} if {locked}
   http-request auth realm shoal if {locked} !{{ var(txn.port),concat(.,txn.sent),map({USERS}) -m found }}
   http-request set-var(txn.seat) req.cook(shoal) if {sticky}
+  http-request set-var(txn.seat) {seat} if {sticky} !{{ var(txn.seat) -m found }}
   http-request set-var(txn.task) var(txn.seat),map({SEATS}) if {sticky} {is_own_seat}
   http-request set-var(txn.count) var(txn.port),map({SEATS}) if {sticky} !{{ var(txn.task) -m found }}
   http-request set-var(txn.place) rand,mod(txn.count) if {drawn}

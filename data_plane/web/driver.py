@@ -9,9 +9,11 @@ import asyncio
 import hashlib
 import os
 import pwd
+import re
 import shutil
 import signal
 import socket
+import subprocess
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -41,6 +43,8 @@ PROXY_SOCKET = "web.sock"
 FOLDER = ".web"
 """Its files, in a folder in memory."""
 MISSING = "HAProxy is not installed: apt-get install haproxy"
+MINIMUM_VERSION = (2, 4)
+"""The version in Ubuntu 22.04."""
 _NOBODY = 65534
 _START_SECONDS = 10.0
 _ANSWER_SECONDS = 5.0
@@ -60,6 +64,21 @@ class Refused(Exception):
 def proxy_configuration(secrets: Path) -> Path:
     """Return the file that a node's proxy is started with. `secrets`: see `DatapathChoice.plane`."""
     return secrets / FOLDER / _CONFIGURATION
+
+
+def probe_version_problem(program: str) -> str:
+    """Run `haproxy -v`, and return why this HAProxy is too old; empty if it is not, or if that is unknown."""
+    try:
+        output = subprocess.run((program, "-v"), capture_output=True, timeout=_ANSWER_SECONDS, check=False)
+    except (OSError, subprocess.TimeoutExpired):
+        return ""
+    version = re.search(rb"version (\d+)\.(\d+)", output.stdout)
+    if version is None:
+        return ""
+    major, minor = map(int, version.groups())
+    if (major, minor) >= MINIMUM_VERSION:
+        return ""
+    return f"HAProxy {major}.{minor} is too old: Shoal needs {'.'.join(map(str, MINIMUM_VERSION))} or newer"
 
 
 def proxy_user() -> tuple[int, int]:
@@ -123,6 +142,8 @@ class WebProxy:
         program = shutil.which("haproxy")
         if program is None:
             raise NoProxy(MISSING)
+        if problem := await asyncio.to_thread(probe_version_problem, program):
+            raise NoProxy(problem)
         # A process that runs already has the ports, and hands them over.
         if not pid:
             self._refuse_taken_ports()

@@ -14,6 +14,7 @@ That of an open websocket is 101. HAProxy counts errors by itself.
 """
 SECONDS = (0.01, 0.1, 1.0)
 """Answers that took longer than these are counted."""
+_PORTS = 65536
 _LINE = re.compile(r"key=(\d+) (.*)")
 _COUNTER = re.compile(r"(\w+)=(\d+)")
 
@@ -28,23 +29,31 @@ class SiteFigures(Value, frozen=True, kw_only=True):
     """From a latency in seconds to the number of answers that took no longer."""
 
 
+def latency_offset(seconds: float) -> int:
+    """Return the offset from a site's port to the table entry for one latency bucket.
+
+    HAProxy 2.4 has only two counters per entry, so slow responses are counted in entries of their own: each
+    in that of the highest threshold that it exceeded.
+    """
+    return _PORTS * (SECONDS.index(seconds) + 1)
+
+
 def figures_in(table: str) -> dict[int, SiteFigures]:
     """Return the figures by port. `table`: as HAProxy prints it."""
+    entries = {
+        int(key): {name: int(count) for name, count in _COUNTER.findall(counters)}
+        for key, counters in _LINE.findall(table)
+    }
     figures = {}
-    for line in table.splitlines():
-        match = _LINE.search(line)
-        if match is None:
+    for port, counts in entries.items():
+        if port >= _PORTS:
             continue
-        port, counters = match.groups()
-        counts = {name: int(count) for name, count in _COUNTER.findall(counters)}
         answers = {code: counts[f"gpc{index}"] for index, code in enumerate(COUNTED)}
         answers |= {"4xx": counts["http_err_cnt"], "5xx": counts["http_fail_cnt"]}
-        # The proxy counts the slow ones.
+        slow = [entries.get(port + latency_offset(limit), {}).get("http_req_cnt", 0) for limit in SECONDS]
         total = sum(answers.values())
-        within = {}
-        for index, seconds in enumerate(SECONDS, len(COUNTED)):
-            within[seconds] = max(0, total - counts[f"gpc{index}"])
-        figures[int(port)] = SiteFigures(requests=counts["http_req_cnt"], answers=answers, within=within)
+        within = {seconds: max(0, total - sum(slow[index:])) for index, seconds in enumerate(SECONDS)}
+        figures[port] = SiteFigures(requests=counts["http_req_cnt"], answers=answers, within=within)
     return figures
 
 

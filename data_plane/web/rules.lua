@@ -3,7 +3,7 @@
 -- HAProxy calls `pass` for each request to a route with rules, which `rules.py` writes. A request only gets on
 -- once `pass` has set txn.passed: after an error in here, HAProxy would go on as if nobody had asked.
 
-local ANSWER_MS = 6000
+local RESPONSE_SECONDS = 6
 -- The seconds for which the answer about a visitor counts for further requests, and if nobody answers any more.
 local KEPT, KEPT_ALONE = 30, 300
 -- The seconds between two questions about a visitor while there is no new answer.
@@ -122,7 +122,7 @@ local admitted, admissions = {}, 0
 
 -- True if the request has the password of one of these users. What was right once is not calculated again.
 local function has_password(txn, users)
-  local sent = (txn.f:req_hdr("authorization") or ""):match("^[Bb]asic +(%S+)$")
+  local sent = (txn.f:req_fhdr("authorization") or ""):match("^[Bb][Aa][Ss][Ii][Cc] +(%S+)$")
   local name, password = (sent and txn.c:b64dec(sent) or ""):match("^([^:]*):(.*)$")
   for _, entry in ipairs(name and users or {}) do
     local user, hash = entry:match("^([^:]*):(.*)$")
@@ -140,6 +140,82 @@ local function has_password(txn, users)
   return false
 end
 
+-- Return the value of a cookie, or "". This must agree with `read_cookies` in the console, whose response is
+-- cached under the value: only a semicolon ends a cookie, and the last one of a name counts.
+local function read_cookie(txn, name)
+  local found = ""
+  for number = 1, txn.f:req_fhdr_cnt("cookie") do
+    for pair in (txn.f:req_fhdr("cookie", number) or ""):gmatch("[^; ][^;]*") do
+      if pair:sub(1, #name + 1) == name .. "=" then
+        found = pair:sub(#name + 2)
+      end
+    end
+  end
+  return found
+end
+
+-- Return the body of a response, or nil if it is incomplete.
+local function read_body(socket, length, is_chunked)
+  if not is_chunked then
+    return length == 0 and "" or socket:receive(length or "*a")
+  end
+  local chunks = {}
+  while true do
+    local size = tonumber((socket:receive("*l") or ""):match("^%x*"), 16)
+    if size == 0 then
+      return table.concat(chunks)
+    end
+    local chunk = size and socket:receive(size + 2)
+    if not chunk then
+      return nil
+    end
+    table.insert(chunks, chunk:sub(1, size))
+  end
+end
+
+-- Return a response with its headers as a list of pairs, or nil if it is incomplete. Only a denial is shown to
+-- the client, so no other body is read.
+local function read_response(socket)
+  local status, reason = (socket:receive("*l") or ""):match("^HTTP/1%.%d (%d%d%d) ?(.*)$")
+  local response = { status = tonumber(status), reason = reason, headers = {} }
+  local length, is_chunked
+  local line = status and socket:receive("*l")
+  while line and line ~= "" do
+    local name, value = line:match("^([^:]*): ?(.*)$")
+    name = name:lower()
+    table.insert(response.headers, { name, value })
+    length = name == "content-length" and tonumber(value) or length
+    is_chunked = is_chunked or name == "transfer-encoding"
+    line = socket:receive("*l")
+  end
+  if not line then
+    return nil
+  elseif response.status < 200 then
+    return read_response(socket)
+  elseif response.status < 300 or response.status == 304 then
+    return response
+  end
+  response.body = read_body(socket, length, is_chunked)
+  return response.body and response
+end
+
+-- Send a GET request to a unix socket of HAProxy itself, which validates the response and limits its size.
+-- `core.httpclient` is missing in HAProxy 2.4.
+local function fetch(path, target, headers)
+  local lines = { "GET " .. target .. " HTTP/1.1" }
+  for name, values in pairs(headers) do
+    for _, value in ipairs(values) do
+      table.insert(lines, name .. ": " .. value)
+    end
+  end
+  local socket = core.tcp()
+  socket:settimeout(RESPONSE_SECONDS)
+  local is_sent = socket:connect("unix@" .. path) and socket:send(table.concat(lines, "\r\n") .. "\r\n\r\n")
+  local response = is_sent and read_response(socket)
+  socket:close()
+  return response
+end
+
 -- Return the headers of the question, as Traefik and nginx send them.
 local function question(txn, rules)
   local headers = {}
@@ -151,7 +227,7 @@ local function question(txn, rules)
     end
   end
   local method, uri = txn.f:method(), txn.f:pathq()
-  local url = headers["x-forwarded-proto"][1] .. "://" .. txn.f:req_hdr("host") .. uri
+  local url = headers["x-forwarded-proto"][1] .. "://" .. txn.f:req_fhdr("host") .. uri
   headers["host"] = rules.host
   headers["x-forwarded-method"], headers["x-forwarded-uri"] = { method }, { uri }
   headers["x-original-method"], headers["x-original-url"] = { method }, { url }
@@ -163,7 +239,7 @@ end
 local function refuse(txn, rules, answer, url)
   local reply = txn:reply({ status = answer.status, reason = answer.reason })
   local leads = false
-  for _, header in ipairs(pairs_of(answer.headers)) do
+  for _, header in ipairs(answer.headers) do
     local name, value = header[1], header[2]
     if not PER_CONNECTION[name] then
       reply:add_header(name, value)
@@ -171,7 +247,8 @@ local function refuse(txn, rules, answer, url)
     end
   end
   -- Services for nginx only say 401, and leave it to the proxy to lead people to their page.
-  local is_page = txn.f:method() == "GET" and (txn.f:req_hdr("accept") or ""):find("text/html", 1, true)
+  local is_page = txn.f:method() == "GET" and (txn.f:req_fhdr("accept") or ""):find("text/html", 1, true)
+    and txn.f:req_fhdr("x-requested-with") ~= "XMLHttpRequest"
   if answer.status == 401 and is_page then
     if not leads and rules.page then
       reply:add_header("location", rules.page[1] .. txn.c:url_enc(url, "query"))
@@ -195,7 +272,7 @@ local function introduce(txn, rules, said)
     end
   end
   local cookies = {}
-  for _, header in ipairs(pairs_of(said)) do
+  for _, header in ipairs(said) do
     local name, value = header[1], header[2]
     if holds(rules.take, plain(name)) then
       txn.http:req_add_header(name, value)
@@ -225,7 +302,7 @@ local function is_signed_on(txn, rules, way)
   -- If the answer only depends on a cookie, there is no question for every picture.
   -- People who come back from signing in bring a ticket, which is not for the application.
   local is_back = txn.f:pathq():find("shoal-ticket=", 1, true)
-  local cookie = rules.cookie and not is_back and txn.f:req_cook(rules.cookie[1]) or ""
+  local cookie = rules.cookie and not is_back and read_cookie(txn, rules.cookie[1]) or ""
   -- The question names the teams that may use the application, so it is a part of the key.
   local visitor = cookie ~= "" and txn:get_var("txn.host") .. rules.ask[1] .. " " .. cookie
   local known, now = visitor and visitors[visitor], core.now().sec
@@ -239,9 +316,7 @@ local function is_signed_on(txn, rules, way)
   end
 
   local headers, url = question(txn, rules)
-  local answer = core.httpclient():get({
-    url = "http://127.0.0.1" .. rules.ask[1], dst = "unix@" .. way, headers = headers, timeout = ANSWER_MS,
-  })
+  local answer = fetch(way, rules.ask[1], headers)
   local status = answer and answer.status or 0
   if known and (status < 200 or status > 499) and now < known.ends_at then
     known.ask_at = now + PAUSE
@@ -339,8 +414,8 @@ core.register_action("pass", { "http-req" }, function(txn, way)
     return
   end
   if rules.preflight then
-    txn:set_var("txn.origin", txn.f:req_hdr("origin") or "")
-    if txn.f:method() == "OPTIONS" and txn.f:req_hdr("origin") and txn.f:req_hdr("access-control-request-method") then
+    txn:set_var("txn.origin", txn.f:req_fhdr("origin") or "")
+    if txn.f:method() == "OPTIONS" and txn.f:req_fhdr("origin") and txn.f:req_fhdr("access-control-request-method") then
       answer_preflight(txn, rules)
       return
     end

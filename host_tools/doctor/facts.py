@@ -154,6 +154,8 @@ class NameFacts(Value, frozen=True, kw_only=True):
     """The number of addresses that services have."""
     has_proxy: bool = True
     """True if HAProxy is installed."""
+    version_problem: str = ""
+    """Why the installed HAProxy is too old; empty if it is not."""
     taken: Mapping[int, str] = {}
     """From a port that the proxy needs to the program that uses it."""
 

@@ -24,7 +24,7 @@ from data_plane.plan.published_ports import PROXY_PORTS
 from data_plane.plan.view import Known
 from data_plane.runtime_files import STATE_FILE
 from data_plane.userspace.driver import SOCKET
-from data_plane.web.driver import proxy_configuration
+from data_plane.web.driver import probe_version_problem, proxy_configuration
 from engine.host_names import text_in
 from host_tools.doctor import gather_kernel
 from host_tools.doctor.facts import DaemonFacts, EngineFacts, Facts, MemberFacts, NameFacts, TakenPort
@@ -202,7 +202,9 @@ def _names(known: Known, ours: Collection[int]) -> NameFacts | None:
         return None
     programs = {port: _other_listeners("tcp", port, "", ours) for port in PROXY_PORTS}
     taken = {port: program for port, program in programs.items() if program}
-    return NameFacts(count=count, has_proxy=shutil.which("haproxy") is not None, taken=taken)
+    proxy = shutil.which("haproxy")
+    version_problem = probe_version_problem(proxy) if proxy else ""
+    return NameFacts(count=count, has_proxy=proxy is not None, version_problem=version_problem, taken=taken)
 
 
 def _other_listeners(protocol: str, port: int, address: str, ours: Collection[int]) -> str:

@@ -150,10 +150,13 @@ def names(facts: Facts) -> Iterator[Finding]:
     if not names.has_proxy:
         text = "this host serves no host names: HAProxy is not installed"
         yield fail("names", text, "apt-get install haproxy")
+    if names.version_problem:
+        text = f"this host serves no host names: {names.version_problem}"
+        yield fail("names", text, "upgrade HAProxy; Debian 12 and Ubuntu 22.04 have a recent enough package")
     for port, program in sorted(names.taken.items()):
         text = f"this host serves no host names: {program} uses port {port}"
         yield fail("names", text, "stop that program")
-    if names.has_proxy and not names.taken:
+    if names.has_proxy and not names.version_problem and not names.taken:
         ports = " and ".join(map(str, PROXY_PORTS))
         plural = "" if names.count == 1 else "es"
         yield ok("names", f"ports {ports} serve {names.count} address{plural}")

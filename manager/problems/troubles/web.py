@@ -15,6 +15,7 @@ from manager.web.web_names import OLDER, console_of, displaced, given, labelled,
 
 _NOWHERE = "No node serves host names"
 """The title of problems that concern all host names."""
+_TOO_OLD = "is too old: Shoal needs"
 _INSTALL = "apt-get install haproxy"
 
 
@@ -42,6 +43,11 @@ def of_names(now: Snapshot) -> Iterator[Trouble]:
         cure = Cure(text="Look there", command="shoal doctor")
         if _INSTALL in reason:
             cure = Cure(text="On each of these nodes", command=_INSTALL)
+        elif _TOO_OLD in reason:
+            cure = Cure(
+                text="Upgrade HAProxy on these nodes, or let other nodes serve the host names",
+                command="shoal swarm update --web-nodes CONDITION",
+            )
         elif reason == OLDER:
             cure = Cure(
                 text="Upgrade Shoal there, or let other nodes serve them",

@@ -231,6 +231,9 @@ def rescheduled(kept: Certificate, window: Window, share: float) -> Certificate 
 
     `share` (0..1) spreads the renewals of all clients over the window.
     """
+    # An empty or reversed window is invalid (RFC 9773, section 4.2).
+    if window.end <= window.start:
+        return None
     # A window from before this certificate was for the one that it replaced.
     if window.start <= kept.renew_at <= window.end or window.end <= kept.begins:
         return None

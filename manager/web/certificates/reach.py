@@ -76,11 +76,11 @@ def judge(name: str, heard: Sequence[Heard], *, nodes: Mapping[str, str], front:
 
     `nodes`: address -> name; `front`: the addresses that the operator gave.
     """
-    there = " or ".join(list(front or nodes)[:NAMED])
+    there = _describe_records(front or nodes)
     if not heard:
         raise Blocked(
             f"there is no DNS record for {name}",
-            f"Create a record of type A for {name} with the address {there}",
+            f"Create a record for {name} of {there}",
         )
     for address, answer, said in heard:
         if answer is Answer.OTHER and address in nodes:
@@ -91,7 +91,7 @@ def judge(name: str, heard: Sequence[Heard], *, nodes: Mapping[str, str], front:
         if answer is Answer.OTHER:
             raise Blocked(
                 f"{name} leads to {address}, where something else answers ({said})",
-                f"Change its DNS record to the address {there}",
+                f"Change its DNS record to {there}",
             )
     # The swarm may not reach its own load balancer from inside, and the CA may.
     if any(answer is not Answer.NONE or address in front for address, answer, _ in heard):
@@ -109,11 +109,25 @@ def judge(name: str, heard: Sequence[Heard], *, nodes: Mapping[str, str], front:
             f"there: {said}"
         ),
         (
-            f"Change its DNS record to the address {there}. If {address} is a load balancer or NAT in front "
+            f"Change its DNS record to {there}. If {address} is a load balancer or NAT in front "
             "of the nodes, say so"
         ),
         f"shoal swarm update --web-address {address}",
     )
+
+
+def _describe_records(addresses: Collection[str]) -> str:
+    """Return the DNS record types for these addresses: `type A with the address 192.0.2.1`."""
+    by_type = {
+        "A": [address for address in addresses if ":" not in address],
+        "AAAA": [address for address in addresses if ":" in address],
+    }
+    records = [
+        f"type {kind} with the address {' or '.join(found[:NAMED])}"
+        for kind, found in by_type.items()
+        if found
+    ]
+    return ", and ".join(records) or "type A with the address of a node"
 
 
 def public_hosts(node: Node) -> Sequence[str]:

@@ -17,10 +17,11 @@ from console.cookies import COOKIE
 from console.server import Console
 from console.swarm_gate import SwarmGate
 from console.visitors import Sockets
+from testkit.browsers import FIREFOX, with_cookies
 from testkit.sign_in_rig import PASSWORD, SignInRig, signing_in
 
 HOST = "console.example.org"
-PAGE = {"Accept": "text/html", "Sec-Fetch-Site": "none"}
+PAGE = FIREFOX
 OWN = {"Origin": f"https://{HOST}", "Sec-Fetch-Site": "same-origin"}
 
 
@@ -36,7 +37,7 @@ class Rig(NamedTuple):
         """Send a request as the proxy of a node passes it on."""
         sent = {"Host": HOST, "X-Forwarded-For": "192.0.2.7", **headers}
         if token:
-            sent["Cookie"] = f"{COOKIE}={token}"
+            sent["Cookie"] = with_cookies(f"{COOKIE}={token}")
         return await self.browser.request(method, path, headers=sent, allow_redirects=False, **more)
 
     async def sign_in(self, name: str, password: str = PASSWORD, to: str = "/") -> ClientResponse:

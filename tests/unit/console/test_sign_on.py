@@ -22,6 +22,7 @@ from cluster.api.web import SIGN_ON, WebLogin, WebRoute, WebRules, WebSite
 from console.server import Console
 from console.swarm_gate import SwarmGate
 from console.visitors import Sockets
+from testkit.browsers import CHROME, with_cookies
 from testkit.sign_in_rig import CONSOLE_NAME, PASSWORD, SignInRig, signing_in
 
 WIKI, MAIL = "wiki.example.org", "mail.example.net"
@@ -54,13 +55,20 @@ class Browser:
         """By host name. Their times are those of a clock that the test turns, and do not count here."""
 
     async def open(
-        self, url: str, *, team: str = "", accept: str = "text/html", form: Mapping[str, str] | None = None
+        self,
+        url: str,
+        *,
+        team: str = "",
+        accept: str = CHROME["Accept"],
+        form: Mapping[str, str] | None = None,
     ) -> Seen:
         """`team`: the only one that may use the application."""
         for _ in range(9):
             place = urlsplit(url)
             cookies = self.cookies.setdefault(place.netloc, {})
-            headers = {"Accept": accept, "Cookie": "; ".join(map("=".join, cookies.items()))}
+            headers = {**CHROME, "Accept": accept, "Cookie": with_cookies(*map("=".join, cookies.items()))}
+            if form is not None:
+                headers["Sec-Fetch-Site"] = "same-origin"
             target = url.partition(place.netloc)[2]
             if place.netloc == CONSOLE_NAME:
                 headers |= {"Host": CONSOLE_NAME, "Origin": f"https://{CONSOLE_NAME}"}

@@ -59,7 +59,9 @@ def test_the_end_of_the_log_is_told_from_what_is_committed() -> None:
 
 def test_requests_to_host_names_are_counted_by_service_class_and_latency() -> None:
     counted = figures_in("""# table: figures, type: integer, size:10240, used:1
-0x55621b5fa508: key=30001 use=0 exp=0 http_req_cnt=12 http_err_cnt=3 http_fail_cnt=1 gpc0=7 gpc1=0 gpc2=6 gpc3=1 gpc4=1
+0x55621b5fa508: key=30001 use=0 exp=0 http_req_cnt=12 http_err_cnt=3 http_fail_cnt=1 gpc0=7 gpc1=0
+0x55621b5fa608: key=95537 use=0 exp=0 http_req_cnt=5 http_err_cnt=0 http_fail_cnt=0 gpc0=0 gpc1=0
+0x55621b5fa708: key=226609 use=0 exp=0 http_req_cnt=1 http_err_cnt=0 http_fail_cnt=1 gpc0=0 gpc1=0
 
 """)
     registry = CollectorRegistry()

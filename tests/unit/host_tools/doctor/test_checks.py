@@ -413,6 +413,12 @@ SICK = {
         FAIL,
         "this host serves no host names: nginx (process 4) uses port 80",
     ),
+    "an old proxy": (
+        network_checks.names,
+        changed(names=NameFacts(count=1, version_problem="HAProxy 2.2 is too old")),
+        FAIL,
+        "HAProxy 2.2 is too old",
+    ),
     "no proxy": (
         network_checks.names,
         changed(names=NameFacts(count=1, has_proxy=False)),

@@ -616,6 +616,10 @@ def test_nodes_that_do_not_serve_names_are_told_together() -> None:
         f"host name: not served on n1 and 1 more: {missing}"
         in of_service(nowhere, nowhere.services["s1"]).reasons
     )
+    outdated = "HAProxy 2.2 is too old: Shoal needs 2.4 or newer"
+    assert told_of_names(saying(now, n1=outdated)) == [
+        ("Host names are not served on n1", outdated, "shoal swarm update --web-nodes CONDITION")
+    ]
     old = put(
         now, Put(object=replace(now.nodes["n2"], description=NodeDescription()), base=now.nodes["n2"].version)
     )

@@ -132,6 +132,17 @@ async def test_renewal_outlives_a_ca_that_is_away_and_managers_that_were_off() -
         assert rig.has(APP)
 
 
+@pytest.mark.parametrize("length", [0, -HOUR])
+async def test_a_renewal_window_that_does_not_end_after_its_start_is_ignored(length: int) -> None:
+    rig = await Rig().found(APP)
+    async with rig.led():
+        await rig.clock.advance(2)
+        planned, soon = rig.kept(APP).renew_at, rig.clock.wall() + 2 * DAY * SECOND
+        rig.ca.windows[rig.kept(APP).pem] = Window(soon, soon + int(length * SECOND))
+        await rig.clock.advance(DAY)
+        assert rig.kept(APP).renew_at == planned
+
+
 async def test_the_ca_says_when_to_renew() -> None:
     rig = await Rig().found(APP)
     async with rig.led():

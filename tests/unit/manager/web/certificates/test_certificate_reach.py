@@ -41,6 +41,13 @@ def heard(address: str, answer: Answer = Answer.OURS, said: str = "") -> Heard:
         ([heard("198.51.100.7", Answer.ELSEWHERE, "308")], [], "", ""),
         ([heard("198.51.100.7", Answer.NONE, "no answer")], ["198.51.100.7"], "", ""),
         ([], [], "there is no DNS record for a.test", "with the address 192.0.2.1 or 192.0.2.2"),
+        ([], ["2001:db8::7"], "there is no DNS record", "a.test of type AAAA with the address 2001:db8::7"),
+        (
+            [heard("198.51.100.9", Answer.OTHER, "200")],
+            ["2001:db8::7", "198.51.100.7"],
+            "something else answers",
+            "type A with the address 198.51.100.7, and type AAAA with the address 2001:db8::7",
+        ),
         ([], ["198.51.100.7"], "there is no DNS record for a.test", "with the address 198.51.100.7"),
         (
             [heard("192.0.2.1"), heard("192.0.2.2", Answer.OTHER, "404 from nginx")],

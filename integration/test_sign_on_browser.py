@@ -1,0 +1,92 @@
+"""Forward auth with the swarm's accounts, through a real HAProxy and in a real Chromium."""
+
+import json
+import os
+import shlex
+import shutil
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+from aiohttp import web
+from playwright.async_api import Page, async_playwright
+
+from cluster.api.teams import Rights
+from cluster.api.web import (
+    WebAnswers,
+    WebCertificate,
+    WebLogin,
+    WebRoute,
+    WebRules,
+    WebSite,
+    closed_without_rules,
+)
+from console.server import Console
+from console.swarm_gate import SwarmGate
+from console.visitors import Sockets
+from data_plane.web.driver import WebProxy, proxy_owner
+from integration.test_web_proxy import APP, host, proxy  # noqa: F401 - fixtures
+from testkit.browsers import COOKIES
+from testkit.certificates import self_signed
+from testkit.console_rig import BROWSER_FLAGS, CHROMIUM
+from testkit.netlab import Host, why_not
+from testkit.sign_in_rig import CONSOLE_NAME, PASSWORD, signing_in
+from testkit.waits import WITHIN
+from tests.unit.console.test_sign_on import WIKI, guarded
+
+REASON = why_not() or ("" if shutil.which("haproxy") and CHROMIUM else "needs haproxy and Chromium")
+pytestmark = [pytest.mark.root, pytest.mark.soak, pytest.mark.skipif(bool(REASON), reason=REASON)]
+
+
+@asynccontextmanager
+async def open_browser(on: Host, directory: Path) -> AsyncIterator[Page]:
+    """Start Chromium in the host's network namespace, with all test names resolving to that host."""
+    launcher = directory / "chromium"
+    launcher.write_text(f'#!/bin/sh\nexec {shlex.join(on.command(CHROMIUM))} "$@"\n')
+    launcher.chmod(0o755)
+    flags = (*BROWSER_FLAGS, f"--host-resolver-rules=MAP *.example.org {on.address}, MAP *.com ~NOTFOUND")
+    async with async_playwright() as playwright:
+        browser = await playwright.chromium.launch(executable_path=launcher, args=flags)
+        page = await browser.new_page(ignore_https_errors=True)
+        page.set_default_timeout(1000 * WITHIN)
+        yield page
+        await browser.close()
+
+
+async def test_chromium_signs_on_and_keeps_its_cookies(host: Host, proxy: WebProxy, tmp_path: Path) -> None:  # noqa: F811
+    wiki = WebRoute(host=WIKI, port=80, rules=WebRules(login=WebLogin(accounts=True)))
+    routes = (closed_without_rules(wiki), WebRoute(host="open.example.org", port=80))
+    certificate = WebCertificate(names=("*.example.org",), pem=self_signed("example.org"))
+    answers = WebAnswers(console=CONSOLE_NAME, certificates=(certificate,))
+    assert await proxy.hold([WebSite(routes=routes, ports={80: APP})], answers) == ()
+    async with (
+        signing_in(tmp_path, guarded("wiki", WIKI), passwords=("ann",), ann=Rights.VIEW) as rig,
+        open_browser(host, tmp_path) as page,
+    ):
+        rig.clock.set_wall(time.time_ns())  # the browser drops expired cookies
+        sockets = Sockets()
+        runner = web.AppRunner(Console(SwarmGate(str(rig.socket), sockets), sockets).application())
+        await runner.setup()
+        try:
+            await web.UnixSite(runner, proxy.console).start()
+            os.chown(proxy.console, *proxy_owner())
+            # A sibling sets cookies for the whole domain, so the console receives them too.
+            await page.goto("https://open.example.org/")
+            for cookie in COOKIES.split("; "):
+                await page.evaluate("text => { document.cookie = text }", f"{cookie}; Domain=example.org")
+
+            wanted = f"https://{WIKI}/page?a=b,c"
+            await page.goto(wanted)
+            assert page.url.startswith(f"https://{CONSOLE_NAME}/")
+            await page.locator("input[name=name]").fill("ann")
+            await page.locator("input[name=password]").fill(PASSWORD)
+            await page.keyboard.press("Enter")
+            await page.wait_for_url(wanted)
+            await page.evaluate("""document.cookie = 'window=13"'""")
+            seen = json.loads(await (await page.reload()).text())
+        finally:
+            await runner.cleanup()
+    assert (seen["remote-user"], seen["path"]) == ("ann", "/page?a=b,c")
+    assert sorted(seen["cookie"].split("; ")) == sorted([*COOKIES.split("; "), 'window=13"'])
