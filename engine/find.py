@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from random import Random
+from shlex import quote
 
 from msgspec import Struct
 
@@ -21,6 +22,7 @@ from engine.claim import FOLDER, EngineClaim
 from engine.docker.address import EngineAddress, engine_address
 from engine.docker.answers import RefusedCall
 from engine.docker.engine import DockerEngine, TalkingToOurselves
+from engine.host_names import text_in
 from engine.launcher import EngineLauncher, EngineMissing
 from worker.ports import EngineError, EngineGone, EngineInfo
 
@@ -101,7 +103,7 @@ async def choose_engine(config: EngineConfig, launcher: EngineLauncher, *, clock
     if config.engine != "auto":
         return config.engine
     memory = config.state / "engine.address"
-    chosen = memory.read_text().strip() if memory.exists() else ""
+    chosen = read_chosen_engine(memory)
     if chosen:
         return chosen
 
@@ -113,6 +115,22 @@ async def choose_engine(config: EngineConfig, launcher: EngineLauncher, *, clock
     config.state.mkdir(parents=True, exist_ok=True, mode=0o700)
     with written(str(memory)) as file:
         file.write(f"{address}\n".encode())
+    return address
+
+
+def read_chosen_engine(path: Path) -> str:
+    """Return the address that `auto` chose earlier, or an empty string. Raises EngineError."""
+    text = text_in(path)
+    address = text.strip()
+    scheme, separator, place = address.partition("://")
+    is_valid = bool(separator and place) and scheme.isalpha() and address.isprintable()
+    # The daemon ends the address with a newline. A user who edits the file may not.
+    is_truncated = is_valid and not text.endswith("\n") and scheme == "unix" and not Path(place).is_socket()
+    if address and (not is_valid or is_truncated):
+        raise EngineError(
+            f"{path} cannot be read: its content is invalid. Delete it, and the daemon looks for the engine "
+            f"again: `rm {quote(str(path))}`"
+        )
     return address
 
 

@@ -142,7 +142,7 @@ class Tunnel:
     # -- life ------------------------------------------------------------------------------------------------
     async def open(self) -> None:
         """Make the device, with the last known peers. Raises OSError."""
-        with suppress(msgspec.MsgspecError):
+        with suppress(msgspec.MsgspecError, UnicodeDecodeError):
             self._kept = msgspec.json.decode(await self._memory.read(), type=Remembered)
         is_saved = self._kept.settings == self._settings
         # They may be from a tunnel that the swarm had before.

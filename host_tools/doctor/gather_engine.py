@@ -21,7 +21,7 @@ from engine.claim import holder_of
 from engine.docker.address import EngineAddress, engine_address
 from engine.docker.states import engine_info, speaks_for_shoal
 from engine.docker.versions import speaks_for_podman
-from engine.find import USUAL_SOCKETS
+from engine.find import USUAL_SOCKETS, read_chosen_engine
 from host_tools import asking
 from host_tools.asking import FAILURES, container_name
 from host_tools.doctor.facts import EngineFacts
@@ -80,7 +80,10 @@ def _chosen(config: Config) -> str:
     if config.engine == "podman":
         return "unix:///run/podman/podman.sock"
     address_file = Path(config.engine_root or config.data_root) / "engine.address"
-    return address_file.read_text().strip() if address_file.exists() else ""
+    try:
+        return read_chosen_engine(address_file)
+    except EngineError:  # The check of the state directory reports it.
+        return ""
 
 
 def _usual(config: Config) -> Iterator[str]:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+from host_tools.recovery.damaged import damaged_file
 from host_tools.recovery.facts import Advice
 from host_tools.recovery.goes_on import address_changed, has_leader, left_out, two_swarms
 from host_tools.recovery.no_leader import without_leader
@@ -19,6 +20,7 @@ def advise(remains: Remains) -> Advice:
 
 
 CASES: tuple[Callable[[Remains], Advice | None], ...] = (
+    damaged_file,
     # The swarm still runs, and the cure loses nothing.
     address_changed,
     two_swarms,

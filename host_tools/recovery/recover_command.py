@@ -25,6 +25,7 @@ from host_tools.recovery.facts import Advice, history_of, recovered, taken_at
 from host_tools.recovery.remains import WITHOUT_STATE, Remains, look
 from host_tools.running import CannotJudge, running, settings_for
 from node_agent.config import Config
+from node_agent.state.damage import DamagedFile
 from node_agent.state.key_files import KeyFiles
 from node_agent.state.keylock import WrongUnlockKey
 
@@ -124,6 +125,7 @@ def recover(config: Config, *, unlock: bool, snapshots: Path | None) -> None:
         root = config.data
         keys = KeyFiles(root / "swarm")
         if key and keys.is_locked:
+            keys.check_lock()
             keys.unlock(key)
         with _said_if_slow("Asking the managers ..."):
             remains = look(
@@ -131,7 +133,7 @@ def recover(config: Config, *, unlock: bool, snapshots: Path | None) -> None:
             )
     except PermissionError as denied:
         fail(f"cannot read {denied.filename}: run this as root")
-    except (WrongUnlockKey, CannotJudge) as wrong:
+    except (WrongUnlockKey, CannotJudge, DamagedFile) as wrong:
         fail(str(wrong))
     for line in shown(remains, advise(remains)):
         click.echo(visible(line))

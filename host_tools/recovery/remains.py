@@ -26,17 +26,20 @@ from cluster.api.specs import SECOND
 from cluster.api.states import Role
 from cluster.rpc.expired import is_issued
 from cluster.rpc.identity import Identity, facts
+from engine.host_names import text_in
 from host_tools.recovery.restore import manager_folder, own_identity, read_archive
 from manager.ca.trust import issuer_of, trusted
-from manager.raft.errors import StorageDamaged
+from manager.raft.errors import StorageDamaged, WrongKey
 from manager.raft.opening import holds_log, open_storage
 from manager.recovery.recovery import objects_in, replay, standing_of
 from manager.store.snapshot import Snapshot
 from node_agent.addresses import interface_addresses, is_here, split_port, to_advertise
 from node_agent.membership.others import ask_others
+from node_agent.membership.rebuild import rebuild_identity
 from node_agent.membership.recover import certified
 from node_agent.state.aside import logs_aside
-from node_agent.state.folder import HAD_ADDRESSES, NodeFacts
+from node_agent.state.damage import DamagedFile, read_checked
+from node_agent.state.folder import HAD_ADDRESSES, NodeFacts, find_damage
 from node_agent.state.key_files import LOG_KEY, KeyFiles, SwarmLocked
 from worker.journal import Header, last_header
 
@@ -101,6 +104,10 @@ class Remains(Struct, frozen=True, kw_only=True):
     """The swarm lost this node when it was recovered, and takes it back with its containers."""
     is_running: bool = False
     """A daemon uses the state folder."""
+    damage: DamagedFile | None = None
+    """A file that keeps the daemon from starting."""
+    can_rebuild: bool = False
+    """The daemon can replace that file from its Raft log."""
     certificate_ended: bool = False
     log: HeldLog | None = None
     aside: tuple[HeldLog, ...] = ()
@@ -117,7 +124,7 @@ def facts_in(place: Path) -> NodeFacts | None:
     """Return the node's identity and addresses in a `swarm` folder; None if they cannot be read."""
     try:
         return msgspec.json.decode((place / "node.json").read_bytes(), type=NodeFacts)
-    except (OSError, msgspec.MsgspecError):
+    except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
         return None
 
 
@@ -132,7 +139,7 @@ def read_log(place: Path, unlock: Callable[[], str] | None = None) -> tuple[Held
     try:
         if keys.is_locked and unlock is not None:
             keys.unlock(unlock())
-        key = keys.read(LOG_KEY)
+        key = keys.read_log_key()
         storage = open_storage(
             place / "raft", key=key, cluster=node.cluster_id if node else "", read_only=True
         )
@@ -151,6 +158,8 @@ def read_log(place: Path, unlock: Callable[[], str] | None = None) -> tuple[Held
         return HeldLog(place=place, node=node, problem="locked", is_locked=True), None
     except StorageDamaged as damaged:
         return HeldLog(place=place, node=node, problem=f"damaged: {damaged.why}"), None
+    except WrongKey:
+        return HeldLog(place=place, node=node, problem=f"damaged: {place / LOG_KEY} does not open it"), None
     except (ShoalError, OSError, ValueError) as failed:
         return HeldLog(place=place, node=node, problem=str(failed)), None
 
@@ -212,6 +221,10 @@ def look(
     else:
         labels = {}
     folder = snapshots or Path(labels.get(FOLDER) or DEFAULT_FOLDER)
+    keys = KeyFiles(swarm)
+    if keys.is_locked and unlock is not None:
+        keys.unlock(unlock())
+    damage = find_damage(root, keys)
     first = asyncio.run(ask_others(managers, identity)) if identity is not None else {}
     return Remains(
         data=root,
@@ -224,6 +237,10 @@ def look(
         is_removed=any(isinstance(answer, NodeRemoved) for answer in first.values()),
         may_return=any(isinstance(answer, NodeRemoved) and answer.recovery for answer in first.values()),
         is_running=is_running,
+        damage=damage,
+        # A running daemon holds the log.
+        can_rebuild=damage is not None
+        and (is_manager if is_running else rebuild_identity(swarm, keys, now=now) is not None),
         certificate_ended=has_ended,
         log=log,
         aside=tuple(held for held, _ in aside),
@@ -318,7 +335,7 @@ def _identity(swarm: Path, unlock: Callable[[], str] | None) -> Identity | None:
 
 def _moved_to(swarm: Path, node: NodeFacts) -> str:
     own = split_port(node.advertise_addr)[0]
-    had = (swarm / HAD_ADDRESSES).read_text().split() if (swarm / HAD_ADDRESSES).exists() else []
+    had = text_in(swarm / HAD_ADDRESSES).split()
     if is_here(own) or own not in had:  # behind an address translator it never had it
         return ""
     try:
@@ -337,9 +354,10 @@ def _role(swarm: Path) -> Role | None:
 
 def _certificate(swarm: Path) -> str:
     try:
-        return (swarm / "node.crt").read_text()
-    except OSError:
+        read_checked(swarm / "node.crt", facts)
+    except DamagedFile:
         return ""
+    return text_in(swarm / "node.crt")
 
 
 def _ask_own(swarm: Path, node: NodeFacts, identity: Identity) -> HeldLog:

@@ -30,7 +30,7 @@ from cluster.api.states import Kind, Role
 from cluster.api.wireguard import PORT, TunnelSettings
 from cluster.rpc.dates import out_of_date
 from cluster.rpc.expired import is_issued
-from cluster.rpc.identity import Identity, facts, key_of
+from cluster.rpc.identity import Identity, facts
 from data_plane.wireguard.keys import draw_key
 from data_plane.wireguard.tunnel import Remembered
 from docker_api.resources.requests import look_up
@@ -49,8 +49,9 @@ from node_agent import machine
 from node_agent.addresses import split_port
 from node_agent.membership.recover import AskOthers, certified, certified_by, draw_root
 from node_agent.membership.tunnel_side import keep
-from node_agent.state.folder import NodeFacts, StateFolder
-from node_agent.state.key_files import NODE_KEY, KeyFiles
+from node_agent.state.damage import DamagedFile
+from node_agent.state.folder import NodeFacts, StateFolder, read_identity
+from node_agent.state.key_files import KeyFiles
 
 AHEAD = 1_000_000
 """By how much the index jumps: more than the lost managers will have committed since the snapshot."""
@@ -243,20 +244,15 @@ def own_identity(folder: Path, unlock: Callable[[], str] | None = None) -> Ident
     try:
         if keys.is_locked and unlock is not None:
             keys.unlock(unlock())
-        certificate, roots = (folder / "node.crt").read_text(), (folder / "roots.pem").read_text()
-        return Identity(
-            key=key_of(certificate, keys.read(NODE_KEY).decode()), certificate=certificate, roots=roots
-        )
-    except OSError as missing:
-        raise NotFound(
-            f"there is no node's certificate in {folder}: {missing.filename}: {missing.strerror}"
-        ) from missing
+        return read_identity(folder, keys)
+    except DamagedFile as damage:
+        raise NotFound(f"there is no node's certificate in {folder}: {damage.summary}") from damage
 
 
 def manager_folder(root: Path, cluster: Cluster, *, now: int) -> Path | None:
     """Return a former `swarm` folder in the state folder whose certificate can lead the swarm again."""
     for file in sorted((*root.glob("*/node.crt"), *root.glob("aside/*/node.crt"))):
-        with suppress(OSError, ShoalError):
+        with suppress(OSError, ShoalError, ValueError):
             check_own(Identity(key="", certificate=file.read_text(), roots=""), cluster, now=now)
             return file.parent
     return None

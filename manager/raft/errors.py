@@ -129,7 +129,7 @@ class WrongKey(FailedPrecondition):
 
     def __init__(self, path: Path | str) -> None:
         super().__init__(
-            f"the Raft storage in {path} does not open with this key for this cluster; give the key it "
-            "was written with"
+            f"the Raft storage in {path} does not open with the key in {path}.key: one of them is damaged or "
+            "belongs to another cluster. Restore the key from a backup, or run `shoald recover`"
         )
         self.path = path

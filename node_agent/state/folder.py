@@ -22,33 +22,41 @@ import fcntl
 import os
 import shutil
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
+from shlex import quote
 
 import msgspec
+from cryptography import x509
 from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.api.assignment import ManagerAddr
-from cluster.api.errors import Conflict, Internal, InvalidArgument
+from cluster.api.errors import Conflict, Internal
 from cluster.api.ids import Id
 from cluster.api.states import Role
 from cluster.api.values import Value
 from cluster.api.wireguard import TunnelSettings
 from cluster.flush import sync
 from cluster.rpc.identity import Identity, facts, key_of
+from engine.find import read_chosen_engine
+from engine.host_names import text_in
 from manager.raft.opening import holds_log
 from node_agent.addresses import is_here, split_port
 from node_agent.state.aside import SMALL, new_place, set_aside
+from node_agent.state.damage import DamagedFile, read_checked
 from node_agent.state.durable import Stamp, write_file
-from node_agent.state.key_files import LOG_KEY, NODE_KEY, KeyFiles
+from node_agent.state.key_files import LOG_KEY, NODE_KEY, KeyFiles, SwarmLocked
+from worker.ports import EngineError
 
 FORMAT = "2"
 _READ_AS_IT_IS = ("1",)
-_UNREADABLE = (OSError, msgspec.MsgspecError, InvalidArgument, UnicodeDecodeError)
 
 
 HAD_ADDRESSES = "addresses"
 """The file with the addresses that this host has had; see `StateFolder.has_had`."""
+_MEMBER_MARKERS = (HAD_ADDRESSES, "raft.begun")
+"""Files that show that the node has run as a member."""
 
 
 class NodeFacts(Struct, frozen=True, kw_only=True):
@@ -81,6 +89,75 @@ class _TunnelFile(Value, frozen=True, kw_only=True):
     settings: TunnelSettings | None = None
 
 
+def read_format(root: Path) -> str:
+    """Return the format of a state directory; empty for a new one. Raises DamagedFile."""
+    path = root / "format"
+    layout = text_in(path).strip()
+    if layout and not (layout.isascii() and layout.isdecimal()):
+        remedy = f"Unless a newer version of Shoal ran here, delete it: `rm {quote(str(path))}`"
+        raise DamagedFile(path, "its content is invalid", remedy)
+    return layout
+
+
+def read_facts(swarm: Path) -> NodeFacts | None:
+    """Return the node's IDs and addresses, or None outside a swarm. Raises DamagedFile."""
+    # A member that has lost this file must not pass for a new host, whose `swarm init` would delete the log.
+    if not any((swarm / name).exists() for name in ("node.json", *_MEMBER_MARKERS)):
+        return None
+    if not (swarm / "node.json").exists() and not (swarm / "node.crt").exists():
+        return None
+    node = read_checked(swarm / "node.json", partial(msgspec.json.decode, type=NodeFacts))
+    return restore_tunnel(swarm, node)
+
+
+def restore_tunnel(swarm: Path, node: NodeFacts) -> NodeFacts:
+    """Give a node its tunnel again if node.json lacks it, as after an older version has run.
+
+    Such a node still has its address in the tunnel. Without it, it would reach no other node.
+    """
+    if node.tunnel is not None:
+        return node
+    try:
+        settings = read_checked(swarm / "wireguard", partial(msgspec.json.decode, type=_TunnelFile)).settings
+    except DamagedFile:
+        return node
+    if settings is None or settings.address != split_port(node.advertise_addr)[0]:
+        return node
+    return replace(node, tunnel=settings)
+
+
+def read_identity(swarm: Path, keys: KeyFiles) -> Identity:
+    """Return the node's key, certificate and trusted roots. Raises SwarmLocked, DamagedFile."""
+
+    def parse_certificates(content: bytes) -> str:
+        x509.load_pem_x509_certificates(content)
+        return content.decode()
+
+    read_checked(swarm / "node.crt", facts)
+    certificate = read_checked(swarm / "node.crt", parse_certificates)
+    roots = read_checked(swarm / "roots.pem", parse_certificates)
+    keys.check_lock()
+    key = read_checked(swarm / NODE_KEY, lambda _: key_of(certificate, keys.read(NODE_KEY).decode()))
+    return Identity(key=key, certificate=certificate, roots=roots)
+
+
+def find_damage(root: Path, keys: KeyFiles) -> DamagedFile | None:
+    """Return the first damaged file that would stop the daemon. It changes nothing and takes no lock."""
+    try:
+        read_format(root)
+        read_chosen_engine(root / "engine.address")
+        if read_facts(root / "swarm") is not None:
+            read_identity(root / "swarm", keys)
+    except DamagedFile as damage:
+        return damage
+    except EngineError:
+        path = root / "engine.address"
+        return DamagedFile(path, "its content is invalid", f"Delete it: `rm {quote(str(path))}`")
+    except SwarmLocked:
+        pass  # Everything that can be checked without the unlock key is intact.
+    return None
+
+
 class StateFolder:
     """Opens and locks the folder.
 
@@ -101,7 +178,11 @@ class StateFolder:
                 f"another shoald uses the state folder {root}: stop it, or give this one its own --data-root"
             ) from taken
         written = root / "format"
-        layout = written.read_text().strip() if written.exists() else ""
+        try:
+            layout = read_format(root)
+        except DamagedFile:
+            self.close()
+            raise
         if layout not in ("", FORMAT, *_READ_AS_IT_IS):
             raise Internal(
                 f"the state folder {root} has format {layout}, this shoald knows {FORMAT}: "
@@ -146,60 +227,13 @@ class StateFolder:
 
     # -- who we are ------------------------------------------------------------------------------------------
     def load_facts(self) -> NodeFacts | None:
-        """Return what is known of this node without any key, or None outside a swarm.
-
-        Raises Internal, which names the file, if it is damaged.
-        """
-        path = self.swarm / "node.json"
-        if not path.exists():
-            return None
-        try:
-            node = msgspec.json.decode(path.read_bytes(), type=NodeFacts)
-        except _UNREADABLE as damaged:
-            raise self._damaged(damaged) from damaged
-        return self._in_tunnel(node) if node.tunnel is None else node
-
-    def _in_tunnel(self, node: NodeFacts) -> NodeFacts:
-        """Give a node its tunnel again if an older version ran meanwhile, and dropped it from node.json.
-
-        Such a node still has its address in the tunnel. Without it, it would reach no other node.
-        """
-        try:
-            settings = msgspec.json.decode(self.tunnel.read_bytes(), type=_TunnelFile).settings
-        except _UNREADABLE:
-            return node
-        if settings is None or settings.address != split_port(node.advertise_addr)[0]:
-            return node
-        return replace(node, tunnel=settings)
+        """Return what is known of this node without any key, or None outside a swarm. Raises DamagedFile."""
+        return read_facts(self.swarm)
 
     def load(self) -> tuple[NodeFacts, Identity] | None:
-        """Return who this node is, or None outside a swarm.
-
-        Raises SwarmLocked, or Internal, which names a damaged file.
-        """
+        """Return who this node is, or None outside a swarm. Raises SwarmLocked, DamagedFile."""
         node = self.load_facts()
-        if node is None:
-            return None
-        try:
-            certificate = (self.swarm / "node.crt").read_text()
-            keys = self.keys.read(NODE_KEY).decode()
-            identity = Identity(
-                key=key_of(certificate, keys),
-                certificate=certificate,
-                roots=(self.swarm / "roots.pem").read_text(),
-            )
-            # This raises an error if the certificate is damaged.
-            facts(identity.certificate)
-        except _UNREADABLE as damaged:
-            raise self._damaged(damaged) from damaged
-        return node, identity
-
-    def _damaged(self, why: Exception) -> Internal:
-        return Internal(
-            f"the node's identity in {self.swarm} cannot be read: {why}. Restore it from a backup. "
-            "Or, if other managers run, stop the daemon, move that folder away, start the daemon and join "
-            "again"
-        )
+        return None if node is None else (node, read_identity(self.swarm, self.keys))
 
     def role(self) -> Role:
         """Return the role in the certificate.
@@ -231,13 +265,19 @@ class StateFolder:
             if before != identity.key:
                 self.keys.write(NODE_KEY, identity.key.encode())
 
+    def replace_identity(self, node: NodeFacts, identity: Identity) -> None:
+        """Overwrite damaged identity files. An unreadable key would otherwise be kept beside the new one."""
+        self.save(node)
+        self.keys.write(NODE_KEY, identity.key.encode())
+        self.save_identity(identity)
+
     def has_had(self, address: str) -> bool:
         """True if this host has the address, or had it at an earlier call.
 
         That distinguishes a lost address from one of an address translator, which the host never has.
         """
         file = self.swarm / HAD_ADDRESSES
-        known = file.read_text().split() if file.exists() else []
+        known = [word for word in text_in(file).split() if word.isascii() and word.isprintable()]
         if address not in known and is_here(address):
             known.append(address)
             with suppress(OSError):  # the disk may be full; the next start tries again
@@ -327,8 +367,9 @@ class StateFolder:
     def forget_swarm(self) -> None:
         """Remove everything of the swarm.
 
-        The identity file goes first, so a crash leaves no half identity.
+        node.json goes before the keys, so a crash leaves no half identity.
         """
-        (self.swarm / "node.json").unlink(missing_ok=True)
+        for name in (*_MEMBER_MARKERS, "node.json"):
+            (self.swarm / name).unlink(missing_ok=True)
         shutil.rmtree(self.swarm, ignore_errors=True)
         self.keys.forget()

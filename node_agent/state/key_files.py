@@ -10,7 +10,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from cluster.api.errors import Unavailable
+from manager.raft.errors import StorageDamaged
+from manager.raft.opening import holds_log
 from node_agent.state import keylock
+from node_agent.state.damage import DamagedFile, read_checked
 from node_agent.state.durable import write_file
 
 NODE_KEY, LOG_KEY = "node.key", "raft.key"
@@ -51,13 +54,31 @@ class KeyFiles:
     def log_key(self, random: bytes) -> bytes:
         """Return the key that seals this manager's log.
 
-        The first call makes it from `random` (32 bytes).
+        Without a usable key and without a log, it is made from `random` (32 bytes). Raises StorageDamaged.
         """
         with self.changing:
-            if not (self._folder / LOG_KEY).exists():
-                self._folder.mkdir(mode=0o700, exist_ok=True)
-                self.write(LOG_KEY, random)
-            return self.read(LOG_KEY)
+            try:
+                return self.read_log_key()
+            except StorageDamaged:
+                if holds_log(self._folder / "raft"):
+                    raise
+            self._folder.mkdir(mode=0o700, exist_ok=True)
+            self.write(LOG_KEY, random)
+            return random
+
+    def read_log_key(self) -> bytes:
+        """Return the key of the existing log. Raises SwarmLocked, StorageDamaged."""
+
+        def parse(_: bytes) -> bytes:
+            key = self.read(LOG_KEY)
+            if len(key) != keylock.KEY_SIZE:
+                raise ValueError("wrong size")
+            return key
+
+        try:
+            return read_checked(self._folder / LOG_KEY, parse)
+        except DamagedFile as damage:
+            raise StorageDamaged(self._folder / "raft", f"its key {damage.summary}") from damage
 
     def read(self, name: str) -> bytes:
         """Return the secret in a key file.
@@ -93,6 +114,11 @@ class KeyFiles:
             and self._lock.exists()
             and any(keylock.is_sealed(path.read_bytes()) for path in self._keys())
         )
+
+    def check_lock(self) -> None:
+        """Raise DamagedFile if a key is encrypted and the file that opens it is unusable."""
+        if self._local_key is None and any(keylock.is_sealed(path.read_bytes()) for path in self._keys()):
+            read_checked(self._lock, keylock.check_lock)
 
     def refuse_if_locked(self) -> None:
         """Raise SwarmLocked if the keys are locked."""

@@ -21,7 +21,7 @@ from cluster.api.errors import Unauthorized
 PREFIX = "SWMKEY-1-"
 KEY_SIZE = 32
 _MAGIC = b"SHOAL-SEALED-1\n"
-_SALT, _NONCE = 16, 12
+_SALT, _NONCE, _TAG = 16, 12, 16
 
 
 class WrongUnlockKey(Unauthorized):
@@ -54,6 +54,12 @@ def parse(text: str) -> bytes:
 
 def is_sealed(content: bytes) -> bool:
     return content.startswith(_MAGIC)
+
+
+def check_lock(content: bytes) -> None:
+    """Raise ValueError unless the content has the form of a sealed local key."""
+    if not is_sealed(content) or len(content) != len(_MAGIC) + _SALT + _NONCE + KEY_SIZE + _TAG:
+        raise ValueError("not a sealed key")
 
 
 def seal(secret: bytes, key: bytes, name: str, *, random: bytes) -> bytes:

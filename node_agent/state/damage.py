@@ -1,0 +1,53 @@
+"""The error for a damaged file in the state directory, and a reader that raises it."""
+
+from collections.abc import Callable
+from pathlib import Path
+from shlex import quote
+from typing import TypeVar
+
+from cryptography.exceptions import UnsupportedAlgorithm
+from msgspec import MsgspecError
+
+from cluster.api.errors import Internal, InvalidArgument
+from node_agent.config import Config
+from node_agent.state.keylock import WrongUnlockKey
+
+T = TypeVar("T")
+
+
+class DamagedFile(Internal):
+    """A file that the daemon cannot run without is missing, or has invalid content."""
+
+    def __init__(self, path: Path, cause: str, remedy: str = "") -> None:
+        """`remedy`: the default suits the files in the `swarm` directory."""
+        root = path.parent.parent
+        flag = "" if root == Path(Config().data_root) else f" --data-root {quote(str(root))}"
+        self.path = path
+        self.summary = f"{path} cannot be read: {cause}"
+        self.remedy = (
+            remedy or f"Restore it from a backup, or run `shoald{flag} recover` for the alternatives"
+        )
+        super().__init__(f"{self.summary}. {self.remedy}")
+
+
+def read_checked(path: Path, parse: Callable[[bytes], T]) -> T:
+    """Read and parse a file. Raises DamagedFile, without any of the content, which may be a key."""
+    try:
+        content = path.read_bytes()
+    except FileNotFoundError:
+        raise DamagedFile(path, "the file is missing") from None
+    except PermissionError:
+        raise
+    except OSError as error:
+        raise DamagedFile(path, error.strerror or str(error)) from error
+    try:
+        return parse(content)
+    except (
+        ValueError,
+        TypeError,
+        UnsupportedAlgorithm,
+        MsgspecError,
+        InvalidArgument,
+        WrongUnlockKey,
+    ) as error:
+        raise DamagedFile(path, "its content is invalid" if content else "the file is empty") from error

@@ -1,0 +1,15 @@
+"""Damages a file as a failing disk or a careless user would."""
+
+from pathlib import Path
+from random import Random
+
+DAMAGES = ("empty", "truncated", "garbage", "missing")
+
+
+def damage(path: Path, how: str) -> None:
+    content = path.read_bytes()
+    if how == "missing":
+        path.unlink()
+        return
+    garbage = Random(path.name).randbytes(max(len(content), 16))
+    path.write_bytes({"empty": b"", "truncated": content[: len(content) // 2], "garbage": garbage}[how])
