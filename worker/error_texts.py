@@ -7,7 +7,7 @@ import re
 
 from cluster.aio.repeats import Repeats, times
 from cluster.api.assignment import AssignedTask
-from cluster.api.ends import START_FAILED
+from cluster.api.ends import START_FAILED, UNHEALTHY
 from cluster.api.images import EITHER, FOUND, NODES, digest_of
 from cluster.api.reports import TaskStatus
 from cluster.api.specs import Resources
@@ -77,8 +77,8 @@ def unhealthy_error(container: ContainerState) -> str:
     """Return Docker's text, with the output of the last health check."""
     output = " ".join(container.health_log.split())
     if not output:
-        return "unhealthy container"
-    return f"unhealthy container: {output[:_LONGEST]}"
+        return UNHEALTHY
+    return f"{UNHEALTHY}: {output[:_LONGEST]}"
 
 
 def rejected_image(reason: str, hostname: str, task: AssignedTask) -> str:

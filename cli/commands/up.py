@@ -26,7 +26,7 @@ from cli.deployment import remove
 from cli.errors import CliError, SilentExit
 from cli.flags.grammar import LIST, SWITCH, TEXT, UINT, Flag, Flags, ParsedArguments
 from cli.flags.timestamps import timestamp
-from cli.project import building, control, deploying, failures, places, removal, unkept
+from cli.project import building, control, deploying, failures, places, removal
 from cli.project.attached import End, Until, stay_attached
 from cli.project.deployed import Part, check_manager, deployed_project, tasks_of
 from cli.project.external_networks import provide_networks
@@ -236,9 +236,6 @@ def wait_until_running(
     status = find(session.client, "/shoal/status")
     for trouble in failures.troubles_of(ids.values(), status or {}):
         session.warn(f"! {trouble}")
-    if differs(plan.steps):
-        for warning in unkept.warnings(unkept.containers_of(session, plan.name, ids.values()), plan.name):
-            session.warn(f"! {warning}")
     return True
 
 

@@ -10,7 +10,7 @@ An `up` goes through these modules:
     changes     the lines that show this
     deploying   carries it out, in one change of the swarm
     waiting     follows all services until they run
-    unkept      data that is lost with a container
+    unkept      anonymous volumes that `docker compose` leaves behind
     attached    shows their logs afterwards
 
 Others plan in the same way:

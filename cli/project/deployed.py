@@ -17,12 +17,12 @@ from cli.session import Session
 from cli.target import is_running
 from cli.tasks import NameCache
 from cluster.visible import visible
+from cluster.api import replicas
 from stack_specs.names import CONTAINER_NAME, NAMESPACE
 
 ENDED = frozenset(("complete", "shutdown", "failed", "rejected", "remove", "orphaned"))
 """The states of tasks that no longer run, and never will."""
-RUN_OF = "shoal.run-of"
-"""The label of a service that `project run` has made for one container: the service whose copy it is."""
+RUN_OF = replicas.RUN_OF
 
 
 class Part(NamedTuple):

@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterable, Mapping
 
 from cli.project.control import REPLICAS
+from cluster.api.replicas import ANONYMOUS_VOLUMES
 from compose_specs.swarm.steps import RUN_FOR
 from stack_specs.names import CONTAINER_NAME, IMAGE, NAMESPACE, RESTARTS_AFTER
 
@@ -38,6 +39,7 @@ _KEYS: Mapping[str, str] = {
     "Shoal.PublishOn": "ports",
     "Shoal.StickyPaths": "home of its data",
     f"Labels.{CONTAINER_NAME}": "container_name",
+    f"Labels.{ANONYMOUS_VOLUMES}": "volumes",
     f"Labels.{RESTARTS_AFTER}": "depends_on",
     # A job runs again if a service that waits for it, or one of its files, has changed.
     f"Labels.{RUN_FOR}": "runs again",

@@ -54,6 +54,9 @@ def volume_names(project: Project) -> set[str]:
 
 def volumes_of(session: Session, project: str, names: Collection[str]) -> list[VolumeCopy]:
     """Return the project's volumes on all nodes. `names`: further ones that do not have its label."""
+    # An anonymous volume has no label either if it was adopted, moved or restored.
+    known = session.client.list("/shoal/volumes")
+    names = {*names, *(item["Name"] for item in known if (item.get("Owner") or {}).get("Project") == project)}
     copies = []
     for node, usage in ask_every_node(session, "/system/df", {"type": "volume"}):
         for volume in usage.get("Volumes") or ():

@@ -86,6 +86,10 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     """The namespaces that it shares with its main task; see `cluster.api.companions`."""
     keep_logs: str = ""
     """The service's own limits for kept logs: `Extensions.keep_logs`."""
+    in_project: bool = False
+    """True for a replica of a Compose project, which has Compose's rules for volumes and health checks."""
+    anonymous_volumes: Mapping[str, str] = {}
+    """The anonymous volumes that such a replica inherits, by mount target."""
 
     @property
     def name(self) -> str:

@@ -140,6 +140,13 @@ class Backend(Value, frozen=True, kw_only=True):
     """SERVICE.SLOT.TASKID"""
     container_id: str = ""
     """Empty until the container exists."""
+    # The next three need no feature level: an older node ignores them.
+    names: tuple[str, ...] = ()
+    """Further DNS names of the container: its hostname, and the name that Compose would give it."""
+    started: bool = False
+    """Set with `names`: True once it is started. It then has priority over a prepared task with its names."""
+    fallback: bool = False
+    """True if it is not ready, but gets traffic while the service has no ready task. Only in projects."""
 
 
 class ServiceNetwork(Value, frozen=True, kw_only=True):

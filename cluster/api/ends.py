@@ -9,5 +9,8 @@ BY_NODE = frozenset((HOST_STOPS, CUT_OFF, MAIN_ENDED))
 They do not count as crashes: a successor follows at once, with any restart policy.
 """
 
+UNHEALTHY = "unhealthy container"
+"""Docker's beginning of the error after failed health checks. In a project, such a task may keep running."""
+
 START_FAILED = "starting container failed: "
 """Docker's beginning of the error of a task whose container did not start."""

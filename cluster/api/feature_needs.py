@@ -68,6 +68,7 @@ from cluster.api.objects import (
     Secret,
     Service,
     Stack,
+    Task,
     Volume,
 )
 from cluster.api.repositories import Following, Repository
@@ -238,6 +239,8 @@ def _carried(change: Change) -> Feature | None:
             return _of_network(network)
         case Put(object=Service() as service):
             return _of_service(service)
+        case Put(object=Task(hostname=hostname)) if hostname:
+            return features.REPLICA_IDENTITY
         case Put(object=Node(status=status)) if status.away:
             return features.ABSENCES
         case Put(object=Cluster() as cluster):
@@ -282,6 +285,7 @@ def _of_service(service: Service) -> Feature | None:
         features.SCHEDULES: service.runs is not None,
         features.STACK_FILES: bool(service.commit),
         features.CONFINED: service.confined,
+        features.REPLICA_IDENTITY: bool(service.adopted_hostnames),
         features.STEPS: service.step is not None,
         features.AUTO_UPDATES: service.image_updates is not None,
         features.VOLUME_HOMES: _has_sticky_volume(service.spec),
@@ -323,6 +327,8 @@ def _used(uses: Mapping[Feature, bool]) -> Iterable[Feature]:
 
 def _of_volume(volume: Volume) -> Feature:
     # The highest level comes first, as only one feature is returned.
+    if volume.owner is not None:
+        return features.REPLICA_IDENTITY
     if volume.second is not None or volume.used is not None:
         return features.SECOND_COPIES
     if is_path(volume.id):

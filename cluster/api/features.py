@@ -244,6 +244,11 @@ ATTACHED_START = Feature(13, "attaching to a container before it starts")
 """The container label `START_ON_ATTACH`. An older node ignores it, and the client then reads the log."""
 UPDATE_HINTS = Feature(13, "recording versions that automatic updates skip")
 """ImageUpdates.skipped and outside_policy. Below this level, they are not stored."""
+REPLICA_IDENTITY = Feature(13, "keeping the hostname and anonymous volumes of a project's replicas")
+"""Task.hostname, Service.adopted_hostnames and Volume.owner.
+
+Users do not request it: below this level, hostnames change and anonymous volumes do not survive `stop`.
+"""
 
 
 def too_old(who: str, level: int, swarm: int) -> str:

@@ -15,7 +15,7 @@ from cluster.api.certificates import AcmeAccount, Attempt
 from cluster.api.cluster_spec import ClusterSpec
 from cluster.api.data_versions import DataVersions
 from cluster.api.endpoint import DataKey, NetworkAttachment
-from cluster.api.ends import BY_NODE, START_FAILED
+from cluster.api.ends import BY_NODE, START_FAILED, UNHEALTHY
 from cluster.api.extensions import Device, DeviceRequest, Extensions
 from cluster.api.ids import Id
 from cluster.api.image_updates import ImageUpdates
@@ -61,6 +61,7 @@ from cluster.api.volumes import (
     MoveEnd,
     VolumeBackup,
     VolumeMove,
+    VolumeOwner,
     VolumeRestore,
 )
 from cluster.api.web import WebSite
@@ -262,6 +263,8 @@ class Service(Value, frozen=True, kw_only=True, tag="service", tag_field="t"):
     """Set for a job that runs the steps before a new version of another service."""
     image_updates: ImageUpdates | None = None
     """What it remembers for automatic updates."""
+    adopted_hostnames: Mapping[str, str] = {}
+    """Engine-generated hostnames that replicas of a project keep, by slot number or node ID."""
 
     @property
     def job_iteration(self) -> int:
@@ -354,6 +357,8 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
     """
     beside: Id = ""
     """The main task of a companion's task, which runs on the same node and ends with it."""
+    hostname: str = ""
+    """Shoal's own: the default hostname of a project's replica. See `manager.store.replicas`."""
 
     @property
     def state(self) -> TaskState:
@@ -368,6 +373,11 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
     def is_ready(self) -> bool:
         """True if it runs and may get traffic."""
         return self.status.state is TaskState.RUNNING and self.status.ready
+
+    @property
+    def is_unhealthy(self) -> bool:
+        """True if it keeps running although its health check fails, as replicas of projects do."""
+        return self.status.state is TaskState.RUNNING and self.status.err.startswith(UNHEALTHY)
 
     @property
     def has_its_files(self) -> bool:
@@ -549,6 +559,8 @@ class Volume(Value, frozen=True, kw_only=True, tag="volume", tag_field="t"):
     """Its copy on another node, for the loss of its home."""
     used: UsedCopy | None = None
     """The last time that it continued with such a copy."""
+    owner: VolumeOwner | None = None
+    """Set for an anonymous volume of a project."""
 
 
 class Certificate(Value, frozen=True, kw_only=True, tag="certificate", tag_field="t"):

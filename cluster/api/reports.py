@@ -106,3 +106,8 @@ class TaskStatus(Value, frozen=True, kw_only=True):
     """
     new_volumes: tuple[str, ...] = ()
     """Shoal's own: names of volumes that were created for this task. An older manager drops them."""
+    anonymous_volumes: Mapping[str, str] = {}
+    """Shoal's own: the anonymous volumes of a project's container, by mount target.
+
+    An older manager drops them, so nodes repeat them to each new leader.
+    """

@@ -24,6 +24,16 @@ Their volumes may have moved to another node since that data.
 """
 
 
+class VolumeOwner(Value, frozen=True, kw_only=True):
+    """The replica that an anonymous volume belongs to. It is identified by name, as `down` removes services."""
+
+    project: str
+    service_name: str
+    slot: int
+    target: str
+    """The path in the container."""
+
+
 # -- copies and moves ----------------------------------------------------------------------------------------
 _CLOCKS_DIFFER = 10 * 10**9
 """The most in ns by which the clocks of a manager and a node differ, if both are set."""

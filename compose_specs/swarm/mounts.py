@@ -2,7 +2,7 @@
 
 Data stays where it is. A named volume is sticky: its tasks run on the node that has it. Compose keeps a
 volume without a name when it replaces a container, so such a volume gets a name here, by its service and
-place.
+path. That is the first replica's volume: the managers give the others their own (`manager.store.replicas`).
 """
 
 import re

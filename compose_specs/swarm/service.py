@@ -1,8 +1,10 @@
 """One service of a project, as the API has it: its container, its place, and its options."""
 
+import json
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from cluster.api.replicas import ANONYMOUS_VOLUMES
 from compose_specs.model import (
     Deploy,
     DeviceRequest,
@@ -58,6 +60,8 @@ def service_body(
     labels = {**service.labels, **deploy.labels, NAMESPACE: model.name, IMAGE: service.image}
     if service.container_name:
         labels[CONTAINER_NAME] = service.container_name
+    if anonymous := sorted(literal(m.target) for m in service.volumes if m.type == "volume" and not m.source):
+        labels[ANONYMOUS_VOLUMES] = json.dumps(anonymous)
     if leaders := sorted(other for other, dependency in service.depends_on.items() if dependency.restart):
         labels[RESTARTS_AFTER] = ",".join(leaders)
     body: dict[str, Json] = {

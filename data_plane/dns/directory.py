@@ -82,7 +82,7 @@ class _Network:
         for name, target in dns_names.names.items():
             key = wire.encode_name(name)
             if key:
-                entry = _Entry(service, dns_names.stack, _records(target, self._prefix))
+                entry = _Entry(service, dns_names.stack, _records(target, self._prefix), target.is_container)
                 self.names[key] = (*self.names.get(key, ()), entry)
         self.pointers.update(dns_names.pointers)
 
@@ -100,16 +100,21 @@ class _Network:
             return None
         return wire.pointer_record(f"{name}.{self.zone.name}")
 
-    def find(self, name: bytes, stack: str = "") -> "_Records | None":
+    def find(self, name: bytes, stack: str = "", *, is_container: bool = False) -> "_Records | None":
         """Return the records of `name` or `name.network`.
 
-        With `stack`, only those of services in that stack.
+        With `stack`, only those of services in that stack. `is_container`: search the names of single
+        containers instead of those of services.
         """
         entries = self.names.get(name)
         if entries is None and self.suffix and name.endswith(self.suffix) and len(name) > len(self.suffix):
             # In its wire form, every name ends with an empty label.
             entries = self.names.get(name[: -len(self.suffix)] + b"\0")
-        records = [entry.records for entry in entries or () if stack in ("", entry.stack)]
+        records = [
+            entry.records
+            for entry in entries or ()
+            if stack in ("", entry.stack) and entry.is_container is is_container
+        ]
         if not records:
             return None
         return records[0] if len(records) == 1 else _together(records)
@@ -130,6 +135,7 @@ class _Entry(NamedTuple):
     service: str
     stack: str
     records: _Records
+    is_container: bool
 
 
 def _records(target: NameTargets, ipv6_prefix: bytes = b"") -> _Records:
@@ -203,10 +209,11 @@ class Directory:
         is_complete = all(network.zone.told for network in networks)
         # Several stacks on one network may each have a service `db`. A task gets the one of its own stack.
         for stack in (caller.stack, "") if caller.stack else ("",):
-            for network in networks:
-                records = network.find(query.name, stack)
-                if records is not None:
-                    return _answer(query, records, caller, use_vips=use_vips, rng=rng)
+            for is_container in (False, True):
+                for network in networks:
+                    records = network.find(query.name, stack, is_container=is_container)
+                    if records is not None:
+                        return _answer(query, records, caller, use_vips=use_vips, rng=rng)
             # The task's own stack may have the name on a network that is not described yet. So no other
             # stack's service is returned before that.
             if not is_complete:

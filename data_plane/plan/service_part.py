@@ -160,8 +160,9 @@ def service_part(service: ServiceEndpoint, nodes: NodeContext, own: tuple[OwnTas
     A node excludes its own withdrawn and ended tasks at once, even if managers still list them.
     """
     withdrawn = {task.task_id for task in own if task.withdrawn}
-    ready = [backend for backend in service.backends if backend.ready and backend.task_id not in withdrawn]
-    ready = nodes.reachable(ready)
+    available = [backend for backend in service.backends if backend.task_id not in withdrawn]
+    ready = [backend for backend in available if backend.ready]
+    ready = nodes.reachable(ready or [backend for backend in available if backend.fallback])
     return ServicePart(
         service=service.name,
         on_networks={
@@ -233,8 +234,29 @@ def _on_network(
     return ServiceOnNetwork(
         translations=translations,
         remote=remote,
-        dns_names=ServiceNames(names=names | by_container_id, stack=service.stack, pointers=pointers),
+        dns_names=ServiceNames(
+            names=_container_names(service.backends, network_id) | names | by_container_id,
+            stack=service.stack,
+            pointers=pointers,
+        ),
     )
+
+
+def _container_names(backends: Iterable[Backend], network_id: Id) -> dict[str, NameTargets]:
+    """Return the hostnames and replica names of tasks.
+
+    They resolve before a task is healthy, because the members of a cluster must find each other first. If
+    tasks share a name, as during an update, it leads to those that are furthest along.
+    """
+    by_name: dict[str, list[Backend]] = {}
+    for backend in backends:
+        for name in backend.names if backend.addresses.get(network_id) else ():
+            by_name.setdefault(name, []).append(backend)
+    names = {}
+    for name, named in by_name.items():
+        best = [one for one in named if one.ready] or [one for one in named if one.started] or named
+        names[name] = NameTargets(tasks=_addresses(best, network_id), is_container=True)
+    return names
 
 
 def _addresses(backends: Iterable[Backend], network_id: Id) -> tuple[str, ...]:
@@ -310,7 +332,7 @@ def _leaving(service: ServiceEndpoint, own: Iterable[OwnTask]) -> tuple[str, ...
     """Return the addresses of this node's tasks that are about to stop, and that other nodes may not have
     noticed yet.
     """
-    listed_as_ready = {backend.task_id for backend in service.backends if backend.ready}
+    listed_as_ready = {backend.task_id for backend in service.backends if backend.ready or backend.fallback}
     leaving = []
     for task in own:
         # The managers may report a task as not ready before its runner withdraws it.

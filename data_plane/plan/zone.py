@@ -21,6 +21,8 @@ class NameTargets(Value, frozen=True, kw_only=True):
 
     They are the answer without a VIP, or if the caller's namespace is not programmed by us.
     """
+    is_container: bool = False
+    """True for a hostname or a replica's name. It never takes traffic from a service with that name."""
 
 
 class ServiceNames(Value, frozen=True, kw_only=True):

@@ -124,6 +124,8 @@ def _record(now: Snapshot, volume: Volume) -> Json:
         "HasData": volume.has_data,
         "OldCopies": [_old_copy(now, volume, copy) for copy in volume.fenced],
     }
+    if volume.owner is not None:
+        shown["Owner"] = msgspec.to_builtins(volume.owner)
     if volume.move is not None:
         target = node_name(now, volume.move.target)
         shown["Move"] = {**msgspec.to_builtins(volume.move), "TargetHostname": target}

@@ -1,10 +1,12 @@
 """Builds the endpoint of a service: its names, addresses and ports, and its tasks as backends.
 
 A backend is listed while its task has a node and has not ended. It is ready only while it should get traffic.
-Pure.
+In a Compose project, a started task that is not ready is a fallback. Pure.
 """
 
 from collections.abc import Iterable
+
+from contextlib import suppress
 
 from msgspec.structs import replace
 
@@ -17,10 +19,14 @@ from cluster.api.endpoint import (
     in_order,
 )
 from cluster.api.ids import Id
-from cluster.api.objects import Endpoint, Service, Task
+from cluster.api.objects import Endpoint, Service, Task, Template
+from cluster.api.replicas import compose_name
+from cluster.api.templates import TemplateError
 from cluster.api.specs import STACK_LABEL, PortConfig
 from cluster.api.states import NodeState, TaskState
 from manager.dispatcher import web
+from manager.store.indexes import slot_of
+from manager.store.replicas import expand_for_task, project_of, replica_name
 from manager.store.snapshot import Snapshot
 
 
@@ -100,8 +106,8 @@ def changes_between(before: ServiceEndpoint, after: ServiceEndpoint) -> BackendC
 
 def withdraws(before: ServiceEndpoint, changes: BackendChanges) -> bool:
     """True if a task gets no more traffic that may still run. It may wait for that before it stops."""
-    ready = {backend.task_id for backend in before.backends if backend.ready}
-    return any(not backend.ready and backend.task_id in ready for backend in changes.backends)
+    serving = {backend.task_id for backend in before.backends if backend.ready or backend.fallback}
+    return any(not backend.ready and backend.task_id in serving for backend in changes.backends)
 
 
 def _leftover(now: Snapshot, service_id: Id, tasks: list[Task]) -> ServiceEndpoint | None:
@@ -112,7 +118,7 @@ def _leftover(now: Snapshot, service_id: Id, tasks: list[Task]) -> ServiceEndpoi
         return None
     name = now.template_of(tasks[0]).service_name
     # Open connections still find their way to these tasks, and there are no new ones.
-    backends = tuple(replace(backend, ready=False) for backend in _backends(now, tasks, name))
+    backends = tuple(replace(backend, ready=False, fallback=False) for backend in _backends(now, tasks, name))
     if not backends:
         return None
     return ServiceEndpoint(
@@ -135,11 +141,19 @@ def backend_of(now: Snapshot, task: Task, service_name: str) -> Backend | None:
     """
     if not task.node_id or not TaskState.ASSIGNED <= task.state <= TaskState.RUNNING:
         return None
+    template = now.template_of(task)
+    project = project_of(now, template)
+    names = _container_names(now, task, template, project)
+    is_started = task.state >= TaskState.STARTING
+    is_available = is_started and _is_available(now, task)
     return Backend(
         task_id=task.id,
         node_id=task.node_id,
         slot=task.slot,
-        ready=_is_ready(now, task),
+        ready=is_available and task.is_ready,
+        fallback=is_available and not task.is_ready and bool(project) and not _has_readiness(now, task),
+        names=names,
+        started=is_started and bool(names),
         addresses={
             attachment.network_id: attachment.address.partition("/")[0]
             for attachment in task.attachments
@@ -150,12 +164,32 @@ def backend_of(now: Snapshot, task: Task, service_name: str) -> Backend | None:
     )
 
 
-def _is_ready(now: Snapshot, task: Task) -> bool:
-    """True if the task should get traffic: it runs, is fit, is not stopping, and its node is not down."""
+def _container_names(snapshot: Snapshot, task: Task, template: Template, project: str) -> tuple[str, ...]:
+    """Return the names that Docker's DNS has for a container, besides its task name and its short ID."""
+    if not task.attachments:
+        return ()
+    names = []
+    if project:
+        names.append(compose_name(project, template.service_name, replica_name(snapshot, slot_of(task))))
+    hostname = template.spec.container.hostname or task.hostname
+    # The node rejects a task whose template is invalid.
+    with suppress(TemplateError):
+        names.append(expand_for_task(snapshot, task, hostname))
+    return tuple(dict.fromkeys(name.lower() for name in names if name))
+
+
+def _has_readiness(snapshot: Snapshot, task: Task) -> bool:
+    """True if the service has a readiness check, which is an explicit request to withhold traffic."""
+    service = snapshot.services.get(task.service_id)
+    return service is not None and service.extensions.readiness is not None
+
+
+def _is_available(now: Snapshot, task: Task) -> bool:
+    """True if the task is not stopping, and its node is not down."""
     node = now.nodes.get(task.node_id)
     # Its last report says that it runs, but the node is silent now.
     there = node is not None and node.status.state is not NodeState.DOWN
-    return there and task.is_ready and task.desired_state < TaskState.SHUTDOWN
+    return there and task.desired_state < TaskState.SHUTDOWN
 
 
 def _service_networks(now: Snapshot, service: Service) -> tuple[ServiceNetwork, ...]:

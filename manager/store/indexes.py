@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from cluster.api.companions import main_service
 from cluster.api.ids import Id
-from cluster.api.objects import Config, Network, Secret, Service, Task, Template
+from cluster.api.objects import Config, Network, Secret, Service, Task, Template, Volume
 from cluster.api.specs import PortConfig, ServiceSpec
 from cluster.api.states import Kind, TaskState
 from manager.store.tables import Claims, Counts, Groups, Map, TableDraft
@@ -63,6 +63,8 @@ class Indexes(Struct, frozen=True, kw_only=True, gc=False):
     """Folded name of a service -> the services that start only after it; it need not exist."""
     template_uses: Map[TemplateKey, int] = Map()
     """Number of tasks of each template."""
+    anonymous_volumes: Map[tuple[str, int], tuple[Id, ...]] = Map()
+    """(service name, slot) -> the volumes that this replica owns"""
 
 
 def fold(name: str) -> str:
@@ -108,6 +110,7 @@ class IndexDraft:
 
     __slots__ = (
         "_addresses",
+        "_anonymous_volumes",
         "_by_node",
         "_by_service",
         "_by_slot",
@@ -136,6 +139,7 @@ class IndexDraft:
         self._users = Groups(base.users)
         self._dependents = Claims(base.dependents)
         self._template_uses = TableDraft(base.template_uses)
+        self._anonymous_volumes = Claims(base.anonymous_volumes)
 
     # -- questions of `apply` --------------------------------------------------------------------------------
     def owner_of(self, kind: Kind, name: str) -> Id | None:
@@ -256,6 +260,8 @@ class IndexDraft:
                 self._network_changed(old, new)
             case Kind.SECRET | Kind.CONFIG:
                 self._renamed(kind, old, new)
+            case Kind.VOLUME:
+                _claim(self._anonymous_volumes, (new or old).id, _owners(old), _owners(new))
             case _:
                 pass  # no index has anything else
 
@@ -340,6 +346,7 @@ class IndexDraft:
             users=self._users.finish(),
             dependents=self._dependents.finish(),
             template_uses=self._template_uses.finish(),
+            anonymous_volumes=self._anonymous_volumes.finish(),
         )
 
 
@@ -356,6 +363,12 @@ def _claim(claims: Claims[K], owner: Id, old: frozenset[K], new: frozenset[K]) -
         claims.take(key, owner)
     for key in added:
         claims.add(key, owner)
+
+
+def _owners(volume: Volume | None) -> frozenset[tuple[str, int]]:
+    if volume is None or volume.owner is None:
+        return frozenset()
+    return frozenset({(volume.owner.service_name, volume.owner.slot)})
 
 
 def _references(service: Service | None) -> frozenset[Reference]:

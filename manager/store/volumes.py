@@ -14,7 +14,7 @@ Some mounts are never followed:
   volume.
 
 Files and folders of a host are followed in the same way, if the service names them
-(`cluster.api.host_folders`).
+(`cluster.api.host_folders`). So are the anonymous volumes of projects (`manager.store.replicas`).
 """
 
 import re
@@ -45,6 +45,7 @@ from cluster.api.volumes import (
 from cluster.template.values import Struct
 from manager.store.companions import companions_of
 from manager.store.indexes import TemplateKey
+from manager.store.replicas import anonymous_volumes, project_of, replica_mounts
 from manager.store.snapshot import Snapshot
 
 NEVER = 1 << 62
@@ -59,7 +60,7 @@ def may_follow(now: Snapshot, template: Template, service_id: Id) -> bool:
     """
     if now.feature_level < VOLUME_HOMES.level:
         return False
-    if _paths_of(now, template, service_id):
+    if _paths_of(now, template, service_id) or project_of(now, template):
         return True
     mounts = list(_mounts(template))
     if not mounts:
@@ -93,7 +94,7 @@ def followed_by(now: Snapshot, template: Template, service_id: Id, slot: int) ->
     if not slot or now.feature_level < VOLUME_HOMES.level:
         return ()
     names: dict[str, None] = {}
-    for mount in _mounts(template):
+    for mount in _slot_mounts(now, template, service_id, slot):
         label = sticky_label(mount)
         if label == "false":
             continue
@@ -181,6 +182,10 @@ def _paths_of(now: Snapshot, template: Template, service_id: Id) -> Sequence[str
 
 def _mounts(template: Template) -> Iterator[Mount]:
     return filter(is_local_volume, template.spec.container.mounts)
+
+
+def _slot_mounts(snapshot: Snapshot, template: Template, service_id: Id, slot: int) -> Iterator[Mount]:
+    return filter(is_local_volume, replica_mounts(snapshot, template, (service_id, slot, "")))
 
 
 def _followable(template: Template) -> Iterator[Mount]:
@@ -333,7 +338,11 @@ def volumes_with(now: Snapshot, task: Task) -> tuple[str, ...]:
 def _moving(now: Snapshot, template: Template, service_id: Id, slot: int) -> tuple[str, ...]:
     if not slot:
         return ()
-    names = (name_of(mount, template, service_id, slot) for mount in _followable(template))
+    names = (
+        name_of(mount, template, service_id, slot)
+        for mount in _slot_mounts(now, template, service_id, slot)
+        if sticky_label(mount) != "false"
+    )
     return (*filter(None, names), *_paths_of(now, template, service_id))
 
 
@@ -358,6 +367,10 @@ class VolumeUsers:
                 templates.setdefault(beginning, []).append(key)
             for path in _paths_of(now, template, key[0]):
                 self._by_name.setdefault(path, []).append(key)
+            if project_of(now, template):
+                for slot in {task.slot for task in now.tasks_of(key[0]).values()}:
+                    for name in anonymous_volumes(now, template, (key[0], slot, "")).values():
+                        self._by_name.setdefault(name, []).append(key)
 
     def of(self, name: str) -> Iterator[Task]:
         """Return the tasks of slots that mount this volume, including those that ended."""
@@ -479,6 +492,9 @@ def mounts(now: Snapshot, service: Service, name: str) -> bool:
         return False
     # If the name contains the slot's number, it is among these.
     slots = {1, *map(int, re.findall(r"\d{1,9}", name))}
+    volume = now.volumes.get(name)
+    if volume is not None and volume.owner is not None:
+        slots.add(volume.owner.slot)
     return any(name in _moving(now, template, service.id, slot) for slot in slots)
 
 

@@ -8,10 +8,12 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from cluster.api.host_folders import is_path
-from cluster.api.objects import Task, Template, Volume
+from cluster.api.objects import Task, Volume
 from cluster.api.specs import Mount
-from cluster.api.templates import TemplateContext, TemplateError, expand, facts
+from cluster.api.templates import TemplateError
 from cluster.api.volume_options import is_local_volume
+from manager.store.indexes import slot_of
+from manager.store.replicas import expand_for_task, project_of, replica_mounts
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import VolumeUsers, followed
 
@@ -35,8 +37,8 @@ def volumes(now: Snapshot) -> list[ListedVolume]:
     tasks: dict[str, dict[str, Task]] = {name: {} for name in now.volumes}
     notes: dict[str, str] = {}
     for (service_id, version), template in now.templates.items():
-        mounts = _named(template)
-        if not mounts and not template.sticky_paths:
+        has_mounts = template.spec.container.mounts or template.sticky_paths
+        if not has_mounts and not project_of(now, template):
             continue
         for task in now.tasks_of(service_id).values():
             if task.template_version != version:
@@ -46,8 +48,8 @@ def volumes(now: Snapshot) -> list[ListedVolume]:
             follows = followed(now, task)
             for path in filter(is_path, follows):
                 tasks.setdefault(path, {})[task.id] = task
-            for mount in mounts:
-                name = _name(now, mount, template, task)
+            for mount in _named(replica_mounts(now, template, slot_of(task))):
+                name = _name(now, mount, task)
                 tasks.setdefault(name, {})[task.id] = task
                 notes.setdefault(name, "" if name in follows else _why_not(mount, task))
     # Only a recovered swarm may lack the last tasks that used a volume.
@@ -68,28 +70,15 @@ def volumes(now: Snapshot) -> list[ListedVolume]:
 
 
 # -- mounts --------------------------------------------------------------------------------------------------
-def _named(template: Template) -> Sequence[Mount]:
+def _named(mounts: Sequence[Mount]) -> Sequence[Mount]:
     """Return the mounts of named volumes."""
-    mounts = template.spec.container.mounts
     return [mount for mount in mounts if mount.type == "volume" and mount.source]
 
 
-def _name(now: Snapshot, mount: Mount, template: Template, task: Task) -> str:
+def _name(now: Snapshot, mount: Mount, task: Task) -> str:
     """Return the name that the node gives the volume. Some names depend on the node or the task."""
-    if "{{" not in mount.source:
-        return mount.source
-    node = now.nodes.get(task.node_id)
-    name = f"{template.service_name}.{task.slot or task.node_id}.{task.id}"
-    known = facts(
-        service=(task.service_id, template.service_name),
-        labels=template.service_labels,
-        node=(task.node_id, now.hostname_of(task.node_id)),
-        platform=("linux", "" if node is None else node.description.platform.architecture),
-        task=(task.id, name),
-        slot=str(task.slot or task.node_id),
-    )
     try:
-        return expand(mount.source, TemplateContext(facts=known), where="mount")
+        return expand_for_task(now, task, mount.source)
     except TemplateError:
         return mount.source
 

@@ -21,7 +21,7 @@ class VolumeKeeper:
         self._pending = Pending[Id]()
 
     def notice(self, now: Snapshot, news: News | None) -> None:
-        if news is None or not (now.volumes or is_default(now)):
+        if news is None or not (now.volumes or now.stacks or is_default(now)):
             return
         if news.changes.cluster:
             self.sweep(now)  # its setting may have made all volumes sticky

@@ -446,6 +446,9 @@ def _mounted(now: Snapshot, scope: Scope, service: str, mount: Mount) -> Iterato
 def _has_volume(service: Service, source: str) -> bool:
     """True if a service mounts the volume, or may mount it if the name is a template."""
     begins, is_template, _ = source.partition("{{")
+    anonymous = f"{service.spec.name}."  # see `cluster.api.replicas.anonymous_volume_name`
+    if source.startswith(anonymous):
+        return True
     names = [
         _source_of(mount, service.spec.name)
         for mount in service.spec.task_template.container.mounts

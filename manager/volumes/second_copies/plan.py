@@ -30,6 +30,7 @@ from manager.controlapi.second_copies import (
     users_of,
 )
 from manager.controlapi.volumes import go_on_with_copies
+from manager.store.replicas import project_of, replica_mounts
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import VolumeUsers, has_second, name_of, node_called, without_second
 from manager.volumes.moves import plan as moves
@@ -288,21 +289,22 @@ def _labelled(now: Snapshot) -> tuple[Mapping[str, CopySettings], set[str]]:
     used: set[str] = set()
     for service in now.services.values():
         template = now.templates.get((service.id, service.template_version))
-        if template is None or not template.spec.container.mounts:
+        if template is None or not (template.spec.container.mounts or project_of(now, template)):
             continue
         # Global services have no slots, and a volume of their own on each node.
         slots = {task.slot for task in now.tasks_of(service.id).values() if task.slot}
-        for mount in template.spec.container.mounts:
-            if mount.type != "volume" or not mount.source:
-                continue
-            try:
-                settings = copy_settings_in(mount.labels)
-            except ValueError:
-                continue  # the service has got a warning
-            names = {name_of(mount, template, service.id, slot) for slot in slots} - {""}
-            used |= names
-            if settings is not None:
-                labelled.update(dict.fromkeys(names, settings))
+        for slot in slots:
+            for mount in replica_mounts(now, template, (service.id, slot, "")):
+                name = name_of(mount, template, service.id, slot) if mount.type == "volume" else ""
+                if not name:
+                    continue
+                try:
+                    settings = copy_settings_in(mount.labels)
+                except ValueError:
+                    continue  # the service has got a warning
+                used.add(name)
+                if settings is not None:
+                    labelled[name] = settings
     return labelled, used
 
 

@@ -1,0 +1,45 @@
+"""Names and labels for the replicas of a Compose project. Pure.
+
+Compose restarts a container, while a cluster replaces it. A replica's hostname and anonymous volumes
+therefore have names that depend on the replica, not on the container. `manager.store.replicas` applies them.
+
+In these functions, `replica` is the slot number, or identifies the node for a global service.
+"""
+
+import re
+from zlib import crc32
+
+from cluster.api.hostnames import LONGEST_LABEL
+
+ANONYMOUS_VOLUMES = "shoal.anonymous-volumes"
+"""Service label: a JSON list of the mount targets for which the Compose file names no volume.
+
+It is not part of the mount, because changing a mount replaces the containers.
+"""
+RUN_OF = "shoal.run-of"
+"""Service label of a one-off container from `project run`: the service that it was copied from."""
+
+
+def anonymous_volume_name(service_name: str, replica: str, target: str) -> str:
+    """Return the name of a replica's anonymous volume, such as `shop_db.1_var-lib-mysql`.
+
+    Service names contain no dot, so the name cannot belong to another service.
+    """
+    path = re.sub(r"[^A-Za-z0-9_.]+", "-", target).strip("-")
+    # `/a-b` and `/a/b` must not share a volume.
+    suffix = f"-{crc32(target.encode()):08x}" if re.search(r"[^A-Za-z0-9_./]", target) else ""
+    return f"{service_name}.{replica}_{path}{suffix}"
+
+
+def compose_name(project: str, service_name: str, replica: str) -> str:
+    """Return the name that Compose gives a replica's container, such as `shop-web-2`."""
+    return f"{project}-{service_name.removeprefix(f'{project}_')}-{replica}"
+
+
+def default_hostname(project: str, service_name: str, replica: str) -> str:
+    """Return `compose_name` as one valid DNS label. Java and Erlang, for example, reject other hostnames."""
+    name = compose_name(project, service_name, replica)
+    label = re.sub(r"[^a-z0-9]", "-", name.lower())
+    if len(label) <= LONGEST_LABEL:
+        return label
+    return f"{label[: LONGEST_LABEL - 9]}-{crc32(name.encode()):08x}"

@@ -1,0 +1,188 @@
+"""Replica identity in Compose projects: the hostname and anonymous volumes that outlive a task. Pure.
+
+**Anonymous volumes** come from `volumes: [/path]` or from the image's VOLUME. Only a node knows the image, so
+it names these volumes and reports them in the task's status. From that commit on, the slot's next task
+inherits them, and they are sticky like any named volume. `manager.volumes.plan` copies the ownership into the
+volume's record, which outlives the tasks and the service.
+
+**Hostnames** are fixed when a task is created. A container from before that feature has its short ID as
+hostname, and its data may depend on that: RabbitMQ names its data directory after it. Such a replica keeps
+the name for as long as its service exists.
+"""
+
+import json
+import posixpath
+from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
+
+from msgspec.structs import replace
+
+from cluster.api.changes import Put
+from cluster.api.companions import NETWORK, main_service
+from cluster.api.features import REPLICA_IDENTITY
+from cluster.api.objects import Service, Task, Template
+from cluster.api.replicas import ANONYMOUS_VOLUMES, RUN_OF, anonymous_volume_name, default_hostname
+from cluster.api.specs import STACK_LABEL, Mount, VolumeOptions
+from cluster.api.states import TaskState
+from cluster.api.templates import TemplateContext, expand, facts
+from cluster.api.volume_options import is_local_volume
+from cluster.api.volumes import STICKY
+from manager.store.indexes import Slot, slot_of
+from manager.store.snapshot import Snapshot
+
+_SHORT_ID = 12
+
+
+def project_of(snapshot: Snapshot, template: Template) -> str:
+    """Return the project whose replicas the template describes.
+
+    The result is empty for stacks, and for the one-off containers of `project run`.
+    """
+    stack = snapshot.stacks.get(template.service_labels.get(STACK_LABEL, ""))
+    if stack is None or not stack.spec.is_project or RUN_OF in template.service_labels:
+        return ""
+    return stack.id
+
+
+def expand_for_task(snapshot: Snapshot, task: Task, text: str) -> str:
+    """Expand a Go template as the task's node does. Raises TemplateError."""
+    if "{{" not in text:
+        return text
+    template, node = snapshot.template_of(task), snapshot.nodes.get(task.node_id)
+    replica = str(task.slot or task.node_id)
+    known = facts(
+        service=(task.service_id, template.service_name),
+        labels=template.service_labels,
+        node=(task.node_id, snapshot.hostname_of(task.node_id)),
+        platform=("linux", "" if node is None else node.description.platform.architecture),
+        task=(task.id, f"{template.service_name}.{replica}.{task.id}"),
+        slot=replica,
+    )
+    return expand(text, TemplateContext(facts=known), where="task")
+
+
+def _predecessor(snapshot: Snapshot, slot: Slot) -> Task | None:
+    """Return the task that the slot's next task inherits from: the running one, or the last with a container."""
+    tasks = [task for task in snapshot.tasks_of_slot(*slot) if task.status.container is not None]
+    return max(tasks, key=lambda task: (task.state is TaskState.RUNNING, task.created_at), default=None)
+
+
+# -- anonymous volumes ---------------------------------------------------------------------------------------
+def anonymous_volumes(snapshot: Snapshot, template: Template, slot: Slot) -> Mapping[str, str]:
+    """Return the known anonymous volumes of a replica, by mount target."""
+    _, number, _ = slot
+    volumes: dict[str, str] = {}
+    if project_of(snapshot, template):
+        if (predecessor := _predecessor(snapshot, slot)) is not None:
+            volumes |= predecessor.status.anonymous_volumes
+        for name in snapshot.indexes.anonymous_volumes.get((template.service_name, number)) or ():
+            owner = snapshot.volumes[name].owner
+            assert owner is not None
+            volumes[owner.target] = name
+    declared = _declared_targets(template.service_labels.get(ANONYMOUS_VOLUMES, ""))
+    if not volumes and not declared:
+        return volumes
+    for mount in template.spec.container.mounts:
+        target = posixpath.normpath(mount.target)
+        if mount.target not in declared or not is_local_volume(mount):
+            volumes.pop(target, None)
+        elif number > 1:
+            volumes.setdefault(target, anonymous_volume_name(template.service_name, str(number), target))
+        else:
+            volumes.setdefault(target, mount.source)
+    return volumes
+
+
+@lru_cache(maxsize=1024)
+def _declared_targets(label: str) -> frozenset[str]:
+    """Parse the label ANONYMOUS_VOLUMES. An invalid value declares nothing."""
+    try:
+        targets = json.loads(label)
+    except (ValueError, RecursionError):
+        return frozenset()
+    return frozenset(map(str, targets)) if isinstance(targets, list) else frozenset()
+
+
+def with_sources(mounts: Iterable[Mount], volumes: Mapping[str, str]) -> tuple[Mount, ...]:
+    """Return the mounts with the replica's own anonymous volumes as their sources."""
+    return tuple(
+        replace(mount, source=volumes.get(posixpath.normpath(mount.target), mount.source)) for mount in mounts
+    )
+
+
+def replica_mounts(snapshot: Snapshot, template: Template, slot: Slot) -> Sequence[Mount]:
+    """Return the mounts of a slot's tasks: those of the template, followed by the image's known volumes."""
+    mounts, volumes = template.spec.container.mounts, anonymous_volumes(snapshot, template, slot)
+    if not volumes:
+        return mounts
+    mounted = {posixpath.normpath(mount.target) for mount in mounts}
+    options = VolumeOptions(labels={STICKY: "true"})
+    of_image = [
+        Mount(type="volume", source=name, target=target, volume_options=options)
+        for target, name in sorted(volumes.items())
+        if target not in mounted
+    ]
+    return (*with_sources(mounts, volumes), *of_image)
+
+
+# -- hostnames -----------------------------------------------------------------------------------------------
+def replica_name(snapshot: Snapshot, slot: Slot) -> str:
+    """Return what distinguishes a replica in names: its slot number, or its node for a global service."""
+    _, number, node_id = slot
+    return str(number) if number else snapshot.hostname_of(node_id) or node_id
+
+
+def hostname_for(snapshot: Snapshot, service: Service, slot: Slot) -> str:
+    """Return the default hostname for a new task in a slot; empty if it gets none."""
+    template = snapshot.templates.get((service.id, service.template_version))
+    if template is None or snapshot.feature_level < REPLICA_IDENTITY.level:
+        return ""
+    project = project_of(snapshot, template)
+    if not project or not _takes_default_hostname(template):
+        return ""
+    return (
+        service.adopted_hostnames.get(_key(slot))
+        or _generated_hostname(snapshot, slot)
+        or default_hostname(project, template.service_name, replica_name(snapshot, slot))
+    )
+
+
+def adopt_hostnames(snapshot: Snapshot) -> Sequence[Put]:
+    """Store the hostnames that engines generated for replicas, so that they survive `project stop`."""
+    if snapshot.feature_level < REPLICA_IDENTITY.level or not snapshot.stacks:
+        return ()
+    changes = []
+    for service in snapshot.services.values():
+        template = snapshot.templates.get((service.id, service.template_version))
+        if template is None or not project_of(snapshot, template):
+            continue
+        if not _takes_default_hostname(template):
+            continue
+        slots = {slot_of(task) for task in snapshot.tasks_of(service.id).values() if not task.hostname}
+        found = {_key(slot): name for slot in sorted(slots) if (name := _generated_hostname(snapshot, slot))}
+        if not found.keys() <= service.adopted_hostnames.keys():
+            adopted = replace(service, adopted_hostnames={**found, **service.adopted_hostnames})
+            changes.append(Put(object=adopted, base=service.version))
+    return changes
+
+
+def _key(slot: Slot) -> str:
+    return slot[2] or str(slot[1])
+
+
+def _generated_hostname(snapshot: Snapshot, slot: Slot) -> str:
+    """Return the hostname of the slot's last container if the engine generated it; empty otherwise."""
+    task = _predecessor(snapshot, slot)
+    if task is None or task.hostname or not _takes_default_hostname(snapshot.template_of(task)):
+        return ""
+    assert task.status.container is not None
+    return task.status.container.container_id[:_SHORT_ID]
+
+
+def _takes_default_hostname(template: Template) -> bool:
+    """False if the service sets a hostname, or uses that of the host or of another container."""
+    if template.spec.container.hostname or (template.run is not None and template.run.uts):
+        return False
+    if template.companion_of and NETWORK in main_service(template.companion_of).shares:
+        return False
+    return all(network.target != "host" for network in template.spec.networks)
