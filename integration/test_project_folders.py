@@ -11,7 +11,7 @@ import pytest
 
 from testkit import own_disk
 from testkit.cluster_rig import Cluster, Daemon
-from testkit.commands import run
+from testkit.commands import CommandFailed, run
 from testkit.images import busybox_archive
 from testkit.waits import wait_until
 
@@ -76,3 +76,37 @@ def test_a_folder_moves_with_its_service_and_is_found_from_another_folder(
     wait_until(lambda: len(lines(worker)) > counted, what="it goes on after `down`")
     found = lines(worker)
     assert found == [str(number) for number in range(1, len(found) + 1)], "no line is missing or twice"
+
+
+CHECKOUT = """
+x-quick: &quick {image: shoal-lab, stop_grace_period: 0s}
+services:
+  db: {<<: *quick, command: sh -c 'echo row >> /data/table; sleep 1000', volumes: ["./data/db:/data"]}
+  tool: {<<: *quick, command: "true", depends_on: [db], profiles: [tools]}
+  web: {<<: *quick, command: sleep 1000, volumes: [".:/code"], depends_on: [db]}
+"""
+
+
+@pytest.mark.soak
+def test_a_checkout_moves_with_its_data_and_keeps_later_edits(
+    nodes: tuple[Daemon, Daemon], tmp_path: Path
+) -> None:
+    manager, _ = nodes
+    checkout, seen = tmp_path / "disks" / "m1" / "shop", str(tmp_path / "srv" / "shop")
+    checkout.mkdir()
+    (checkout / "compose.yaml").write_text(CHECKOUT)
+    shoal = (str(Path(sys.executable).with_name("shoal")), "-H", manager.url, "project")
+    project = own_disk.inside(manager.process.pid, *shoal, "--file", f"{seen}/compose.yaml")
+    run((*project, "run", "--interactive=false", "tool"))
+    run((*project, "up", "-d"))
+    wait_until(lambda: len(manager.get("/shoal/volumes")) == 1, what="the inner directory is merged")
+
+    manager.shoal("node", "update", "--availability", "drain", "--move-volumes", "m1")
+    assert "row" in (tmp_path / "disks" / "w1" / "shop" / "data" / "db" / "table").read_text()
+
+    (checkout / "app.py").write_text("a newer edit")
+    with pytest.raises(CommandFailed, match="was changed there after its data moved") as failed:
+        manager.shoal("volume", "rm", "--node", "m1", seen)
+    assert (checkout / "app.py").exists()
+    manager.shoal(*failed.value.said.partition("run: shoal ")[2].split())
+    wait_until(lambda: not checkout.exists(), what="the stale copy is removed")

@@ -25,6 +25,7 @@ from cli.render import INSPECT_FORMAT, QUIET, format_kept, natural
 from cli.session import Session
 from cluster.api.host_folders import is_path
 from cluster.spans import since
+from cluster.visible import visible
 
 COLUMNS = (
     Column("Driver", "DRIVER", lambda volume, _: volume.get("Driver", "")),
@@ -216,6 +217,9 @@ def _rm(session: Session, parsed: ParsedArguments) -> None:
     node = parsed.flags.text("node")
     path = f"/shoal/nodes/{node}/volumes" if node else "/volumes"
     query = {"force": True} if parsed.flags.on("force") else {}
+    if node and session.on_terminal and (paths := ", ".join(filter(is_path, parsed.args))):
+        warning = f"This deletes {visible(paths)} on {visible(node)}, with all files in it."
+        confirm(session, parsed, "volume", warning, verb="removal")
 
     def remove(name: str) -> None:
         with session.another_client() as client:
@@ -390,7 +394,12 @@ group = CommandGroup(
             arguments="VOLUME [VOLUME...]",
             arity=ONE_OR_MORE,
             flags=(
-                Flag("force", SWITCH, "No error if it does not exist", short="f"),
+                Flag(
+                    "force",
+                    SWITCH,
+                    "Ignore missing volumes, and delete edited host paths without asking",
+                    short="f",
+                ),
                 Flag("node", TEXT, "Remove them from this node", complete="node"),
             ),
             aliases=("remove",),

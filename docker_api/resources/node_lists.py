@@ -4,6 +4,7 @@ Only managers know the other nodes, the images that services get from nodes, and
 follow.
 """
 
+import shlex
 from collections.abc import Sequence
 from functools import partial
 
@@ -18,6 +19,7 @@ from docker_api.http.routing import Route
 from docker_api.passthrough import image_prune
 from docker_api.passthrough.remote_containers import RemoteLink, Reply
 from docker_api.passthrough.scoped_proxy import LISTS
+from docker_api.resources.node_paths import paths_on
 from docker_api.resources.ports import WholeSwarm
 from docker_api.resources.requests import look_up
 from engine.docker.answers import EngineReply
@@ -66,28 +68,45 @@ class NodeLists:
 
     async def _remove_volume(self, request: ApiRequest) -> Response:
         node = look_up(await self._swarm.read(), Kind.NODE, request.params["id"])
-        return await self.remove_volume(request.params["name"], node.id)
+        return await self.remove_volume(request.params["name"], node.id, force=request.query.flag("force"))
 
-    async def remove_volume(self, name: str, node_id: Id) -> Response:
-        """Remove a volume of any node."""
+    async def remove_volume(self, name: str, node_id: Id, *, force: bool = False) -> Response:
+        """Remove a volume of any node. `force`: also a host path with changes that exist nowhere else."""
         now = await self._swarm.read()
         _check_removable(now, name, node_id)
         if is_path(name):
-            return await self._remove_path(name, node_id)
+            return await self._remove_path(name, node_id, force=force)
         removed = partial(self._forget_copy, name, node_id)
         return PassToEngine(
             path=f"/volumes/{segment(name)}", reply=removed, through=self.link_to(now, node_id)
         )
 
-    async def _remove_path(self, path: str, node_id: Id) -> ApiResponse:
+    async def _remove_path(self, path: str, node_id: Id, *, force: bool) -> ApiResponse:
         """Have a node remove the old copy of a file or folder. No engine can do that."""
         now = await self._swarm.read()
         if not has_copy(now, path, node_id):
             raise NotFound(f"node {node_name(now, node_id)} has no old copy of {path}")
+        if not force:
+            await self._check_unchanged(now, path, node_id)
         await self._swarm.execute(
             RemoveVolumeCopy(request_id=self._swarm.draw_id(), name=path, node_id=node_id)
         )
         return no_content()
+
+    async def _check_unchanged(self, snapshot: Snapshot, path: str, node_id: Id) -> None:
+        """Raise Conflict if a stale copy was edited after its data moved, as a user's checkout may be."""
+        moved_at = [copy.since for copy in snapshot.volumes[path].fenced if copy.node_id == node_id]
+        if not moved_at:
+            return
+        is_here = node_id == self._swarm.node_id
+        found = await paths_on(self.link_to(snapshot, node_id), [path], is_here=is_here, dated=[path])
+        if found[path].changed > min(moved_at):
+            node = node_name(snapshot, node_id)
+            raise Conflict(
+                f"cannot remove {path} from {node}: it was changed there after its data moved, and no other "
+                "node has these changes. Save them, then run: "
+                f"shoal volume rm --force --node {node} {shlex.quote(path)}"
+            )
 
     async def _remove_volume_here(self, request: ApiRequest) -> Response:
         now = self._swarm.latest()

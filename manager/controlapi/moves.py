@@ -63,6 +63,12 @@ def with_home(now: Snapshot, name: str) -> Volume:
         return known
     places = VolumeUsers(now).places(name)
     if not places:
+        for outer in now.volumes.values():
+            if outer.home and is_path(name) and is_path(outer.id) and is_inside(name, outer.id):
+                raise NotFound(
+                    f"{volume_called(name)} is part of {outer.id}, which is handled as a whole. Name that "
+                    "directory instead"
+                )
         raise NotFound(
             f"no task of a service has used {volume_called(name)}; if a node has it, name that: "
             f"shoal volume home {name} NODE"

@@ -19,6 +19,7 @@ from manager.dispatcher.assign import with_new_folders
 from manager.volumes.listing import volumes
 from manager.volumes.moves import plan
 from manager.volumes.moves.plan import move_of
+from manager.volumes.nested_paths import merge_nested_paths
 from tests.remedies.admission import status
 from tests.unit.manager.orchestrator.conftest import web
 from tests.unit.manager.volumes.moves.test_move_plan import Moving
@@ -183,3 +184,18 @@ def test_a_drained_node_gives_away_the_folders_of_companions() -> None:
     world.change_node(world.home, availability=Availability.DRAIN, **{DRAIN_VOLUMES: "move"})
     world.do(*plan.send_away(world.now, DATA, "m1", avoid=(), at=1))
     assert {volume.id: move_of(volume).id for volume in world.volumes} == {DATA: "m1", "/srv/vpn": "m1"}
+
+
+def test_a_path_is_merged_into_a_directory_that_its_service_stays_with_later() -> None:
+    inner = f"{DATA}/db"
+    world = Moving(app(inner), extensions=Extensions(sticky_paths=(inner,)))
+    world.do(*admit(world.now, SetVolumeHome(request_id="r1", name=DATA, node_id=world.home)).changes)
+    assert merge_nested_paths(world.now) == []
+
+    world.update(app(inner), extensions=STAYS)
+    world.do(*merge_nested_paths(world.now))
+    assert [*world.now.volumes] == [DATA]
+    target = next(node for node in world.now.nodes if node != world.home)
+    assert admit(world.now, MoveVolume(request_id="r2", name=DATA, target=target)).changes
+    with pytest.raises(NotFound, match=f"is part of {DATA}"):
+        admit(world.now, MoveVolume(request_id="r3", name=inner, target=target))

@@ -1,0 +1,47 @@
+"""Merges the record of a host path into that of a directory around it. Pure.
+
+A project may deploy `./data/db` first and `.` later. Its services then stay with the outer directory, which
+contains the same files. A second record would prevent both from moving.
+"""
+
+from collections.abc import Sequence
+from pathlib import PurePosixPath
+
+from msgspec.structs import replace
+
+from cluster.api.changes import Change, Put, Remove
+from cluster.api.host_folders import is_inside, is_path
+from cluster.api.objects import Volume
+from cluster.api.states import Kind
+from manager.store.snapshot import Snapshot
+
+
+def merge_nested_paths(snapshot: Snapshot) -> Sequence[Change]:
+    """Return the changes that drop the primary node of each path that has become part of another."""
+    changes: list[Change] = []
+    for volume in snapshot.volumes.values():
+        if not is_path(volume.id) or not volume.home or not _is_merged(snapshot, volume):
+            continue
+        if volume.fenced:  # its stale copies stay fenced
+            inner = replace(volume, home="", hostname="", has_data=False, placed=())
+            changes.append(Put(object=inner, base=volume.version))
+        else:
+            changes.append(Remove(kind=Kind.VOLUME, id=volume.id, base=volume.version))
+    return changes
+
+
+def _is_merged(snapshot: Snapshot, volume: Volume) -> bool:
+    """True if services use the path only as part of a directory with the same primary node."""
+    parents = (snapshot.volumes.get(str(parent)) for parent in PurePosixPath(volume.id).parents)
+    outer = {parent.id for parent in parents if parent is not None and parent.home == volume.home}
+    if not outer or any(
+        job is not None for job in (volume.move, volume.restore, volume.saving, volume.second)
+    ):
+        return False
+    if any(volume.id in service.extensions.sticky_paths for service in snapshot.services.values()):
+        return False
+    return any(
+        not outer.isdisjoint(service.extensions.sticky_paths) and is_inside(mount.source, volume.id)
+        for service in snapshot.services.values()
+        for mount in service.spec.task_template.container.mounts
+    )
