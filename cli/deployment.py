@@ -208,7 +208,7 @@ def remove_stack(session: Session, stack: str, kinds: Sequence[str] = PARTS) -> 
 
     Returns whether that worked, or None if there was nothing.
     """
-    had_file = "service" in kinds and _remove_file(session, stack)
+    had_file = "service" in kinds and remove_file(session, stack)
     objects = {kind: labelled(session, f"/{kind}s", stack) for kind in kinds}
     if not any(objects.values()):
         return True if had_file else None
@@ -217,7 +217,7 @@ def remove_stack(session: Session, stack: str, kinds: Sequence[str] = PARTS) -> 
     return all(removed)
 
 
-def _remove_file(session: Session, stack: str) -> bool:
+def remove_file(session: Session, stack: str) -> bool:
     """Remove the stack's file first, so that no commit of its repository is deployed meanwhile.
 
     Returns whether there was one.

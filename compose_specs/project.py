@@ -29,6 +29,8 @@ class Project(msgspec.Struct, frozen=True, kw_only=True):
     """The variables that the files can use: those of the command and of `.env`."""
     warnings: tuple[str, ...]
     origins: Origins
+    is_name_inferred: bool = False
+    """True if the project is named after its directory."""
 
     def error(self, fault: Fault) -> StackError:
         """Return the error for a fault at a key, with its file and line."""

@@ -57,6 +57,9 @@ def read_project(choice: Choice, *, files: Files, env: Mapping[str, str], here: 
         environment=variables,
         warnings=(*found_files.warnings, *loader.unset.warnings()),
         origins=loader.origins,
+        is_name_inferred=not (
+            choice.name or found_files.env.get("COMPOSE_PROJECT_NAME") or content.get("name")
+        ),
     )
 
 
@@ -81,13 +84,13 @@ def _selected(
 
     All services that are on must fit together, also those that were not chosen.
     """
-    enabled = selecting.by_profiles(model.services, profiles)
-    disabled = _others(model.services, enabled)
-    consistency.check(replace(model, services=enabled), disabled)
+    disabled = _others(model.services, selecting.by_profiles(model.services, profiles))
     # Naming a service switches on its profiles, and with them other services.
     named = [disabled[name] for name in names if name in disabled]
     profiles = [*profiles, *chain.from_iterable(service.profiles for service in named)]
-    enabled = selecting.by_names(selecting.by_profiles(model.services, profiles), names)
+    enabled = selecting.by_profiles(model.services, profiles)
+    consistency.check(replace(model, services=enabled), _others(model.services, enabled))
+    enabled = selecting.by_names(enabled, names)
     disabled = _others(model.services, enabled)
     return selecting.without_unused(replace(model, services=enabled), disabled), disabled
 

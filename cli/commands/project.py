@@ -117,6 +117,25 @@ def deployed(session: Session, flags: Flags) -> DeployedProject:
     return deployed_project(session, project_name(session, flags))
 
 
+def confirm_project(session: Session, flags: Flags) -> None:
+    """Ask before a command that needs no files changes another project of the same name."""
+    if typed_name(session, flags) or (project := read_if_possible(session, flags)) is None:
+        return
+    from cli.project.identity import confirm_same_project  # noqa: PLC0415 - only changes pay for it
+
+    confirm_same_project(session, project)
+
+
+def read_if_possible(session: Session, flags: Flags) -> Project | None:
+    """Return the project, or None if its files are missing, invalid, or on standard input."""
+    if "-" in flags.many("file"):
+        return None
+    try:
+        return _with_files(session, flags, (), read_project)
+    except CliError:
+        return None
+
+
 # -- `project config` ----------------------------------------------------------------------------------------
 
 

@@ -9,19 +9,20 @@ from typing import Any
 from cli import shared_volumes
 from cli.client import Json
 from cli.command import ONE_OR_MORE, Command
-from cli.commands.project import FLAGS, deployed, read, typed_name
+from cli.commands.project import FLAGS, confirm_project, deployed, read, read_if_possible, typed_name
 from cli.commands.service_scale import set_replicas
 from cli.convergence import iteration
 from cli.deployment import remove
 from cli.errors import CliError, SilentExit
 from cli.flags import values
 from cli.flags.grammar import SWITCH, TEXT, UINT, Flag, Flags, ParsedArguments
-from cli.project import control
+from cli.project import control, deploying, identity
 from cli.project.deployed import ENDED, DeployedProject, Part, deployed_project, tasks_of
 from cli.project.ended import ended_among
 from cli.project.failures import wait_until_running
 from cli.session import Session
 from cli.stack_file_change import write_change
+from cluster.api.images import tag_of_folder
 from compose_specs.project import Project
 
 TIMEOUT = Flag("timeout", UINT, "Seconds until programs that do not stop are killed", short="t")
@@ -52,12 +53,30 @@ def _chosen(project: DeployedProject, words: Sequence[str]) -> dict[str, Json]:
 def _files_and_project(session: Session, flags: Flags) -> tuple[Project | None, DeployedProject]:
     """Return the project as it is written, and as the swarm runs it.
 
-    If its name was typed, there may be no files.
+    If its name was typed, the files here may be missing or belong to another project.
     """
-    if typed_name(session, flags):
-        return None, deployed(session, flags)
+    if name := typed_name(session, flags):
+        project = deployed(session, flags)
+        files = read_if_possible(session, flags)
+        if files is not None and not flags.many("file"):
+            is_complete = project.services.keys() <= {*files.model.services, *files.disabled}
+            if not is_complete or identity.is_other_project(session, files, deploying.stored(session, name)):
+                files = None
+        if files is None and any(map(_has_copied_files, project.services.values())):
+            session.warn(
+                f"! Edited files are not applied: the files of {name} were not found here. Add -f FILE"
+            )
+        return files, project
     files = read(session, flags)
+    identity.confirm_same_project(session, files)
     return files, deployed_project(session, files.model.name)
+
+
+def _has_copied_files(service: Json) -> bool:
+    """True if a service mounts configs, secrets or directories that were copied from the project."""
+    container = service["Spec"]["TaskTemplate"]["ContainerSpec"]
+    directories = (tag_of_folder(str(mount.get("Source"))) for mount in container.get("Mounts") or ())
+    return bool(container.get("Configs") or container.get("Secrets") or any(directories))
 
 
 # -- stop and start ------------------------------------------------------------------------------------------
@@ -65,6 +84,7 @@ def _files_and_project(session: Session, flags: Flags) -> tuple[Project | None, 
 
 def _stop(session: Session, parsed: ParsedArguments) -> None:
     """Stop services, and wait until their containers have ended."""
+    confirm_project(session, parsed.flags)
     project = deployed(session, parsed.flags)
     _stop_services(session, project, _chosen(project, parsed.args), parsed.flags.number("timeout"))
 
@@ -178,6 +198,7 @@ def _change_and_wait(
 
 def _scale(session: Session, parsed: ParsedArguments) -> None:
     """Set the number of containers of services, and wait until they run."""
+    confirm_project(session, parsed.flags)
     project = deployed(session, parsed.flags)
     # All words are read before the first change.
     specs = {}
@@ -240,6 +261,7 @@ def _ask_engine(
 
     One that cannot be reached does not keep it from the others. Raises CliError with the reasons.
     """
+    confirm_project(session, parsed.flags)
     project = deployed(session, parsed.flags)
     failures = []
     for task in tasks_of(session, project, project.parts(parsed.args)):
@@ -283,6 +305,7 @@ def _wait(session: Session, parsed: ParsedArguments) -> None:
 def _rm(session: Session, parsed: ParsedArguments) -> None:
     """Remove services that `stop` has stopped. With --stop, they are stopped before."""
     flags = parsed.flags
+    confirm_project(session, flags)
     project = deployed(session, flags)
     services = _chosen(project, parsed.args)
     if not flags.on("stop"):

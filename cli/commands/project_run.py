@@ -28,6 +28,7 @@ from cli.flags.grammar import LIST, SWITCH, TEXT, Flag, Flags, ParsedArguments
 from cli.named_file import read_file
 from cli.project import building, places
 from cli.project.deployed import RUN_OF, check_manager
+from cli.project.identity import confirm_same_project
 from cli.project.planning import Choices, plan_project, plan_run
 from cli.project.run_streams import run_attached
 from cli.service_spec import environment
@@ -48,6 +49,7 @@ def _run(session: Session, parsed: ParsedArguments) -> None:
     flags, (name, *command) = parsed.flags, parsed.args
     project = read(session, flags, (name,))
     check_manager(session)
+    confirm_same_project(session, project)
     is_held = not flags.on("detach") and level_of(session.client) >= ATTACHED_START.level
     has_terminal = not flags.on("no-tty") and session.on_terminal and sys.stdin.isatty()
     # Standard output belongs to the program.

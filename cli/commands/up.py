@@ -12,17 +12,16 @@ import re
 import time
 from collections.abc import Iterable, Mapping
 
-from cli import human, stack_prepare
-from cli.client import find
+from cli import human, shared_volumes, stack_prepare
+from cli.client import Json, find
 from cli.command import Command
 from cli.commands import stack_follow
-from cli.commands.project import FLAGS, project_name, read
+from cli.commands.project import FLAGS, confirm_project, project_name, read
 from cli.commands.project_control import TIMEOUT, scaled, warn_of_timeout
 from cli.commands.project_logs import LOG_FLAGS, log_options
 from cli.confirmation import ask
 from cli.convergence import iteration
 from cli.daemon_level import require
-from cli.deployment import remove
 from cli.errors import CliError, SilentExit
 from cli.flags.grammar import LIST, SWITCH, TEXT, UINT, Flag, Flags, ParsedArguments
 from cli.flags.timestamps import timestamp
@@ -30,6 +29,7 @@ from cli.project import building, control, deploying, failures, places, removal
 from cli.project.attached import End, Until, stay_attached
 from cli.project.deployed import Part, check_manager, deployed_project, tasks_of
 from cli.project.external_networks import provide_networks
+from cli.project.identity import confirm_same_project
 from cli.project.planning import Choices, Plan, lost_variables, plan_project
 from cli.session import Session
 from cli.stack_plan import KEEP, UPDATE, differs
@@ -55,6 +55,7 @@ def _up(session: Session, parsed: ParsedArguments) -> None:
     warn_of_timeout(session, flags)
     check_manager(session)
     if not flags.on("dry-run"):
+        confirm_same_project(session, project)
         provide_networks(session, external_networks(project.model), is_sure=flags.on("yes"))
 
     # Show what will change
@@ -66,7 +67,8 @@ def _up(session: Session, parsed: ParsedArguments) -> None:
     plan = plan_project(session, project, images, choices)
     for line in plan.lines:
         session.say(line)
-    refusal = stack_prepare.refusal(session, plan.prepared, plan.existing, prune=plan.prune)
+    shared: list[Json] = []
+    refusal = stack_prepare.refusal(session, plan.prepared, plan.existing, prune=plan.prune, shared=shared)
     if deploying.is_outdated(refusal):
         raise CliError(deploying.changed_by_others(session, plan.name))
     if refusal:
@@ -75,7 +77,7 @@ def _up(session: Session, parsed: ParsedArguments) -> None:
         return
 
     # Do it
-    _confirm(session, plan, project, is_sure=flags.on("yes"))
+    _confirm(session, plan, project, shared, is_sure=flags.on("yes"))
     # Folders and homes of volumes must be there before the first task.
     places.prepare(session, project, plan.homes, accept=flags.on("yes"))
     is_attached = not flags.any("detach", "wait")
@@ -177,14 +179,15 @@ def _confirm_variables(session: Session, plan: Plan, project: Project) -> None:
     ask(session, fact, "Continue without?", instead="copy the file, or add --yes to go on without")
 
 
-def _confirm(session: Session, plan: Plan, project: Project, *, is_sure: bool) -> None:
-    """Ask before undoing changes that were made without the file.
+def _confirm(session: Session, plan: Plan, project: Project, shared: list[Json], *, is_sure: bool) -> None:
+    """Ask before undoing changes that were made without the file, and about the `shared` volumes.
 
     The number of containers does not count as such a change: as in Compose, `stop` and `scale` count until
     the next `up`.
     """
     if is_sure:
         return
+    shared_volumes.confirm(session, shared)
     _confirm_variables(session, plan, project)
     changed = []
     for difference in (plan.stored or {}).get("Differences") or ():
@@ -315,6 +318,7 @@ def _down(session: Session, parsed: ParsedArguments) -> None:
     files = read(session, flags) if needs_volumes else None
     name = project_name(session, flags) if files is None else files.model.name
     check_manager(session)
+    confirm_project(session, flags)
     project = deployed_project(session, name)
     patience = flags.number("timeout")
     if flags.text("rmi", "local") != "local":
@@ -322,11 +326,9 @@ def _down(session: Session, parsed: ParsedArguments) -> None:
             "--rmi only removes images that were built: use --rmi local. For others: shoal image prune -a"
         )
     if parsed.args:
-        parts = project.parts(parsed.args)
-        tasks = tasks_of(session, project, parts)
-        if not remove(session, "service", [project.services[part.service] for part in parts]):
+        names = dict.fromkeys(part.service for part in project.parts(parsed.args))
+        if not removal.remove_services(session, project, names, patience=patience):
             raise CliError("some services could not be removed")
-        control.wait_until_ended(session, project, tasks, patience=patience)
         return
 
     volumes = []

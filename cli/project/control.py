@@ -22,7 +22,6 @@ from cluster.api.project_data import STOPPED_REPLICAS
 from compose_specs.project import Project
 from stack_specs.names import RESTARTS_AFTER
 
-REPLICAS = STOPPED_REPLICAS
 _NOWHERE = "node.hostname == stopped-by-project"
 """A constraint on the id of a node would be mistaken for the home of the service's folders."""
 _PAUSE = 0.2
@@ -143,20 +142,21 @@ def stop_in_order(
     session: Session,
     project: DeployedProject,
     names: Collection[str],
-    stop: Callable[[list[str]], object],
+    stop: Callable[[list[str]], bool],
     *,
     patience: float | None = None,
 ) -> list[ProjectTask]:
     """Call `stop` for dependents first, and wait for each batch. Return the tasks that were stopped.
 
-    A service stays reachable by name until everything that depends on it has exited.
+    A service stays reachable by name until everything that depends on it has exited. A batch for which
+    `stop` returns False is not waited for.
     """
     stopped_tasks = []
     for batch in stop_order(project, names):
         tasks = tasks_of(session, project, [Part(name) for name in batch])
-        stop(batch)
-        wait_until_ended(session, project, tasks, patience=patience)
-        stopped_tasks += [task for task in tasks if task.state not in ENDED]
+        if stop(batch):
+            wait_until_ended(session, project, tasks, patience=patience)
+            stopped_tasks += [task for task in tasks if task.state not in ENDED]
     return stopped_tasks
 
 
@@ -165,12 +165,13 @@ def stop_services(
 ) -> list[ProjectTask]:
     """Stop services, which stay in the swarm. Return the tasks that were stopped."""
 
-    def stop(batch: list[str]) -> None:
+    def stop(batch: list[str]) -> bool:
         for name in batch:
             # The service may have changed while others stopped.
             service = session.client.get(f"/services/{project.services[name]['ID']}")
             if (spec := stopped(service["Spec"])) != service["Spec"]:
                 change(session, service, spec)
+        return True
 
     return stop_in_order(session, project, names, stop, patience=patience)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 
-from cli.project.control import REPLICAS
+from cluster.api.project_data import STOPPED_REPLICAS
 from cluster.api.replicas import ANONYMOUS_VOLUMES
 from compose_specs.swarm.steps import RUN_FOR
 from stack_specs.names import CONTAINER_NAME, IMAGE, NAMESPACE, RESTARTS_AFTER
@@ -48,7 +48,7 @@ _KEYS: Mapping[str, str] = {
 """Keys that have another name in the API. A longer path comes before its beginning."""
 _PARTS = ("TaskTemplate.ContainerSpec.", "TaskTemplate.", "Shoal.Run.", "Shoal.")
 """Parts of a spec that are none of a Compose file."""
-_OWN_LABELS = (f"Labels.{REPLICAS}", f"Labels.{IMAGE}", f"Labels.{NAMESPACE}")
+_OWN_LABELS = (f"Labels.{STOPPED_REPLICAS}", f"Labels.{IMAGE}", f"Labels.{NAMESPACE}")
 """They change together with the image or the number of containers."""
 
 

@@ -23,6 +23,7 @@ from cli.project import changes, control, deploying, places
 from cli.project.deployed import RUN_OF, DeployedProject
 from cli.project.ended import ended_services
 from cli.project.folders import carry_folders, edits_here, keep_folders
+from cli.project.identity import directory_of
 from cli.project.node_images import (
     keep_node_images,
     missing_image,
@@ -125,6 +126,8 @@ def plan_project(
     # Compose pulls with the login of its user. Here the nodes pull, so they need it.
     options = DeployOptions(name, resolving, choices.prune, registry_auth=True)
     prepared = _prepared(session, project, plan, existing, options)
+    if not source.is_copy:
+        prepared = prepared._replace(typed={**prepared.typed, "Directory": directory_of(project)})
     if resolving == "changed":
         prepared = use_pulled_images(session, prepared, existing, stored)
     deployed = {full.removeprefix(f"{name}_"): service for full, service in existing.services.items()}

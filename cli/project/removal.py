@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
@@ -9,13 +10,13 @@ from typing import NamedTuple
 
 from cli import human
 from cli.all_nodes import ask_every_node
-from cli.client import Json, Query, filter_query
+from cli.client import Json, Query, filter_query, segment
 from cli.confirmation import ask
-from cli.deployment import remove_stack
+from cli.deployment import remove, remove_file, remove_stack
 from cli.each import started
-from cli.errors import CliError
-from cli.project.control import wait_until_ended
-from cli.project.deployed import DeployedProject, ProjectTask, tasks_of
+from cli.errors import ApiError, CliError
+from cli.project.control import stop_in_order
+from cli.project.deployed import DeployedProject, ProjectTask, deployed_project, tasks_of
 from cli.project.folders import FOLDER_OF, folder_volumes
 from cli.session import Session
 from cli.tasks import NameCache
@@ -25,6 +26,7 @@ from cluster.visible import visible
 from compose_specs.project import Project
 from compose_specs.swarm.homes import mounted
 from compose_specs.swarm.host_paths import is_of_every_node
+from compose_specs.swarm.mounts import SLOT
 from stack_specs.names import NAMESPACE
 
 _OF_COMPOSE = "com.docker.compose.project"
@@ -57,8 +59,15 @@ def volumes_of(session: Session, project: str, names: Collection[str]) -> list[V
     # An anonymous volume has no label either if it was adopted, moved or restored.
     known = session.client.list("/shoal/volumes")
     names = {*names, *(item["Name"] for item in known if (item.get("Owner") or {}).get("Project") == project)}
+    slots = [re.escape(name).replace(re.escape(SLOT), r"\d+") for name in names if SLOT in name]
+    names |= {item["Name"] for item in known if any(re.fullmatch(slot, item["Name"]) for slot in slots)}
     copies = []
     for node, usage in ask_every_node(session, "/system/df", {"type": "volume"}):
+        # The swarm may have a record of a volume that the engine never created, or has lost.
+        present = {volume["Name"] for volume in usage.get("Volumes") or ()}
+        for item in known:
+            if item["Name"] in names - present and (item.get("Home") or {}).get("Node") == node:
+                copies.append(VolumeCopy(str(item["Name"]), node, 0))
         for volume in usage.get("Volumes") or ():
             labels = volume.get("Labels") or {}
             if volume["Name"] in names or project in (labels.get(NAMESPACE), labels.get(_OF_COMPOSE)):
@@ -96,8 +105,11 @@ def take_down(
     """
     # Networks, volumes and images are free when the tasks have ended.
     has_carried = has_folders(project)
-    results = [remove_stack(session, project.name, ("service",))]
-    wait_until_ended(session, project, tasks, patience=patience)
+    had_file = remove_file(session, project.name)
+    whole = deployed_project(session, project.name, with_runs=True)
+    results: list[bool | None] = [had_file or None]
+    if whole.services:
+        results.append(remove_services(session, whole, whole.services, patience=patience))
     results.append(remove_stack(session, project.name, ("secret", "config", "network")))
     if volumes or images or has_carried:
         nodes = {str(task.task["NodeID"]) for task in tasks if task.container}
@@ -107,6 +119,20 @@ def take_down(
         if has_carried:
             remove_carried_folders(session, project.name, nodes)
     return results
+
+
+def remove_services(
+    session: Session, project: DeployedProject, names: Collection[str], *, patience: float | None = None
+) -> bool:
+    """Remove services, dependents first, and wait until their tasks have ended. Return whether all went."""
+    results = []
+
+    def remove_batch(batch: list[str]) -> bool:
+        results.append(remove(session, "service", [project.services[name] for name in batch]))
+        return results[-1]
+
+    stop_in_order(session, project, names, remove_batch, patience=patience)
+    return all(results)
 
 
 def wait_without_containers(
@@ -155,8 +181,10 @@ def remove_volumes(session: Session, volumes: Sequence[VolumeCopy]) -> bool:
             continue
         session.say(f"Removing volume {volume.name} on {volume.node}")
         try:
-            session.client.delete(f"/shoal/nodes/{node_ids[volume.node][0]}/volumes/{volume.name}")
+            session.client.delete(f"/shoal/nodes/{node_ids[volume.node][0]}/volumes/{segment(volume.name)}")
         except CliError as refused:
+            if isinstance(refused, ApiError) and refused.status == 404:
+                continue  # only the swarm's record existed
             all_removed = False
             session.warn(f"Failed to remove volume {volume.name}: {refused.message}")
     return all_removed

@@ -182,6 +182,8 @@ def _of_command(command: Command, present: Object | None) -> Feature | None:
             return features.DATA_VERSIONS
         case SetVolumeHome(name=name) | MoveVolume(name=name) if is_path(name):
             return features.STICKY_PATHS
+        case DeployStack(spec=StackSpec(directory=directory)) if directory:
+            return features.PROJECT_DIRECTORIES
         case (
             DeployStack(spec=StackSpec(is_project=True))
             | FollowRepository(following=Following(repository=Repository(is_project=True)))
@@ -249,12 +251,9 @@ def _carried(change: Change) -> Feature | None:
             return features.CERTIFICATES
         case Put(object=Secret(versions=versions) | Config(versions=versions)) if versions.number > 1:
             return features.DATA_VERSIONS
-        case (
-            Put(object=Stack(spec=StackSpec(is_project=True)))
-            | Put(object=Stack(following=Following(repository=Repository(is_project=True))))
-        ):
-            return features.PROJECT_FILES
-        case Put(object=Stack()) | Remove(kind=Kind.STACK):
+        case Put(object=Stack() as stack):
+            return _of_stack(stack)
+        case Remove(kind=Kind.STACK):
             return features.STACK_FILES
         case Put(object=Volume() as volume):
             return _of_volume(volume)
@@ -323,6 +322,14 @@ def _has_defaults(team: Team) -> bool:
 
 def _used(uses: Mapping[Feature, bool]) -> Iterable[Feature]:
     return (feature for feature, is_used in uses.items() if is_used)
+
+
+def _of_stack(stack: Stack) -> Feature:
+    if stack.spec.directory:
+        return features.PROJECT_DIRECTORIES
+    if stack.spec.is_project or (stack.following is not None and stack.following.repository.is_project):
+        return features.PROJECT_FILES
+    return features.STACK_FILES
 
 
 def _of_volume(volume: Volume) -> Feature:

@@ -242,6 +242,8 @@ TEAM_NOTICES = Feature(12, "telling a team of its problems")
 # -- level 13 ------------------------------------------------------------------------------------------------
 ATTACHED_START = Feature(13, "attaching to a container before it starts")
 """The container label `START_ON_ATTACH`. An older node ignores it, and the client then reads the log."""
+PROJECT_DIRECTORIES = Feature(13, "recording the directory that a project was deployed from")
+"""StackSpec.directory. Below this level it is not stored, and only services tell two projects apart."""
 UPDATE_HINTS = Feature(13, "recording versions that automatic updates skip")
 """ImageUpdates.skipped and outside_policy. Below this level, they are not stored."""
 REPLICA_IDENTITY = Feature(13, "keeping the hostname and anonymous volumes of a project's replicas")

@@ -404,6 +404,8 @@ class StackSpec(Value, frozen=True, kw_only=True):
     """The user who deployed it, as the client names him: `ann@laptop`."""
     is_project: bool = False
     """True if the file follows the rules of Compose, and not those of stack files."""
+    directory: str = ""
+    """The directory of a project's last `up`, as HOST:PATH. Empty if it is not known."""
 
 
 class IPAMConfig(Value, frozen=True, kw_only=True):

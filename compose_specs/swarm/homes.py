@@ -33,7 +33,7 @@ from cluster.api.project_data import HostPath, NodeData
 from compose_specs.model import Model, Mount, Service
 from compose_specs.swarm.companions import main_of
 from compose_specs.swarm.host_paths import Look, is_carried, is_of_every_node
-from compose_specs.swarm.mounts import is_sticky, volume_name
+from compose_specs.swarm.mounts import SLOT, is_sticky, volume_name
 from compose_specs.swarm.notes import Note
 from stack_specs.errors import Fault
 
@@ -146,7 +146,8 @@ def is_global(service: Service) -> bool:
 def _data_of(model: Model, service: str, mount: Mount, folder: str, look: Look) -> Data | None:
     """Return what a mount refers to; None if it is on every node, or travels with the project."""
     if mount.type == "volume":
-        if not is_sticky(model, mount):
+        # The managers place each replica with its own volume.
+        if not is_sticky(model, mount) or SLOT in volume_name(model, service, mount):
             return None
         volume = model.volumes.get(mount.source)
         is_external = volume is not None and bool(volume.external)

@@ -19,6 +19,8 @@ from stack_specs.values import Json
 
 STICKY = "io.shoal.sticky"
 """The label of volumes whose tasks run where their data is."""
+SLOT = "{{.Task.Slot}}"
+"""In the name of a volume, this gives each replica its own. No valid name in Compose has braces."""
 
 
 def mounts_of(model: Model, name: str, service: Service, carried: Set[str]) -> Iterator[dict[str, Json]]:
@@ -55,7 +57,7 @@ def mount_body(model: Model, service: str, mount: Mount, path: KeyPath) -> dict[
         body["ReadOnly"] = True
     match mount.type:
         case "volume":
-            body |= _volume(model, service, mount)
+            body |= _volume(model, service, mount, path)
         case "bind":
             body |= _bind(mount)
         case "tmpfs":
@@ -87,7 +89,7 @@ def _bind(mount: Mount) -> dict[str, Json]:
     return {**body, "BindOptions": options} if options else body
 
 
-def _volume(model: Model, service: str, mount: Mount) -> dict[str, Json]:
+def _volume(model: Model, service: str, mount: Mount, path: KeyPath) -> dict[str, Json]:
     """Return the members of a volume."""
     volume = model.volumes.get(mount.source, Volume())
     labels = {**volume.labels, **(mount.volume.labels if mount.volume else {})}
@@ -104,7 +106,9 @@ def _volume(model: Model, service: str, mount: Mount) -> dict[str, Json]:
         options["NoCopy"] = True
     if mount.volume is not None and mount.volume.subpath:
         options["Subpath"] = mount.volume.subpath
-    source = literal(volume_name(model, service, mount))
+    source = volume_name(model, service, mount)
+    if "{{" in source.replace(SLOT, ""):
+        raise Fault(path, f"{source} is not a valid volume name", f"the only supported template is {SLOT}")
     return {"Source": source, "VolumeOptions": {**options, "Labels": {**labels}}}
 
 

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from msgspec.structs import replace
 
 from cluster.api.commands import DeployStack, Part
-from cluster.api.features import PROJECT_FILES
+from cluster.api.features import PROJECT_DIRECTORIES, PROJECT_FILES
 from cluster.api.ids import DrawId, Id
 from cluster.api.specs import STACK_LABEL, StackSpec
 from cluster.api.values import Value
@@ -34,6 +34,8 @@ class StackDeploy(Value, frozen=True, kw_only=True):
     requests: tuple[DeployRequest, ...]
     is_project: bool = False
     """True if the file is that of a Compose project."""
+    directory: str = ""
+    """Where the project's files are, as HOST:PATH. Empty to keep what is stored."""
 
 
 class StackDeploys:
@@ -50,6 +52,7 @@ class StackDeploys:
         body = await request.json(StackDeploy, at_most=MOST_BYTES)
         now = await self._swarm.read()
         name, author = request.params["name"], body.author or sender_of(request, now, self._swarm.node_id)
+        directory = body.directory or (now.stacks[name].spec.directory if name in now.stacks else "")
         command = DeployStack(
             request_id=self._swarm.draw_id(),
             spec=StackSpec(
@@ -59,6 +62,7 @@ class StackDeploys:
                 author=author,
                 # Older managers do not know this, and only the console needs it.
                 is_project=body.is_project and now.feature_level >= PROJECT_FILES.level,
+                directory=directory if now.feature_level >= PROJECT_DIRECTORIES.level else "",
             ),
             parts=parts_of(body.requests, self._swarm.draw_id),
             version=body.version,

@@ -138,6 +138,7 @@ def shown(now: Snapshot, name: str) -> Json:
         "Written": False,
         "Variables": dict(stack.spec.variables),
         "Author": stack.spec.author,
+        "Directory": stack.spec.directory,
         "IsProject": stack.spec.is_project,
         "DeployedAt": timestamp(stack.deployed_at),
         "Version": stack.version,

@@ -149,7 +149,7 @@ def test_kill_reaches_all_nodes_that_answer_and_names_the_others(monkeypatch: py
     daemon = Daemon()
     session: Any = SimpleNamespace(client=daemon, say=lambda _: None, own_swarm={"NodeID": "n1"})
     with pytest.raises(CliError, match=r"^shop-web-3: .*node w3 is down$"):
-        project_control.kill.act(session, ParsedArguments(Flags({}), ("web",)))
+        project_control.kill.act(session, ParsedArguments(Flags({"project-name": "shop"}), ("web",)))
     assert daemon.posted == ["/containers/c1/kill", "/containers/c2/kill"]
 
 

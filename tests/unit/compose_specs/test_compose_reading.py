@@ -132,3 +132,16 @@ def test_the_name_is_known_while_the_rest_cannot_be_read(first_line: str, name: 
     text = f"{first_line}\nservices: {{web: {{imagee: $MISSING, env_file: missing.env}}}}"
     files = MemoryFiles({"compose.yaml": text})
     assert read_name(Choice(), files=files, env={}, here=FOLDER) == name
+
+
+def test_naming_a_service_enables_its_profiles_for_services_that_depend_on_it() -> None:
+    text = "services: {main: {image: a, profiles: [app]}, proxy: {image: b, depends_on: [main]}}"
+    assert [*project(text, choice=Choice(services=("main",))).model.services] == ["main"]
+
+
+def test_a_name_is_inferred_only_from_the_directory() -> None:
+    text = "services: {web: {image: a}}"
+    assert project(text).is_name_inferred
+    assert not project(f"name: shop\n{text}").is_name_inferred
+    assert not project(text, choice=Choice(name="shop")).is_name_inferred
+    assert not project(text, _env="COMPOSE_PROJECT_NAME=shop").is_name_inferred

@@ -1,0 +1,112 @@
+"""Detects a deployed project that only shares its inferred name with the local one.
+
+Projects are named after their directories, and all users of a cluster share these names. `blog/docker` would
+replace `wiki/docker` and write to its volumes. But one project is also deployed from several directories: a
+laptop, a server, a CI job. So only an evident difference counts, and an explicit name is never questioned.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+from collections.abc import Mapping, Set
+
+from cli.client import Json
+from cli.confirmation import ask
+from cli.project import deploying
+from cli.project.deployed import deployed_project
+from cli.session import Session
+from cluster.visible import visible
+from compose_specs.project import Project
+from stack_specs.names import IMAGE
+
+
+def directory_of(project: Project) -> str:
+    """Return where the project's files are, as the cluster stores it: HOST:PATH."""
+    return f"{socket.gethostname()}:{project.folder}"
+
+
+def confirm_same_project(session: Session, project: Project) -> None:
+    """Ask before a command changes another project of the same name. Raises CliError."""
+    if not project.is_name_inferred:
+        return
+    name = project.model.name
+    stored = deploying.stored(session, name)
+    if is_other_project(session, project, stored):
+        source = stored.get("Directory") or stored.get("Author")
+        deployed_from = f", deployed from {visible(source)}" if source else ""
+        ask(
+            session,
+            f"the name {name} belongs to a different project{deployed_from}. To keep both, give this one "
+            "another name with -p NAME",
+            "Change the deployed project and its data instead?",
+            instead=f"to change the deployed one, add -p {name}",
+        )
+
+
+def is_other_project(session: Session, project: Project, stored: Json) -> bool:
+    """True if the deployed project is evidently not the one in these files."""
+    if stored is None:
+        return False
+    host, _, path = str(stored.get("Directory") or "").partition(":")
+    if path == project.folder:
+        return False
+    if host == socket.gethostname() and _has_files(path):
+        return not _is_same_source(path, project.folder)
+    deployed = {
+        name: _repository((service["Spec"].get("Labels") or {}).get(IMAGE, ""))
+        for name, service in deployed_project(session, project.model.name).services.items()
+    }
+    services = {**project.disabled, **project.model.services}
+    local = {name: _repository(service.image) for name, service in services.items()}
+    built = {name for name, service in services.items() if service.build is not None}
+    return have_little_in_common(deployed, local, built, is_moved=bool(path))
+
+
+def have_little_in_common(
+    deployed: Mapping[str, str], local: Mapping[str, str], built: Set[str], *, is_moved: bool
+) -> bool:
+    """Compare two projects by the image repositories of their services. Pure.
+
+    `built`: local services whose images get their names from a build. `is_moved`: the deployed project is
+    known to come from another directory. Otherwise the files may simply have been edited.
+    """
+    common = deployed.keys() & local.keys()
+    if not deployed or not is_moved:
+        return bool(deployed) and not common
+    same = [name for name in common if name in built or deployed[name] == local[name]]
+    return 2 * len(same) <= min(len(deployed), len(local))
+
+
+def _repository(image: str) -> str:
+    """Return an image's name without registry, tag and digest."""
+    return image.partition("@")[0].rpartition("/")[2].partition(":")[0]
+
+
+def _has_files(directory: str) -> bool:
+    try:
+        return any(name.endswith((".yaml", ".yml")) for name in os.listdir(directory))
+    except OSError:
+        return False
+
+
+def _is_same_source(first: str, second: str) -> bool:
+    """True for one directory under two names, and for the same directory in two clones of a repository."""
+    if os.path.samefile(first, second):
+        return True
+    source = _git_source(first)
+    return bool(source) and source == _git_source(second)
+
+
+def _git_source(directory: str) -> tuple[bytes, ...]:
+    """Return the URL of a directory's repository and its path in there; empty if it is in none."""
+    try:
+        return tuple(
+            subprocess.run(
+                ("git", "-C", directory, *words), capture_output=True, check=True, stdin=subprocess.DEVNULL
+            ).stdout
+            for words in (("config", "remote.origin.url"), ("rev-parse", "--show-prefix"))
+        )
+    except (OSError, subprocess.CalledProcessError):
+        return ()

@@ -1,0 +1,117 @@
+"""Projects stop in dependency order, keep what stopped containers leave, and do not replace each other."""
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from testkit.cluster_rig import Daemon
+from testkit.commands import CommandFailed
+from testkit.forked_cli import shoal
+from testkit.waits import wait_until
+
+pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak]
+Project = Callable[..., str]
+ORDERED = """
+x-shoal-lab: &lab {image: shoal-lab, init: true}
+services:
+  db:
+    <<: *lab
+    command: sh -c 'exec nc -lk -p 5432 -e sh -c "cat >> /data/rows"'
+    volumes: ["data:/data"]
+    deploy: {placement: {constraints: [node.hostname == w1]}}
+  app:
+    <<: *lab
+    command: sh -c 'trap "sleep 2; echo row | nc -w 1 db 5432; exit 5" TERM; echo up; sleep 1000 & wait'
+    depends_on: [db]
+    deploy: {placement: {constraints: [node.hostname == w2]}}
+volumes: {data: {}}
+"""
+QUICK = "{image: shoal-lab, stop_grace_period: 0s, command: sleep 1000"
+
+
+@pytest.fixture
+def project(manager: Daemon, tmp_path: Path) -> Iterator[Project]:
+    """Run `shoal project` in the directory `docker`, and return its output. `text`: a new Compose file."""
+
+    def run(*words: str, text: str = "", parent: str = "blog") -> str:
+        directory = tmp_path / parent / "docker"
+        directory.mkdir(parents=True, exist_ok=True)
+        if text:
+            (directory / "compose.yaml").write_text(text)
+        done = shoal("-H", manager.url, "project", *words, cwd=directory)
+        return f"{(done.stdout + done.stderr).decode()}[{done.returncode}]"
+
+    yield run
+    assert run("down", "--volumes", "--yes").endswith("[0]")
+    assert not [volume for volume in manager.get("/shoal/volumes") if volume["Name"].startswith("docker_")]
+
+
+def test_a_dependent_reaches_its_database_while_it_shuts_down(project: Project) -> None:
+    for number, command in enumerate(("stop", "restart", "down"), start=1):
+        assert project("up", "-d", text=ORDERED).endswith("[0]")
+        assert project(command).endswith("[0]")
+        if command == "stop":
+            assert "app-1  | up" in project("logs")
+            assert project("wait", "app").endswith("exited with status code 5\n[5]")
+        project("up", "-d")
+        assert project("exec", "db", "cat", "/data/rows") == "row\n" * number + "[0]"
+
+
+@pytest.mark.parametrize("command", ["start", "up -d", "scale once=1"])
+def test_a_container_that_had_exited_before_the_stop_starts_again(project: Project, command: str) -> None:
+    text = "services: {once: {image: shoal-lab, command: echo ran}}"
+    project("up", "-d", text=text)
+    wait_until(lambda: "Exited" in project("ps", "-a"), what="it has exited")
+    project("stop")
+    assert project("logs").count("ran") == 1
+    project(*command.split())
+    wait_until(lambda: project("logs").count("ran") == 2, what="it has run again")
+
+
+def test_another_project_of_the_same_name_is_left_alone(project: Project, tmp_path: Path) -> None:
+    blog = f"services: {{db: {QUICK}, volumes: ['./site:/site:ro']}}}}"
+    site = tmp_path / "blog" / "docker" / "site"
+    site.parent.mkdir(parents=True)
+    site.write_text("first")
+    project("up", "-d", text=blog)
+    for command in ("up -d -y", "down -v -y", "stop", "restart", "run db true"):
+        output = project(*command.split(), text=f"services: {{db: {QUICK}}}}}", parent="wiki")
+        assert "belongs to a different project" in output
+        assert output.endswith("-p docker\n[1]")
+    assert "Edited files are not applied" in project("-p", "docker", "restart", parent="wiki")
+
+    site.write_text("second")
+    project("-p", "docker", "restart")
+    assert project("exec", "db", "cat", "/site") == "second[0]"
+
+
+def test_the_advice_for_a_shared_volume_works(project: Project, manager: Daemon) -> None:
+    text = f"services: {{db: {QUICK}, volumes: ['data:/data']}}}}\nvolumes: {{data: {{}}}}"
+    project("up", "-d", text=text)
+    warning = "2 tasks can write to volume docker_data"
+    assert warning in project("up", "--dry-run", "--scale", "db=2")
+    assert project("scale", "db=2").count(warning) == 1
+
+    separate = text.replace("{data: {}}", "{data: {name: 'docker_data-{{.Task.Slot}}'}}")
+    output = project("up", "-d", "--scale", "db=2", text=separate)
+    assert output.endswith("[0]")
+    assert "can write to" not in output
+    project("exec", "db-1", "touch", "/data/first")
+    assert project("exec", "db-2", "ls", "/data") == "[0]"
+    project("restart")
+    assert project("exec", "db-1", "ls", "/data") == "first\n[0]"
+    manager.shoal("volume", "move", "docker_data-2", _other_node(manager, "docker_data-2"))
+
+
+def test_down_forgets_a_volume_that_no_engine_has(project: Project, manager: Daemon) -> None:
+    text = f"services: {{db: {QUICK}, volumes: ['data:/data']}}}}\nvolumes: {{data: {{}}}}"
+    with pytest.raises(CommandFailed):
+        manager.shoal("volume", "inspect", "docker_data")
+    project("config", text=text)
+    manager.shoal("volume", "home", "docker_data", "w1")
+
+
+def _other_node(manager: Daemon, name: str) -> str:
+    (volume,) = [volume for volume in manager.get("/shoal/volumes") if volume["Name"] == name]
+    return "w2" if volume["Home"]["Node"] == "w1" else "w1"

@@ -1,0 +1,51 @@
+"""A project with an inferred name does not replace an evidently different one."""
+
+import socket
+import subprocess
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from cli.project.identity import have_little_in_common, is_other_project
+from tests.unit.compose_specs.compose_projects import project
+
+BLOG = {"web": "wordpress", "db": "postgres"}
+
+
+@pytest.mark.parametrize(
+    ("local", "is_moved", "expected"),
+    [
+        (BLOG, True, False),
+        ({**BLOG, "cache": "redis", "mail": "postfix", "cron": "wordpress"}, True, False),
+        ({"db": "postgres"}, True, False),
+        ({"web": "mediawiki", "db": "postgres"}, True, True),
+        ({"wiki": "mediawiki", "db": "postgres"}, True, True),
+        ({"web": "mediawiki", "db": "postgres"}, False, False),
+        ({"wiki": "mediawiki"}, False, True),
+    ],
+)
+def test_services_decide_if_the_directory_cannot_be_seen(local, is_moved, expected):
+    assert have_little_in_common(BLOG, local, set(), is_moved=is_moved) is expected
+
+
+def test_built_images_are_not_compared():
+    assert not have_little_in_common(BLOG, {**BLOG, "web": ""}, {"web"}, is_moved=True)
+
+
+def test_another_directory_on_this_host_is_another_project_unless_it_is_a_link_or_a_clone(tmp_path):
+    for name in ("blog", "wiki"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "compose.yaml").touch()
+    (tmp_path / "current").symlink_to("blog")
+    stored = {"Directory": f"{socket.gethostname()}:{tmp_path}/blog"}
+
+    def is_other(name):
+        local = replace(project("services: {db: {image: postgres}}"), folder=str(tmp_path / name))
+        return is_other_project(SimpleNamespace(), local, stored)
+
+    assert [is_other(name) for name in ("blog", "current", "wiki")] == [False, False, True]
+    for name in ("blog", "wiki"):
+        subprocess.run(("git", "init", "-q", tmp_path / name), check=True)
+        subprocess.run(("git", "-C", tmp_path / name, "remote", "add", "origin", "../upstream"), check=True)
+    assert not is_other("wiki")
