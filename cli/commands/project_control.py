@@ -74,7 +74,7 @@ def _files_and_project(session: Session, flags: Flags) -> tuple[Project | None, 
 
 def _has_copied_files(service: Json) -> bool:
     """True if a service mounts configs, secrets or directories that were copied from the project."""
-    container = service["Spec"]["TaskTemplate"]["ContainerSpec"]
+    container = service["Spec"]["TaskTemplate"].get("ContainerSpec") or {}
     directories = (tag_of_folder(str(mount.get("Source"))) for mount in container.get("Mounts") or ())
     return bool(container.get("Configs") or container.get("Secrets") or any(directories))
 
