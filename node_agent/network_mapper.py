@@ -60,11 +60,13 @@ class SwarmNetworkMapper:
                 f"network {network} derives IPv6 addresses from IPv4 addresses: use --ip in place of --ip6"
             )
         host_config = container.get("HostConfig") or {}
+        # Docker's DNS also resolves a container's hostname.
+        aliases = filter(None, (*(settings.get("Aliases") or ()), container.get("Hostname")))
         try:
             attached, nameserver = await attachments.attach(
                 network,
                 name=container.get("Name") or "",
-                aliases=tuple(settings.get("Aliases") or ()),
+                aliases=tuple(dict.fromkeys(aliases)),
                 address=ipam.get("IPv4Address") or "",
                 upstreams=tuple(host_config.get("Dns") or ()),
             )

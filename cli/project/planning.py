@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from cli import stack_files, stack_prepare
 from cli.client import Json
+from cli.daemon_level import level_of
 from cli.deployment import existing_stack
 from cli.errors import CliError
 from cli.image_questions import ImageQuestions
@@ -34,13 +35,15 @@ from cli.project.pulled import use_pulled_images
 from cli.session import Session
 from cli.stack_plan import KEEP, REMOVE, UPDATE, ExistingStack, Step
 from cli.stack_prepare import DeployOptions, PreparedStack
+from cluster.api.features import REPLICA_IDENTITY
+from cluster.api.replicas import ANONYMOUS_VOLUMES
 from compose_specs.model import Deploy, Service
 from compose_specs.project import Project
 from compose_specs.swarm.homes import Homes
 from compose_specs.swarm.host_paths import with_plain_paths
 from compose_specs.swarm.project import Facts, Planned, planned
 from compose_specs.swarm.shared import Read
-from stack_specs.convert import ServiceRequest
+from stack_specs.convert import ServiceRequest, StackRequests
 from stack_specs.errors import StackError
 from stack_specs.names import IMAGE
 from stack_specs.secrecy import secret_among
@@ -317,7 +320,7 @@ def _prepared(
     session: Session, project: Project, plan: Planned, existing: ExistingStack, options: DeployOptions
 ) -> PreparedStack:
     """Return the complete requests, with the file as the swarm stores it."""
-    requests, questions = plan.requests, ImageQuestions(session)
+    requests, questions = _for_daemon(session, plan.requests), ImageQuestions(session)
     # --pull always asks the registry again, also for an image that only nodes had.
     if options.resolve_image != "always":
         requests = keep_node_images(requests, existing)
@@ -335,6 +338,19 @@ def _prepared(
     for warning in dict.fromkeys(prepared.warnings):  # several services may have the same image
         session.warn(warning)
     return prepared._replace(typed=_typed(project, plan))
+
+
+def _for_daemon(session: Session, requests: StackRequests) -> StackRequests:
+    """Omit the label for anonymous volumes if the daemon would ignore it.
+
+    After its upgrade, the label would claim that running replicas have volumes of their own.
+    """
+    bodies = [copy.deepcopy(dict[str, Any](request.body)) for request in requests.services]
+    removed = [body["Labels"].pop(ANONYMOUS_VOLUMES, None) for body in bodies]
+    if not any(removed) or level_of(session.client) >= REPLICA_IDENTITY.level:
+        return requests
+    pairs = zip(requests.services, bodies, strict=True)
+    return replace(requests, services=tuple(replace(request, body=body) for request, body in pairs))
 
 
 def _recreating(prepared: PreparedStack, existing: ExistingStack, names: Collection[str]) -> PreparedStack:

@@ -5,6 +5,7 @@ So what a user sees is what the container really has, and some members that only
 missing.
 """
 
+import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
@@ -324,10 +325,12 @@ def _kind(container_id: str, mount: Json, source: str, options: Sequence[str]) -
         return {"Type": "tmpfs"}
     if mount.get("type") != "bind" or mount["destination"] == INIT:
         return None
-    volume = _VOLUME.fullmatch(source)
+    is_anonymous = f"/{container_id}/volumes/" in source  # it is in its container's directory
+    # An adopted volume has left a link there.
+    volume = _VOLUME.fullmatch(os.path.realpath(source) if is_anonymous else source)
     if volume:
         return {"Type": "volume", "Name": volume[1], "Driver": "local"}
-    if f"/{container_id}/volumes/" in source:  # an anonymous volume is in its container's folder
+    if is_anonymous:
         return {"Type": "volume", "Driver": "local"}
     # One of its own files, such as /etc/hosts.
     if f"/{container_id}/" in source:

@@ -138,6 +138,11 @@ class Creation:
         config = await self._config(await self._images.content(await self._find(image)))
         return look_up(asked, groups, passwd=config.passwd, group=config.group)
 
+    async def image_volumes(self, image: str) -> Sequence[str]:
+        """Return the paths that an image declares with VOLUME. Raises NoSuchImage."""
+        content = await self._images.content(await self._find(image))
+        return image_config(content.config).volumes
+
     async def _find(self, name: str) -> Image:
         """Return the image. Raises NoSuchImage."""
         image = await self._images.find(name)

@@ -17,6 +17,9 @@ from msgspec.structs import replace
 from cluster.aio.clock import Clock
 from cluster.aio.supervise import background, to_the_end
 from cluster.api.assignment import LogRange
+from cluster.api.replicas import anonymous_volume_name
+from cluster.api.specs import STACK_LABEL
+from cluster.api.volumes import STICKY
 from containerd_node.engine.attaching import Attaching
 from containerd_node.engine.bundle.apparmor import unload
 from containerd_node.engine.bundle.signals import signal_number, stop_number
@@ -59,7 +62,7 @@ from containerd_node.engine.shims import Shims
 from containerd_node.engine.states import Described, container_state, description
 from containerd_node.engine.tasks import KILLED, Stdio, Tasks
 from containerd_node.engine.transfer import Transfers
-from containerd_node.engine.volumes import NamedVolumes, Volumes
+from containerd_node.engine.volumes import ANONYMOUS, NamedVolumes, Volumes
 from engine.host_names import DnsSettings
 from engine.image_pulls import ImagePulls
 from engine.processes import process_of, wait_end
@@ -327,6 +330,25 @@ class ContainerdEngine:
         volume = self.named_volumes.find(name)
         return None if volume is None else volume.options
 
+    async def image_volumes(self, image: str) -> Sequence[str]:
+        return await self._creation.image_volumes(image)
+
+    async def adopt_volumes(self, container_id: str) -> Mapping[str, str]:
+        """Move the anonymous volumes out of the container's directory, into named volumes."""
+        container = await self._find(container_id)
+        described = None if container is None else description(container)
+        if container is None or container.spec is None or described is None:
+            return {}
+        service = described.labels.get("com.docker.swarm.service.name", described.name)
+        labels = {STACK_LABEL: described.labels.get(STACK_LABEL, ""), STICKY: "true"}
+        adopted = {}
+        for mount in msgspec.json.decode(container.spec.value).get("mounts") or ():
+            source, target = Path(mount.get("source", "")), mount["destination"]
+            if source.parent == self._runs.of(container_id) / ANONYMOUS:
+                adopted[target] = anonymous_volume_name(service, container_id[:12], target)
+                self.named_volumes.adopt(source, adopted[target], labels)
+        return adopted
+
     async def start(self, container_id: str) -> None:
         """Start a container, once its log is ready and its ports are published."""
         described = await self._describe(container_id)
@@ -371,8 +393,9 @@ class ContainerdEngine:
         if has_run:
             self.tell(container_id, "stop")
 
-    async def remove(self, container_id: str) -> None:
+    async def remove(self, container_id: str, *, keep_volumes: bool = False) -> None:
         """Remove a container with its logs and addresses."""
+        del keep_volumes  # `adopt_volumes` has moved them out of the container's directory
         await self._endings.remove(container_id)
         self._health.forget(container_id)
         self._refusals.pop(container_id, None)

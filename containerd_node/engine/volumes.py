@@ -119,6 +119,8 @@ _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+")
 """Docker's rule for names of volumes."""
 DATA, OPTIONS, LABELS = "_data", "options.json", "labels.json"
 """The contents of a named volume's folder."""
+ANONYMOUS = "volumes"
+"""The directory with a container's anonymous volumes, inside the container's own."""
 _USED = "mounted"
 """A folder in that of a container. It has an empty file for each volume that is mounted for the container."""
 
@@ -177,7 +179,7 @@ class Volumes:
         elif wanted.driver_options:
             raise EngineError(f"volume at {wanted.target}: one with options needs a name here")
         else:
-            folder = container / "volumes" / number
+            folder = container / ANONYMOUS / number
             folder.mkdir(parents=True, exist_ok=True, mode=0o755)
         return _below(folder, wanted) if wanted.subpath else folder
 
@@ -345,6 +347,22 @@ class NamedVolumes:
             options=options,
             created_at=(folder / DATA).stat().st_ctime_ns,
         )
+
+    def adopt(self, directory: Path, name: str, labels: Mapping[str, str]) -> None:
+        """Turn an anonymous volume into a named one, even while it is in use. Raises EngineError.
+
+        A bind mount follows the renamed directory, and a link keeps the path in the container's spec valid.
+        The call can be repeated after a crash.
+        """
+        try:
+            data = self.create(name, {}, labels).folder
+            if directory.is_symlink():
+                return
+            if directory.exists():
+                directory.rename(data)
+            directory.symlink_to(data)
+        except OSError as error:
+            raise EngineError(f"cannot move {directory} to volume {name}: {error.strerror}") from error
 
     def remove(self, volume: NamedVolume) -> None:
         """Remove a volume with its content, but not what is on another file system.

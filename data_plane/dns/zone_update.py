@@ -9,7 +9,7 @@ from cluster.api.ids import Id
 from data_plane.plan.shards import Shards, difference
 from data_plane.plan.zone import DnsClient, NetworkZone, ServiceNames, Zone
 
-PROTOCOL = 6
+PROTOCOL = 7
 T = TypeVar("T")
 
 

@@ -55,6 +55,7 @@ class _Networking(Value, frozen=True, kw_only=True):
 class _Body(Value, frozen=True, kw_only=True):
     """The body of requests that create a container or connect one to a network."""
 
+    hostname: str | None = None
     mac_address: str | None = None
     healthcheck: Mapping[str, Any] | None = None
     host_config: _HostConfig | None = None

@@ -25,12 +25,12 @@ from engine.docker.create import Json, create_body, endpoint_settings, later_net
 from engine.docker.events import EventStream, event_filters
 from engine.docker.folders import FIRST_VERSION, as_volumes, check_kept
 from engine.docker.health_checks import SYSTEMD, WRITTEN_WITHIN, HealthChecks
-from engine.docker.images import DockerImages
+from engine.docker.images import DockerImages, inspect_image
 from engine.docker.link import EngineLink, segment
 from engine.docker.logs import FramedLog, TerminalLog, log_query
 from engine.docker.podman import podman_body, refuse_missing, volumes
 from engine.docker.read_ahead import SHORTEST_ROTATION, read_ahead, rotates_within
-from engine.docker.states import engine_info, inspected, listed, speaks_for_shoal
+from engine.docker.states import anonymous_volumes, engine_info, inspected, listed, speaks_for_shoal
 from engine.image_pulls import ImagePulls
 from engine.processes import process_of, wait_end
 from worker.ports import (
@@ -208,6 +208,16 @@ class DockerEngine:
             raise
         return without_kept(shown.get("Options"))
 
+    async def image_volumes(self, image: str) -> Sequence[str]:
+        description = await inspect_image(self._link, image)
+        if description is None:
+            raise NoSuchImage(f"No such image: {image}")
+        return sorted((description.get("Config") or {}).get("Volumes") or ())
+
+    async def adopt_volumes(self, container_id: str) -> Mapping[str, str]:
+        """Return the generated names. Another container can mount these volumes as they are."""
+        return anonymous_volumes((await self._link.perform("GET", f"/containers/{container_id}/json")).json())
+
     async def start(self, container_id: str) -> None:
         """Start a container. Raises RemovedByOthers if another program has removed it."""
         try:
@@ -232,11 +242,12 @@ class DockerEngine:
             if error.status != 404:
                 raise
 
-    async def remove(self, container_id: str) -> None:
-        """Remove a container with its anonymous volumes."""
+    async def remove(self, container_id: str, *, keep_volumes: bool = False) -> None:
+        """Remove a container, by default with its anonymous volumes."""
         self._commands.forget(container_id)
+        query = {"force": "1", "v": "0" if keep_volumes else "1"}
         try:
-            await self._link.perform("DELETE", f"/containers/{container_id}", query={"force": "1", "v": "1"})
+            await self._link.perform("DELETE", f"/containers/{container_id}", query=query)
         except RefusedCall as error:
             if error.status != 404 and "already in progress" not in str(error):
                 raise

@@ -1,5 +1,6 @@
 """Translates the engine's description of containers and of itself into the values of the port. Pure."""
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any
@@ -19,6 +20,7 @@ _MACHINES = {"amd64": "x86_64", "arm64": "aarch64"}
 """Podman names architectures as images do, Docker as the kernel does."""
 _RETRIES = 3
 """Failed checks in a row that make a container unhealthy, if its check does not say."""
+_GENERATED_NAME = re.compile("[0-9a-f]{64}")
 _NEVER = "0001-01-01T00:00:00Z"
 
 
@@ -52,6 +54,15 @@ def inspected(answer: Answer) -> ContainerState:
         addresses=addresses,
         ports=tuple(published_ports(networks)),
     )
+
+
+def anonymous_volumes(answer: Answer) -> dict[str, str]:
+    """Return the volumes of an inspected container that the engine named, by mount target."""
+    return {
+        mount["Destination"]: mount["Name"]
+        for mount in answer.get("Mounts") or ()
+        if mount.get("Type") == "volume" and _GENERATED_NAME.fullmatch(mount.get("Name") or "")
+    }
 
 
 def _verdict(health: Answer, check: Answer) -> str:

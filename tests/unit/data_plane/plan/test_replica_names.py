@@ -1,0 +1,56 @@
+"""Hostnames and replica names resolve, and a project's service is reachable before it is healthy."""
+
+from cluster.api.endpoint import Backend, Peer, ServiceEndpoint, ServiceNetwork
+from data_plane.plan.service_part import NodeContext, OwnTask, service_part
+from data_plane.plan.zone import DnsClient, NetworkZone, Zone
+from tests.unit.data_plane.dns.test_dns_directory import addresses, decide
+
+ME = Peer(node_id="n1", number=1, addr="192.0.2.1")
+NODES = NodeContext(me=ME, peers={"n1": ME}, link_subnet="", unreachable=frozenset())
+
+
+def backend(number, *names, **flags):
+    return Backend(
+        task_id=f"t{number}", node_id="n1", addresses={"net": f"10.0.1.{number}"}, names=names, **flags
+    )
+
+
+def on_network(*backends, name="db", vip="10.0.1.100", own=()):
+    networks = (ServiceNetwork(network_id="net", vip=vip),)
+    endpoint = ServiceEndpoint(service_id=name, name=name, networks=networks, backends=backends)
+    return service_part(endpoint, NODES, own).on_networks["net"]
+
+
+def resolve(name, *services):
+    names = {str(number): service.dns_names for number, service in enumerate(services)}
+    network = NetworkZone(network_id="net", name="back", services=names)
+    zone = Zone(networks={"net": network}, callers=(DnsClient(addresses=("10.0.1.10",), networks=("net",)),))
+    return {int(address.rpartition(".")[2]) for address in addresses(decide(name, zone=zone))}
+
+
+def test_a_hostname_resolves_before_its_task_is_healthy():
+    service = on_network(backend(2, "db-1", "pool", started=True), backend(3, "db-2", "pool", started=True))
+    assert [resolve(name, service) for name in ("db-1", "db-2.back", "pool")] == [{2}, {3}, {2, 3}]
+
+
+def test_a_name_stays_with_the_old_task_while_its_successor_is_prepared_or_starting():
+    assert resolve("db-1", on_network(backend(2, "db-1", started=True), backend(3, "db-1"))) == {2}
+    old, new = backend(2, "db-1", started=True, ready=True), backend(3, "db-1", started=True)
+    assert resolve("db-1", on_network(old, new)) == {2}
+
+
+def test_a_hostname_never_takes_traffic_from_a_service():
+    assert resolve("db", on_network(backend(2, "db", ready=True))) == {100}
+    victim = on_network(backend(2, ready=True), vip="")
+    other = on_network(backend(3, "db", "tasks.db", ready=True), name="other")
+    assert resolve("db", victim, other) == resolve("tasks.db", victim, other) == {2}
+
+
+def test_a_fallback_gets_traffic_only_while_no_task_is_ready():
+    def targets(*backends, own=()):
+        return on_network(*backends, own=own).translations["10.0.1.100"].choice.ready
+
+    starting, healthy = backend(2, fallback=True), backend(3, ready=True)
+    assert targets(starting, backend(4)) == ("10.0.1.2",)
+    assert targets(starting, healthy) == ("10.0.1.3",)
+    assert targets(starting, own=(OwnTask(task_id="t2", withdrawn=True, address=""),)) == ()

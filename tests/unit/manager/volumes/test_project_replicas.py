@@ -1,0 +1,304 @@
+"""A replica of a project keeps its hostname and its anonymous volumes when its container is replaced."""
+
+import hashlib
+
+import pytest
+from msgspec.structs import replace
+
+from cluster.api.changes import Put, Remove, TaskChange
+from cluster.api.extensions import Extensions, Readiness
+from cluster.api.features import LEVEL
+from cluster.api.objects import Stack
+from cluster.api.replicas import ANONYMOUS_VOLUMES, RUN_OF, anonymous_volume_name, default_hostname
+from cluster.api.reports import ContainerStatus, TaskStatus
+from cluster.api.specs import (
+    STACK_LABEL,
+    ContainerSpec,
+    GlobalMode,
+    Mount,
+    NetworkAttachmentConfig,
+    ReplicatedMode,
+    ServiceMode,
+    ServiceSpec,
+    StackSpec,
+    TaskSpec,
+    UpdateConfig,
+    VolumeOptions,
+)
+from cluster.api.states import Kind, NodeState, TaskState, UpdateState
+from cluster.api.volumes import STICKY
+from manager.dispatcher.assign import assigned_task
+from manager.dispatcher.service_endpoints import endpoint_of
+from manager.store.replicas import adopt_hostnames
+from manager.store.volumes import VolumeUsers
+from manager.volumes.listing import volumes
+from tests.unit.manager.orchestrator.conftest import runs
+from tests.unit.manager.volumes.volume_world import VolumeWorld
+from tests.unit.worker.worker_values import HOST
+from worker.anonymous_volumes import with_image_volumes
+from worker.plan import container_plan
+from worker.ports import SandboxPlan
+
+IMAGES = {"postgres": ["/data/"], "postgres:2": ["/data"], "plain": []}
+
+
+def db(image="postgres", replicas=1, *, labels=None, network="", mounts=(), hostname="", **fields):
+    container = ContainerSpec(image=image, mounts=mounts, hostname=hostname)
+    networks = (NetworkAttachmentConfig(target=network),) if network else ()
+    return ServiceSpec(
+        name="shop_db",
+        labels={STACK_LABEL: "shop", **(labels or {})},
+        task_template=TaskSpec(container_spec=container, networks=networks),
+        **{"mode": ServiceMode(replicated=ReplicatedMode(replicas=replicas)), **fields},
+    )
+
+
+def volume(source):
+    options = VolumeOptions(labels={STICKY: "true"})
+    return (Mount(type="volume", source=source, target="/data", volume_options=options),)
+
+
+DECLARED = {"mounts": volume("shop_db_data"), "labels": {ANONYMOUS_VOLUMES: '["/data"]'}}
+
+
+class Project(VolumeWorld):
+    """Nodes plan each container with the worker's own code. `containers` has hostname and volume by task."""
+
+    def __init__(self, *, is_project=True, level=LEVEL):
+        super().__init__()
+        self.containers = {}
+        self.set_level(level)
+        self.do(Put(object=Stack(id="shop", spec=StackSpec(is_project=is_project))))
+
+    def set_level(self, level):
+        self.do(Put(object=replace(self.now.cluster, feature_level=level), base=self.now.cluster.version))
+
+    def work(self):
+        changes = []
+        for task in self.now.tasks.values():
+            is_up = task.node_id and self.now.nodes[task.node_id].status.state is NodeState.READY
+            state = (
+                self.script(task) if is_up and TaskState.ASSIGNED <= task.state <= TaskState.RUNNING else None
+            )
+            if state is not None and state > task.state:
+                status = task.status if task.status.container else self.create_container(task)
+                changes.append(TaskChange(id=task.id, status=replace(status, state=state)))
+        if changes:
+            self.do(*changes)
+        return bool(changes)
+
+    def create_container(self, task):
+        assigned = assigned_task(self.now, task, before=None, version=1)
+        plan, anonymous = container_plan(assigned, HOST, SandboxPlan(), ()), {}
+        if assigned.in_project and self.now.feature_level == LEVEL:
+            plan, anonymous = with_image_volumes(plan, assigned, IMAGES[plan.spec.image])
+        container_id = hashlib.sha256(task.id.encode()).hexdigest()
+        source = next((mount.source for mount in plan.spec.mounts), f"generated-{task.id}")
+        self.containers[task.id] = (plan.hostname or container_id[:12], task.node_id, source)
+        return TaskStatus(container=ContainerStatus(container_id=container_id), anonymous_volumes=anonymous)
+
+    def keep(self):
+        if changes := adopt_hostnames(self.now):
+            self.do(*changes)
+        return super().keep()
+
+    def replicas(self, service_id="s1"):
+        """Return (hostname, node, volume) of each running replica."""
+        self.wait(10, step=5)
+        return [self.containers[task.id] for task in self.running(service_id)]
+
+    def crash(self):
+        for task in self.running():
+            self.do(TaskChange(id=task.id, status=replace(task.status, state=TaskState.FAILED)))
+
+    def upgrade(self):
+        """Raise the level, and let each node report the volume that the engine generated."""
+        self.set_level(LEVEL)
+        for task in self.tasks():
+            adopted = {"/data": self.containers[task.id][2]}
+            self.do(TaskChange(id=task.id, status=replace(task.status, anonymous_volumes=adopted)))
+            self.keep()
+
+
+def check_survival(world, expected):
+    world.crash()
+    assert world.replicas() == expected
+    world.update(replace(world.now.services["s1"].spec, task_template=db("postgres:2").task_template))
+    assert world.replicas() == expected
+    world.scale(0)
+    assert not world.replicas()
+    assert not world.tasks()
+    # An empty node would be the scheduler's first choice.
+    world.add_node("n0")
+    world.scale(len(expected))
+    assert world.replicas() == expected
+
+
+def test_each_replica_keeps_its_own_hostname_and_volume_even_after_down():
+    world = Project()
+    world.create(db(replicas=3))
+    first = world.replicas()
+    assert [(host, name) for host, _, name in first] == [
+        (f"shop-db-{n}", f"shop_db.{n}_data") for n in (1, 2, 3)
+    ]
+    assert len({node for _, node, _ in first}) == 3
+    check_survival(world, first)
+    world.remove()
+    world.do(Remove(kind=Kind.STACK, id="shop"))
+    world.settle()
+    world.do(Put(object=Stack(id="shop", spec=StackSpec(is_project=True))))
+    world.create(db(replicas=3), "s2")
+    assert world.replicas("s2") == first
+
+
+def test_an_upgrade_adopts_the_hostname_and_volume_of_the_running_container_not_of_its_history():
+    world = Project(level=LEVEL - 1)
+    world.create(db(replicas=2))
+    earlier = world.replicas()
+    world.crash()
+    running = world.replicas()
+    assert running != earlier
+    world.upgrade()
+    assert world.replicas() == running
+    assert set(world.now.volumes) == {name for _, _, name in running}
+    check_survival(world, running)
+
+
+def test_a_successor_inherits_before_the_volume_has_a_record():
+    world = Project()
+    world.keep = lambda: False
+    world.create(db())
+    first = world.replicas()
+    world.add_node("n0")
+    world.crash()
+    assert world.replicas() == first
+
+
+def test_a_replica_waits_for_the_node_with_its_data():
+    world = Project()
+    world.create(db())
+    ((_, node, name),) = world.replicas()
+    assert [task.slot for task in VolumeUsers(world.now).of(name)] == [1]
+    assert [(one.name, len(one.tasks)) for one in volumes(world.now)] == [(name, 1)]
+    world.change_node(node, state=NodeState.DOWN)
+    world.wait(60, step=10)
+    assert {task.node_id for task in world.tasks()} == {node, ""}
+
+
+def test_a_wrong_image_in_between_loses_nothing():
+    world = Project(level=LEVEL - 1)
+    world.create(db())
+    first = world.replicas()
+    world.upgrade()
+    world.update(db("plain"))
+    assert world.replicas()[0][2] != first[0][2]
+    world.update(db())
+    assert world.replicas() == first
+
+
+def test_declaring_the_path_keeps_the_data_and_a_named_volume_replaces_it():
+    world = Project()
+    world.create(db())
+    first = world.replicas()
+    world.update(db(**DECLARED))
+    assert world.replicas() == first
+    world.update(db(mounts=volume("shop_named")))
+    assert world.replicas()[0][2] == "shop_named"
+
+
+def test_a_declared_anonymous_volume_exists_once_for_each_replica():
+    world = Project()
+    world.create(db("plain", mounts=DECLARED["mounts"]))
+    world.settle()
+    (before,) = world.running()
+    world.update(db("plain", 2, **DECLARED))
+    assert [name for _, _, name in world.replicas()] == ["shop_db_data", "shop_db.2_data"]
+    assert world.running()[0].id == before.id
+
+
+def test_a_global_service_has_a_hostname_and_a_volume_on_each_node():
+    world = Project()
+    world.create(db(mode=ServiceMode(global_=GlobalMode())))
+    expected = [(f"shop-db-{node}", node, f"shop_db.{node}_data") for node in ("n1", "n2", "n3")]
+    assert world.replicas() == expected
+    world.crash()
+    assert world.replicas() == expected
+
+
+@pytest.mark.parametrize(("is_project", "labels"), [(False, {}), (True, {RUN_OF: "db"})])
+def test_stacks_and_one_off_containers_start_fresh(is_project, labels):
+    world = Project(is_project=is_project)
+    world.create(db(labels=labels))
+    ((hostname, _, name),) = world.replicas()
+    world.crash()
+    assert {hostname, name}.isdisjoint(world.replicas()[0])
+
+
+def test_a_container_in_the_network_of_the_host_keeps_the_hostname_of_the_host():
+    world = Project()
+    world.create(db(network="host"))
+    world.orchestrate()
+    assert [task.hostname for task in world.tasks()] == [""]
+
+
+def test_names_are_valid_and_distinct():
+    assert default_hostname("my_shop", "my_shop_Web_app", "2") == "my-shop-web-app-2"
+    long = {default_hostname("p" * 40, "s" * 40, replica) for replica in ("1", "2")}
+    assert [len(name) for name in long] == [63, 63]
+    paths = ("/a/b", "/a-b", "/a b", "/a_b")
+    assert len({anonymous_volume_name("shop_db", "1", path) for path in paths}) == len(paths)
+
+
+# -- DNS names and traffic -------------------------------------------------------------------------------------
+def backends(spec, *, is_project=True, state=TaskState.RUNNING, **fields):
+    world = Project(is_project=is_project)
+    world.script = lambda task: state
+    world.network()
+    world.create(spec, **fields)
+    world.settle()
+    return endpoint_of(world.now, "s1").backends
+
+
+@pytest.mark.parametrize(
+    ("is_project", "hostname", "expected"),
+    [
+        (False, "", ()),
+        (False, "DB-{{.Task.Slot}}", ("db-2",)),
+        (False, "{{.Service.Name}}.{{.Node.Hostname}}", ("shop_db.n2",)),
+        (True, "", ("shop-db-2",)),
+        (True, "db.example.org", ("shop-db-2", "db.example.org")),
+    ],
+)
+def test_a_backend_has_its_hostname_and_its_compose_name(is_project, hostname, expected):
+    assert (
+        backends(db(replicas=2, network="net1", hostname=hostname), is_project=is_project)[1].names
+        == expected
+    )
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({}, True),
+        ({"is_project": False}, False),
+        ({"state": TaskState.READY}, False),
+        ({"extensions": Extensions(readiness=Readiness(test=("TCP", "80")))}, False),
+    ],
+)
+def test_only_a_started_replica_without_a_readiness_check_is_a_fallback(options, expected):
+    (backend,) = backends(db(network="net1"), **{"state": TaskState.STARTING, **options})
+    assert (backend.ready, backend.fallback) == (False, expected)
+
+
+def test_an_update_fails_if_its_new_task_keeps_running_unhealthy():
+    world = Project()
+    world.create(db("plain", 2))
+    world.settle()
+    world.script = lambda task: TaskState.STARTING if runs(task) is TaskState.RUNNING else runs(task)
+    world.update(db("postgres", 2, update_config=UpdateConfig(parallelism=1)))
+    world.settle()
+    (new,) = (task for task in world.wanted() if task.state is TaskState.STARTING)
+    world.report(new.id, TaskState.RUNNING, ready=False, err="unhealthy container: no curl")
+    world.settle()
+    assert world.now.services["s1"].update_status.state is UpdateState.PAUSED
+    assert world.images() == ["plain", "postgres"]
