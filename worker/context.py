@@ -13,6 +13,7 @@ from cluster.api.endpoint import OverlayNetwork
 from worker.companions import MainTask
 from worker.dependencies import Dependencies
 from worker.error_texts import Failures
+from worker.fencing import Fencing, Watchdog
 from worker.images import TaskImages
 from worker.journal import Journal
 from worker.kept_logs import KeptLogs
@@ -37,6 +38,7 @@ class WorkerPorts(Struct, frozen=True, kw_only=True):
     standstills: Standstills
     start_gate: StartGate = field(default_factory=StartGate)
     kept_logs: KeptLogs | None = None
+    watchdog: Watchdog | None = None
     found_host_volume: Callable[[], None] = lambda: None
     """Called when a container has a volume that leads to the host, so that the managers hear of it at once.
 
@@ -47,6 +49,7 @@ class RunnerContext(WorkerPorts, frozen=True, kw_only=True):
     """Given to each runner. The functions return facts that change while the runner works."""
 
     host: HostFacts
+    fencing: Fencing
     creates: asyncio.Semaphore
     """Limits how many containers are created at the same time.
 

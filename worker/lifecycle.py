@@ -13,6 +13,7 @@ because `advance` raises an error if one would.
 
 from cluster.api.assignment import AssignedTask
 from cluster.api.ends import CUT_OFF, HOST_STOPS, MAIN_ENDED
+from cluster.api.fencing import STOP
 from cluster.api.states import TaskState
 from cluster.api.values import Value
 from worker.actions import (
@@ -57,8 +58,6 @@ KILLED = 137
 """The exit code of a process that was ended by SIGKILL."""
 _LOST_WITH_HOST = (255, -1, KILLED)
 """The exit codes that engines record for a container that they find dead after a power cut."""
-STOP = "stop"
-"""The value of `on_disconnect` for services whose tasks must not run where no manager can see them."""
 
 
 class Observations(Value, frozen=True, kw_only=True):
@@ -76,6 +75,8 @@ class Observations(Value, frozen=True, kw_only=True):
     """
     cut_off: bool = False
     """True if this node has had no manager for so long that other nodes may run its tasks."""
+    lease_expired: bool = False
+    """True if the watchdog has killed the task (see `worker.fencing`)."""
     host_stops: bool = False
     """True if the host is shutting down, and the task must end before the engine does."""
     host_restarted: bool = False
@@ -188,6 +189,8 @@ def _run(
     """Start the container, connect it, and notice its end."""
     if facts.host_restarted and _ended_with_host(task, container, facts):
         return Report(state=TaskState.FAILED, message=known.status.message, err=HOST_STOPS)
+    if facts.lease_expired and _was_killed(task, container, facts):
+        return Report(state=TaskState.FAILED, message=known.status.message, err=CUT_OFF, exit_code=KILLED)
     # The engine has not reported this end yet, so what it shows of the container does not count.
     if facts.exit_unknown:
         return _exit_unknown(task, known, facts)
@@ -245,6 +248,13 @@ def _ended_with_host(task: AssignedTask, container: ContainerState | None, facts
     if container is None:
         return True
     return not container.running and not container.created_only and container.exit_code in _LOST_WITH_HOST
+
+
+def _was_killed(task: AssignedTask, container: ContainerState | None, facts: Observations) -> bool:
+    """True if the process ended by SIGKILL, or if its exit code is unknown and irrelevant."""
+    if facts.exit_unknown:
+        return facts.engine_silent and not _code_decides(task)
+    return container is not None and not container.running and container.exit_code == KILLED
 
 
 def _exit_unknown(task: AssignedTask, known: TaskRecord, facts: Observations) -> Action:

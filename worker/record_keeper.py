@@ -74,6 +74,12 @@ class RecordKeeper:
         self.save(self.known.advance(status))
         self._context.reporter.report(self.task.id, status)
 
+    def report_fence_timeout(self, timeout: int) -> None:
+        """Report how soon this node kills the task without the leader; 0 for never."""
+        self.save(self.known.advance(replace(self.known.status, fence_timeout=timeout)))
+        if not self.unassigned:
+            self._context.reporter.report(self.task.id, self.known.status)
+
     def end(self, state: TaskState, err: str, *, refused: bool = False) -> None:
         """Report that the task has ended."""
         self.report(Report(state=state, message=self.known.status.message, err=err, refused=refused))

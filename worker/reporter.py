@@ -36,6 +36,8 @@ class Outbox:
         self._unsent: dict[Id, TaskStatus] = {}
         self._in_flight: dict[Id, tuple[int, TaskStatus]] = {}
         self._sequence = 0
+        self.is_probe_due = False
+        """True if the next message is sent even without states."""
 
     def put(self, task_id: Id, status: TaskStatus) -> None:
         """Send this state, instead of an earlier one of the task."""
@@ -50,8 +52,9 @@ class Outbox:
 
     def next_message(self) -> Statuses | None:
         """Return a message with the oldest states, or None if there is nothing to send."""
-        if not self._unsent:
+        if not self._unsent and not self.is_probe_due:
             return None
+        self.is_probe_due = False
         self._sequence += 1
         statuses = []
         for task_id in list(self._unsent)[:BATCH]:
@@ -95,10 +98,19 @@ class Reporter:
         self._clock = clock
         self._outbox = Outbox()
         self._changes = Latest(0)
+        self._sent_at: dict[int, float] = {}
+        """When each unconfirmed message of this session was sent."""
+        self.confirmed_at = float("-inf")
+        """When the newest confirmed message was sent, on the monotonic clock."""
 
     def report(self, task_id: Id, status: TaskStatus) -> None:
         """Report this state of a task."""
         self._outbox.put(task_id, status)
+        self._wake()
+
+    def probe(self) -> None:
+        """Send a message even if there is nothing to report, so that `confirmed_at` advances."""
+        self._outbox.is_probe_due = True
         self._wake()
 
     def forget(self, task_id: Id) -> None:
@@ -108,6 +120,8 @@ class Reporter:
     def taken(self, sequence: int) -> None:
         """Note that the manager has stored all messages up to this number."""
         self._outbox.taken(sequence)
+        self.confirmed_at = self._sent_at.get(sequence, self.confirmed_at)
+        self._sent_at = {number: at for number, at in self._sent_at.items() if number > sequence}
 
     @property
     def pending(self) -> Mapping[Id, TaskStatus]:
@@ -120,10 +134,12 @@ class Reporter:
         Unconfirmed states of earlier sessions come first.
         """
         self._outbox.send_again()
+        self._sent_at = {}
         while True:
             # Noted before sending, so that a state that arrives meanwhile is not missed.
             seen = self._changes.revision
             while message := self._outbox.next_message():
+                self._sent_at[message.sequence] = self._clock.monotonic()
                 yield message
                 await self._clock.sleep(GATHER)
             await self._wait_more(seen)

@@ -63,6 +63,8 @@ It may have removed the task's container, image or network.
 """
 PERSISTENT_AFTER = 10
 """Consecutive failures of an operation after which it is logged as an error, and so reported as a problem."""
+LEASE_POLL = 0.05
+"""Seconds between two attempts to get a lease for a start."""
 DRAIN_POLL = 0.1
 """Seconds between two counts of open connections."""
 _log = logging.getLogger(__name__)
@@ -77,6 +79,7 @@ class Runner:
     def __init__(self, task: AssignedTask, known: TaskRecord, context: RunnerContext) -> None:
         self._record = RecordKeeper(task, known, context)
         self._context = context
+        context.fencing.track(self._record)
         self._sandbox: SandboxPlan | None = None
         """The task's networks. None until this daemon has prepared them."""
         is_other_boot = known.process is not None and context.host.boot_id not in ("", known.process.boot)
@@ -284,6 +287,7 @@ class Runner:
             missing=self._context.dependencies.missing(self.task),
             heard_manager=self._context.heard_manager(),
             cut_off=self._context.cut_off(),
+            lease_expired=self._context.fencing.has_expired(self.task.id),
             host_stops=self._context.host_stops(self.task),
             host_restarted=self._host_restarted and not self._attached_pid,
             attached_pid=self._attached_pid,
@@ -503,6 +507,11 @@ class Runner:
         async with context.starts:
             # The task may have waited long for its turn.
             if self._unwanted or context.host_stops(self.task):
+                return
+            if not context.fencing.acquire(self._record):
+                if context.fencing.error:
+                    self._record.end(TaskState.FAILED, context.fencing.error, refused=True)
+                await context.clock.sleep(LEASE_POLL)
                 return
             self._record.save(replace(self.known, start_asked=True))
             try:

@@ -155,5 +155,6 @@ def status_of(report: Report, known: TaskRecord, container: ContainerState | Non
         files_version=known.status.files_version,
         files_error=known.status.files_error,
         notice=known.status.notice,
+        fence_timeout=known.status.fence_timeout,
         new_volumes=known.status.new_volumes,
     )

@@ -27,6 +27,7 @@ from worker.assignments import AssignmentSet, applied
 from worker.companions import MainState, MainTask
 from worker.context import RunnerContext, WorkerPorts
 from worker.engine_watch import EngineWatch
+from worker.fencing import Fencing
 from worker.lifecycle import grace_of, is_exclusive, lacks_files
 from worker.plan import HostFacts, UnusableTask
 from worker.ports import (
@@ -94,9 +95,11 @@ class Worker:
         self._engine = EngineWatch(
             ports.engine, ports.clock, ports.rng, subscribed=self._look_again, happened=self._pass_on
         )
+        self.fencing = Fencing(ports.watchdog, ports.reporter, ports.clock)
         self._context = RunnerContext(
             **asdict(ports),
             host=host,
+            fencing=self.fencing,
             creates=asyncio.Semaphore(max(4, 2 * cores)),
             starts=asyncio.Semaphore(max(8, 4 * cores)),
             settled=self._settled,
@@ -186,6 +189,8 @@ class Worker:
         # Failed attempts repeat this, and must not restart the time without a leader.
         if leader is not self._leader_in_reach.value:
             self._leader_in_reach.set(leader)
+            if leader:
+                self.fencing.report_again()
 
     def container_of(self, task_id: Id) -> str | None:
         """Return the container of a task, whether it runs or has ended. None if there is none."""
@@ -276,6 +281,7 @@ class Worker:
             group.create_task(self._ports.journal.run(), name="journal")
             group.create_task(self._sweep(), name="sweep")
             group.create_task(self._watch_reach(), name="reach")
+            group.create_task(self.fencing.run(), name="fencing")
             self._resume_watched()
             await self._engine.run()
 
@@ -433,6 +439,8 @@ class Worker:
                 self._undone.remove(task_id)
                 runner.end_undone()
 
+        if self._adopted:
+            self.fencing.assignments_applied()
         # Before the first complete message, a task that is not named may still be assigned.
         if self._assigned.synced:
             self._end_unassigned()
@@ -498,6 +506,7 @@ class Worker:
                 _log.exception("the runner of task %s failed; starting it again", runner.task.name)
                 await self._ports.clock.sleep(backoff.next())
         self._runners.pop(runner.task.id, None)
+        self.fencing.untrack(runner.task.id)
         self._publish_kept()
         self._changes.set(self._changes.value + 1)
 

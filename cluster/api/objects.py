@@ -17,6 +17,7 @@ from cluster.api.data_versions import DataVersions
 from cluster.api.endpoint import DataKey, NetworkAttachment
 from cluster.api.ends import BY_NODE, START_FAILED, UNHEALTHY
 from cluster.api.extensions import Device, DeviceRequest, Extensions
+from cluster.api.fencing import NodeOutage
 from cluster.api.ids import Id
 from cluster.api.image_updates import ImageUpdates
 from cluster.api.notices import Notices
@@ -79,6 +80,8 @@ class NodeStatus(Value, frozen=True, kw_only=True):
     """The length of an announced restart in ns; 0 once the node is back. Each leader counts from when it
     began to wait.
     """
+    outage: NodeOutage | None = None
+    """Set while the node is down, if it is the primary node of a replicated volume."""
 
 
 class RaftMember(Value, frozen=True, kw_only=True):

@@ -104,6 +104,10 @@ class TaskStatus(Value, frozen=True, kw_only=True):
 
     An older manager drops it.
     """
+    fence_timeout: int = 0
+    """Shoal's own: the nanoseconds without the leader after which the node kills the task; 0 if it does not
+    (see `cluster.api.fencing`). An older manager drops it, and every session reports it again.
+    """
     new_volumes: tuple[str, ...] = ()
     """Shoal's own: names of volumes that were created for this task. An older manager drops them."""
     anonymous_volumes: Mapping[str, str] = {}

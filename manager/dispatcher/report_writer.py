@@ -63,8 +63,8 @@ class ReportWriter:
                 session.confirm(sequence)
             await self._came.wait_change(revision)
             await self._pressing.wait_change_within(self._clock.limit(WORDS), pressing)
-            # Reports that come during the pause are written together.
-            if pause := self._budget.spend(at=self._clock.monotonic()):
+            # Reports that come during the pause are written together. A probe has none, and is free.
+            if self._reports and (pause := self._budget.spend(at=self._clock.monotonic())):
                 await self._clock.sleep(pause)
 
     async def _write(self, count: int) -> None:

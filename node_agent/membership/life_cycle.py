@@ -332,7 +332,7 @@ class LifeCycle:
         The node stays a member, and its tasks keep running.
         """
         if self.node is not None:
-            await self.node.announce_stop(host_stops=False)
+            await self.node.announce_stop(host_stops=False, needs_key=not self.state.keys.is_locked_with(""))
 
     async def stop_with_host(self) -> None:
         """End the tasks of this node, as the host is about to stop."""

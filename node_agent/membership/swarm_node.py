@@ -60,6 +60,8 @@ AWAY_MS = 60_000
 A restart took 41 s on a host where 35 processes waited for each processor. Its containers run meanwhile, so
 patience costs little. Hosts that shut down do not use it (`GONE_MS`).
 """
+LOCKED_AWAY_MS = 300_000
+"""The same for a manager that an operator has to unlock."""
 TELL_WITHIN = 4.0
 """Seconds in which a node that stops or leaves tries to tell the managers."""
 ANNOUNCE_WITHIN = 8.0
@@ -410,18 +412,21 @@ class SwarmNode:
         if worker is not None:
             await worker.end_with_host(lambda _: True)
 
-    async def announce_stop(self, *, host_stops: bool) -> None:
+    async def announce_stop(self, *, host_stops: bool, needs_key: bool = False) -> None:
         """Prepare for the stop of the daemon, or of the host.
 
         Another manager takes the lead first, as the leader has to know of the absence. Unless the host stops,
-        this node does not count as lost then.
+        this node does not count as lost then. `needs_key`: the next daemon waits for the unlock key.
         """
+        away_ms = GONE_MS if host_stops else LOCKED_AWAY_MS if needs_key else AWAY_MS
         try:
             async with asyncio.timeout(TELL_WITHIN):
                 await self._hand_over()
             async with asyncio.timeout(ANNOUNCE_WITHIN):
                 if self.worker_side is not None:
-                    await self.worker_side.session.announce_away(GONE_MS if host_stops else AWAY_MS)
+                    until = self._parts.clock.monotonic() + away_ms / 1000
+                    await self.worker_side.session.announce_away(away_ms)
+                    self.worker_side.worker.fencing.extend(until=until)
         except (TimeoutError, ShoalError) as late:
             log.warning(
                 "could not tell the managers that this node only restarts: %s",

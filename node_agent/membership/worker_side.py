@@ -25,6 +25,7 @@ from engine.processes import read_boot_id
 from node_agent import machine
 from node_agent.addresses import split_port
 from node_agent.console_server import open_console
+from node_agent.fencing.client import WatchdogClient
 from node_agent.inventory import Inventory
 from node_agent.manager_link import (
     ask_leader,
@@ -250,6 +251,7 @@ def _worker(
         standstills=parts.standstills,
         start_gate=parts.start_gate,
         kept_logs=kept_logs,
+        watchdog=WatchdogClient(parts.runtime / "fencing", parts.clock),
         found_host_volume=parts.inventory.look_soon,
     )
     return Worker(host, ports, cores=os.cpu_count() or 1)

@@ -32,6 +32,7 @@ class Stage:
     ) -> None:
         self.folder = folder
         self.host = HOST
+        self.watchdog = None
         self.clock = ManualClock()
         self.standstills = Standstills(self.clock)
         self.engine = MemoryEngine(self.clock, images=["app"], behave=behave)
@@ -81,6 +82,7 @@ class Daemon:
             rng=Random(1),
             standstills=stage.standstills,
             kept_logs=kept_logs,
+            watchdog=stage.watchdog,
         )
         self.worker = Worker(stage.host, ports, cores=2)
 

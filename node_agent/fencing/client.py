@@ -1,0 +1,63 @@
+"""The daemon's side of the fencing watchdog: writes the lease file, and keeps the process running."""
+
+import fcntl
+import json
+import logging
+import sys
+from pathlib import Path
+
+from cluster.aio.clock import Clock
+from cluster.aio.detached_process import DetachedProcess
+from node_agent.fencing import process
+from worker.fencing import Leases
+
+log = logging.getLogger(__name__)
+
+
+class WatchdogClient:
+    """Implements `worker.fencing.Watchdog`."""
+
+    def __init__(self, directory: Path, clock: Clock) -> None:
+        self._path = directory / "leases.json"
+        self._clock = clock
+        self._process = DetachedProcess()
+        self._is_starting = False
+
+    def read(self) -> Leases | None:
+        stored = process.read_leases(self._path)
+        return None if stored is None else Leases(*stored)
+
+    def enforce(self, leases: Leases) -> bool:
+        try:
+            self._write(leases)
+        finally:
+            # The daemon kills too, so that fencing survives the failure of either process.
+            for container_id in process.kill_containers(process.expired(*leases, self._clock.monotonic())):
+                log.warning("killed container %.12s: the leader did not respond in time", container_id)
+        has_exited = self._process.reap()
+        if not leases.timeouts or self._is_running():
+            self._is_starting = False
+            return True
+        output = self._path.with_suffix(".log")
+        if has_exited and self._is_starting:
+            self._is_starting = False
+            raise OSError(f"the process exited at once. See {output}")
+        if not self._process.is_child:
+            self._process.start((sys.executable, "-IS", process.__file__, str(self._path)), log=output)
+            self._is_starting = True
+        return False
+
+    def _write(self, leases: Leases) -> None:
+        self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        staged = self._path.with_suffix(".new")
+        staged.write_text(json.dumps(leases._asdict()))
+        staged.replace(self._path)
+
+    def _is_running(self) -> bool:
+        """True if a watchdog holds the lock. It may be the child of an earlier daemon."""
+        with self._path.with_suffix(".lock").open("w") as lock:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return True
+        return False

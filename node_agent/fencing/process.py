@@ -1,0 +1,76 @@
+"""The fencing watchdog: kills containers whose lease has expired (see `worker.fencing`).
+
+    python -IS process.py LEASE_FILE
+
+It needs only the kernel, so it works while the daemon and the engine hang or are dead. It finds a container's
+processes by their cgroup, which includes those of `exec` and of a start that the engine never reported. It
+uses only the standard library, to stay small and to survive an upgrade, and exits when no lease is left.
+
+The lease file is JSON: `contact` in seconds on the monotonic clock, and `timeouts` in nanoseconds by
+container ID. A watchdog of an older version may be reading it, so fields can only be added.
+"""
+
+import fcntl
+import json
+import os
+import re
+import signal
+import sys
+import time
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+POLL = 0.5
+_CONTAINER_ID = re.compile(r"(?<!conmon-)\b[0-9a-f]{64}\b")
+"""A container's ID in the path of a cgroup. Podman's monitor has a cgroup with the same ID."""
+
+
+def read_leases(path: Path) -> tuple[float, dict[str, int]] | None:
+    """Return the last contact and the timeouts; None if the file is missing or damaged."""
+    try:
+        leases = json.loads(path.read_bytes())
+        return float(leases["contact"]), {name: int(ns) for name, ns in leases["timeouts"].items()}
+    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+        return None
+
+
+def expired(contact: float, timeouts: Mapping[str, int], now: float) -> set[str]:
+    return {container_id for container_id, timeout in timeouts.items() if now >= contact + timeout / 1e9}
+
+
+def kill_containers(container_ids: Collection[str]) -> set[str]:
+    """Send SIGKILL to all processes of these containers. Return the containers that had any."""
+    killed: set[str] = set()
+    for pid in filter(str.isdecimal, os.listdir("/proc") if container_ids else ()):
+        with suppress(OSError):  # the process has exited
+            cgroups = Path(f"/proc/{pid}/cgroup").read_text(errors="replace")
+            if found := container_ids_in(cgroups).intersection(container_ids):
+                os.kill(int(pid), signal.SIGKILL)
+                killed |= found
+    return killed
+
+
+def container_ids_in(cgroups: str) -> set[str]:
+    return set(_CONTAINER_ID.findall(cgroups))
+
+
+def watch(path: Path) -> None:
+    """Enforce the leases until there are none."""
+    leases: tuple[float, dict[str, int]] = (0.0, {})
+    while True:
+        # Removing the file does not cancel a lease.
+        stored = read_leases(path)
+        contact, timeouts = leases = stored or leases
+        overdue = expired(contact, timeouts, time.monotonic())
+        killed = kill_containers(overdue)
+        if not timeouts or (stored is None and not killed and overdue == timeouts.keys()):
+            return
+        time.sleep(POLL)
+
+
+if __name__ == "__main__":
+    lease_file = Path(sys.argv[1])
+    with lease_file.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # The daemon tests this lock to see whether a watchdog runs.
+        watch(lease_file)
