@@ -20,8 +20,10 @@ from cluster.api.ids import Id
 from cluster.api.states import Role
 from cluster.rpc.identity import facts
 from manager.manager import Manager
+from node_agent.membership.rebuild import rebuild_identity
 from node_agent.membership.swarm_node import EndReason, Enrollment, SwarmNode
 from node_agent.membership.tries import Tries
+from node_agent.state.damage import DamagedFile
 from node_agent.state.folder import StateFolder
 from node_agent.state.key_files import SwarmLocked
 
@@ -78,6 +80,7 @@ class LifeCycle:
         self.ended = asyncio.Event()
         """Set while nothing runs. Only then may an operation change the log or the keys in the folder."""
         self.ended.set()
+        state.keys.check_lock()
         if state.keys.is_locked:
             log.warning(
                 "this manager is locked and does not take part in the swarm; unlock it: docker swarm unlock"
@@ -86,8 +89,15 @@ class LifeCycle:
             self._resume()
 
     def _resume(self) -> None:
-        """Become what the state folder says."""
-        loaded = self.state.load()
+        """Become what the state folder says. Raises DamagedFile."""
+        try:
+            loaded = self.state.load()
+        except DamagedFile as damage:
+            loaded = rebuild_identity(self.state.swarm, self.state.keys, now=self._clock.wall())
+            if loaded is None:
+                raise
+            self.state.replace_identity(*loaded)
+            log.warning("%s. Rebuilt it from this manager's Raft log", damage.summary)
         if loaded is None:
             return
         node, identity = loaded
@@ -110,7 +120,12 @@ class LifeCycle:
     def unlock(self, key: str) -> None:
         """Start what waited for the unlock key. Raises WrongUnlockKey."""
         self.state.keys.unlock(key)
-        self._resume()
+        try:
+            self._resume()
+        except DamagedFile:
+            # Stay locked, or the node would count as outside any swarm.
+            self.state.keys.forget()
+            raise
 
     async def forget(self, cluster_id: Id) -> None:
         """Remove everything of the swarm from this machine."""

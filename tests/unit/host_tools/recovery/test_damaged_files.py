@@ -1,0 +1,117 @@
+"""Whatever file of the state directory is damaged, the node recovers or names the file and a remedy."""
+
+import shutil
+from pathlib import Path
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+
+from cluster.aio.clock import ManualClock
+from cluster.api.states import Role
+from cluster.rpc.identity import facts
+from engine.find import read_chosen_engine
+from manager.raft.errors import StorageDamaged
+from node_agent.membership.life_cycle import LifeCycle
+from node_agent.state.damage import DamagedFile
+from node_agent.state.folder import StateFolder
+from testkit.damage import DAMAGES, damage
+from tests.unit.host_tools.recovery.test_offline import founded, shoald
+from worker.ports import EngineError
+
+IDENTITY = ("node.json", "node.crt", "node.key", "roots.pem")
+
+
+def start(root: Path) -> LifeCycle:
+    """Do what the daemon does with its state directory when it starts."""
+    state = StateFolder(root)
+    try:
+        return LifeCycle(state, build=None, clean_up=None, clock=ManualClock(), rng=Random(1))
+    finally:
+        state.close()
+
+
+def member(root: Path, **options: bool):
+    made = founded(root, **options)
+    (root / "swarm" / "addresses").write_text("10.0.0.1")
+    return made
+
+
+@pytest.mark.parametrize(
+    ("name", "how"), list(zip(IDENTITY, ("missing", "empty", "truncated", "garbage"), strict=True))
+)
+def test_a_manager_rebuilds_its_identity_from_its_log(tmp_path: Path, name: str, how: str) -> None:
+    made = member(tmp_path)
+    damage(tmp_path / "swarm" / name, how)
+    enrollment = start(tmp_path).enrollment
+    assert replace(enrollment.facts, managers=()) == replace(made.facts, managers=())
+    certificate = facts(enrollment.identity.certificate)
+    assert (certificate.node_id, certificate.role) == (made.facts.node_id, Role.MANAGER)
+    assert start(tmp_path).enrollment == enrollment
+
+
+@pytest.mark.parametrize("how", DAMAGES)
+@pytest.mark.parametrize("name", IDENTITY)
+def test_a_node_without_a_log_names_the_file(tmp_path: Path, name: str, how: str) -> None:
+    member(tmp_path)
+    shutil.rmtree(tmp_path / "swarm" / "raft")
+    path = tmp_path / "swarm" / name
+    damage(path, how)
+    with pytest.raises(DamagedFile) as raised:
+        start(tmp_path)
+    assert raised.value.path == path
+    report = shoald(tmp_path, "recover")
+    assert report.exit_code == 0
+    assert f"{path} cannot be read" in report.output
+    assert "docker swarm join --token TOKEN" in report.output
+
+
+@pytest.mark.parametrize("how", DAMAGES)
+def test_a_damaged_log_key_is_named_and_not_replaced(tmp_path: Path, how: str) -> None:
+    member(tmp_path)
+    path = tmp_path / "swarm" / "raft.key"
+    damage(path, how)
+    before = path.exists() and path.read_bytes()
+    keys = start(tmp_path).state.keys
+    if how != "garbage":  # Any 32 bytes are a key, so only the log can tell.
+        with pytest.raises(StorageDamaged, match=r"raft\.key"):
+            keys.log_key(bytes(32))
+    assert (path.exists() and path.read_bytes()) == before
+    assert str(path) in shoald(tmp_path, "recover").output
+
+
+@pytest.mark.parametrize("how", DAMAGES)
+def test_a_damaged_autolock_file_is_not_blamed_on_the_unlock_key(tmp_path: Path, how: str) -> None:
+    member(tmp_path, locked=True)
+    damage(tmp_path / "swarm" / "lock", how)
+    with pytest.raises(DamagedFile, match="swarm/lock"):
+        start(tmp_path)
+    assert "swarm/lock cannot be read" in shoald(tmp_path, "recover").output
+
+
+def test_a_locked_manager_rebuilds_its_key_when_it_is_unlocked(tmp_path: Path) -> None:
+    made = member(tmp_path, locked=True)
+    damage(tmp_path / "swarm" / "node.key", "truncated")
+    life = start(tmp_path)
+    life.unlock(made.founding.unlock_key)
+    assert life.role is Role.MANAGER
+    assert b"PRIVATE KEY" not in (tmp_path / "swarm" / "node.key").read_bytes()
+
+
+def test_an_invalid_format_file_is_named(tmp_path: Path) -> None:
+    member(tmp_path)
+    damage(tmp_path / "format", "garbage")
+    with pytest.raises(DamagedFile, match=f"rm {tmp_path}/format"):
+        start(tmp_path)
+    (tmp_path / "format").unlink()
+    assert start(tmp_path).role is Role.MANAGER
+
+
+@pytest.mark.parametrize("how", ["truncated", "garbage"])
+def test_an_invalid_engine_address_is_named(tmp_path: Path, how: str) -> None:
+    path = tmp_path / "engine.address"
+    path.write_text("unix:///run/shoal/engine/docker.sock\n")
+    damage(path, how)
+    with pytest.raises(EngineError, match=f"rm {path}"):
+        read_chosen_engine(path)
+    assert f"rm {path}" in shoald(tmp_path, "recover").output
