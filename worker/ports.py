@@ -16,6 +16,7 @@ from cluster.api.endpoint import OverlayNetwork
 from cluster.api.errors import ShoalError
 from cluster.api.extensions import Device, DeviceRequest
 from cluster.api.ids import Id
+from cluster.api.port_mismatch import Listeners
 from cluster.api.run_options import RunOptions
 from cluster.api.specs import ContainerSpec, DNSConfig, LogDriver, PortConfig, Resources
 from cluster.api.values import Value
@@ -614,8 +615,8 @@ class Sandbox(Protocol):
     async def open_connections(self, task_id: Id) -> int:
         """Return the number of open connections that came through services, or 0 if the task has ended."""
 
-    async def listening(self, task_id: Id) -> frozenset[int] | None:
-        """Return the TCP ports on which others can reach the task now, or None if that is unknown."""
+    async def listening(self, task_id: Id) -> Listeners | None:
+        """Return the TCP ports on which the task listens now, or None if that is unknown."""
 
     async def remove(self, task_id: Id) -> None:
         """After the container has ended: release what `prepare` created.

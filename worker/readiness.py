@@ -241,7 +241,8 @@ class Prober:
         self._listens_since = self._listens_since or self._clock.monotonic()
         first_seen: float | None = None
         while True:
-            ports = await self._sandbox.listening(task.id)
+            listeners = await self._sandbox.listening(task.id)
+            ports = None if listeners is None else listeners.ports
             now = self._clock.monotonic()
             if first_seen is None and ports and ports.intersection(task.listens):
                 first_seen = now

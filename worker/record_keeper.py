@@ -9,6 +9,7 @@ import logging
 from msgspec.structs import replace
 
 from cluster.api.assignment import AssignedTask
+from cluster.api.port_mismatch import PortMismatch
 from cluster.api.reports import TaskStatus
 from cluster.api.states import TaskState
 from cluster.api.volumes import ENDED_BEFORE
@@ -78,6 +79,12 @@ class RecordKeeper:
         """Report how soon this node kills the task without the leader; 0 for never."""
         self.save(self.known.advance(replace(self.known.status, fence_timeout=timeout)))
         if not self.unassigned:
+            self._context.reporter.report(self.task.id, self.known.status)
+
+    def report_ports(self, mismatch: PortMismatch | None) -> None:
+        """Report the result of a port check, if it differs from the previous one."""
+        if mismatch != self.known.status.port_mismatch:
+            self.save(self.known.advance(replace(self.known.status, port_mismatch=mismatch)))
             self._context.reporter.report(self.task.id, self.known.status)
 
     def end(self, state: TaskState, err: str, *, refused: bool = False) -> None:

@@ -17,6 +17,7 @@ from cluster.aio.backoff import Backoff
 from cluster.aio.latest import Latest
 from cluster.aio.supervise import background, first_of
 from cluster.api.assignment import AssignedTask
+from cluster.api.port_mismatch import find_mismatch
 from cluster.api.reports import TaskStatus
 from cluster.api.specs import SECOND
 from cluster.api.start_on_attach import START_ON_ATTACH
@@ -43,7 +44,7 @@ from worker.ports import (
     SandboxError,
     SandboxPlan,
 )
-from worker.readiness import Prober, ReadinessState
+from worker.readiness import LISTEN_WITHIN, Prober, ReadinessState
 from worker.record_keeper import RecordKeeper
 from worker.start_gate import NO_CLIENT, RELEASE_WITHIN
 from worker.steps import run_steps
@@ -65,6 +66,8 @@ PERSISTENT_AFTER = 10
 """Consecutive failures of an operation after which it is logged as an error, and so reported as a problem."""
 LEASE_POLL = 0.05
 """Seconds between two attempts to get a lease for a start."""
+PORT_RECHECK = 60.0
+"""Seconds between two checks of a task whose ports were all open."""
 DRAIN_POLL = 0.1
 """Seconds between two counts of open connections."""
 _log = logging.getLogger(__name__)
@@ -86,6 +89,7 @@ class Runner:
         self._host_restarted = is_other_boot or (context.host.runtime_was_empty and bool(known.started_at))
         self._is_just_created = False
         """True from the creation of the container until the runner first has to wait."""
+        self._check_ports_at = 0.0
         self._failures = 0
         """Consecutive failures of the current operation."""
         self._attached_pid = 0
@@ -150,6 +154,8 @@ class Runner:
         """
         if task.publishes and not self.task.publishes:
             self._attached_pid = 0
+        if task.listens != self.task.listens:
+            self._check_ports_at = 0.0
         self._record.update(task)
         self.wake()
 
@@ -586,6 +592,7 @@ class Runner:
             return
         # Noted only now, so that a setup that failed is repeated.
         self._attached_pid = container.pid
+        self._check_ports_at = context.clock.monotonic() + LISTEN_WITHIN
         known = replace(self.known, started_at=self.known.started_at or container.started_at, process=process)
         if known != self.known:
             self._record.save(known)
@@ -640,6 +647,29 @@ class Runner:
         message = "ready" if now.ready else "not ready"
         report = do.Report(state=TaskState.RUNNING, message=message, err=now.err, ready=now.ready)
         self._record.report(report, container)
+
+    async def check_ports(self) -> None:
+        """Report exposed ports on which the ready task refuses connections, if a check is due.
+
+        This only informs the user. The task stays ready, because it may not use all of its ports.
+        """
+        context, task, now = self._context, self.task, self._context.clock.monotonic()
+        if now < self._check_ports_at or not self._is_serving:
+            return
+        # Sandboxed runtimes such as gVisor keep their sockets out of the host's kernel.
+        is_visible = task.run is None or task.run.runtime in ("", "runc", "crun", "nvidia")
+        listeners = await context.sandbox.listening(task.id) if task.listens and is_visible else None
+        if not self._is_serving or self.task.listens != task.listens:
+            return
+        has_ipv6 = any(network.ipv6_subnet for network in context.networks(task))
+        mismatch = None if listeners is None else find_mismatch(task.listens, listeners, has_ipv6=has_ipv6)
+        self._check_ports_at = now if mismatch is not None and mismatch.closed else now + PORT_RECHECK
+        self._record.report_ports(mismatch)
+
+    @property
+    def _is_serving(self) -> bool:
+        is_ready = self.known.state is TaskState.RUNNING and self.known.status.ready
+        return is_ready and bool(self._attached_pid) and not self._unwanted and not self._exit.exit_unknown
 
     async def _renew_files(self, container: ContainerState | None) -> None:
         """Replace the files of the running task, and report the result."""

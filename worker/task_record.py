@@ -157,4 +157,5 @@ def status_of(report: Report, known: TaskRecord, container: ContainerState | Non
         notice=known.status.notice,
         fence_timeout=known.status.fence_timeout,
         new_volumes=known.status.new_volumes,
+        port_mismatch=None if report.state.ended else known.status.port_mismatch,
     )

@@ -44,6 +44,8 @@ from worker.task_record import TaskRecord, adopted, first_record
 
 SWEEP_EVERY = 30.0
 """Seconds between two lists of all containers. They make up for lost events."""
+PORT_CHECK_INTERVAL = 3.0
+"""Seconds between two passes over the tasks, each of which decides whether its port check is due."""
 _ENDED_POLL = 0.1
 """Seconds between two looks whether all tasks have ended."""
 CUT_OFF_AFTER = 10.0
@@ -280,6 +282,7 @@ class Worker:
             self._group = group
             group.create_task(self._ports.journal.run(), name="journal")
             group.create_task(self._sweep(), name="sweep")
+            group.create_task(self._check_ports(), name="ports")
             group.create_task(self._watch_reach(), name="reach")
             group.create_task(self.fencing.run(), name="fencing")
             self._resume_watched()
@@ -347,6 +350,15 @@ class Worker:
                 _log.warning(
                     "the engine did not list its containers: %s; trying again in %g s", refused, SWEEP_EVERY
                 )
+
+    async def _check_ports(self) -> None:
+        while True:
+            await self._ports.clock.sleep(PORT_CHECK_INTERVAL)
+            for runner in tuple(self._runners.values()):
+                try:
+                    await runner.check_ports()
+                except Exception:  # noqa: BLE001 - a diagnostic must not stop the worker
+                    _log.exception("task %s: failed to check its ports", runner.task.name)
 
     # -- finding containers ----------------------------------------------------------------------------------
     async def _look_around(self) -> None:

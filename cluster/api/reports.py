@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from msgspec import field
 
 from cluster.api.ids import Id
+from cluster.api.port_mismatch import PortMismatch
 from cluster.api.specs import DriverConfig, Labels, Platform, PortConfig, Reservations
 from cluster.api.states import TaskState
 from cluster.api.values import Value
@@ -63,6 +64,10 @@ class NodeDescription(Value, frozen=True, kw_only=True):
     """Shoal's own: nodes with tasks to which its connections do not get, as `data_plane.peer_monitor` found.
     It needs no feature level, like `linked`.
     """
+    path_mtus: Mapping[Id, int] = field(default={}, name="PathMTUs")
+    """Shoal's own: nodes that its full-size packets do not reach, with the MTU that works; see
+    `data_plane.path_mtu`. It needs no feature level, like `linked`.
+    """
     engine_away: bool = False
     """Shoal's own: True if its engine does not answer. The node gets no new tasks, and its running tasks
     continue. It needs no feature level, like `linked`.
@@ -110,6 +115,10 @@ class TaskStatus(Value, frozen=True, kw_only=True):
     """
     new_volumes: tuple[str, ...] = ()
     """Shoal's own: names of volumes that were created for this task. An older manager drops them."""
+    port_mismatch: PortMismatch | None = None
+    """Shoal's own: exposed ports on which the running task refuses connections. It needs no feature level,
+    because no decision depends on it. An older manager drops it.
+    """
     anonymous_volumes: Mapping[str, str] = {}
     """Shoal's own: the anonymous volumes of a project's container, by mount target.
 

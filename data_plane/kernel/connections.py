@@ -9,6 +9,7 @@ from ipaddress import IPv4Address
 from pathlib import Path
 from socket import AF_INET, AF_INET6, IPPROTO_TCP
 
+from cluster.api.port_mismatch import Listeners
 from cluster.api.values import Value
 from cluster.kernel.netlink import Netlink
 from cluster.kernel.netns import identity, of_pid
@@ -31,6 +32,7 @@ class Socket(Value, frozen=True, kw_only=True):
     port: int
     remote: str
     state: str
+    is_ipv6: bool = False
 
 
 def open_to(addresses: Iterable[str], sockets: Iterable[Socket]) -> int:
@@ -47,10 +49,15 @@ def open_to(addresses: Iterable[str], sockets: Iterable[Socket]) -> int:
     return count
 
 
-def listening(sockets: Iterable[Socket]) -> frozenset[int]:
-    """Return the ports on which something listens that can be reached from outside."""
-    listeners = [listener for listener in sockets if listener.state == _LISTEN]
-    return frozenset(listener.port for listener in listeners if not listener.address.startswith(_LOOPBACK))
+def listening(sockets: Iterable[Socket]) -> Listeners:
+    """Return the ports of the listening sockets, grouped by who can reach them."""
+    listeners = {listener for listener in sockets if listener.state == _LISTEN}
+    reachable = {listener for listener in listeners if not listener.address.startswith(_LOOPBACK)}
+    return Listeners(
+        ports=frozenset(listener.port for listener in reachable),
+        ipv6=frozenset(listener.port for listener in reachable if listener.is_ipv6),
+        loopback=frozenset(listener.port for listener in listeners - reachable),
+    )
 
 
 # -- who listens at a port -----------------------------------------------------------------------------------
@@ -99,7 +106,11 @@ def parse(table: str) -> Iterator[Socket]:
         _, local, remote, state, *_ = line.split()
         address, port = local.split(":")
         yield Socket(
-            address=_address(address), port=int(port, 16), remote=_address(remote.split(":")[0]), state=state
+            address=_address(address),
+            port=int(port, 16),
+            remote=_address(remote.split(":")[0]),
+            state=state,
+            is_ipv6=len(address) > 8,
         )
 
 
@@ -144,6 +155,7 @@ def told(message: bytes) -> Socket:
         port=local_port,
         remote=str(IPv4Address(remote[words])),
         state=f"{state:02X}",
+        is_ipv6=family == AF_INET6,
     )
 
 

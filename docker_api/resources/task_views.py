@@ -131,7 +131,10 @@ def _error(row: Task, now: Snapshot) -> str:
     status = row.status
     if error := status.err or status.files_error or held_back(now, row):
         return error
-    return "" if status.state.ended else status.notice
+    if status.state.ended:
+        return ""
+    mismatch = status.port_mismatch
+    return mismatch.refusal if mismatch is not None and mismatch.is_misconfigured else status.notice
 
 
 def _task_status(row: Task, now: Snapshot) -> Json:

@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from cluster.api.objects import Node, Task
+from cluster.api.port_mismatch import ports_text
 from cluster.api.specs import SECOND, Mode, Mount
 from cluster.api.states import Availability, NodeState, TaskState
 from manager.orchestrator import policies
@@ -57,6 +58,8 @@ def reasons_of(now: Snapshot, task: Task) -> Iterator[str]:
     # The engine has kept something as it was, such as a volume with other options.
     if task.status.notice:
         yield task.status.notice
+    if task.status.port_mismatch is not None:
+        yield from filter(None, (task.status.port_mismatch.refusal, ipv6_hint(now, task)))
     left = data_left_behind(now, task)
     if left is not None:
         data_node = left.node.called
@@ -398,3 +401,21 @@ def waits_for_units(now: Snapshot, task: Task) -> bool:
     if node is None or task.state >= TaskState.ASSIGNED:
         return False
     return lacks_units(now.template_of(task), node)
+
+
+def ipv6_hint(snapshot: Snapshot, task: Task) -> str:
+    """Explain why IPv6 clients of the task's published ports are refused; empty if they are not.
+
+    Ports behind hostnames do not count, because the proxy connects over IPv4.
+    """
+    mismatch, service = task.status.port_mismatch, snapshot.services.get(task.service_id)
+    if mismatch is None or service is None or service.spec.endpoint_spec is None:
+        return ""
+    targets = {port.target_port for port in service.spec.endpoint_spec.ports}
+    ports = tuple(port for port in mismatch.ipv4_only if port in targets)
+    if not ports:
+        return ""
+    return (
+        f"IPv6 connections to {ports_text(ports)} are refused: the task's network has IPv6, but it listens "
+        "on IPv4 only. Configure the application to listen on [::] too, or use a network without --ipv6"
+    )

@@ -29,7 +29,14 @@ from manager.orchestrator.data_versions.uses import explained
 from manager.orchestrator.dependencies import completed, unmet
 from manager.orchestrator.drift import constraints_in, takes_tasks
 from manager.orchestrator.policies import is_updating, starts_first
-from manager.problems.task_reasons import data_left_behind, is_away, left_ended, reasons_of, waits_for_units
+from manager.problems.task_reasons import (
+    data_left_behind,
+    ipv6_hint,
+    is_away,
+    left_ended,
+    reasons_of,
+    waits_for_units,
+)
 from manager.runs.states import runs_as
 from manager.runs.told import reasons as of_schedule
 from manager.scheduler.explain import NodeRefusal, Refusals, lacks_units, never_fits, refusals, refusals_over
@@ -147,7 +154,9 @@ def _tasks_with_problem(now: Snapshot, tasks: Sequence[Task], good: Collection[I
     shown = {}
     for task in tasks:
         is_good = task.id in good and not task.status.notice and not data_left_behind(now, task)
-        if task.is_wanted and not is_good:
+        mismatch = task.status.port_mismatch
+        refuses = mismatch is not None and bool(mismatch.closed or ipv6_hint(now, task))
+        if task.is_wanted and (refuses or not is_good):
             shown[task.id] = task
     last_failures = {slot_of(task): task for task in tasks if task.state in _FAILED}
     shown |= {task.id: task for task in last_failures.values()}

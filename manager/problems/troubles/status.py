@@ -33,6 +33,7 @@ from manager.problems.troubles.services import of_networks, of_services
 from manager.problems.troubles.soon import of_soon
 from manager.problems.troubles.start_order import with_start_order
 from manager.problems.troubles.survey import survey
+from manager.problems.troubles.task_ports import find_port_problems
 from manager.problems.troubles.trouble import Trouble
 from manager.problems.troubles.tunnel import of_tunnel
 from manager.problems.troubles.volumes import of_volumes
@@ -86,6 +87,7 @@ def status(
         *of_second_copies(now, at),
         *of_backups(now, at),
         *of_ports(now),
+        *find_port_problems(now, odd, at),
         *of_networks(now),
         *of_names(now),
         *of_logins(now, whole or now),

@@ -52,17 +52,23 @@ class Odd(Struct, kw_only=True):
 class Survey(Struct, kw_only=True):
     serving: int = 0
     services: dict[Id, Odd] = {}
+    port_mismatches: dict[Id, Task] = {}
+    """One ready task of each service that refuses some connections."""
 
 
 def survey(now: Snapshot, at: int) -> Survey:
     down = {node.id for node in now.nodes.values() if node.status.state is NodeState.DOWN}
     serving, odd_slots = 0, set[Slot]()
+    mismatches: dict[Id, Task] = {}
     running, shutdown = TaskState.RUNNING, TaskState.SHUTDOWN
     for task in now.tasks.values():
         status = task.status
         # Nearly all tasks of a healthy swarm end here, so this comes first.
         if status.state is running and status.ready:
             serving += task.node_id not in down
+            if status.port_mismatch is not None and task.is_wanted and task.node_id not in down:
+                # The same task each time, or the text would change between two checks.
+                mismatches[task.service_id] = min(task, mismatches.get(task.service_id, task), key=age)
             if not task.quick_failures and not status.notice and not status.new_volumes:
                 continue
         if status.state in _FAILED or (task.desired_state < shutdown and not status.state.ended):
@@ -80,7 +86,7 @@ def survey(now: Snapshot, at: int) -> Survey:
         # With thirty nodes, the first failure of thirty tasks says as much as the third failure of one.
         if sum(max(1, successor.quick_failures) for _, successor in odd.trying) >= PATIENCE:
             odd.failing += odd.trying
-    return Survey(serving=serving, services=services)
+    return Survey(serving=serving, services=services, port_mismatches=mismatches)
 
 
 def _look(now: Snapshot, tasks: Sequence[Task], odd: Odd, at: int) -> None:

@@ -283,10 +283,12 @@ export function createPathView({ api, id, model }) {
       const own = inOrder(ready)
         .map((tile) => [tile.end, places.get(tile.id)?.[0]])
         .filter(([, address]) => address);
-      renew(answer, [ready.length, own], () =>
+      const warning = ready.find((tile) => tile.reason)?.reason;
+      renew(answer, [ready.length, own, warning], () =>
         ready.length
           ? [
-              `${count(ready.length, "ready task")} ${ready.length === 1 ? "answers" : "answer"}.`,
+              `${count(ready.length, "task")} ${ready.length === 1 ? "is" : "are"} ready. `,
+              warning && element("span", { class: "failed" }, plain(warning)),
               own.length <= MOST &&
                 element(
                   "span",

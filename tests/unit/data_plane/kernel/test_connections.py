@@ -30,7 +30,7 @@ SOCKETS = [*parse(TCP), *parse(TCP6)]
 
 
 def test_what_listens_on_loopback_alone_is_not_reached_by_others() -> None:
-    assert listening(SOCKETS) == {8000, 443}
+    assert listening(SOCKETS).ports == {8000, 443}
 
 
 def test_connections_that_others_opened_are_counted_and_its_own_are_not() -> None:
@@ -76,4 +76,4 @@ def test_the_kernel_tells_by_netlink_what_it_prints() -> None:
             one for table in ("tcp", "tcp6") for one in parse(Path("/proc/self/net", table).read_text())
         ]
         assert ours(sockets_of(os.getpid())) == ours(printed)
-        assert ports <= listening(sockets_of(os.getpid(), listeners_only=True))
+        assert ports <= listening(sockets_of(os.getpid(), listeners_only=True)).ports

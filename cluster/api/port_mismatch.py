@@ -1,0 +1,74 @@
+"""The difference between the TCP ports that a service exposes and those on which its task listens. Pure."""
+
+from collections.abc import Iterable
+
+from cluster.api.values import Value
+
+_MAX_PORTS = 8
+"""Limits each list, because a mismatch is stored with every task."""
+
+
+class Listeners(Value, frozen=True, kw_only=True):
+    """The listening TCP sockets in a task's network namespace."""
+
+    ports: frozenset[int] = frozenset()
+    """Ports that others can connect to."""
+    ipv6: frozenset[int] = frozenset()
+    """The subset with an IPv6 socket."""
+    loopback: frozenset[int] = frozenset()
+    """Ports with a socket on 127.0.0.1 or ::1."""
+
+
+class PortMismatch(Value, frozen=True, kw_only=True):
+    closed: tuple[int, ...] = ()
+    """Exposed ports on which connections are refused."""
+    loopback: tuple[int, ...] = ()
+    """The closed ports on which the task listens for itself only."""
+    listening: tuple[int, ...] = ()
+    """The ports on which the task listens although they are not exposed."""
+    all_closed: bool = False
+    ipv4_only: tuple[int, ...] = ()
+    """Exposed ports that refuse IPv6 connections, although the task has an IPv6 address."""
+
+    @property
+    def is_misconfigured(self) -> bool:
+        """True if the process has opened its sockets, but not where the traffic arrives."""
+        return bool(self.loopback or (self.all_closed and self.listening))
+
+    @property
+    def refusal(self) -> str:
+        """Explain the closed ports; empty if there are none."""
+        if self.loopback:
+            return (
+                f"connections to {ports_text(self.loopback)} are refused: the task listens on localhost only"
+            )
+        if not self.closed:
+            return ""
+        cause = (
+            f"the task listens on {ports_text(self.listening)}" if self.listening else "nothing listens there"
+        )
+        return f"connections to {ports_text(self.closed)} are refused: {cause}"
+
+
+def find_mismatch(exposed: Iterable[int], listeners: Listeners, *, has_ipv6: bool) -> PortMismatch | None:
+    """Compare the exposed ports with the task's sockets. Return None if all of them accept connections."""
+    wanted = frozenset(exposed)
+    closed = wanted - listeners.ports
+    ipv4_only = wanted - closed - listeners.ipv6 if has_ipv6 else frozenset()
+    if not closed and not ipv4_only:
+        return None
+    return PortMismatch(
+        closed=_lowest(closed),
+        loopback=_lowest(closed & listeners.loopback),
+        listening=_lowest(listeners.ports - wanted) if closed else (),
+        all_closed=closed == wanted,
+        ipv4_only=_lowest(ipv4_only),
+    )
+
+
+def ports_text(ports: tuple[int, ...]) -> str:
+    return f"port{'s' if len(ports) > 1 else ''} {', '.join(map(str, ports))}"
+
+
+def _lowest(ports: frozenset[int]) -> tuple[int, ...]:
+    return tuple(sorted(ports)[:_MAX_PORTS])

@@ -1,0 +1,46 @@
+"""A task that refuses connections on its exposed port is reported, and the printed remedy repairs it."""
+
+import shlex
+
+import pytest
+
+from integration.conftest import IMAGE
+from testkit.cluster_rig import Daemon
+from testkit.waits import wait_until
+
+CREATE = ("service", "create", "--detach", "--no-resolve-image", "--stop-grace-period", "0s")
+pytestmark = [pytest.mark.soak, pytest.mark.usefixtures("tidy")]
+
+
+def entries(manager: Daemon, section: str = "Troubles") -> dict[str, dict]:
+    return {entry["Title"].split()[0]: entry for entry in manager.get("/shoal/status").get(section) or ()}
+
+
+def why(manager: Daemon, service: str) -> str:
+    return str(manager.get(f"/shoal/services/{service}/why"))
+
+
+def test_wrong_ports_are_reported_until_they_are_corrected(manager: Daemon) -> None:
+    manager.shoal("network", "create", "--driver", "overlay", "--ipv6", "dual")
+    for name, flags, address in (
+        ("named", ("--web", "app.example.org=3000"), "80"),
+        ("published", ("--publish", "8061:3000"), "80"),
+        ("local", ("--publish", "8062:80"), "127.0.0.1:80"),
+        ("v4", ("--publish", "8063:80", "--network", "dual"), "0.0.0.0:80"),
+        ("right", ("--publish", "8064:80", "--network", "dual"), "80"),
+    ):
+        manager.shoal(*CREATE, "--name", name, *flags, IMAGE, "httpd", "-f", "-p", address)
+    wait_until(lambda: entries(manager).keys() == {"named", "published", "local"}, what="three problems")
+    wait_until(lambda: "v4" in entries(manager, "Notes"), what="a hint about IPv6")
+    assert "right" not in entries(manager, "Notes")
+    assert "port 3000 are refused: the task listens on port 80" in why(manager, "named")
+    assert "localhost only" in manager.shoal("service", "ps", "--no-trunc", "local")
+    assert "IPv4 only" in why(manager, "v4")
+
+    problems = entries(manager)
+    for name in ("named", "published"):
+        manager.shoal(*shlex.split(problems[name]["Cure"]["Command"])[1:])
+    wait_until(lambda: entries(manager).keys() == {"local"}, what="the remedies work")
+    assert "port 3000" not in why(manager, "named") + why(manager, "published")
+    manager.remove_services()
+    manager.shoal("network", "rm", "dual")
