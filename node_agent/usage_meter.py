@@ -20,6 +20,8 @@ log = logging.getLogger(__name__)
 
 EVERY = 5.0
 """Seconds. `bench/usage.py` measures what it costs."""
+RELAY_IDLE = 600.0
+"""Seconds without traffic after which a relayed pair is no longer reported."""
 AT_ONCE = 50
 """Tasks to measure before other work on this node gets its turn."""
 _TICKS = os.sysconf("SC_CLK_TCK")
@@ -66,6 +68,8 @@ class UsageMeter:
         self._clock = clock
         self._passed_on = passed_on
         self._pairs: Mapping[tuple[Id, Id], Reading] = {}
+        self._relayed_at: float | None = None
+        self._last_traffic: dict[tuple[Id, Id], float] = {}
         self._proc = proc
         self._mounted: Mapping[str, Mount] | None = None
         self._accounts: dict[tuple[Id, Running], Account | None] = {}
@@ -123,9 +127,14 @@ class UsageMeter:
         self._pairs = {pair: Reading(size, at) for pair, size in (await self._passed_on()).items()}
         relayed = []
         for pair, reading in sorted(self._pairs.items()):
-            rate = reading.rate(before.get(pair))
-            if rate is not None:
+            # A new pair began at 0, so that a short transfer is not missed.
+            start = None if self._relayed_at is None else Reading(0, self._relayed_at)
+            rate = reading.rate(before.get(pair, start))
+            if pair not in before or before[pair].used != reading.used:
+                self._last_traffic[pair] = at
+            if rate is not None and at - self._last_traffic[pair] < RELAY_IDLE:
                 relayed.append(RelayedTraffic(nodes=pair, bytes_per_second=rate))
+        self._relayed_at = at
         return tuple(relayed)
 
     def _follow(self, running: Mapping[Id, Running]) -> None:

@@ -186,7 +186,7 @@ class ImageBroker:
                     raise Declined(node_name(self._store.snapshot, node_id), str(refused)) from refused
                 stack.push_async_exit(joined.pop_all())
                 return lambda requests: self._streams.speak(here, taker, requests, pace=BULK)
-            between = Between()
+            between = self._streams.create_bridge(node_id, taker)
             joined.callback(between.end)  # a taker that goes may not have begun to speak
             await self._streams.join(node_id, between.source, about=order)
             watching = asyncio.ensure_future(self._watch(node_id, between))

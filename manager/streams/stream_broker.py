@@ -7,6 +7,7 @@ order are refused.
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager, suppress
 from functools import partial
@@ -90,6 +91,8 @@ class StreamBroker:
         self._addr = addr
         self._streams: dict[Id, Stream] = {}
         """The open orders, by their id."""
+        self.relayed = Counter[tuple[Id, Id]]()
+        """The bytes of volumes and images that this manager has carried between two other nodes."""
 
     # -- for the client --------------------------------------------------------------------------------------
     async def connect(
@@ -177,10 +180,19 @@ class StreamBroker:
         await self._store.latest.until(lambda now: is_lost(now, node_id))
         raise BrokenOff(f"node {node_name(self._store.snapshot, node_id)} is down")
 
+    def create_bridge(self, source: Id, target: Id) -> "Between":
+        """Return a connection between two nodes whose traffic counts as relayed, unless one is this node."""
+
+        def count(size: int) -> None:
+            if self._me.node_id not in (source, target):
+                self.relayed[min(source, target), max(source, target)] += size
+
+        return Between(count)
+
     @asynccontextmanager
     async def connecting(self, pair: NodePair) -> AsyncIterator[Id]:
         """Connect two nodes with each other through this manager during the block."""
-        between = Between()
+        between = self.create_bridge(pair.source, pair.target)
         try:
             await self.join(pair.target, between.taker, about=pair.take)
             await self.join(pair.source, between.source, about=pair.give)
@@ -278,15 +290,16 @@ async def _at_once() -> None:
 class Between:
     """The streams of two nodes. The data of each is passed to the other."""
 
-    def __init__(self) -> None:
+    def __init__(self, count: Callable[[int], None]) -> None:
+        self._count = count
         self._to_source: asyncio.Queue[Piece | None] = asyncio.Queue()
         self._to_taker: asyncio.Queue[Piece | None] = asyncio.Queue()
 
     def source(self, requests: AsyncIterator[Piece]) -> AsyncGenerator[Piece, None]:
-        return _passed(requests, says=self._to_taker, hears=self._to_source)
+        return _passed(requests, says=self._to_taker, hears=self._to_source, count=self._count)
 
     def taker(self, requests: AsyncIterator[Piece]) -> AsyncGenerator[Piece, None]:
-        return _passed(requests, says=self._to_source, hears=self._to_taker)
+        return _passed(requests, says=self._to_source, hears=self._to_taker, count=self._count)
 
     def end(self) -> None:
         self._to_source.put_nowait(None)
@@ -298,6 +311,7 @@ async def _passed(
     *,
     says: "asyncio.Queue[Piece | None]",
     hears: "asyncio.Queue[Piece | None]",
+    count: Callable[[int], None],
 ) -> AsyncGenerator[Piece, None]:
     """Pass data on for one node's call, until the other node's call has ended."""
 
@@ -306,6 +320,7 @@ async def _passed(
             async for piece in requests:
                 if says.qsize() > MOST_WAITING:
                     return  # it was given credit for less
+                count(len(piece.content))
                 says.put_nowait(piece)
 
     carrying = asyncio.ensure_future(carry())

@@ -392,6 +392,9 @@ class SwarmNode:
         ) as self.worker_side:
             if self.manager is not None:
                 self.manager.images.own = self.worker_side.images.open_for_own
+            self.worker_side.plane.relayed_streams = lambda: (
+                {} if self.manager is None else self.manager.stream_broker.relayed
+            )
             yield
         self.worker_side = None
 

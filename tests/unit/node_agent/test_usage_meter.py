@@ -9,7 +9,7 @@ from pathlib import Path
 from cluster.aio.clock import ManualClock
 from cluster.aio.supervise import background
 from cluster.api.assignment import NodeUsage, TaskUsage
-from node_agent.usage_meter import EVERY, UsageMeter, busy, in_use
+from node_agent.usage_meter import EVERY, RELAY_IDLE, UsageMeter, busy, in_use
 
 TICK = 1_000_000_000 // os.sysconf("SC_CLK_TCK")
 MEMINFO = "MemTotal:       1000 kB\nMemFree:        200 kB\nMemAvailable:   400 kB\nBuffers: 1 kB\n"
@@ -82,6 +82,22 @@ async def test_what_a_relay_passes_on_is_counted_between_two_looks(tmp_path: Pat
             assert usage is not None
             seen.append([traffic.bytes_per_second for traffic in usage.relayed])
     assert seen == [[], [1000], [0]], "our rules were removed, and the count began anew"
+
+
+async def test_a_short_transfer_is_listed_until_the_pair_has_been_idle_for_long(tmp_path: Path) -> None:
+    host, clock, passed = Host(tmp_path), ManualClock(), {}
+
+    async def passed_on() -> Mapping[tuple[str, str], int]:
+        return dict(passed)
+
+    meter = UsageMeter(lambda: host.running, clock, passed_on=passed_on, proc=host.proc)
+    async with background(meter.run):
+        await clock.advance(EVERY)
+        passed["n1", "n2"] = 5000
+        await clock.advance(EVERY)
+        assert [traffic.bytes_per_second for traffic in meter.take().relayed] == [1000]
+        await clock.advance(RELAY_IDLE)
+        assert meter.take().relayed == ()
 
 
 async def test_a_task_that_cannot_be_looked_at_keeps_nobody_else_from_it(tmp_path: Path) -> None:

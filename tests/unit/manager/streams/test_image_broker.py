@@ -11,7 +11,7 @@ from typing import Any, cast
 from cluster.aio.clock import ManualClock
 from cluster.api.assignment import ImageOrder, Piece
 from manager.streams.image_broker import ImageBroker
-from manager.streams.stream_broker import Talk
+from manager.streams.stream_broker import Between, Talk
 
 
 class Streams:
@@ -23,6 +23,9 @@ class Streams:
     async def join(self, _: str, talk: Talk, *, about: ImageOrder) -> None:
         assert about.does == "give"
         self.said = asyncio.ensure_future(_heard(talk, _silence))
+
+    def create_bridge(self, _source: str, _target: str) -> Between:
+        return Between(lambda _: None)
 
     async def wait_lost(self, _: str) -> None:
         await asyncio.Event().wait()
