@@ -58,6 +58,7 @@ SETTINGS = {
     "backup-ssh-key": 7,
     "backup-known-hosts": 7,
     "wireguard": 10,
+    "wireguard-mtu": 13,
     "console": 11,
     "sign-in-provider": 11,
 }

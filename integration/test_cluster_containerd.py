@@ -13,6 +13,7 @@ from integration.test_doctor import shoald
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.commands import CommandFailed, run
 from testkit.containerd_rig import IMAGE, Containerd, load_image, needs_containerd, own_containerd
+from testkit.doctor import assert_doctor_is_clean
 from testkit.images import saved_image
 from testkit.registry import log_in, push, serve_registry
 from testkit.waits import wait_until
@@ -79,6 +80,7 @@ def test_services_on_a_network_are_reached_by_name_and_by_published_port(node: D
     node.docker(*on_front, "--name", "web", "--replicas", "2", "--publish", "8080:8000", IMAGE, *SERVES)
     node.wait_running("web", 2)
     names = wait_until(lambda: two_names(node), what="both tasks answer")
+    assert_doctor_is_clean(node)
     asks = (
         "while true; do wget -q -O - http://web:8000 > /tmp/said && break; sleep 0.2; done; touch "
         "/tmp/done; sleep 100000"

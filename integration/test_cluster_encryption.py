@@ -13,6 +13,7 @@ import docker
 import pytest
 
 from testkit.cluster_rig import Cluster, Daemon
+from testkit.doctor import assert_doctor_is_clean
 from testkit.netlab import in_namespace_of
 from testkit.waits import WITHIN, wait_until
 from testkit.wiretap import Wiretap
@@ -126,6 +127,7 @@ def test_names_and_connections_work_unread_through_rotations_and_a_killed_daemon
         assert len(tap.datagrams(to=cluster.daemons["w1"].address, port=4790)) > asked
         assert tap.saw(MARK) == 0
     wait_until(lambda: _states(manager) == {"ready"}, what="the node is back")
+    assert_doctor_is_clean(node)
 
 
 def _states(manager: Daemon) -> set[str]:

@@ -15,6 +15,7 @@ import pytest
 
 from testkit.cluster_rig import REPOSITORY
 from testkit.commands import CommandFailed
+from testkit.doctor import ABOUT_THE_MACHINE
 from testkit.drain_rig import IMAGE, PORT, Drill
 from testkit.netlab import why_no_engine
 from testkit.waits import wait_until
@@ -75,7 +76,11 @@ def test_it_says_so_in_the_log_in_info_in_node_inspect_and_to_the_doctor(drill: 
     command = manager.host.command(*command, "doctor", "--format", "json")
     done = subprocess.run(command, capture_output=True, text=True, check=False, cwd=REPOSITORY)
     found = json.loads(done.stdout)
-    assert [one["Text"] for one in found if one["Level"] == "fail"] == []
+    assert [
+        one["Text"]
+        for one in found
+        if one["Level"] != "ok" and one["About"] not in ("data plane", *ABOUT_THE_MACHINE)
+    ] == []
     (said,) = [one for one in found if one["About"] == "data plane"]
     assert said["Level"] == "warn"
     assert said["Text"].startswith(f"in userspace, since {WHY}")

@@ -13,6 +13,7 @@ from typing import NamedTuple
 import pytest
 
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
+from testkit.doctor import assert_doctor_is_clean
 from testkit.engine_choice import skip_without_dockerd
 from testkit.forked_daemon import run_forked
 from testkit.netlab import why_no_engine
@@ -86,8 +87,7 @@ def wrong(daemon: Daemon) -> tuple[int, dict[str, str]]:
 
 
 def test_a_healthy_manager_and_worker_have_no_complaint(pair: Cluster) -> None:
-    for daemon in pair.daemons.values():
-        assert wrong(daemon) == (0, {})
+    assert_doctor_is_clean(*pair.daemons.values())
     said = shoald(pair.daemons["w1"], "doctor").stdout
     assert "agrees with manager 10.91.0.1:2377" in said
     assert "3 kinds of our traffic pass it" in said, "VXLAN, names and a published port"

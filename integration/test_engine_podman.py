@@ -18,6 +18,7 @@ from engine.docker.address import engine_address
 from engine.docker.engine import DockerEngine
 from integration.conftest import IMAGE
 from testkit.cluster_rig import Cluster, Daemon
+from testkit.doctor import assert_doctor_is_clean
 from testkit.engine_promises import expect_no_remains_of_commands
 from testkit.images import saved_image
 from testkit.netlab import at_once, why_no_engine
@@ -142,6 +143,10 @@ def test_both_nodes_serve_every_task_by_port_and_by_name(swarm: Swarm) -> None:
         )
     said = swarm.manager.docker("service", "logs", "--raw", "web").splitlines()
     assert {f"{task.split()[0]} begins" for task in tasks(swarm)} <= set(said)
+
+
+def test_doctor_is_clean(swarm: Swarm) -> None:
+    assert_doctor_is_clean(swarm.manager)
 
 
 def test_a_task_that_speaks_at_once_reaches_a_virtual_address(swarm: Swarm) -> None:

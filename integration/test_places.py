@@ -12,6 +12,7 @@ import pytest
 
 from testkit.api_client import ask
 from testkit.cluster_rig import Daemon
+from testkit.doctor import assert_doctor_is_clean, doctor_problems
 from testkit.netlab import IMAGE, at_once, why_no_engine
 from testkit.places import Places
 from testkit.waits import own_turn, under_load, wait_until
@@ -96,6 +97,7 @@ def test_every_host_reaches_every_task(places: Places) -> None:
     """Two at home have no common way at first, and the others no common version of IP."""
     wait_served(places, "all tasks answer everywhere")
     wait_until(lambda: places.daemons["m1"].get("/shoal/status")["Troubles"] == [], what="nothing is wrong")
+    assert_doctor_is_clean(places.daemons["m1"], places.daemons["h1"], places.daemons["v6"])
 
 
 def test_the_status_says_who_speaks_through_whom_and_how_much(places: Places) -> None:
@@ -113,6 +115,54 @@ def test_the_status_says_who_speaks_through_whom_and_how_much(places: Places) ->
     assert "h1 and v6 speak through m1: " in first.shoal("status")
     metrics = ask(first, "GET", "/metrics").body
     assert 'shoal_relayed_bytes_total{node="h1",other="v6"}' in metrics
+
+
+@pytest.mark.soak
+def test_a_volume_that_moves_between_two_homes_counts_as_relayed(places: Places) -> None:
+    first, size = places.daemons["m1"], 20_000_000
+
+    def relayed_bytes() -> float:
+        metric = 'shoal_relayed_bytes_total{node="h1",other="h2"} '
+        lines = ask(first, "GET", "/metrics").body.splitlines()
+        return sum(float(line.removeprefix(metric)) for line in lines if line.startswith(metric))
+
+    mount = "source=data,target=/data,volume-label=io.shoal.sticky=true"
+    script = f"[ -f /data/f ] || head -c {size} /dev/urandom >/data/f; touch /done; sleep 1d"
+    first.shoal(
+        *(
+            "service",
+            "create",
+            "--no-resolve-image",
+            "--name",
+            "db",
+            "--mount",
+            mount,
+            "--stop-grace-period",
+            "0s",
+        ),
+        *("--constraint", "node.hostname==h1", "--health-cmd", "test -f /done", "--health-interval", "1s"),
+        *(IMAGE, "sh", "-c", script),
+    )
+    first.shoal("service", "update", "--detach", "--constraint-rm", "node.hostname==h1", "db")
+    before = relayed_bytes()
+    first.shoal("volume", "move", "data", "h2")
+    assert relayed_bytes() - before >= size
+    wait_until(lambda: "h1 and h2 speak through m1" in first.shoal("status"), what="status lists the pair")
+    first.shoal("service", "rm", "db")
+
+
+@pytest.mark.soak
+def test_doctor_names_only_the_wireguard_port_when_that_is_closed(places: Places) -> None:
+    first, rule = places.daemons["m1"], ("INPUT", "-p", "udp", "--dport", "51820", "-j", "DROP")
+    first.host.run("iptables", "-I", *rule)
+    try:
+        for daemon in (first, places.daemons["h1"]):
+            cures = " ".join(problem["Cure"] for problem in doctor_problems(daemon))
+            assert "51820" in cures
+            assert not any(port in cures for port in ("2377", "4789", "4790", "this port")), cures
+    finally:
+        first.host.run("iptables", "-D", *rule)
+    wait_served(places, "the port is open again")
 
 
 def test_a_router_may_get_another_address(places: Places) -> None:

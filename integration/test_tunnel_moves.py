@@ -8,6 +8,7 @@ import pytest
 
 from testkit.cluster_rig import Daemon
 from testkit.commands import CommandFailed
+from testkit.doctor import assert_doctor_is_clean
 from testkit.netlab import at_once, why_no_engine
 from testkit.places import Places
 from testkit.waits import own_turn, wait_until
@@ -70,3 +71,4 @@ def test_a_host_that_was_off_enters_the_tunnel_that_the_swarm_has_made_meanwhile
     assert IPv4Address(address(worker)) not in former
     wait_until(lambda: not manager.get("/shoal/status")["Troubles"], what="all is well")
     assert str(former) not in worker.host.run("ip", "route")
+    assert_doctor_is_clean(worker)

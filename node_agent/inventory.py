@@ -122,6 +122,7 @@ class Inventory:
         """How full the disks are that this node writes to."""
         self._deaf = False
         self._unreachable: tuple[Id, ...] = ()
+        self._path_mtus: Mapping[Id, int] = {}
         self._engine_away = False
         self._encryption = driver_name() if linked else NoDriver.name
         self.description = Latest(self._describe())
@@ -143,6 +144,7 @@ class Inventory:
             linked=self._linked,
             deaf=self._deaf,
             unreachable=self._unreachable,
+            path_mtus=self._path_mtus,
             engine_away=self._engine_away,
             host_volumes=self._host_volumes,
         )
@@ -189,6 +191,11 @@ class Inventory:
     def say_unreachable(self, nodes: Iterable[Id]) -> None:
         """Set the nodes to which connections from here do not get. If they are many, some stand for all."""
         self._unreachable = tuple(sorted(nodes))[:_NAMED]
+        self._refresh()
+
+    def report_path_mtus(self, path_mtus: Mapping[Id, int]) -> None:
+        """Set the nodes that full-size packets do not reach, with the MTU that works."""
+        self._path_mtus = path_mtus
         self._refresh()
 
     def say_of(self, subject: str, trouble: str) -> None:

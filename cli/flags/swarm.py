@@ -58,6 +58,7 @@ LABELS = {
         "traefik-files",
         "web-balancers",
         "web-nodes",
+        "wireguard-mtu",
     )
 }
 """Flags for settings whose label has the value as it was typed."""
@@ -328,6 +329,9 @@ SETTINGS = (
         "Addresses or names of the load balancers or NAT in front of the nodes, separated by commas",
     ),
     Flag("wireguard", SWITCH, "Connect the nodes by WireGuard, also those behind routers"),
+    Flag(
+        "wireguard-mtu", TEXT, "MTU of the WireGuard mesh, for paths that drop large packets", default="1330"
+    ),
 )
 JOINING = (
     Flag("advertise-addr", TEXT, "Address at which others reach this node: ADDRESS|INTERFACE[:PORT]"),

@@ -94,7 +94,7 @@ from cluster.api.teams import (
 from cluster.api.volume_backups import ALL
 from cluster.api.volumes import DRAIN_VOLUMES, STICKY, VolumeBackup
 from cluster.api.web import CONSOLE, WEB_BALANCERS, Web, WebRoute
-from cluster.api.wireguard import WIREGUARD
+from cluster.api.wireguard import WIREGUARD, WIREGUARD_MTU
 from cluster.host_names import HTTPS
 
 SETTINGS: Mapping[str, Feature] = {
@@ -109,6 +109,7 @@ SETTINGS: Mapping[str, Feature] = {
     WEB_BALANCERS: features.BALANCERS,
     CONSOLE: features.SWARM_CONSOLE,
     WIREGUARD: features.WIREGUARD,
+    WIREGUARD_MTU: features.TUNNEL_MTU,
     **dict.fromkeys(BACKUP_SETTINGS, features.BACKUPS),
     AUTO_UPDATE_AT: features.AUTO_UPDATES,
     KEEP_LOGS: features.KEPT_LOGS,

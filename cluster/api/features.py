@@ -251,6 +251,8 @@ REPLICA_IDENTITY = Feature(13, "keeping the hostname and anonymous volumes of a 
 
 Users do not request it: below this level, hostnames change and anonymous volumes do not survive `stop`.
 """
+TUNNEL_MTU = Feature(13, "setting the MTU of the WireGuard mesh")
+"""The label `WIREGUARD_MTU`: an older leader would not pass it to the nodes."""
 
 
 def too_old(who: str, level: int, swarm: int) -> str:

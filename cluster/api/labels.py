@@ -21,7 +21,7 @@ from cluster.api.sign_in_provider import PROVIDER
 from cluster.api.snapshot_settings import EVERY, FOLDER, KEEP, KEY
 from cluster.api.volumes import DRAIN_VOLUMES, STICKY
 from cluster.api.web import CONSOLE, WEB_BALANCERS
-from cluster.api.wireguard import RELAY, WIREGUARD
+from cluster.api.wireguard import RELAY, WIREGUARD, WIREGUARD_MTU
 
 DRAIN_ORDER = "io.shoal.drain-order"
 SHARED = "io.shoal.shared"
@@ -38,6 +38,7 @@ _OF_SWARM = frozenset(
         NOTIFY,
         PROVIDER,
         WIREGUARD,
+        WIREGUARD_MTU,
         AUTO_UPDATE_AT,
         CONSOLE,
         WEB_ADDRESS,

@@ -16,6 +16,13 @@ WIREGUARD = "io.shoal.wireguard"
 """A label of the cluster, `true` or `false`: whether the nodes speak with each other by WireGuard."""
 RELAY = "io.shoal.relay"
 """A label of a node: `true` lets a worker pass packets on between nodes that do not reach each other."""
+WIREGUARD_MTU = "io.shoal.wireguard-mtu"
+"""A label of the cluster: the MTU of the WireGuard devices."""
+DEFAULT_MTU = 1330
+"""1410 bytes outside with IPv6, which DSL, DS-Lite and most mobile lines carry. Overlays get 1280, the least
+that IPv6 allows.
+"""
+_MTUS = range(576, 1441)
 PORT = 51820
 PREFIX = 20
 """The subnet has an address for every node number."""
@@ -54,6 +61,7 @@ class TunnelPlan(Value, frozen=True, kw_only=True):
     step: TunnelStep = TunnelStep.COMPLETE
     turn: Id = ""
     """The manager that changes its address now."""
+    mtu: int = DEFAULT_MTU
 
 
 class TunnelEnd(Value, frozen=True, kw_only=True):
@@ -96,10 +104,19 @@ class TunnelSettings(Value, frozen=True, kw_only=True):
     """Where the node joined: a manager's address outside of the tunnel (host:port), maybe with a name."""
     former: str = ""
     """The address that the node advertised before the swarm had a tunnel."""
+    mtu: int = DEFAULT_MTU
 
     @property
     def address(self) -> str:
         return tunnel_address(self.subnet, self.number)
+
+
+def parse_tunnel_mtu(labels: Mapping[str, str]) -> int:
+    """Return the MTU in the cluster's labels, or the default. Raises ValueError."""
+    text = labels.get(WIREGUARD_MTU) or str(DEFAULT_MTU)
+    if not (text.isdecimal() and len(text) < 5 and int(text) in _MTUS):
+        raise ValueError(f"invalid WireGuard MTU {text[:20]!r}: use a number from {_MTUS[0]} to {_MTUS[-1]}")
+    return int(text)
 
 
 def is_inside(address: str, subnet: str) -> bool:

@@ -10,6 +10,7 @@ from operator import is_
 
 from msgspec.structs import replace
 
+from cluster.api.addresses import LEAST_IPV6_MTU
 from cluster.api.endpoint import OverlayNetwork, Peer
 from cluster.api.ids import Id
 from cluster.api.values import Value
@@ -353,9 +354,13 @@ def _other_nodes(view: View, me: Peer) -> dict[int, str]:
 
 
 # -- overlays and the link -----------------------------------------------------------------------------------
-def mtu_of(network: OverlayNetwork, underlay_mtu: int) -> int:
-    """Return the MTU of a network's interfaces."""
-    return network.mtu or largest_mtu(underlay_mtu, encrypted=network.encrypted)
+def mtu_of(network: OverlayNetwork, underlay_mtu: int, *, in_tunnel: bool = False) -> int:
+    """Return the MTU of a network's interfaces.
+
+    IPv6 keeps its minimum in a WireGuard mesh with a lower MTU. Such packets are fragmented inside the mesh.
+    """
+    minimum = LEAST_IPV6_MTU if in_tunnel and network.ipv6_subnet else 0
+    return network.mtu or max(minimum, largest_mtu(underlay_mtu, encrypted=network.encrypted))
 
 
 def largest_mtu(underlay_mtu: int, *, encrypted: bool) -> int:
@@ -422,7 +427,7 @@ def _node_link(view: View, me: Peer, underlay_mtu: int, *, has_ipv6: bool) -> Tu
         vni=LINK_VNI,
         local=me.addr,
         port=view.vxlan_port,
-        mtu=underlay_mtu - VXLAN_OVERHEAD,
+        mtu=max(underlay_mtu - VXLAN_OVERHEAD, LEAST_IPV6_MTU if has_ipv6 and view.tunnel is not None else 0),
         entries={link_address(subnet, peer.number): peer.addr for peer in others},
         ipv6_subnet=LINK_IPV6 if has_ipv6 else "",
     )

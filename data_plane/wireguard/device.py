@@ -17,7 +17,7 @@ from ipaddress import IPv6Address
 from pathlib import Path
 
 from cluster.aio.detached_process import DetachedProcess
-from cluster.api.wireguard import PREFIX, is_inside
+from cluster.api.wireguard import DEFAULT_MTU, PREFIX, is_inside
 from cluster.kernel.netlink import Netlink
 from cluster.kernel.rtnetlink import (
     add_address,
@@ -36,10 +36,6 @@ from data_plane.plan.object_names import TUNNEL_DEVICE
 
 log = logging.getLogger(__name__)
 
-MTU = 1330
-"""1410 bytes outside with IPv6, which DSL, DS-Lite and most mobile lines carry. Overlays get 1280, the least
-that IPv6 allows.
-"""
 METRIC = 4000
 """Any other route is better than the refusing one."""
 PROGRAM = "wireguard-go"
@@ -63,6 +59,7 @@ class TunnelInterface:
         """`folder`: for the control socket of wireguard-go."""
         self._folder = folder
         self._name = name
+        self._mtu = DEFAULT_MTU
         self._process = DetachedProcess()
         self.driver = ""
         """What carries the packets: `kernel` or `wireguard-go`."""
@@ -94,7 +91,7 @@ class TunnelInterface:
     def _make(self, kernel: Netlink) -> None:
         """Make the interface. Raises OSError if this host cannot have one."""
         try:
-            kernel.do(add_wireguard(self._name, mtu=MTU))
+            kernel.do(add_wireguard(self._name, mtu=self._mtu))
         except OSError as refused:
             if refused.errno not in (errno.EOPNOTSUPP, errno.ENODEV):
                 raise
@@ -149,12 +146,20 @@ class TunnelInterface:
             (held, size) for index, held, size in addresses(kernel) if index == link.index
         }:
             kernel.do(add_address(link.index, address, PREFIX))
-        if not link.up or link.mtu != MTU:
-            kernel.do(set_link(link.index, mtu=MTU))
+        if not link.up or link.mtu != self._mtu:
+            kernel.do(set_link(link.index, mtu=self._mtu))
         # A relay sends packets back where they came from, which is as it should be.
         for setting, value in (("send_redirects", "0"), ("rp_filter", "2")):
             with suppress(OSError):
                 (_SETTINGS / self._name / setting).write_text(value)
+
+    def set_mtu(self, mtu: int) -> None:
+        """Apply the MTU to the interface, now or when it is created. Raises OSError."""
+        self._mtu = mtu
+        with closing(Netlink()) as kernel:
+            link = links(kernel).get(self._name)
+            if link is not None and link.mtu != mtu:
+                kernel.do(set_link(link.index, mtu=mtu))
 
     def is_up(self) -> bool:
         """True if the interface is there and up."""
@@ -180,7 +185,7 @@ def refuse_without_wireguard() -> None:
     name = f"shoal_try{os.getpid() % 10_000}"
     with closing(Netlink()) as kernel:
         try:
-            kernel.do(add_wireguard(name, mtu=MTU))
+            kernel.do(add_wireguard(name, mtu=DEFAULT_MTU))
         except OSError as refused:
             if refused.errno == errno.EPERM:
                 raise OSError(errno.EPERM, NOT_PERMITTED) from refused

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 
 from cluster.api.values import Value
+from cluster.api.wireguard import PORT, TunnelSettings, is_inside
 from cluster.kernel.routes import Route
 from cluster.kernel.rtnetlink import Link
 from data_plane.choice import USERSPACE
@@ -136,6 +137,8 @@ class MemberFacts(Value, frozen=True, kw_only=True):
     certificate_begins: float = 0.0
     certificate_ends: float = 0.0
     """Unix time; 0 if the certificate cannot be read."""
+    tunnel: TunnelSettings | None = None
+    """Its place in the WireGuard mesh, if the cluster has one."""
 
 
 class TakenPort(Value, frozen=True, kw_only=True):
@@ -199,7 +202,9 @@ class Facts(Value, frozen=True, kw_only=True):
     lacking: Mapping[str, str] = {}
     """From a feature that the data plane needs and does not get, to the kernel's error."""
     heard: Mapping[str, str] = {}
-    """From another node to what it answers through the tunnel, if not everything."""
+    """The nodes that do not reply over the node link, and whether their host does."""
+    black_holes: Mapping[str, int] = {}
+    """The nodes that full-size packets do not reach, with the MTU that works."""
     skews: Mapping[str, float] = {}
     """From manager to the seconds by which its clock is ahead of ours."""
     silent: Mapping[str, str] = {}
@@ -216,3 +221,21 @@ class Facts(Value, frozen=True, kw_only=True):
     """None if no service has a host name."""
     leftovers: tuple[str, ...] = ()
     """Files and mounts in the runtime folder that remain although no daemon is a member."""
+
+    @property
+    def uses_wireguard(self) -> bool:
+        """True if all traffic to other nodes goes through the WireGuard mesh."""
+        member = self.member
+        return (
+            member is not None
+            and member.tunnel is not None
+            and is_inside(member.address, member.tunnel.subnet)
+        )
+
+    @property
+    def wireguard_remedy(self) -> str:
+        """The only firewall advice that helps in a WireGuard mesh, where no other port has to be open."""
+        ends = [peer.tunnel for peer in self.known.view.peers.values() if peer.tunnel is not None]
+        ports = sorted({endpoint.rpartition(":")[2] for end in ends for endpoint in end.endpoints})
+        allowed = " and ".join(f"{port}/udp" for port in ports or (PORT,))
+        return f"allow {allowed} (WireGuard) to the public nodes, also in their provider's firewall"

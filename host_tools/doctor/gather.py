@@ -20,6 +20,7 @@ from cluster.rpc.identity import facts as certificate_facts
 from data_plane import runtime_files
 from data_plane.choice import NAME_FILE
 from data_plane.kernel.held_ports import listeners
+from data_plane.plan.object_names import LINK_DEVICE
 from data_plane.plan.published_ports import PROXY_PORTS
 from data_plane.plan.view import Known
 from data_plane.runtime_files import STATE_FILE
@@ -31,12 +32,13 @@ from host_tools.doctor.facts import DaemonFacts, EngineFacts, Facts, MemberFacts
 from host_tools.doctor.gather_engine import engine
 from host_tools.doctor.gather_socket import docker_socket
 from host_tools.doctor.gather_swarm import ask_daemon, ask_managers, saved
-from host_tools.doctor.gather_tunnel import heard_by_tunnel
+from host_tools.doctor.gather_tunnel import find_silent_nodes, measure_black_holes
 from host_tools.running import Running, command_for, command_of, has
 from node_agent.addresses import split_port
 from node_agent.config import Config
 from node_agent.host.disks import Disk, disks_at, refusal
-from node_agent.state.folder import HAD_ADDRESSES, NodeFacts
+from node_agent.state.folder import HAD_ADDRESSES, NodeFacts, find_damage
+from node_agent.state.key_files import KeyFiles
 
 
 def gather(config: Config, running: Sequence[Running]) -> Facts:
@@ -46,6 +48,8 @@ def gather(config: Config, running: Sequence[Running]) -> Facts:
     """
     is_root = os.geteuid() == 0
     member, damage = member_in(config.data)
+    if is_root and (damaged := find_damage(config.data, KeyFiles(config.data / "swarm"))) is not None:
+        damage = damaged.summary
     # The data plane saves its state for its next start, so it can be read without a daemon.
     known = runtime_files.SavedState(config.runtime / "network" / STATE_FILE).load()
     nodes = {peer.node_id: peer.addr for peer in known.view.peers.values()}
@@ -85,9 +89,14 @@ def gather(config: Config, running: Sequence[Running]) -> Facts:
 
     # without a daemon, the traffic of services does not arrive in any case
     helpers = tuple(_helpers(config))
+    if member is not None and LINK_DEVICE in kernel.links:
+        facts = msgspec.structs.replace(
+            facts,
+            heard=find_silent_nodes(known, member.node_id),
+            black_holes=measure_black_holes(known, member.node_id, kernel.links),
+        )
     return msgspec.structs.replace(
         facts,
-        heard={} if member is None else heard_by_tunnel(known, member.node_id, kernel.links),
         taken=tuple(_taken(known, (daemon.pid, *helpers))),
         names=_names(known, helpers),
     )
@@ -118,6 +127,7 @@ def member_in(data: Path) -> tuple[MemberFacts | None, str]:
         is_manager=False,
         listen_port=split_port(node.listen_addr)[1],
         address=node.advertise_addr,
+        tunnel=node.tunnel,
         managers=tuple(manager.addr for manager in node.managers),
         own_addresses=tuple(text_in(folder / HAD_ADDRESSES).split()),
     )

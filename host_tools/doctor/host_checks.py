@@ -41,10 +41,7 @@ def _runs(facts: Facts) -> Finding:
         return ok("daemon", text)
     # Without the file, it is unknown whether this host is a member, so a start alone may not help.
     if facts.damage:
-        cure = (
-            "restore it from a backup; without one, start the daemon: `docker info` then says how to join "
-            "again"
-        )
+        cure = f"restore it from a backup, or see the alternatives: {facts.daemon.command} recover"
         return fail("daemon", f"does not run, and {facts.damage}", cure)
     if facts.member is not None:
         cure = f"systemctl start shoald; without systemd: {facts.daemon.command} &"
@@ -141,7 +138,7 @@ def certificate(facts: Facts) -> Iterator[Finding]:
         yield fail("certificate", problem, RENEWED_BY_ITSELF)
     # By now, the time in which nodes renew it is over.
     elif left < (ends - begins) / 5:
-        cure = "it is renewed automatically once a manager can be reached on 2377/tcp"
+        cure = "it is renewed automatically once a manager can be reached"
         yield warn("certificate", f"the node's certificate expires in {span(left)} and was not renewed", cure)
     else:
         yield ok("certificate", f"expires in {span(left)}")

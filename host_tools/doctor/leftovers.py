@@ -54,6 +54,8 @@ def _interfaces(facts: Facts) -> Iterator[str]:
         wanted |= {bridge_of(key), vxlan_of(key), tap_of(key)}
     if facts.member is not None:
         wanted |= {LINK_DEVICE, GATEWAY_BRIDGE}
+        if facts.member.tunnel is not None or facts.known.view.tunnel is not None:
+            wanted.add(TUNNEL_DEVICE)
     for network in facts.engine.others_on:  # a network with containers of others belongs to them now
         wanted |= {network, bridge_of(facts.engine.networks[network])}
     for name in sorted(facts.links):

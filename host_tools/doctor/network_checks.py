@@ -9,7 +9,7 @@ from data_plane.plan.object_names import LINK_DEVICE, bridge_of
 from data_plane.plan.published_ports import PROXY_PORTS
 from host_tools.doctor.facts import Facts
 from host_tools.doctor.findings import Finding, fail, ok, warn
-from host_tools.doctor.gather_tunnel import APART, NOTHING
+from host_tools.doctor.gather_tunnel import NOTHING
 
 
 def _peer_of(facts: Facts) -> Peer | None:
@@ -51,6 +51,10 @@ def mtu(facts: Facts) -> Iterator[Finding]:
     if _peer_of(facts) is None or not device:
         return
     largest = carries - VXLAN_OVERHEAD
+    if facts.underlay.tunnel:
+        # The MTU is a cluster setting, and larger packets of tasks are fragmented inside the mesh.
+        yield ok("mtu", f"{device} carries {carries} bytes; networks of tasks {largest}")
+        return
     # 1280 bytes are the least that IPv6 allows on any link.
     if carries < 1280 + VXLAN_OVERHEAD:
         cure = "raise its MTU, if the network below that interface allows it"
@@ -87,33 +91,41 @@ def _narrowest_way(facts: Facts) -> tuple[str, int]:
 
 def tunnel(facts: Facts) -> Iterator[Finding]:
     """Report nodes whose tasks are not reached, although no rule on this host explains it."""
+    port = f"{facts.known.view.vxlan_port}/udp"
     for node, answered in sorted(facts.heard.items()):
         if answered == NOTHING:
             text = (
                 f"no answer from {node} by VXLAN, though the host itself answers: its tasks cannot be "
                 "reached from here"
             )
-            cure = "allow 4789/udp in both directions, on both hosts and between them"
-        elif answered == APART:
+            cure = f"allow {port} in both directions, on both hosts and between them"
+            if facts.underlay.tunnel:
+                cure = f"allow all traffic from the interface {facts.underlay.tunnel} on both hosts"
+        else:
             text = (
                 f"no answer from {node} at all, though the managers hear it: its tasks cannot be reached "
                 "from here"
             )
             cure = (
                 "let the two hosts reach each other: check the routes and firewalls between them, for "
-                "4789/udp in both directions"
+                f"{port} in both directions"
             )
-        else:
-            text = (
-                f"full-size packets to {node} get lost while small ones arrive: connections to its tasks hang"
-            )
-            cure = (
-                'allow ICMP "fragmentation needed", or lower the MTU of the interface that has this '
-                "node's address"
-            )
+            if facts.underlay.tunnel:
+                cure = facts.wireguard_remedy
+        yield warn("tunnel", text, cure)
+    for node, size in sorted(facts.black_holes.items()):
+        text = (
+            f"full-size packets to {node} get lost while small ones arrive: the path MTU is {size}, "
+            "and connections to its tasks hang"
+        )
+        smallest = min(facts.black_holes.values())
+        command = f"ip link set {facts.underlay.device} mtu {smallest}"
+        cure = f"on both hosts, and permanently in their network configuration: {command}"
+        if facts.underlay.tunnel:
+            cure = f"on a manager: shoal swarm update --wireguard-mtu {smallest}"
         yield warn("tunnel", text, cure)
     was_asked = facts.daemon.pid and len(facts.known.view.peers) > 1 and LINK_DEVICE in facts.links
-    if was_asked and not facts.heard:
+    if was_asked and not facts.heard and not facts.black_holes:
         yield ok("tunnel", "all other hosts that answer also answer by VXLAN")
 
 

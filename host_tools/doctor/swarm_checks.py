@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from cluster.api.reports import NO_MANAGER
+from data_plane.plan.object_names import TUNNEL_DEVICE
 from host_tools.doctor.facts import Facts, SwarmFacts
 from host_tools.doctor.findings import Finding, fail, ok, warn
 from host_tools.doctor.firewall_checks import BOOTSTRAP
@@ -70,7 +71,9 @@ def _kept_out(facts: Facts, swarm: SwarmFacts) -> Finding:
     is_here = any(warning.partition(NO_MANAGER)[2].endswith(swarm.error) for warning in swarm.warnings)
     if swarm.state == "error" or is_here:
         return fail("swarm", text, cure or _ONCE_FIXED)
-    if not cure:
+    if not cure and facts.uses_wireguard:
+        cure = f"check that the manager's daemon runs, and {facts.wireguard_remedy}"
+    elif not cure:
         cure = (
             "check that its daemon runs, that the link is up, and that no firewall on either host drops "
             "2377/tcp"
@@ -99,6 +102,8 @@ def managers(facts: Facts) -> Iterator[Finding]:
     for manager, problem in sorted(facts.silent.items()):
         text = f"manager {manager} does not accept calls of this node: {problem}"
         cure = "start its daemon (or unlock it), or allow this port on both hosts and between them"
+        if facts.uses_wireguard:
+            cure = f"start its daemon (or unlock it), or {facts.wireguard_remedy}"
         yield report("managers", text, cure)
     for manager, problem in sorted(facts.clockless.items()):
         host, _, port = manager.rpartition(":")
@@ -107,7 +112,8 @@ def managers(facts: Facts) -> Iterator[Finding]:
             f"manager {manager} does not answer on {join_port}/tcp, where nodes join and compare clocks: "
             f"{problem}"
         )
-        yield warn("managers", text, f"allow {join_port}/tcp to {host}")
+        source = f"from the interface {TUNNEL_DEVICE} " if facts.uses_wireguard else ""
+        yield warn("managers", text, f"allow {join_port}/tcp {source}to {host}")
 
 
 # -- snapshots -----------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ from cluster.api.endpoint import Peer
 from cluster.api.ids import Id
 from cluster.api.objects import Cluster, Node
 from cluster.api.states import NodeMembership, NodeState
-from cluster.api.wireguard import RELAY, TunnelPlan, TunnelStep, is_inside, tunnel_address
+from cluster.api.wireguard import RELAY, TunnelPlan, TunnelStep, is_inside, parse_tunnel_mtu, tunnel_address
 from manager.store.snapshot import Snapshot
 
 HIGHEST = 4094
@@ -83,7 +83,11 @@ def tunnel_plan(now: Snapshot) -> TunnelPlan | None:
         # The next one only once the last one is back, as a majority has to be there.
         if all(node.status.state is NodeState.READY for node in managers):
             turn = _next_to_move(managers, cluster)
-    return TunnelPlan(subnet=cluster.wireguard, step=step, turn=turn)
+    plan = TunnelPlan(subnet=cluster.wireguard, step=step, turn=turn)
+    try:
+        return replace(plan, mtu=parse_tunnel_mtu(cluster.spec.labels))
+    except ValueError:  # An older leader does not validate the label.
+        return plan
 
 
 def _next_to_move(managers: Iterable[Node], cluster: Cluster) -> Id:

@@ -85,6 +85,9 @@ def moved(
         given = () if _is_hidden(host, managers) else (with_port(host, PORT),)
         tunnel = TunnelSettings(subnet=plan.subnet, number=number, given=given, former=host)
         node = replace(node, tunnel=tunnel)
+    if plan is not None and plan.mtu != tunnel.mtu:
+        tunnel = replace(tunnel, mtu=plan.mtu)
+        node = replace(node, tunnel=tunnel)
     wants_in = plan is not None and plan.step.has_addresses
     if not may_move or is_inside(node.advertise_addr, tunnel.subnet) is wants_in:
         return node
@@ -211,6 +214,7 @@ class NodeTunnel:
             end=self.end,
         )
         try:
+            await asyncio.to_thread(self._interface.set_mtu, settings.mtu)
             await tunnel.open()
         except BaseException:
             await tunnel.close()
@@ -239,10 +243,19 @@ class NodeTunnel:
         )
         loops = (partial(tunnel.run, addresses.wait_changed), way_back.run, partial(self._renew_key, tunnel))
         try:
-            async with background(*loops):
+            async with background(*loops, self._apply_mtu):
                 yield
         finally:
             addresses.close()
+
+    async def _apply_mtu(self) -> None:
+        """Keep the interface at the cluster's MTU. The data plane derives its own from the interface."""
+        async for settings in self._settings.values():
+            if settings is not None:
+                try:
+                    await asyncio.to_thread(self._interface.set_mtu, settings.mtu)
+                except OSError as error:
+                    log.warning("cannot set the MTU of the WireGuard interface: %s", error)
 
     async def _ask_outside(self, address: str, end: TunnelEnd) -> TunnelPlace:
         identity = self._identity.value

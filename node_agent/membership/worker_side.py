@@ -19,6 +19,7 @@ from cluster.api.wireguard import TunnelEnd
 from cluster.rpc.bootstrap import bootstrap_address
 from cluster.rpc.identity import Identity
 from cluster.rpc.pool import Remotes
+from data_plane.path_mtu import watch_paths
 from data_plane.peer_monitor import IcmpEcho, PeerMonitor
 from data_plane.plane import DataPlane
 from engine.processes import read_boot_id
@@ -201,6 +202,13 @@ async def working(
                 side.serve_streams,
                 side.attachments.run,
                 silence.run,
+                partial(
+                    watch_paths,
+                    lambda: plane.known,
+                    node.node_id,
+                    parts.clock,
+                    parts.inventory.report_path_mtus,
+                ),
                 meter.run,
                 load.run,
                 kept_logs.run,

@@ -1,6 +1,6 @@
 """Says for whom a swarm waits that moves into its WireGuard tunnel, or out of it, and who does not follow.
 
-Pure.
+Also reports paths between nodes that drop large packets. Pure.
 """
 
 from collections.abc import Iterator, Sequence
@@ -26,10 +26,40 @@ def of_tunnel(now: Snapshot) -> Iterator[Trouble]:
     """Yield a note while the swarm moves, and a problem for each node that will not follow."""
     if now.cluster is None:
         return
+    yield from _black_holes(now, now.cluster)
     if not now.cluster.wireguard:
         yield from _left_inside(now)
     if nodes := behind(now):
         yield _moving(now, now.cluster, nodes)
+
+
+def _black_holes(snapshot: Snapshot, cluster: Cluster) -> Iterator[Trouble]:
+    """Yield one problem for all paths that drop large packets. The far node may be down because of that."""
+    paths = [
+        (mtu, *sorted((node.id, other)))
+        for node in snapshot.nodes.values()
+        if node.status.state is NodeState.READY
+        for other, mtu in node.description.path_mtus.items()
+        if other in snapshot.nodes
+    ]
+    if not paths:
+        return
+    mtu, *pair = min(paths)
+    ids = sorted({node_id for _, *nodes in paths for node_id in nodes})
+    names = " and ".join(sorted(snapshot.nodes[node_id].called for node_id in pair))
+    cure = Cure(
+        text=f"Lower the MTU to {mtu} on those hosts. Run this there for the command", command="shoal doctor"
+    )
+    if cluster.wireguard and cluster.wireguard_step.carries_traffic:
+        cure = Cure(text="Lower the MTU of the mesh", command=f"shoal swarm update --wireguard-mtu {mtu}")
+    yield Trouble(
+        problem="path-mtu",
+        kind=Kind.NODE,
+        ids=tuple(ids),
+        title=f"Large packets are dropped between {names}{', among others' if len(ids) > len(pair) else ''}",
+        reason=f"the path MTU is {mtu}. Larger packets are dropped silently, so uploads and sessions hang",
+        cure=cure,
+    )
 
 
 def _left_inside(now: Snapshot) -> Iterator[Trouble]:

@@ -34,7 +34,7 @@ from host_tools.doctor.findings import FAIL, OK, WARN, Check, Finding, fail, ok
 from host_tools.doctor.firewall_checks import firewall, rules_without_effect
 from host_tools.doctor.gather import disks_of
 from host_tools.doctor.gather_swarm import ask_managers
-from host_tools.doctor.gather_tunnel import APART, LITTLE, NOTHING
+from host_tools.doctor.gather_tunnel import APART, NOTHING
 from host_tools.doctor.leftovers import leftovers
 from host_tools.doctor.socket_check import docker_socket
 from node_agent.config import Config
@@ -313,7 +313,7 @@ SICK = {
     ),
     "a narrow way": (
         network_checks.tunnel,
-        changed(heard={"other (10.0.0.2)": LITTLE}),
+        changed(black_holes={"other (10.0.0.2)": 1380}),
         WARN,
         "full-size packets to other (10.0.0.2) get lost",
     ),

@@ -96,3 +96,20 @@ def test_a_host_that_joined_and_never_connected_needs_an_open_port() -> None:
     assert "51820/udp" in trouble.reason
     assert trouble.cure is not None
     assert trouble.cure.command == "shoal node rm --force n2"
+
+
+@pytest.mark.parametrize(
+    ("subnet", "command"), [("", "shoal doctor"), ("10.9.0.0/20", "shoal swarm update --wireguard-mtu 1210")]
+)
+def test_paths_that_drop_large_packets_are_one_problem_with_the_smallest_mtu(
+    subnet: str, command: str
+) -> None:
+    world = World(nodes=3)
+    cluster = world.now.cluster or Cluster(id="c1")
+    world.do(Put(object=replace(cluster, wireguard=subnet), base=cluster.version))
+    for name, path_mtus in (("n1", {"n2": 1310, "removed": 600}), ("n3", {"n2": 1210})):
+        node = world.now.nodes[name]
+        description = replace(node.description, path_mtus=path_mtus)
+        world.do(Put(object=replace(node, description=description), base=node.version))
+    [problem] = status(world.now, at=world.at.wall).troubles
+    assert (problem.ids, problem.cure.command) == (("n1", "n2", "n3"), command)
