@@ -60,6 +60,7 @@ class _Container:
         self.state = state
         self.lines: list[LogLine] = []
         self.rotations = 0
+        self.anonymous_volumes: Mapping[str, str] = {}
 
 
 class MemoryEngine:
@@ -90,6 +91,8 @@ class MemoryEngine:
         """Each command that was run in a container, with the container's name."""
         self.volumes: dict[str, Mapping[str, str]] = {}
         """Named volumes with their options."""
+        self.declared_volumes: dict[str, Sequence[str]] = {}
+        """The VOLUME paths of each image."""
         self.taken: list[str] = []
         """Networks that are removed just before a container on them starts."""
         self.refusals: list[str] = []
@@ -145,13 +148,27 @@ class MemoryEngine:
         self._count += 1
         container_id = f"{self._count:064x}"
         state = ContainerState(id=container_id, name=plan.name, labels=plan.labels, created_only=True)
-        self._containers[container_id] = _Container(plan, state)
+        unmounted = {*self.declared_volumes.get(plan.spec.image, ())} - {m.target for m in plan.spec.mounts}
+        container = _Container(plan, replace(state, has_anonymous_volumes=bool(unmounted)))
+        container.anonymous_volumes = {path: f"{self._count}{path}".replace("/", "-") for path in unmounted}
+        self.volumes |= {name: {} for name in container.anonymous_volumes.values()}
+        self._containers[container_id] = container
         self._publish("create", container_id)
         return container_id
 
     async def volume_options(self, name: str) -> Mapping[str, str] | None:
         await self._answer()
         return self.volumes.get(name)
+
+    async def image_volumes(self, image: str) -> Sequence[str]:
+        await self._answer()
+        if image not in self.images:
+            raise NoSuchImage(f"No such image: {image}")
+        return self.declared_volumes.get(image, ())
+
+    async def adopt_volumes(self, container_id: str) -> Mapping[str, str]:
+        await self._answer()
+        return self._get(container_id).anonymous_volumes
 
     async def start(self, container_id: str) -> None:
         """Start a container. `behave` says what it does."""
@@ -178,13 +195,15 @@ class MemoryEngine:
         if container.state.running:
             self.exit(container_id, code)
 
-    async def remove(self, container_id: str) -> None:
+    async def remove(self, container_id: str, *, keep_volumes: bool = False) -> None:
         """Remove a container, and note the call."""
         await self._answer()
         container = self._containers.get(container_id)
         if container is None:
             return
         self.calls.append(f"remove {container.plan.name}")
+        for name in () if keep_volumes else container.anonymous_volumes.values():
+            self.volumes.pop(name, None)
         self.take_away(container_id)
 
     async def exec(self, container_id: str, command: Sequence[str], *, user: str = "") -> ExecResult:
@@ -366,6 +385,7 @@ class MemoryEngine:
             started_at=f"start {self._count}",
             exit_code=0,
             health="starting" if behaviour.has_health else "",
+            health_check=container.plan.spec.healthcheck,
             ports=container.plan.host_ports,
         )
         self._publish("start", container.state.id)

@@ -44,6 +44,14 @@ class Attach(Value, frozen=True, kw_only=True, tag="attach"):
     pid: int
 
 
+class AdoptVolumes(Value, frozen=True, kw_only=True, tag="adopt-volumes"):
+    """Keep and report the anonymous volumes of a replica that an older version of Shoal created."""
+
+
+class ProbeHealth(Value, frozen=True, kw_only=True, tag="probe-health"):
+    """Run the container's health check before the engine does."""
+
+
 class PostStart(Value, frozen=True, kw_only=True, tag="post-start"):
     """Run the service's commands for after the start. If one fails, the task fails."""
 
@@ -121,6 +129,8 @@ Action = (
     | Create
     | Start
     | Attach
+    | AdoptVolumes
+    | ProbeHealth
     | PostStart
     | Listen
     | Probe

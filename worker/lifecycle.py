@@ -12,12 +12,14 @@ because `advance` raises an error if one would.
 """
 
 from cluster.api.assignment import AssignedTask
-from cluster.api.ends import CUT_OFF, HOST_STOPS, MAIN_ENDED
+from cluster.api.ends import CUT_OFF, HOST_STOPS, MAIN_ENDED, UNHEALTHY
 from cluster.api.fencing import STOP
+from cluster.api.specs import STACK_LABEL
 from cluster.api.states import TaskState
 from cluster.api.values import Value
 from worker.actions import (
     Action,
+    AdoptVolumes,
     Attach,
     AwaitExit,
     Clean,
@@ -29,6 +31,7 @@ from worker.actions import (
     PostStart,
     PreStop,
     Probe,
+    ProbeHealth,
     Pull,
     RemoveContainer,
     RenewFiles,
@@ -51,6 +54,7 @@ from worker.error_texts import (
     missing_files_error,
     unhealthy_error,
 )
+from worker.health import should_probe_early
 from worker.ports import ContainerState
 from worker.task_record import StopStage, TaskRecord
 
@@ -92,6 +96,8 @@ class Observations(Value, frozen=True, kw_only=True):
     """True if the process has ended, but its exit code is unknown."""
     engine_silent: bool = False
     """True if the engine did not report it in time."""
+    passed_early_probes: bool = False
+    """True if the health check has succeeded before the engine ran it. See `worker.health`."""
     main: MainState = MainState.RUNS
     """For a companion: how far its main task is. Other tasks wait for none."""
 
@@ -109,7 +115,15 @@ def next_action(
 
     `gone`: the assignment was removed, so everything of the task is removed too.
     """
-    # First of all, because a task that has ended never runs again, even if the managers want it to.
+    # Before any end is reported, because the successor inherits the volumes that the managers know by then.
+    if container is not None and container.has_anonymous_volumes and not known.keeps_volumes:
+        if task.in_project:
+            return AdoptVolumes()
+        # Right after an upgrade, only a manager knows whether the task belongs to a project.
+        has_exited = known.state is TaskState.RUNNING and not container.running
+        if has_exited and STACK_LABEL in task.service_labels and not facts.heard_manager:
+            return Wait()
+    # Before the rest, because a task that has ended never runs again, even if the managers want it to.
     if known.state.ended:
         return _after_the_end(task, known, container, gone=gone)
     if gone or task.desired_state >= TaskState.SHUTDOWN or known.ending is not None:
@@ -206,20 +220,54 @@ def _run(
         return DecideEnd(state=TaskState.FAILED, err=FOREIGN_RESTART)
     if not container.running:
         return _exited(task, known, container)
-    if container.health == "unhealthy":
+    if container.health == "unhealthy" and _is_replaced_when_unhealthy(task, known):
         return DecideEnd(state=TaskState.FAILED, err=unhealthy_error(container))
 
     # This is also true after a restart of the daemon, which repeats the setup.
     if container.pid != facts.attached_pid:
         return Attach(pid=container.pid)
     if known.state is TaskState.RUNNING:
-        return _watch(task, known, facts)
+        return _health_change(known, container) or _watch(task, known, facts)
+    return _towards_running(task, known, container, facts)
+
+
+def _towards_running(
+    task: AssignedTask, known: TaskRecord, container: ContainerState, facts: Observations
+) -> Action:
+    """Run the post-start commands of a started container, and wait for its first health status."""
     if task.post_start and not known.has_post_started:
         return PostStart()
     # As in Docker, a task with a health check is RUNNING only after the first success.
-    if container.health == "starting":
-        return Wait()
+    if container.health == "starting" and not facts.passed_early_probes:
+        return ProbeHealth() if task.in_project and should_probe_early(container) else Wait()
+    if container.health == "unhealthy":
+        return Report(state=TaskState.RUNNING, message="started", err=unhealthy_error(container), ready=False)
     return Report(state=TaskState.RUNNING, message="started", ready=_is_ready_at_once(task, container))
+
+
+def _is_replaced_when_unhealthy(task: AssignedTask, known: TaskRecord) -> bool:
+    """True if a failing health check ends the task, as it always does in a stack.
+
+    In a project, it must not leave the service down. So it only ends a task that was healthy before and is
+    certain to get a successor. With a readiness check, the health check only tests liveness, as in a stack.
+    """
+    if not task.in_project or task.readiness is not None:
+        return True
+    policy = task.spec.restart_policy
+    has_successor = policy is None or (policy.condition != "none" and not policy.max_attempts)
+    return has_successor and known.state is TaskState.RUNNING and known.status.ready
+
+
+def _health_change(known: TaskRecord, container: ContainerState) -> Report | None:
+    """Return the report for a running task that has become unhealthy, or has recovered."""
+    was_unhealthy = known.status.err.startswith(UNHEALTHY)
+    if container.health == "unhealthy" and not was_unhealthy:
+        return Report(
+            state=TaskState.RUNNING, message="not ready", err=unhealthy_error(container), ready=False
+        )
+    if container.health == "healthy" and was_unhealthy:
+        return Report(state=TaskState.RUNNING, message="ready")
+    return None
 
 
 def _is_ready_at_once(task: AssignedTask, container: ContainerState) -> bool:
@@ -237,7 +285,7 @@ def _watch(task: AssignedTask, known: TaskRecord, facts: Observations) -> Action
     # A readiness test never ends, while the ports are awaited only once.
     if task.readiness is not None:
         return Probe()
-    return Wait() if known.status.ready else Listen()
+    return Wait() if known.status.ready or known.status.err.startswith(UNHEALTHY) else Listen()
 
 
 # -- the process ended by itself -----------------------------------------------------------------------------

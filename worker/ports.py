@@ -18,7 +18,7 @@ from cluster.api.extensions import Device, DeviceRequest
 from cluster.api.ids import Id
 from cluster.api.port_mismatch import Listeners
 from cluster.api.run_options import RunOptions
-from cluster.api.specs import ContainerSpec, DNSConfig, LogDriver, PortConfig, Resources
+from cluster.api.specs import ContainerSpec, DNSConfig, HealthConfig, LogDriver, PortConfig, Resources
 from cluster.api.values import Value
 
 CLUSTER_LABEL = "shoal.cluster"
@@ -123,6 +123,9 @@ class ContainerState(Value, frozen=True, kw_only=True):
     """The output of the last failed health check."""
     checked_at: int = 0
     """Wall clock, ns: when the last health check began. 0 if that is not known."""
+    health_check: HealthConfig | None = None
+    """The effective check, which may come from the image. Only set while `health` is `starting`."""
+    has_anonymous_volumes: bool = False
     started_at: str = ""
     addresses: Mapping[str, str] = {}
     """Maps each network of the engine to the container's address."""
@@ -243,6 +246,15 @@ class Engine(Protocol):
     async def volume_options(self, name: str) -> Mapping[str, str] | None:
         """Return the options that the volume was created with, or None if it does not exist."""
 
+    async def image_volumes(self, image: str) -> Sequence[str]:
+        """Return the paths that a local image declares with VOLUME. Raises NoSuchImage."""
+
+    async def adopt_volumes(self, container_id: str) -> Mapping[str, str]:
+        """Make the container's anonymous volumes available by name, and return the names by mount target.
+
+        The container is not disturbed, and the call can be repeated.
+        """
+
     async def start(self, container_id: str) -> None:
         """Start the container. Raises RemovedByOthers if it could not run because something was removed."""
 
@@ -252,8 +264,11 @@ class Engine(Protocol):
         Return when it has ended. It may have ended or been removed before.
         """
 
-    async def remove(self, container_id: str) -> None:
-        """Remove the container and its anonymous volumes. It may have been removed before."""
+    async def remove(self, container_id: str, *, keep_volumes: bool = False) -> None:
+        """Remove the container and its anonymous volumes. It may have been removed before.
+
+        `keep_volumes` spares those that `adopt_volumes` returned.
+        """
 
     async def inspect(self, container_id: str) -> ContainerState | None:
         """Return the container, or None if it does not exist."""

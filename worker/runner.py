@@ -27,11 +27,13 @@ from cluster.api.volume_options import volume_options_of
 from cluster.api.volumes import ENDED_BEFORE
 from worker import actions as do
 from worker.actions import Action
+from worker.anonymous_volumes import with_image_volumes
 from worker.companions import MainState, MainTask, joined
 from worker.context import RunnerContext
 from worker.error_texts import others_may_start, rejected_image, start_failed
 from worker.exit_watch import EXIT_CODE_WITHIN, ExitWatch
 from worker.file_renewal import renew_files
+from worker.health import EarlyProbes
 from worker.lifecycle import Observations, next_action
 from worker.plan import UnusableTask, container_plan
 from worker.ports import (
@@ -102,6 +104,7 @@ class Runner:
             ReadinessState(ready=was_ready),
             context.standstills,
         )
+        self._early_probes = EarlyProbes(context.engine, context.clock)
         self.is_excused = False
         """True if a failed health check did not count, so that the next one must be checked."""
         self._seen_by_companions = MainState.AWAITED
@@ -300,6 +303,7 @@ class Runner:
             exit_code=self._exit.exit_code,
             exit_unknown=self._exit.exit_unknown and not self.known.cleaned,
             engine_silent=self._exit.engine_silent,
+            passed_early_probes=self._early_probes.have_passed,
             main=self._context.main_of(self.task).state if self.task.beside else MainState.RUNS,
         )
 
@@ -325,6 +329,10 @@ class Runner:
                     self._starts = False
             case do.Attach():
                 await self._attach(container)
+            case do.AdoptVolumes():
+                await self._adopt_volumes()
+            case do.ProbeHealth():
+                await self._probe_health(container)
             case do.PostStart():
                 await self._post_start()
             case do.Listen():
@@ -333,16 +341,14 @@ class Runner:
                 await self._probe(container)
             case do.RenewFiles():
                 await self._renew_files(container)
-            case do.AwaitExit():
-                self._inspected = self._wakes.revision, await self._exit.hear(self.known.container_id)
-            case do.DecideEnd():
-                self._record.end_later(action.state, action.err)
             case _:
                 await self._end(action)
 
     async def _end(
         self,
-        action: do.Withdraw
+        action: do.AwaitExit
+        | do.DecideEnd
+        | do.Withdraw
         | do.Settle
         | do.Drain
         | do.PreStop
@@ -355,6 +361,10 @@ class Runner:
         """Perform an action that stops a task, or removes what is left of it."""
         context = self._context
         match action:
+            case do.AwaitExit():
+                self._inspected = self._wakes.revision, await self._exit.hear(self.known.container_id)
+            case do.DecideEnd():
+                self._record.end_later(action.state, action.err)
             case do.Withdraw():
                 with self._optional("stop new connections"):
                     await context.sandbox.withdraw(self.task.id)
@@ -385,7 +395,9 @@ class Runner:
                     if context.kept_logs is not None and self.known.start_asked:
                         with self._optional("retain the log"):
                             await context.kept_logs.keep(self.task, self.known.container_id)
-                    await context.engine.remove(self.known.container_id)
+                    await context.engine.remove(
+                        self.known.container_id, keep_volumes=self.known.keeps_volumes
+                    )
                 self._record.save(replace(self.known, removed=True))
             case do.Forget() | do.Wait():
                 pass  # `_step` does these
@@ -448,7 +460,9 @@ class Runner:
         except (EngineError, SandboxError, UnusableTask, TemplateError, OSError) as error:
             self._record.reject(str(error))
         else:
-            self._record.save(replace(self.known, container_id=container_id, status=status))
+            self._record.save(
+                replace(self.known, container_id=container_id, status=status, keeps_volumes=task.in_project)
+            )
             self._is_just_created = True
             # This saves a request to the engine.
             created = ContainerState(id=container_id, name=task.name, created_only=True)
@@ -479,7 +493,11 @@ class Runner:
 
         Return its id, and the status with notices about its volumes.
         """
-        context, mounts = self._context, plan.spec.mounts
+        context, anonymous = self._context, self.task.anonymous_volumes
+        if self.task.in_project:
+            declared = await context.engine.image_volumes(plan.spec.image)
+            plan, anonymous = with_image_volumes(plan, self.task, declared)
+        mounts = plan.spec.mounts
         # The engine creates missing volumes with the container, so it is asked about them before.
         async with context.creates:
             volumes = await check_volumes(
@@ -492,7 +510,9 @@ class Runner:
 
         if volumes.lead_to_host or volume_options_of(mounts):
             context.found_host_volume()
-        return container_id, replace(self.known.status, notice=volumes.notice, new_volumes=volumes.new)
+        return container_id, replace(
+            self.known.status, notice=volumes.notice, new_volumes=volumes.new, anonymous_volumes=anonymous
+        )
 
     async def _start(self) -> None:
         """Start the container.
@@ -597,6 +617,27 @@ class Runner:
         if known != self.known:
             self._record.save(known)
         self._exit.watch(process)
+
+    async def _adopt_volumes(self) -> None:
+        """Keep the anonymous volumes of an existing container for its replica, and report them."""
+        try:
+            volumes = await self._context.engine.adopt_volumes(self.known.container_id)
+            status = replace(self.known.status, anonymous_volumes=volumes)
+        except EngineGone:
+            raise
+        except EngineError as error:
+            # Retrying would keep the task from ever stopping.
+            notice = f"its anonymous volumes will not survive a restart: {error}. Back up their data now"
+            status = replace(self.known.status, notice=notice)
+        self._record.save(replace(self.known, status=status, keeps_volumes=True))
+        self._record.tell_again()
+
+    async def _probe_health(self, container: ContainerState | None) -> None:
+        seen = self._wakes.revision
+        if container is not None:
+            await self._early_probes.probe(
+                container, woken=lambda: self._wakes.wait_change(seen), unwanted=self._wait_unwanted
+            )
 
     async def _post_start(self) -> None:
         """Run the service's commands for after the start. The task is RUNNING once they have succeeded."""

@@ -59,6 +59,8 @@ class TaskRecord(Value, frozen=True, kw_only=True):
     """True once the commands for after its start have succeeded."""
     has_pre_stopped: bool = False
     """True once the commands for before its stop have ended."""
+    keeps_volumes: bool = False
+    """True if its anonymous volumes belong to its replica, and outlive the container."""
     cleaned: bool = False
     removed: bool = False
     kept: bool = False
@@ -157,5 +159,6 @@ def status_of(report: Report, known: TaskRecord, container: ContainerState | Non
         notice=known.status.notice,
         fence_timeout=known.status.fence_timeout,
         new_volumes=known.status.new_volumes,
+        anonymous_volumes=known.status.anonymous_volumes,
         port_mismatch=None if report.state.ended else known.status.port_mismatch,
     )

@@ -178,6 +178,11 @@ class Worker:
             if not before.synced:
                 self._verify_files()
                 self._remove_strays()
+        if message.complete:
+            # A previous leader of an older version may have dropped these volumes from the status.
+            for runner in self._runners.values():
+                if runner.known.status.anonymous_volumes:
+                    runner.tell_again()
 
     def settle(self, version: int) -> None:
         """Note that all ready nodes have the endpoints of this version."""

@@ -25,6 +25,7 @@ from cli.progress import (
 )
 from cli.session import Session
 from cli.text_width import cut
+from cluster.api.ends import UNHEALTHY
 from cluster.spans import counted
 from cluster.visible import visible
 from stack_specs.names import NAMESPACE
@@ -87,6 +88,8 @@ class Followed:
         verdict = judge_present(client, self._watch, present, now=now, begun=self._begun)
         if verdict.failure:
             return Result(verdict.failure, done=True, failed=True)
+        if error := _health_error(present.tasks):
+            return Result(error, done=True, failed=True)
         if not verdict.view.converged:
             self._lacked_at = now
             if self._since is not None:
@@ -133,6 +136,15 @@ class Followed:
             self._unplaced_since = now
         is_hopeless = now - self._unplaced_since >= UNPLACED_FOR
         return Result(text, done=done or is_hopeless, failed=is_hopeless)
+
+
+def _health_error(tasks: Sequence[Json]) -> str:
+    """Return the error of a task that keeps running although its health check fails; empty without one."""
+    for task in tasks:
+        error = str(task["Status"].get("Err") or "")
+        if task["Status"]["State"] == task.get("DesiredState") == "running" and error.startswith(UNHEALTHY):
+            return f"running, but {error}"
+    return ""
 
 
 def _progress(verdict: Verdict, service: Json) -> str:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from cluster.api.specs import HealthConfig, LogDriver, PortConfig
 from containerd_node.engine.bundle.spec import GROUPS
-from containerd_node.engine.health import Health
+from containerd_node.engine.health import STARTING, Health
 from containerd_node.engine.messages import CREATED, RUNNING, STOPPED, Any, Container, TaskProcess
 from containerd_node.engine.runs import Run
 from worker.ports import ContainerState
@@ -84,6 +84,7 @@ def container_state(
         error="" if running else run.cause,
         health=health.status if said.health is not None else "",
         health_log=health.log if said.health is not None else "",
+        health_check=said.health if health.status == STARTING else None,
         checked_at=health.probes[-1].begun if health.probes else 0,
         # another process id means that another program has started it
         started_at=run.started_at

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
+from cluster.api.specs import HealthConfig
 from engine.docker.create import published_ports
 from engine.docker.versions import speaks_for_podman
 from worker.ports import ContainerState, EngineInfo
@@ -50,9 +51,11 @@ def inspected(answer: Answer) -> ContainerState:
         health=_verdict(health, (answer.get("Config") or {}).get("Healthcheck") or {}),
         health_log=_last_failure(health),
         checked_at=_last_check(health),
+        health_check=_health_check(answer) if health.get("Status") == "starting" else None,
         started_at=started_at,
         addresses=addresses,
         ports=tuple(published_ports(networks)),
+        has_anonymous_volumes=bool(anonymous_volumes(answer)),
     )
 
 
@@ -63,6 +66,15 @@ def anonymous_volumes(answer: Answer) -> dict[str, str]:
         for mount in answer.get("Mounts") or ()
         if mount.get("Type") == "volume" and _GENERATED_NAME.fullmatch(mount.get("Name") or "")
     }
+
+
+def _health_check(answer: Answer) -> HealthConfig:
+    check: Answer = (answer.get("Config") or {}).get("Healthcheck") or {}
+    return HealthConfig(
+        test=tuple(check.get("Test") or ()),
+        interval=check.get("Interval") or 0,
+        timeout=check.get("Timeout") or 0,
+    )
 
 
 def _verdict(health: Answer, check: Answer) -> str:

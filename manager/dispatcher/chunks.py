@@ -86,7 +86,8 @@ def _service_bytes(service: ServiceEndpoint) -> int:
     if service.backends:
         # One stands for all, as there may be thousands.
         addresses = len(service.backends[0].addresses)
-        size += len(service.backends) * (288 + name + 64 * addresses)
+        names = sum(32 + 2 * len(other) for other in service.backends[0].names)
+        size += len(service.backends) * (288 + name + 64 * addresses + names)
     for network in service.networks:
         size += 128 + sum(4 * len(alias) + 4 for alias in network.aliases)
     if service.web is not None:

@@ -1,0 +1,176 @@
+"""Replicas of a project keep their data and names on real engines, also across an upgrade."""
+
+import shutil
+import subprocess
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from cluster.api.features import LEVEL
+from integration.test_cluster_upgrade import level
+from testkit.cluster_rig import REPOSITORY, Cluster
+from testkit.commands import CommandFailed
+from testkit.netlab import why_no_engine
+from testkit.waits import wait_until
+
+pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak]
+PREVIOUS_RELEASE = "8244fef"
+SHOP = """
+name: shop
+x-quick: &quick {image: localhost/store, init: true, stop_grace_period: 0s, command: sleep 10000}
+services:
+  db: {<<: *quick, restart: always, environment: {VERSION: one}, scale: 2}
+  cache: {<<: *quick, volumes: [/cache]}
+"""
+REPLICAS = ("db-1", "db-2", "cache-1")
+
+
+@pytest.fixture(scope="module")
+def nodes(archive, tmp_path_factory):
+    """A manager and a worker that run the previous release until a test upgrades them."""
+    if reason := why_no_engine():
+        pytest.skip(reason)
+    tar = subprocess.run(
+        ("git", "archive", PREVIOUS_RELEASE), cwd=REPOSITORY, capture_output=True, check=False
+    )
+    if tar.returncode:
+        pytest.skip(f"the history does not reach back to {PREVIOUS_RELEASE}")
+    source = tmp_path_factory.mktemp("previous")
+    subprocess.run(("tar", "x", "-C", source), input=tar.stdout, check=True)
+    directory = Path(tempfile.mkdtemp(prefix="shoal-replicas-"))
+    with Cluster("replicas", directory, network="10.77.0", source=source) as cluster:
+        cluster.bring_up(managers=1, workers=1, archive=archive).set_heartbeat("20s")
+        for daemon in cluster.daemons.values():
+            daemon.import_image("localhost/store", archive, "ENV PATH=/bin", "VOLUME /data")
+        yield cluster.daemons["m1"], cluster.daemons["w1"]
+    shutil.rmtree(directory, ignore_errors=True)
+
+
+def restart_daemons(nodes):
+    for daemon in reversed(nodes):
+        daemon.stop()
+        daemon.source = REPOSITORY
+        daemon.start()
+    wait_until(lambda: level(nodes[0]) == LEVEL, what="the feature level has risen")
+
+
+class Project:
+    def __init__(self, manager, file):
+        self.manager, self.file = manager, file
+
+    def __call__(self, *words):
+        return self.manager.shoal("project", "--file", str(self.file), *words)
+
+    def up(self, text):
+        self.file.write_text(text)
+        return self("up", "-d")
+
+    def sh(self, replica, script):
+        def attempt():
+            try:
+                return [self("exec", replica, "sh", "-c", script)]
+            except CommandFailed:
+                return None
+
+        return wait_until(attempt, what=f"`{script}` succeeds in {replica}")[0]
+
+    def containers(self):
+        return set(self("ps", "-q").split())
+
+    def write_markers(self):
+        for replica in REPLICAS:
+            self.sh(replica, f"echo {replica} > /data/marker; test ! -d /cache || echo kept > /cache/marker")
+
+    def state(self):
+        return [
+            self.sh(one, "hostname; cat /data/marker /cache/marker 2>/dev/null; true").split()
+            for one in REPLICAS
+        ]
+
+
+@pytest.fixture
+def project(nodes, tmp_path):
+    project = Project(nodes[0], tmp_path / "compose.yaml")
+    yield project
+    project("down", "--volumes", "--yes")
+    assert nodes[0].get("/shoal/volumes") == []
+
+
+def check_survival(project, expected):
+    project.up(SHOP.replace("one", "two"))
+    assert project.state() == expected
+    project("restart")
+    assert project.state() == expected
+    project("stop")
+    project("start")
+    assert project.state() == expected
+    before = project.containers()
+    project("kill", "db")
+    wait_until(lambda: len(project.containers() - before) == 2, what="both replicas were replaced")
+    assert project.state() == expected
+
+
+def test_an_upgrade_adopts_the_data_and_hostnames_of_running_containers(nodes, project):
+    project.up(SHOP)
+    project.write_markers()
+    expected, containers = project.state(), project.containers()
+    restart_daemons(nodes)
+    wait_until(
+        lambda: sum("Owner" in volume for volume in nodes[0].get("/shoal/volumes")) == len(REPLICAS),
+        what="all volumes are adopted",
+    )
+    project.up(SHOP)
+    assert project.containers() == containers
+    check_survival(project, expected)
+
+
+def test_data_and_hostnames_survive_everything_but_down_with_volumes(nodes, project):
+    restart_daemons(nodes)
+    project.up(SHOP)
+    project.write_markers()
+    expected = [["shop-db-1", "db-1"], ["shop-db-2", "db-2"], ["shop-cache-1", "cache-1", "kept"]]
+    assert project.state() == expected
+    check_survival(project, expected)
+    assert project("run", "--rm", "--no-deps", "db", "ls", "/data") == ""
+    project("down")
+    project.up(SHOP)
+    assert project.state() == expected
+    project("scale", "cache=2")
+    assert project.sh("cache-2", "ls /cache") == ""
+    project("down", "--volumes", "--yes")
+    assert not any(daemon.get("/volumes")["Volumes"] for daemon in nodes)
+    project.up(SHOP)
+    assert project.state() == [state[:1] for state in expected]
+
+
+HEALTH = """
+name: shop
+x-server: &server {image: shoal-lab, init: true, stop_grace_period: 0s, command: httpd -f -p 80 -h /etc}
+services:
+  db: {<<: *server, scale: 2, healthcheck: {test: [CMD, wget, -qO-, "http://db/hostname"], interval: 1h}}
+  app: {<<: *server, hostname: app.example.test, depends_on: {db: {condition: service_healthy}}}
+"""
+
+
+def test_a_service_reaches_itself_before_it_is_healthy_and_all_names_resolve(nodes, project):
+    if level(nodes[0]) < LEVEL:
+        restart_daemons(nodes)
+    project.up(HEALTH)
+    for name in ("shop-db-1", "shop-db-2"):
+        assert project.sh("app", f"wget -qO- http://{name}.shop_default/hostname") == name
+    for name in ("shop-app-1", "app.example.test"):
+        assert project.sh("db-2", f"wget -qO- http://{name}/hostname") == "app.example.test"
+
+    broken = HEALTH.replace("hostname: app", "healthcheck: {test: 'false', interval: 1s}, hostname: app")
+    with pytest.raises(CommandFailed, match="unhealthy container"):
+        project.up(broken)
+    assert project.sh("db-1", "wget -qO- http://app/hostname") == "app.example.test"
+    assert "unhealthy container" in str(nodes[0].get("/shoal/status"))
+
+    peer = ("service", "create", "-d", "--name", "peer", "--network", "shop_default", "--replicas", "2")
+    nodes[0].shoal(
+        *peer, "--hostname", "peer-{{.Task.Slot}}", "--init", "shoal-lab", "httpd", "-f", "-h", "/etc"
+    )
+    assert project.sh("app", "wget -qO- http://peer-2/hostname") == "peer-2"
+    nodes[0].shoal("service", "rm", "peer")

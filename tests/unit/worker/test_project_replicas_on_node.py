@@ -1,0 +1,115 @@
+"""A node keeps the anonymous volumes of a project's replicas, and applies Compose's rules for health."""
+
+import pytest
+from msgspec.structs import replace
+
+from cluster.api.specs import SECOND, STACK_LABEL, ContainerSpec, HealthConfig, Mount, RestartPolicy
+from cluster.api.states import TaskState
+from testkit.memory_engine import Behaviour
+from tests.unit.worker.worker_stage import Stage
+from tests.unit.worker.worker_values import assigned
+
+CHECK = HealthConfig(test=("CMD-SHELL", "pg_isready"))
+
+
+def replica(task_id="t1", *, in_project=True, restart="none", anonymous_volumes=None, **container):
+    task = assigned(task_id, spec=ContainerSpec(image="app", **container))
+    return replace(
+        task,
+        spec=replace(task.spec, restart_policy=RestartPolicy(condition=restart)),
+        service_labels={STACK_LABEL: "shop"},
+        in_project=in_project,
+        anonymous_volumes=anonymous_volumes or {},
+    )
+
+
+@pytest.fixture
+def stage(tmp_path):
+    stage = Stage(tmp_path)
+    stage.engine.declared_volumes["app"] = ["/data"]
+    return stage
+
+
+async def test_image_volumes_get_names_unless_something_is_mounted_there(stage):
+    stage.engine.declared_volumes["app"] = ["/data", "/logs", "/tmp"]
+    task = replica(
+        anonymous_volumes={"/logs": "old", "/gone": "x"}, mounts=(Mount(type="tmpfs", target="/tmp"),)
+    )
+    async with stage.daemon() as daemon:
+        await daemon.complete(task)
+        assert stage.last("t1").anonymous_volumes == {"/data": "web.1_data", "/logs": "old"}
+        await daemon.step(gone=["t1"])
+    assert set(stage.engine.volumes) == {"web.1_data", "old"}
+
+
+@pytest.mark.parametrize("has_crashed", [False, True])
+async def test_an_existing_container_is_adopted_before_its_end_is_reported(stage, has_crashed):
+    async with stage.daemon() as daemon:
+        await daemon.complete(replica(in_project=False))
+    (name,) = stage.engine.volumes
+    if has_crashed:
+        stage.engine.exit(stage.engine.container_of("t1").id, 1)
+    async with stage.daemon() as daemon:
+        await stage.clock.advance(10)
+        await daemon.complete(replica())
+        assert stage.last("t1").state is (TaskState.FAILED if has_crashed else TaskState.RUNNING)
+        assert stage.last("t1").anonymous_volumes == {"/data": name}
+        assert all(status.anonymous_volumes for _, status in stage.told if status.state.ended)
+        await daemon.step(gone=["t1"])
+    assert not stage.engine.containers()
+    assert name in stage.engine.volumes
+
+
+async def test_the_anonymous_volumes_of_a_stack_are_removed_with_the_container(stage):
+    async with stage.daemon() as daemon:
+        await daemon.complete(replica(in_project=False))
+        await daemon.step(gone=["t1"])
+    assert not stage.engine.volumes
+
+
+@pytest.mark.parametrize(
+    ("task", "exit_code", "state"),
+    [
+        (replica(healthcheck=CHECK), 0, TaskState.RUNNING),
+        (replica(healthcheck=CHECK), 1, TaskState.STARTING),
+        (replica(healthcheck=CHECK, in_project=False), 0, TaskState.STARTING),
+        (replica(healthcheck=replace(CHECK, interval=2 * SECOND)), 0, TaskState.STARTING),
+    ],
+)
+async def test_only_a_replica_with_a_long_interval_is_probed_early(stage, task, exit_code, state):
+    stage.engine.behave = lambda _: Behaviour(has_health=True, answers=exit_code)
+    async with stage.daemon() as daemon:
+        await daemon.complete(task, settle=1.5)
+        assert stage.last("t1").state is TaskState.STARTING
+        await stage.clock.advance(20)
+        assert stage.last("t1").state is state
+    assert len(stage.engine.execs) < 8
+
+
+@pytest.mark.parametrize(
+    ("task", "was_healthy", "keeps_running"),
+    [
+        (replica(), True, True),
+        (replica(restart="any"), False, True),
+        (replica(restart="any"), True, False),
+        (replica(in_project=False), False, False),
+    ],
+)
+async def test_a_failing_health_check_never_leaves_a_project_without_its_service(
+    stage, task, was_healthy, keeps_running
+):
+    stage.engine.behave = lambda _: Behaviour(has_health=True)
+    async with stage.daemon() as daemon:
+        await daemon.complete(task)
+        container_id = stage.engine.container_of("t1").id
+        for health in ("healthy", "unhealthy")[not was_healthy :]:
+            stage.engine.health(container_id, health, log="no curl")
+            await stage.clock.advance(20)
+        status = stage.last("t1")
+        assert status.err == "unhealthy container: no curl"
+        assert status.state is (TaskState.RUNNING if keeps_running else TaskState.FAILED)
+        if keeps_running:
+            assert not status.ready
+            stage.engine.health(container_id, "healthy")
+            await stage.clock.advance(1)
+            assert (stage.last("t1").ready, stage.last("t1").err) == (True, "")
