@@ -244,8 +244,8 @@ def _carried(change: Change) -> Feature | None:
             return _of_service(service)
         case Put(object=Task(hostname=hostname)) if hostname:
             return features.REPLICA_IDENTITY
-        case Put(object=Node(status=status)) if status.away:
-            return features.ABSENCES
+        case Put(object=Node(status=status)) if status.away or status.outage is not None:
+            return features.ABSENCES if status.outage is None else features.FENCING
         case Put(object=Cluster() as cluster):
             return _of_cluster(cluster)
         case Put(object=Certificate()) | Remove(kind=Kind.CERTIFICATE):

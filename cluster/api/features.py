@@ -253,6 +253,10 @@ Users do not request it: below this level, hostnames change and anonymous volume
 """
 TUNNEL_MTU = Feature(13, "setting the MTU of the WireGuard mesh")
 """The label `WIREGUARD_MTU`: an older leader would not pass it to the nodes."""
+FENCING = Feature(13, "recording which tasks a lost node stops")
+"""NodeStatus.outage, and nodes that report TaskStatus.fence_timeout. Below this level, failover relies on the
+status of the node's tasks alone.
+"""
 
 
 def too_old(who: str, level: int, swarm: int) -> str:

@@ -11,23 +11,18 @@ from cluster.api.changes import Change, Put, Remember
 from cluster.api.commands import CopyVolume, EndVolumeCopy
 from cluster.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from cluster.api.features import SECOND_COPIES
+from cluster.api.fencing import STOP
 from cluster.api.host_folders import volume_called
-from cluster.api.objects import Node, Volume
+from cluster.api.objects import Node, Service, Volume
 from cluster.api.second_copies import COPY_EVERY, SecondCopy, check_span
 from cluster.api.specs import SECOND
 from cluster.api.states import NodeState
 from manager.controlapi.admission import Admission
 from manager.controlapi.moves import check_target, together
 from manager.controlapi.volumes import check_free
+from manager.store.companions import main_of
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import VolumeUsers, is_at_home, is_second_last, node_called, without_second
-
-STOP = "stop"
-"""The value of `on_disconnect` for services whose tasks end where no manager sees them."""
-CUT_OFF_AFTER = 15 * SECOND
-"""A node without a manager begins to stop such tasks after 10 s."""
-DRAIN, GRACE = 5 * SECOND, 10 * SECOND
-"""How long a stopping task's connections and its program get, if its service does not say so."""
 
 
 def copy(now: Snapshot, command: CopyVolume) -> Admission:
@@ -63,8 +58,11 @@ def copy(now: Snapshot, command: CopyVolume) -> Admission:
         after = replace(volume, second=second)
         if command.node_id:
             check_node(now, after, command.node_id)
-        if command.take_over and (reason := uncertain(now, volume)):
-            raise FailedPrecondition(reason)
+        if command.take_over and (name := unfenced_service(now, volume)):
+            raise FailedPrecondition(
+                f"cannot enable failover for {volume_called(volume.id)}: tasks of {name} keep running on a "
+                f"disconnected node. Make them stop: shoal service update --on-disconnect stop {name}"
+            )
         changes.append(Put(object=after, base=volume.version))
     others = ", ".join(volume.id for volume in volumes[1:])
     done = Remember(request_id=command.request_id, object_id=command.request_id)
@@ -140,39 +138,30 @@ def ended(now: Snapshot, volume: Volume) -> Volume:
     return replace(without_second(volume, until=1 if is_at_home(now, volume) else 0), second=None)
 
 
-# -- continuing by itself ------------------------------------------------------------------------------------
-def uncertain(now: Snapshot, volume: Volume) -> str:
-    """Return why a lost home may still use the volume; empty if its tasks have surely ended after a time.
+# -- failover ------------------------------------------------------------------------------------------------
+def unfenced_service(snapshot: Snapshot, volume: Volume) -> str:
+    """Return the name of a service that uses the volume without `--on-disconnect stop`; empty if none does.
 
-    Only then may others continue with the copy by themselves.
+    This only checks the configuration. A failover needs the node's confirmation (`manager.store.fencing`).
     """
-    for service_id in users_of(now, volume):
-        service = now.services[service_id]
-        if service.extensions.on_disconnect != STOP:
-            name = service.spec.name
-            return (
-                f"a node that is cut off would go on with {volume_called(volume.id)}, as tasks of {name} "
-                f"keep running there: shoal service update --on-disconnect stop {name}"
-            )
+    for service in users_of(snapshot, volume):
+        template = snapshot.templates.get((service.id, service.template_version))
+        # A sidecar stops with its main task.
+        main = None if template is None else main_of(snapshot, template)
+        if STOP not in (service.extensions.on_disconnect, main and main.extensions.on_disconnect):
+            return service.spec.name
     return ""
 
 
-def ends_within(now: Snapshot, volume: Volume) -> int:
-    """Return the nanoseconds after which the volume's tasks have ended on a node that is cut off."""
-    longest = 0
-    for service_id in users_of(now, volume):
-        service = now.services[service_id]
-        grace = service.spec.task_template.container.stop_grace_period
-        drain = service.extensions.drain_timeout
-        longest = max(longest, (GRACE if grace is None else grace) + (DRAIN if drain is None else drain))
-    return CUT_OFF_AFTER + longest
-
-
-def users_of(now: Snapshot, volume: Volume) -> Sequence[str]:
-    """Return the services whose tasks use the volume."""
+def users_of(snapshot: Snapshot, volume: Volume) -> Sequence[Service]:
+    """Return the services whose tasks use the volume, or will again. A hook counts as its service."""
     ids = set()
-    for task in VolumeUsers(now).of(volume.id):
-        is_over = task.state.ended and not task.is_wanted
-        if task.service_id in now.services and not is_over:
-            ids.add(task.service_id)
-    return sorted(ids)
+    for task in VolumeUsers(snapshot).of(volume.id):
+        service = snapshot.services.get(task.service_id)
+        if service is None:
+            continue
+        runs_once = service.job_status is not None and service.runs is None
+        if task.state.ended and (runs_once or not task.is_wanted):
+            continue
+        ids.add(service.id if service.step is None else service.step.service_id)
+    return [snapshot.services[service_id] for service_id in sorted(ids) if service_id in snapshot.services]

@@ -399,7 +399,16 @@ def _for_its_data(now: Snapshot, nodes: Sequence[Node]) -> Cure | None:
     if not lost:
         return None
     noun = "volume" if len(lost) == 1 else "volumes"
-    return Cure(text=f"Start it again: nothing else has the present data of {noun} {listed(lost)}")
+    text = f"Start it again: nothing else has the present data of {noun} {listed(lost)}"
+    replicas = (now.volumes[name].second for name in lost)
+    holders = {
+        now.nodes[replica.node_id].called
+        for replica in replicas
+        if replica is not None and replica.at and replica.node_id in now.nodes
+    }
+    return Cure(
+        text=f"{text}. Replicas with older data are on {listed(sorted(holders))}" if holders else text
+    )
 
 
 def _removal(now: Snapshot, node: Node) -> Cure:

@@ -12,7 +12,7 @@ from cluster.api.second_copies import SecondCopy
 from cluster.api.specs import SECOND
 from cluster.api.states import Kind
 from cluster.spans import counted
-from manager.controlapi.second_copies import uncertain
+from manager.problems.troubles.failover import is_primary_lost, of_failover
 from manager.problems.troubles.trouble import Cure, Trouble
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import node_called
@@ -29,7 +29,11 @@ def of_second_copies(now: Snapshot, at: int) -> Iterator[Trouble]:
     for volume in sorted(now.volumes.values(), key=lambda volume: volume.id):
         if volume.used is not None and at - volume.used.at < DAY:
             yield _went_on(volume)
-        if volume.second is not None:
+        if volume.second is None:
+            continue
+        yield from of_failover(now, volume, at)
+        # Without its source, a replica cannot be renewed.
+        if not is_primary_lost(now, volume):
             yield from _of_copy(now, volume, volume.second, at)
 
 
@@ -51,11 +55,6 @@ def _of_copy(now: Snapshot, volume: Volume, second: SecondCopy, at: int) -> Iter
             f"the last copy took {_minutes(second.took)}",
             is_note=True,
         )
-    if second.take_over and (reason := uncertain(now, volume)):
-        # The reason ends with the command that changes it.
-        fact, _, command = reason.partition(": ")
-        cure = Cure(text="To have them stop there", command=command)
-        yield _about(volume, "copy-uncertain", "would not go on with its copy by itself", fact, cure=cure)
 
 
 def _late(now: Snapshot, volume: Volume, second: SecondCopy, reason: str) -> Trouble:

@@ -1,11 +1,11 @@
 """Keeps second copies of volumes while this manager leads, and has tasks continue with them after a loss.
 
-`plan` decides, and nodes do the work: the home stops the containers for a moment, and the other node keeps
-its last copy until the new one is complete.
+`plan` and `failover` decide, and nodes do the work: the home stops the containers for a moment, and the
+other node keeps its last copy until the new one is complete.
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol
 
@@ -13,6 +13,7 @@ from cluster.aio.clock import Clock
 from cluster.aio.latest import Latest
 from cluster.aio.rounds import Rounds
 from cluster.aio.supervise import first_of
+from cluster.api.changes import Change
 from cluster.api.errors import FailedPrecondition, ShoalError
 from cluster.api.features import SECOND_COPIES
 from cluster.api.ids import Id
@@ -27,8 +28,8 @@ from manager.volumes.jobs import VolumeJobs
 from manager.volumes.moves.copies import NodeFailed
 from manager.volumes.moves.mover import SMALL
 from manager.volumes.moves.plan import left_at
-from manager.volumes.second_copies import plan
-from manager.volumes.second_copies.plan import Lost, second_of
+from manager.volumes.second_copies import failover, plan
+from manager.volumes.second_copies.plan import second_of
 
 AT_ONCE = 4
 """Copies at a time, as their data passes through managers."""
@@ -89,7 +90,7 @@ class CopyKeeper:
         """Volumes and nodes that have been asked whether they suit each other."""
         self._lately: dict[str, int] = {}
         """The time of `LATELY` that the last copy of each volume needed."""
-        self._lost: Mapping[Id, Lost] = {}
+        self._lost: Mapping[Id, failover.Sighting] = {}
         self._settled: tuple[object, object] = (None, None)
         """The templates and the slots of services that have all copies which they ask for."""
 
@@ -109,32 +110,37 @@ class CopyKeeper:
             by_services, is_complete = plan.by_services(now)
             if await self._jobs.try_to_propose(by_services) and is_complete:
                 self._settled = now.templates, now.indexes.by_slot
-        at, wall = self._clock.monotonic(), self._clock.wall()
-        self._lost = plan.lost_nodes(now, self._lost, at, wall)
+        self._lost = failover.sightings(now, self._lost, self._clock.monotonic())
         for home in tuple(self._lost):
-            if await self._take_over(now, home):
+            if await self._fail_over(home):
                 # What is due depends on the state after that.
                 return
-        for volume in plan.due(now, wall):
+        for volume in plan.due(self._store.snapshot, self._clock.wall()):
             if len(self._jobs) < AT_ONCE:
                 self._jobs.begin([volume.id], partial(self._copy, volume.id))
 
-    async def _take_over(self, now: Snapshot, home: Id) -> bool:
-        """Have the tasks of a lost node continue with the copies of their volumes, if it is time for that."""
-        if not plan.take_over(now, {home: self._lost[home]}, self._clock.monotonic()):
+    async def _fail_over(self, home: Id) -> bool:
+        """Fail the volumes of a lost node over to their replicas. Return True if that was due."""
+        if not self._plan_failover(home):
             return False
-        # If only its daemon has ended, its containers still run, and write to the volume.
-        if await self._host_answers(now, home):
+        # A running host without its daemon may have lost the watchdog too, so a user has to decide.
+        if await self._host_answers(self._store.snapshot, home):
+            if self._plan_failover(home):
+                await self._jobs.try_to_propose(failover.record_response(self._store.snapshot.nodes[home]))
             return False
-        # A host that is gone takes some seconds not to answer, and the node may be back by now.
-        now, at = self._store.snapshot, self._clock.monotonic()
-        self._lost = plan.lost_nodes(now, self._lost, at, self._clock.wall())
-        if home not in self._lost:
-            return True
-        changes = plan.take_over(now, {home: self._lost[home]}, at)
+        # The probe takes seconds to time out, and the node may be back by now.
+        changes = self._plan_failover(home)
         if changes and await self._jobs.try_to_propose(changes):
-            _log.warning("the tasks of a lost node go on with the second copies of their volumes")
+            _log.warning("failing over the volumes of node %s", node_called(self._store.snapshot, home))
         return True
+
+    def _plan_failover(self, home: Id) -> Sequence[Change]:
+        snapshot, now = self._store.snapshot, self._clock.monotonic()
+        self._lost = failover.sightings(snapshot, self._lost, now)
+        if home not in self._lost:
+            return ()
+        observed = int((now - self._lost[home].monotonic) * SECOND)
+        return failover.plan(snapshot, snapshot.nodes[home], observed=observed, wall=self._clock.wall())
 
     def _order(self, name: str, does: str, **more: Any) -> VolumeOrder:
         return VolumeOrder(name=name, does=does, term=self._term, **more)

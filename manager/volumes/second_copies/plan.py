@@ -1,5 +1,4 @@
-"""Decides when the second copy of a volume is renewed, on which node, and when its tasks continue with it.
-Pure.
+"""Decides when the second copy of a volume is renewed, and on which node. Pure.
 
 The store has what users want and what there is, so a new leader neither forgets nor hurries a copy. The last
 copy stays until the next one is complete, and counts as long as its node has it.
@@ -8,7 +7,6 @@ copy stays until the next one is complete, and counts as long as its node has it
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.api.changes import Change, Put
@@ -25,20 +23,14 @@ from manager.controlapi.second_copies import (
     check_level,
     check_source,
     ended,
-    ends_within,
-    uncertain,
-    users_of,
 )
-from manager.controlapi.volumes import go_on_with_copies
 from manager.store.replicas import project_of, replica_mounts
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import VolumeUsers, has_second, name_of, node_called, without_second
+from manager.store.volumes import has_second, name_of, node_called, without_second
 from manager.volumes.moves import plan as moves
 
 GIVEN_UP_AFTER = 3600 * SECOND
 """A node that is down is given up if its copy is late by this. Another one gets the next copy."""
-LATE = 300 * SECOND
-"""If a copy is late by more, tasks do not continue with it by themselves."""
 OLD_COPY_KEPT = 24 * 3600 * SECOND
 """How long another node keeps its copy after the next ones go elsewhere."""
 _TRIAL = "trial"
@@ -306,73 +298,3 @@ def _labelled(now: Snapshot) -> tuple[Mapping[str, CopySettings], set[str]]:
                 if settings is not None:
                     labelled[name] = settings
     return labelled, used
-
-
-# -- after a loss --------------------------------------------------------------------------------------------
-class Lost(Struct, frozen=True):
-    """A node that is down, as this leader has seen it."""
-
-    since: float
-    """Monotonic clock, seconds."""
-    wall: int
-    """The same by the wall clock, ns."""
-    volumes: Mapping[str, int]
-    """The volumes whose tasks have surely ended there, each with the nanoseconds after which they have.
-
-    What services say later does not reach the node any more.
-    """
-
-
-def lost_nodes(now: Snapshot, before: Mapping[Id, Lost], at: float, wall: int) -> Mapping[Id, Lost]:
-    """Return the nodes that are down and were the homes of volumes with a take-over."""
-    lost: dict[Id, Lost] = {}
-    for volume in now.volumes.values():
-        home = now.nodes.get(volume.home)
-        is_down = home is not None and home.status.state is NodeState.DOWN
-        if volume.second is None or not volume.second.take_over or not is_down:
-            continue
-        if volume.home in before:
-            lost[volume.home] = before[volume.home]
-            continue
-        known = lost.get(volume.home, Lost(at, wall, {}))
-        # Data that no service uses can wait for its node.
-        if users_of(now, volume) and not uncertain(now, volume):
-            known = Lost(at, wall, {**known.volumes, volume.id: ends_within(now, volume)})
-        lost[volume.home] = known
-    return lost
-
-
-def take_over(now: Snapshot, lost: Mapping[Id, Lost], at: float) -> Sequence[Change]:
-    """Return the changes by which the tasks of one lost node continue with the copies of their volumes."""
-    for name, volume in now.volumes.items():
-        home = lost.get(volume.home)
-        second = volume.second
-        if home is None or second is None or not second.take_over or not second.at:
-            continue
-        node = now.nodes.get(second.node_id)
-        if node is None or node.status.state is not NodeState.READY:
-            continue
-        names = [other for other in VolumeUsers(now).together(name) if other in now.volumes]
-        # Volumes with another home are not lost.
-        company = [now.volumes[other] for other in names if now.volumes[other].home == volume.home]
-        if not all(_can_go_on(now, other, home, node.id) for other in company):
-            continue
-        # The tasks may keep running there until then, even if the user chose a shorter time.
-        if at - home.since < max(second.take_over, *home.volumes.values()) / SECOND:
-            continue
-        try:
-            return go_on_with_copies(now, name, node)
-        except ShoalError:
-            continue  # `shoal status` says why
-    return ()
-
-
-def _can_go_on(now: Snapshot, volume: Volume, lost: Lost, node_id: Id) -> bool:
-    """True if the volume's tasks have surely ended, and this node had a recent copy when its home was lost.
-
-    Whether an older one is better than none is for a user to say.
-    """
-    if volume.id not in lost.volumes or not has_second(now, volume.id, node_id):
-        return False
-    second = second_of(volume)
-    return bool(second.at) and lost.wall - second.at <= second.interval + LATE

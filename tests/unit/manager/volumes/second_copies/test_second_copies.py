@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from cluster.aio.clock import ManualClock
 from cluster.aio.supervise import background
-from cluster.api.changes import Put, Remove
+from cluster.api.changes import Put, Remove, TaskChange
 from cluster.api.commands import (
     Command,
     CopyVolume,
@@ -90,6 +90,19 @@ class Swarm:
     @asynccontextmanager
     async def led(self) -> AsyncIterator["Swarm"]:
         await self.begin()
+        if self.store.snapshot.services["s1"].extensions.on_disconnect == "stop":
+            await self.confirm_fence(30 * SECOND)
+        async with self.leader():
+            yield self
+
+    async def confirm_fence(self, timeout: int) -> None:
+        """Report for all tasks how soon their node kills them without the leader."""
+        for task in tuple(self.store.snapshot.tasks.values()):
+            await self.propose(TaskChange(id=task.id, status=replace(task.status, fence_timeout=timeout)))
+
+    @asynccontextmanager
+    async def leader(self) -> AsyncIterator["Swarm"]:
+        """Run a new leader, which knows only what is in the store."""
         async with background(
             CopyKeeper(
                 self.store, self.proposer, self, self.clock, term=1, host_answers=self.host_answers
@@ -282,20 +295,6 @@ async def test_tasks_do_not_go_on_with_an_old_copy_by_themselves() -> None:
         swarm.answers = [NodeFailed("node n9: no space left")] * 99
         await swarm.clock.advance(1800)
         await swarm.lose(home)
-        await swarm.clock.advance(600)
-        assert swarm.volume().home == home
-
-
-async def test_an_option_that_the_lost_node_has_not_heard_of_does_not_count() -> None:
-    async with Swarm(extensions=STOPS).led() as swarm:
-        await swarm.ask(CopyVolume, every=5 * MINUTE, take_over=2 * MINUTE)
-        service = swarm.store.snapshot.services["s1"]
-        await swarm.propose(Put(object=replace(service, extensions=Extensions()), base=service.version))
-        home = swarm.volume().home
-        await swarm.lose(home)
-        await swarm.clock.advance(1)
-        service = swarm.store.snapshot.services["s1"]
-        await swarm.propose(Put(object=service, base=service.version))
         await swarm.clock.advance(600)
         assert swarm.volume().home == home
 

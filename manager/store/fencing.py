@@ -1,0 +1,59 @@
+"""Derives from the store whether a lost node stops the tasks that use a volume, and how soon. Pure."""
+
+from cluster.api.features import FENCING
+from cluster.api.fencing import STOP, NodeOutage, fence_timeout
+from cluster.api.objects import Node, Task
+from cluster.api.specs import SECOND
+from cluster.api.states import TaskState
+from manager.store.snapshot import Snapshot
+from manager.store.volumes import volumes_with
+
+DRAIN_TIMEOUT = 5 * SECOND
+"""Nanoseconds that a stopped task has for its open connections, unless the service sets --drain-timeout."""
+
+
+def outage_of(snapshot: Snapshot, node: Node, *, at: int) -> NodeOutage:
+    """Return what the node has confirmed about the tasks that may use its replicated volumes."""
+    timeouts: dict[str, int] = {}
+    unfenced: dict[str, str] = {}
+    for _, task in sorted(snapshot.tasks_on(node.id).items()):
+        # Only the node's own report proves that a task has ended.
+        if task.state.ended and task.state is not TaskState.ORPHANED:
+            continue
+        for name in volumes_with(snapshot, task):
+            volume = snapshot.volumes.get(name)
+            if volume is None or volume.second is None or volume.home != node.id:
+                continue
+            if timeout := _confirmed_timeout(snapshot, node, task):
+                timeouts[name] = max(timeout, timeouts.get(name, 0))
+            else:
+                unfenced[name] = snapshot.template_of(task).service_name
+    return NodeOutage(at=at, fence_timeouts=timeouts, unfenced=unfenced)
+
+
+def outage_to_store(snapshot: Snapshot, node: Node, *, at: int) -> NodeOutage | None:
+    """Return the record for a node that is being marked down; None if it has no replicated volume."""
+    if snapshot.feature_level < FENCING.level:
+        return None
+    if not any(volume.home == node.id and volume.second is not None for volume in snapshot.volumes.values()):
+        return None
+    return outage_of(snapshot, node, at=at)
+
+
+def _confirmed_timeout(snapshot: Snapshot, node: Node, task: Task) -> int:
+    """Return the task's fence timeout; 0 if the task may keep running on a disconnected node."""
+    if task.status.fence_timeout or task.state >= TaskState.RUNNING:
+        return task.status.fence_timeout
+    # The task was assigned just before the loss. If its service has not changed since, the node can only have
+    # received the current options, and it does not start such a task without a lease.
+    service, template = snapshot.services.get(task.service_id), snapshot.template_of(task)
+    if service is None or service.updated_at > task.created_at or service.extensions.on_disconnect != STOP:
+        return 0
+    if node.description.feature_level < FENCING.level:
+        return 0
+    drain_timeout = service.extensions.drain_timeout
+    return fence_timeout(
+        drain_timeout=DRAIN_TIMEOUT if drain_timeout is None else drain_timeout,
+        grace=max(template.spec.container.grace, service.spec.task_template.container.grace),
+        has_pre_stop=bool(template.pre_stop),
+    )
