@@ -64,7 +64,7 @@ LOCKED_AWAY_MS = 300_000
 """The same for a manager that an operator has to unlock."""
 TELL_WITHIN = 4.0
 """Seconds in which a node that stops or leaves tries to tell the managers."""
-ANNOUNCE_WITHIN = 8.0
+ANNOUNCE_WITHIN = 6.0
 """Seconds to get an absence stored: enough to notice a dead leader, and to reach its successor."""
 END_TASKS_WITHIN = 60.0
 """Seconds that the tasks of a leaving node have to end. Then their containers are killed."""
