@@ -18,8 +18,6 @@ import ssl
 import time
 import urllib.request
 from collections.abc import Callable, Iterator, Mapping
-from datetime import timedelta
-from email.utils import parsedate_to_datetime
 from functools import cached_property
 from http.client import HTTPException, HTTPMessage, HTTPResponse
 from pathlib import Path
@@ -27,6 +25,7 @@ from typing import Any, BinaryIO, NamedTuple
 from urllib.parse import urlencode, urljoin, urlsplit, urlunsplit
 
 from cluster.http.proxies import skips_proxy
+from cluster.http.retry_after import parse_retry_after
 from cluster.http.trust import trust_as_docker
 
 MANIFESTS = (
@@ -522,18 +521,8 @@ def _backoff(left: int) -> float:
 
 
 def _retry_after(headers: HTTPMessage, otherwise: float) -> float:
-    """Return the pause in seconds.
-
-    The server may send a time by its own clock.
-    """
-    said = str(headers.get("Retry-After") or "")
-    if said.isdecimal():
-        return float(said)
-    try:
-        wait: timedelta = parsedate_to_datetime(said) - parsedate_to_datetime(headers.get("Date") or "")
-        return max(0.0, wait.total_seconds())
-    except (ValueError, TypeError):
-        return otherwise
+    seconds = parse_retry_after(headers.get("Retry-After") or "", date=headers.get("Date") or "")
+    return otherwise if seconds is None else seconds
 
 
 def _compare(url: str, wanted: str, digest: str) -> None:

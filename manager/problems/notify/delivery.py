@@ -11,6 +11,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from cluster.api.notices import Address, Form, Message
 from cluster.http.outside import post
+from cluster.http.retry_after import parse_retry_after
 from cluster.http.trust import trusting
 from cluster.visible import shortened, visible
 from manager.problems.notify.formats import email, post_of
@@ -26,12 +27,15 @@ class Undelivered(Exception):
     """The reason why a receiver has not accepted a message.
 
     It is safe to show. `is_final`: the same message would be refused again. `reached_others`: some of its
-    recipients have it.
+    recipients have it. `retry_after`: the seconds for which the receiver wants no further request.
     """
 
-    def __init__(self, reason: str, *, is_final: bool = False, reached_others: bool = False) -> None:
+    def __init__(
+        self, reason: str, *, is_final: bool = False, reached_others: bool = False, retry_after: float = 0.0
+    ) -> None:
         super().__init__(reason)
         self.is_final, self.reached_others = is_final, reached_others
+        self.retry_after = retry_after
 
 
 class Send(Protocol):
@@ -74,7 +78,11 @@ async def send(
             f"{answer.status}: it points to {where}, and redirects are not followed", is_final=True
         )
     if answer.status >= 300:
-        raise Undelivered(said, is_final=answer.status < 500 and answer.status not in _PASSING)
+        wait = parse_retry_after(
+            answer.headers.get("retry-after"), date=answer.headers.get("date"), now=at / 1e9
+        )
+        is_final = answer.status < 500 and answer.status not in _PASSING
+        raise Undelivered(said, is_final=is_final, retry_after=wait or 0.0)
     return said
 
 

@@ -48,6 +48,8 @@ WITHIN = 30.0
 """Seconds that a receiver has to take a message."""
 FIRST_PAUSE, LONGEST_PAUSE = 5.0, 900.0
 """Seconds between two attempts."""
+LONGEST_RETRY_AFTER = 6 * 3600.0
+"""Seconds. A receiver cannot suspend its notifications for longer with one response."""
 FEW, MANY = 3, 10
 """Attempts before a refused message is dropped, if the receiver takes others meanwhile, and if it does not.
 
@@ -118,6 +120,8 @@ class Notifier:
         self._busy: set[str] = set()
         """Receivers that a message is on its way to."""
         self._failures: dict[str, _Failure] = {}
+        self._throttled: dict[Address, float] = {}
+        """Until when each address has asked for no requests, by Retry-After."""
         self._news = asyncio.Event()
         """Set after each delivery or refusal, so that the next message does not wait for the next look."""
 
@@ -249,8 +253,12 @@ class Notifier:
     def _is_free(self, receiver: Receiver) -> bool:
         if receiver.key in self._busy:
             return False
+        at = self._clock.monotonic()
+        self._throttled = {address: until for address, until in self._throttled.items() if until > at}
+        if self._throttled and self._place(receiver) in self._throttled:
+            return False
         failure = self._failures.get(receiver.key)
-        if failure is None or self._clock.monotonic() >= failure.until:
+        if failure is None or at >= failure.until:
             return True
         return self._place(receiver) != failure.place
 
@@ -267,7 +275,7 @@ class Notifier:
         """
         place = self._place(receiver)
         try:
-            await deliver(self._send, self._store.snapshot, receiver, message, self._clock)
+            await self._attempt(receiver, message)
         except Undelivered as refused:
             log.warning("%s does not take a message: %s", receiver.shown, refused)
             await self._note_refused(receiver, message, place, refused)
@@ -279,6 +287,18 @@ class Notifier:
             self._note_taken(receiver, message)
         self._busy.discard(receiver.key)
         self._news.set()
+
+    async def _attempt(self, receiver: Receiver, message: Message) -> None:
+        """Send a message once, and record the response's Retry-After. Raises Undelivered."""
+        place = self._place(receiver)
+        try:
+            await deliver(self._send, self._store.snapshot, receiver, message, self._clock)
+        except Undelivered as failed:
+            if failed.retry_after and place is not None:
+                self._throttled[place] = self._clock.monotonic() + min(
+                    failed.retry_after, LONGEST_RETRY_AFTER
+                )
+            raise
 
     async def _note_refused(
         self, receiver: Receiver, message: Message, place: Address | None, refused: Undelivered
@@ -307,7 +327,7 @@ class Notifier:
             if len(refused) == number == FEW:
                 return False
             try:
-                await deliver(self._send, self._store.snapshot, receiver, part, self._clock)
+                await self._attempt(receiver, part)
             except Undelivered as failed:
                 if not failed.is_final:
                     return False

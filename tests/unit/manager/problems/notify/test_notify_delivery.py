@@ -176,6 +176,24 @@ async def test_only_what_may_succeed_later_is_worth_another_try(status: int, is_
     assert error.value.is_final is is_final
 
 
+@pytest.mark.parametrize(
+    ("fields", "seconds"),
+    [
+        ("Retry-After: 120", 120),
+        ("Retry-After: 1.5", 1.5),
+        ("Retry-After: Tue, 22 Dec 2026 10:02:00 GMT\r\nDate: Tue, 22 Dec 2026 10:00:00 GMT", 120),
+        ("Retry-After: Thu, 01 Jan 1970 00:01:00 GMT", 60),
+        ("Retry-After: soon", 0),
+    ],
+)
+async def test_retry_after_is_reported(fields: str, seconds: float) -> None:
+    response = f"HTTP/1.1 429 No\r\n{fields}\r\nContent-Length: 0\r\n\r\n".encode()
+    async with http_server(lambda _: response) as port:
+        with pytest.raises(Undelivered) as error:
+            await sent(f"http://{BOTH}:{port}/")
+    assert error.value.retry_after == seconds
+
+
 async def test_a_mailbox_that_does_not_exist_keeps_the_mail_from_no_other() -> None:
     got = list[str]()
     async with mail_server(got.append, refuses="RCPT TO:<gone@") as port:

@@ -195,6 +195,21 @@ async def test_who_does_not_take_it_is_named_in_the_status_and_tried_again() -> 
         assert not any(one.problem.startswith("notify") for one in status(rig.store.snapshot, at=0).troubles)
 
 
+async def test_nothing_is_sent_before_the_time_of_retry_after() -> None:
+    rig = Rig()
+    await rig.found("secret:ops")
+    rig.refuses = {"w1": Undelivered("429 slow down", retry_after=120)}
+    async with rig.led():
+        await rig.turn(NodeState.DOWN)
+        while not rig.refused:
+            await rig.clock.advance(1)
+        rig.refuses = {}
+        await rig.clock.advance(118)
+        assert rig.got == []
+        await rig.clock.advance(10)
+        assert len(rig.got) == 1
+
+
 async def test_what_is_refused_for_good_holds_up_nothing_and_is_dropped() -> None:
     rig = Rig()
     await rig.found("secret:ops")

@@ -1,0 +1,28 @@
+"""Parses the Retry-After header (RFC 9110, section 10.2.3). Pure."""
+
+import re
+from contextlib import suppress
+from datetime import UTC, datetime
+from email.utils import parsedate_to_datetime
+
+_SECONDS = re.compile(r"[0-9]{1,12}(\.[0-9]+)?")
+"""Some services send fractions of a second."""
+
+
+def parse_retry_after(value: str, *, date: str, now: float | None = None) -> float | None:
+    """Return the seconds to wait, or None if the value is missing or invalid.
+
+    A timestamp is compared with the response's Date header, because the server's clock may differ from ours.
+    `now`: seconds since 1970, for a response without that header.
+    """
+    if _SECONDS.fullmatch(value.strip()):
+        return float(value)
+    until, sent = _timestamp(value), _timestamp(date) or now
+    return None if until is None or sent is None else max(0.0, until - sent)
+
+
+def _timestamp(text: str) -> float | None:
+    with suppress(ValueError, TypeError, OverflowError):
+        parsed: datetime = parsedate_to_datetime(text)
+        return parsed.replace(tzinfo=parsed.tzinfo or UTC).timestamp()
+    return None
