@@ -190,3 +190,23 @@ def test_a_stack_that_follows_no_more_keeps_its_services_and_its_file(tmp_path: 
         assert "secrets: [key]" in ask("stack", "config", "--deployed", "free")
         assert "follows no repository" in ask("stack", "sync", "free")
     ask("stack", "rm", "free")
+
+
+def test_a_user_name_and_a_dot_path_work_and_unfollow_leaves_no_password_unnoticed(
+    tmp_path: Path, ask: Shoal
+) -> None:
+    repository = Repository(tmp_path)
+    (repository.tree / "shop").mkdir()
+    repository.push("First", **{"shop/stack.yml": "services: {web: {image: 'nginx:1'}}"})
+    label = "com.docker.stack.namespace=mine"
+    ask("secret", "create", "--label", label, "mine_repository", "-", stdin=b"word")  # as the console does
+    ask("secret", "create", "mine-hook", "-", stdin=b"hook")
+    with served(repository, "ann:word"):
+        address = f"{repository.url.replace('://', '://ann@')}#main:./shop//stack.yml"
+        secrets = ("--git-credential", "mine_repository", "--webhook", "mine-hook")
+        assert "mine runs commit" in ask("stack", "deploy", *secrets, "--git", address, "mine")
+    done = shoal("-H", f"unix://{ask.socket}", "stack", "unfollow", "mine")  # type: ignore[attr-defined]
+    assert done.stderr.decode().endswith("shoal secret rm mine-hook\n")
+    assert "mine_repository" not in done.stderr.decode() + ask("secret", "ls")
+    assert ask("secret", "rm", "mine-hook") == "mine-hook\n"
+    ask("stack", "rm", "mine")

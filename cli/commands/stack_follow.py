@@ -15,6 +15,7 @@ from cli.errors import CliError
 from cli.flags.grammar import DURATION, LIST, SWITCH, TEXT, Flag, Flags, ParsedArguments
 from cli.host_keys import host_keys
 from cli.session import Session
+from cluster.visible import visible
 
 GROUP = "Following a git repository"
 GIT = Flag("git", TEXT, "Deploy URL#BRANCH:FILE now, and each newer commit", group=GROUP)
@@ -162,9 +163,20 @@ def _one_request(verb: str) -> Callable[[Session, ParsedArguments], None]:
 
 
 def _unfollow(session: Session, parsed: ParsedArguments) -> None:
+    """Stop following repositories, and name the secrets that only they may have needed."""
+    secrets = {
+        row["Name"]: (row.get("Repository") or {}).get("Secrets") or ()
+        for row in session.client.get("/shoal/stacks")
+    }
+    unused = set[str]()
     for stack in parsed.args:
         session.client.delete(f"/shoal/stacks/{stack}/repository")
         session.say(stack)
+        unused.update(secrets.pop(stack, ()))
+    unused = unused.difference(*secrets.values())
+    for secret in session.client.list("/secrets") if unused else ():
+        if (name := secret["Spec"]["Name"]) in unused:
+            session.warn(visible(f"secret {name} was kept. If nothing else needs it: shoal secret rm {name}"))
 
 
 def _sync(session: Session, parsed: ParsedArguments) -> None:

@@ -7,8 +7,10 @@ If two managers find different commits, only one can deploy: the change of the o
 version of the stack.
 """
 
+import posixpath
 import re
 from typing import NamedTuple
+from urllib.parse import unquote
 
 from cluster.api.ids import Id
 from cluster.api.specs import SECOND, Labels
@@ -98,6 +100,9 @@ class WrongPlace(ValueError):
 _SCP = re.compile(r"(?!-)[\w.-]+@(?!-)[\w.-]+:(?!//)[^\s\x00-\x1f]+", re.ASCII)
 _URL = re.compile(r"(?:https?|ssh)://(?!-)[^\s\x00-\x1f]+")
 _REF = re.compile(r"(?![-/.])[^\s\x00-\x1f~^:?*\[\\]+")
+_USER_INFO = re.compile(r"(?:https?|ssh)://([^/]*)@")
+_TOKEN = re.compile(r"(?:gh[pousr]_|github_pat_|glpat-|gldt-)\S{16,}|(?=.*\d)[A-Za-z0-9]{32,}")
+"""A user name that is really an access token, as GitHub, Gitea and Azure DevOps accept it."""
 
 
 def place_of(text: str) -> Place:
@@ -105,7 +110,18 @@ def place_of(text: str) -> Place:
     url, _, rest = text.partition("#")
     ref, _, path = rest.partition(":")
     check_place(Place(url, ref, path))
-    return Place(url, ref, path)
+    return Place(url, ref, normalize_path(path))
+
+
+def normalize_path(path: str) -> str:
+    """Return a path as git names it, without `./` and repeated slashes."""
+    return path and posixpath.normpath(path)
+
+
+def user_of(url: str) -> str:
+    """Return what a URL has before its `@`, decoded; empty without one."""
+    found = _USER_INFO.match(url)
+    return unquote(found[1]) if found else ""
 
 
 def check_place(place: Place) -> None:
@@ -121,21 +137,22 @@ def check_place(place: Place) -> None:
             message = f"there is {odd} in the address; if it was copied from a web page, type it anew"
             raise WrongPlace(part, message)
     # All who can see the stack can see its address.
-    if re.match(r"https?://[^/]*@", place.url):
+    user = user_of(place.url)
+    if ":" in user or (not is_ssh(place.url) and _TOKEN.fullmatch(user)):
         raise WrongPlace(
             "url",
-            "an address with a password is visible to all users: put the token into a secret, and name it "
-            "with --git-credential",
+            "a password or token in the address is visible to all users: put the token into a secret, and "
+            "name it with --git-credential",
         )
     if place.ref and (not _REF.fullmatch(place.ref) or ".." in place.ref):
         raise WrongPlace("ref", f"{place.ref!r} is not a valid name of a branch or tag")
-    # The path must not lead out of the repository.
-    if (
-        not place.path
-        or place.path.startswith("/")
-        or ".." in place.path.split("/")
-        or not place.path.isprintable()
-    ):
+    path = normalize_path(place.path)
+    if path.startswith("/") or ".." in path.split("/"):
+        raise WrongPlace(
+            "path",
+            f"the path {place.path!r} is outside the repository: write it relative to the repository's root",
+        )
+    if path in ("", ".") or not path.isprintable():
         raise WrongPlace(
             "path",
             "the stack file is missing: write its path in the repository after the branch, as in "

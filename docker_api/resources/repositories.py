@@ -2,15 +2,17 @@
 
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 
 import msgspec
 from msgspec.structs import replace
 
-from cluster.api.commands import DeployStack, FollowRepository, RemoveStack
-from cluster.api.errors import NotFound
-from cluster.api.objects import Stack
-from cluster.api.repositories import Following, Repository
+from cluster.api.commands import DeployStack, FollowRepository, RemoveSecret, RemoveStack
+from cluster.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
+from cluster.api.objects import Secret, Stack
+from cluster.api.repositories import Following, Repository, normalize_path
 from cluster.api.specs import STACK_LABEL
+from cluster.api.states import Kind
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response, no_content
 from docker_api.http.routing import Route
 from docker_api.resources.ports import Swarm
@@ -41,6 +43,7 @@ class Repositories:
     async def follow(self, request: ApiRequest) -> ApiResponse:
         """Make a stack follow a repository. Its newest commit is deployed now, unless it runs already."""
         repository, now = await body_as(request, Repository), await self._swarm.read()
+        repository = replace(repository, path=normalize_path(repository.path))
         name = request.params["name"]
         stack = now.stacks.get(name)
         before = None if stack is None else stack.following
@@ -53,8 +56,12 @@ class Repositories:
         return no_content()
 
     async def leave(self, request: ApiRequest) -> ApiResponse:
-        """Let a stack follow its repository no more. Its services stay, and so does their file."""
-        stack, _ = _followed(await self._swarm.read(), request)
+        """Let a stack follow its repository no more. Its services stay, and so does their file.
+
+        The password that the console stored for it is removed, unless the client sends `keep-credential`.
+        """
+        snapshot = await self._swarm.read()
+        stack, following = _followed(snapshot, request)
         # No command takes away the repository alone. If only the first of these two is carried out, the file
         # is written from the running services, as for Docker's client.
         await self._swarm.execute(RemoveStack(request_id=self._swarm.draw_id(), name=stack.id))
@@ -66,6 +73,12 @@ class Repositories:
                 version=0,
             )
             await self._swarm.execute(again)
+        secret = _generated_credential(snapshot, stack.id, following.repository)
+        if secret is not None and not request.query.flag("keep-credential"):
+            with suppress(
+                Conflict, FailedPrecondition, InvalidArgument, NotFound
+            ):  # in use, or already removed
+                await self._swarm.execute(RemoveSecret(id=secret.id, request_id=self._swarm.draw_id()))
         return no_content()
 
     async def sync(self, request: ApiRequest) -> ApiResponse:
@@ -96,6 +109,14 @@ class Repositories:
             request_id=self._swarm.draw_id(), name=name, following=following, version=version
         )
         await self._swarm.execute(command)
+
+
+def _generated_credential(snapshot: Snapshot, stack: str, repository: Repository) -> Secret | None:
+    """Return the repository's credential if the console created it. Secrets of users are never removed."""
+    secret = snapshot.named(Kind.SECRET, repository.credential)
+    if not isinstance(secret, Secret) or secret.spec.name != f"{stack}_repository":
+        return None
+    return secret if secret.spec.labels.get(STACK_LABEL) == stack else None
 
 
 def _file(repository: Repository) -> Repository:
@@ -137,6 +158,7 @@ def shown_repository(following: Following) -> Json:
         "Ref": repository.ref,
         "Path": repository.path,
         "Every": repository.every,
+        "Secrets": [name for name in (repository.credential, repository.age_key, repository.webhook) if name],
         "Runs": msgspec.to_builtins(following.runs),
         "Refused": msgspec.to_builtins(following.refused),
         "Problem": following.problem,

@@ -21,7 +21,7 @@ from pathlib import Path
 from urllib.parse import urljoin, urlsplit
 
 from cluster.api.errors import ShoalError
-from cluster.api.repositories import Commit, Repository, is_ssh
+from cluster.api.repositories import Commit, Repository, is_ssh, user_of
 from cluster.http.grammar import RemoteProtocolError
 from cluster.http.outside import request
 from cluster.http.trust import trusting
@@ -80,8 +80,9 @@ class Checkout:
         """`folder` must be empty. An SSH key is written to `private`."""
         self.folder = folder
         self._repository = repository
-        self._url = repository.url
-        self._authorization = "" if is_ssh(repository.url) else authorization(credential)
+        # With a user name in the URL, git would prompt for that user's password.
+        self._url = repository.url if is_ssh(repository.url) else without_password(repository.url)
+        self._authorization = "" if is_ssh(repository.url) else authorization(credential, repository.url)
         self._has_credential = bool(credential)
         self._environment = environment(repository, credential, private)
 
@@ -201,7 +202,7 @@ def environment(repository: Repository, credential: bytes, private: Path) -> Map
         settings["http.sslCAInfo"] = variables["SSL_CERT_FILE"]
     if is_ssh(repository.url):
         variables["GIT_SSH_COMMAND"] = _ssh(repository, credential, private)
-    elif allowed := authorization(credential):
+    elif allowed := authorization(credential, repository.url):
         settings["http.extraHeader"] = f"Authorization: {allowed}"
     # These are variables and not arguments, because every user of the host can see arguments.
     for number, (name, value) in enumerate(settings.items()):
@@ -221,14 +222,14 @@ def environment(repository: Repository, credential: bytes, private: Path) -> Map
     }
 
 
-def authorization(credential: bytes) -> str:
-    """Return the header's value for a token, which may have a user name. Empty without a token."""
+def authorization(credential: bytes, url: str = "") -> str:
+    """Return the header's value for a token; empty without one. The user name is the token's or the URL's."""
     token = credential.strip()
     if not token:
         return ""
     if b":" not in token:
         # Most git hosts accept any user name with a token.
-        token = b"git:" + token
+        token = (user_of(url) or "git").encode() + b":" + token
     return f"Basic {b64encode(token).decode()}"
 
 

@@ -15,7 +15,7 @@ from typing import Any
 import cluster
 from cluster.aio.clock import Clock
 from cluster.api.errors import Unavailable
-from cluster.api.repositories import Commit, Repository
+from cluster.api.repositories import Commit, Repository, normalize_path
 from cluster.visible import visible
 from manager.queries import Snapshot
 from manager.secrets.secret_readers import Read, age_key_in, credential_of, data_for
@@ -75,7 +75,7 @@ class Planner:
             "ConfigDir": os.environ.get("DOCKER_CONFIG", "/root/.docker"),
             "Stack": stack,
             "Commit": commit.id,
-            "Path": repository.path,
+            "Path": normalize_path(repository.path),
             "Variables": dict(repository.variables),
             "AgeKey": _secret(now, repository.age_key, age_key_in).decode("utf-8", "replace"),
             "Prune": repository.prune,

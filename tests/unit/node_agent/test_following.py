@@ -325,7 +325,12 @@ def test_a_repository_needs_its_secrets() -> None:
     ("text", "why"),
     [
         ("https://host/ops.git", "the stack file is missing"),
-        ("https://host/ops.git#main:../x.yml", "the stack file is missing"),
+        ("https://host/ops.git#main:../x.yml", "outside the repository"),
+        ("https://host/ops.git#main:./a/../../x.yml", "outside the repository"),
+        ("https://host/ops.git#main:./", "the stack file is missing"),
+        ("https://ann%3Apw@host/ops.git#main:x.yml", "put the token into a secret"),
+        (f"https://ghp_{'x' * 36}@host/ops.git#main:x.yml", "put the token into a secret"),
+        ("ssh://ann:pw@host/ops.git#main:x.yml", "put the token into a secret"),
         ("https://ann:pw@host/ops.git#main:x.yml", "put the token into a secret"),
         ("file:///etc#main:passwd", "not the address of a repository"),
         ("ext::sh -c id#main:x.yml", "not the address of a repository"),

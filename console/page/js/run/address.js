@@ -29,7 +29,10 @@ export function placeIn(typed) {
  * repository.
  */
 export function nameIn({ url, path }) {
-  const folder = path.split("/").at(-2);
+  const folder = path
+    .split("/")
+    .slice(0, -1)
+    .findLast((part) => part && part !== ".");
   const last = url
     .replace(/\/$/, "")
     .replace(/\.git$/, "")

@@ -87,7 +87,7 @@ export function showRepository(place, api, name, model, told) {
         name: "Stop following it",
       }),
       async act() {
-        await api.remove(path`/shoal/stacks/${name}/repository`);
+        await api.remove(`${path`/shoal/stacks/${name}/repository`}?keep-credential=true`);
         left = `${name} follows its repository no more.`;
         // Something else may use the secret, and the managers say what.
         if (login && whole.checked) {
