@@ -10,8 +10,11 @@ its file, where readers stop. They leave out what a power cut has damaged.
 All functions block. `kept_logs` calls them in threads.
 """
 
+import heapq
 import os
+import shutil
 import struct
+import threading
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -31,6 +34,8 @@ SHORTEST_ID = 12
 _DAY = 86_400
 _PAGE = 4096
 """Disks use whole pages for a file."""
+_LARGEST_BLOCK = 1 << 20
+"""About how far a file can exceed its share of the limit."""
 _LEVEL = 3
 """The level of compression: higher ones need much more time for little."""
 _BEGINS = struct.Struct(">4sII")
@@ -74,6 +79,8 @@ class LogFiles:
         self._folder = folder
         self._open: dict[str, Path] = {}
         """By service: the file that its next lines go to."""
+        self._lock = threading.RLock()
+        """Keeps a block from being appended to a file that is being shortened."""
 
     # -- writing ---------------------------------------------------------------------------------------------
     def write(
@@ -93,16 +100,17 @@ class LogFiles:
         body = zlib.compress(msgspec.msgpack.encode(lines), _LEVEL)
         content = _BEGINS.pack(_MARK, len(header), len(body)) + header + body
         needed = len(content) + _PAGE
-        self.clean(limits, now=now, needed=needed)
-        if own is not None:
-            self.clean(own, now=now, needed=needed, service_id=block.writer.service_id)
-        path = self._file_for(block.writer, own or limits, now=now, seconds=own.seconds if own else 0)
-        try:
-            with path.open("ab") as file:
-                file.write(content)
-        except OSError:
-            self._open.pop(block.writer.service_id, None)
-            raise
+        with self._lock:
+            self.clean(limits, now=now, needed=needed)
+            if own is not None:
+                self.clean(own, now=now, needed=needed, service_id=block.writer.service_id)
+            path = self._file_for(block.writer, own or limits, now=now, seconds=own.seconds if own else 0)
+            try:
+                with path.open("ab") as file:
+                    file.write(content)
+            except OSError:
+                self._open.pop(block.writer.service_id, None)
+                raise
 
     def _file_for(self, writer: LogWriter, limits: LogLimits, *, now: float, seconds: int) -> Path:
         """Return the service's present file, or a new one if that is old or large."""
@@ -124,17 +132,28 @@ class LogFiles:
 
         `service_id`: only those of this service.
         """
-        files = [file for file in self._files() if service_id in ("", file.service_id)]
-        used = sum(file.size for file in files)
-        for file in files:
-            age = now - file.changed
-            is_old = 0 < limits.seconds < age or 0 < file.seconds < age
-            if is_old or used + needed > limits.size:
-                file.path.unlink(missing_ok=True)
-                used -= file.size
+        with self._lock:
+            files = []
+            for file in self._files(service_id):
+                age = now - file.changed
+                if 0 < limits.seconds < age or 0 < file.seconds < age:
+                    file.path.unlink(missing_ok=True)
+                else:
+                    files.append(file)
+            excess = sum(file.size for file in files) + needed - limits.size
+            # Files from before the limit was lowered are too large to be removed as a whole.
+            if excess > 0 and any(file.size > limits.size // FILES + _LARGEST_BLOCK for file in files):
+                # The surplus avoids copying a file for every new block, and covers partly used pages.
+                _drop_oldest_blocks(files, excess + limits.size // FILES + len(files) * _PAGE)
+                files = list(self._files(service_id))
+                excess = sum(file.size for file in files) + needed - limits.size
+            for file in files:
+                if excess > 0:
+                    file.path.unlink(missing_ok=True)
+                    excess -= file.size
 
-    def _files(self) -> Sequence[File]:
-        """Return all files, the oldest one first."""
+    def _files(self, of_service: str = "") -> Sequence[File]:
+        """Return all files, or those of one service, the oldest one first."""
         files = []
         with suppress(FileNotFoundError):
             for path in sorted(self._folder.iterdir()):
@@ -143,7 +162,7 @@ class LogFiles:
                     size = -(-status.st_size // _PAGE) * _PAGE
                     _, service_id, seconds, name = path.name.split(".", 3)
                     files.append(File(path, service_id, int(seconds), name, size, status.st_mtime))
-        return files
+        return [file for file in files if of_service in ("", file.service_id)]
 
     # -- reading ---------------------------------------------------------------------------------------------
     def blocks(self, name: str, *, since: int, until: int) -> Iterator[tuple[Block, Sequence[Line]]]:
@@ -156,11 +175,11 @@ class LogFiles:
         of_service = [file for file in files if name in (file.service_id, file.service_name)]
         seen = set[tuple[str, int]]()
         for file in of_service or files:
-            for block, body in _blocks_in(file.path):
+            for block, body, _ in _blocks_in(file.path):
                 key = block.container_id, block.number
                 if key in seen or block.last < since or 0 < until < block.first:
                     continue
-                if not of_service and not _is_of(block, name):
+                if not of_service and not is_of(block, name):
                     continue
                 with suppress(zlib.error, msgspec.DecodeError):
                     lines = msgspec.msgpack.decode(zlib.decompress(body()), type=list[Line])
@@ -168,7 +187,38 @@ class LogFiles:
                     yield block, lines
 
 
-def _is_of(block: Block, name: str) -> bool:
+def _drop_oldest_blocks(files: Sequence[File], excess: int) -> None:
+    """Free this many bytes by removing blocks from the beginnings of the files, oldest first."""
+    ends = (
+        [(block.last, number, end) for block, _, end in _blocks_in(file.path)]
+        for number, file in enumerate(files)
+    )
+    cuts = dict[int, int]()
+    for _, number, end in heapq.merge(*ends):
+        if excess <= 0:
+            break
+        excess -= end - cuts.get(number, 0)
+        cuts[number] = end
+    # Files with the least to copy come first, so that the others find free space.
+    for number in sorted(cuts, key=lambda number: files[number].size - cuts[number]):
+        file, temporary = files[number], files[number].path.with_name("shortened")
+        if cuts[number] >= file.path.stat().st_size:
+            file.path.unlink()
+            continue
+        try:
+            temporary.touch(mode=0o600)
+            with file.path.open("rb") as source, temporary.open("wb") as target:
+                source.seek(cuts[number])
+                shutil.copyfileobj(source, target)
+                target.flush()
+                os.fsync(target.fileno())
+            os.utime(temporary, (file.changed, file.changed))
+            temporary.replace(file.path)
+        finally:
+            temporary.unlink(missing_ok=True)
+
+
+def is_of(block: Block, name: str) -> bool:
     """True if this names the stack, the task or its container. People copy ids from lists in part."""
     if name and name == block.writer.stack:
         return True
@@ -176,8 +226,8 @@ def _is_of(block: Block, name: str) -> bool:
     return len(named) >= SHORTEST_ID and any(known_id.startswith(named) for known_id in ids)
 
 
-def _blocks_in(path: Path) -> Iterator[tuple[Block, Callable[[], bytes]]]:
-    """Yield the headers of a file, each with a function that reads what follows it."""
+def _blocks_in(path: Path) -> Iterator[tuple[Block, Callable[[], bytes], int]]:
+    """Yield the headers of a file, each with a function that reads the body, and the offset of its end."""
     try:
         file = path.open("rb")
     except FileNotFoundError:  # it has just been removed
@@ -191,5 +241,5 @@ def _blocks_in(path: Path) -> Iterator[tuple[Block, Callable[[], bytes]]]:
                 return
             with suppress(msgspec.DecodeError):
                 block = msgspec.msgpack.decode(file.read(header_length), type=Block)
-                yield block, partial(file.read, body_length)
+                yield block, partial(file.read, body_length), end
             file.seek(end)

@@ -8,15 +8,17 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import aclosing
+from datetime import UTC, datetime
 from pathlib import Path
 
 from cluster.aio.clock import Clock
 from cluster.api.assignment import AssignedTask, LogRange
 from cluster.api.ids import Id
 from cluster.api.log_keeping import UNKNOWN_FILE, LogLimits, LogWriter, log_limits
-from cluster.api.specs import STACK_LABEL
-from cluster.log_format import SERVICE_NAME, SLOT, context
-from worker.kept_log_files import Block, Line, LogFiles
+from cluster.api.specs import SECOND, STACK_LABEL
+from cluster.log_format import PROBLEM, SERVICE_NAME, SLOT, context
+from worker.kept_log_files import Block, Line, LogFiles, is_of
+from worker.lost_logs import Loss, LostLogs
 from worker.ports import Engine, EngineError, EngineGone, LogLine
 
 MOST_LINES = 1_000_000
@@ -28,6 +30,8 @@ _BLOCK = 1 << 20
 _FOUND_AT_ONCE = 1 << 20
 """Bytes of lines that a reader gets together."""
 _CLEAN_EVERY = 3600.0
+_LOSS_REPORTED_FOR = 14 * 86_400
+"""Seconds for which lost lines are reported, unless the retention has an age limit."""
 _log = logging.getLogger(__name__)
 
 Found = tuple[LogWriter, Sequence[LogLine]]
@@ -38,6 +42,7 @@ class KeptLogs:
 
     def __init__(self, folder: Path, engine: Engine, clock: Clock) -> None:
         self._files = LogFiles(folder / "lines")
+        self._lost = LostLogs(folder / "losses")
         self._setting = folder / "limits"
         self._engine = engine
         self._clock = clock
@@ -51,6 +56,7 @@ class KeptLogs:
         if self._setting.is_file():
             saved = self._setting.read_text("utf-8", "replace")
             self._text, _, self._last_text = saved.partition("\n")
+            self._lost.save()
 
     def limit(self, text: str) -> None:
         """Follow the swarm's setting."""
@@ -62,6 +68,7 @@ class KeptLogs:
         try:
             self._setting.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._setting.write_text(f"{text}\n{self._last_text}", "utf-8")
+            self._lost.save()  # reserves its space
         except OSError as full:
             _log.warning("cannot save the limits of kept logs: %s", full)
 
@@ -101,8 +108,16 @@ class KeptLogs:
                 _log.info("the logs of service %s are not kept: %s", task.service_name, unreadable)
         except TimeoutError:
             _log.warning("the log of task %s took too long to read; the rest is not kept", task.name)
+            await self._record_loss(task, container_id, "reading it took too long")
         except OSError as full:
             _log.warning("the log of task %s is not kept: %s", task.name, full)
+            await self._record_loss(task, container_id, full.strerror or str(full))
+
+    async def _record_loss(self, task: AssignedTask, container_id: str, cause: str) -> None:
+        # The times of the lost lines are unknown, except that they are in the past.
+        block = Block(writer_of(task), container_id, 0, 0, self._clock.wall())
+        async with self._turn:
+            await asyncio.to_thread(self._lost.add, Loss(block, cause))
 
     async def _read(
         self, task: AssignedTask, container_id: str, limits: LogLimits, own: LogLimits | None
@@ -149,6 +164,27 @@ class KeptLogs:
             skipped = max(0, skipped - len(lines))
             if rest:
                 yield writer, rest
+        for writer, text in self._describe_losses(name, wanted):
+            yield writer, (LogLine(source=PROBLEM, timestamp=0, line=text.encode()),)
+
+    def _describe_losses(self, name: str, wanted: LogRange) -> Iterator[tuple[LogWriter, str]]:
+        """Yield one message for each service whose requested lines may be incomplete."""
+        limits = _limits(self._last_text)
+        expired = self._clock.wall() - ((limits and limits.seconds) or _LOSS_REPORTED_FOR) * SECOND
+        by_service = dict[Id, list[Loss]]()
+        for loss in self._lost.losses:
+            writer = loss.block.writer
+            is_requested = name in (writer.service_id, writer.service_name) or is_of(loss.block, name)
+            if is_requested and loss.block.last >= max(wanted.since, expired):
+                by_service.setdefault(writer.service_id, []).append(loss)
+        for *earlier, loss in by_service.values():
+            writer, at = loss.block.writer, datetime.fromtimestamp(loss.block.last // SECOND, UTC)
+            others = f", nor were those of {len(earlier)} earlier tasks" if earlier else ""
+            text = (
+                f"lines of {writer.service_name} are missing: the log of task {writer.task_id}, removed at "
+                f"{at:%Y-%m-%dT%H:%M:%SZ}, was not fully retained ({loss.cause}){others}\n"
+            )
+            yield writer, text
 
     async def _all(
         self, name: str, wanted: LogRange, exists: Callable[[Id], bool]

@@ -102,6 +102,21 @@ def test_a_crash_loop_keeps_within_the_limit_and_loses_the_oldest_lines(tmp_path
     assert numbers == list(range(numbers[0], 400))
 
 
+def test_lowering_the_limit_removes_only_the_oldest_lines(tmp_path: Path) -> None:
+    files = LogFiles(tmp_path)
+    for number in range(110):
+        writer = LogWriter("t2", "s2", "db") if number % 10 == 5 else WEB
+        lines = [(1, 5, b"%d" % number), (1, 5, os.urandom(100_000))]
+        files.write(block(writer, container=f"c{number}", at=number), lines, LogLimits(), now=6 + number)
+    files.clean(LIMITS, now=200)
+    assert sum(path.stat().st_blocks * 512 for path in tmp_path.iterdir()) <= LIMITS.size
+    numbers = sorted(int(text) for text in (*said(files), *said(files, "db")) if len(text) < 5)
+    assert numbers == list(range(numbers[0], 110))
+    assert len(numbers) > 95
+    files.write(block(container="next", at=201), [(1, 5, b"next")], LIMITS, now=201)
+    assert said(files)[-1] == b"next"
+
+
 def test_old_files_go_by_their_age(tmp_path: Path) -> None:
     files = LogFiles(tmp_path)
     files.write(block(), [(1, 5, b"a\n")], LIMITS, now=6)
@@ -129,6 +144,24 @@ def test_a_service_has_limits_of_its_own(tmp_path: Path) -> None:
 async def found(kept: KeptLogs, wanted: LogRange = ALL, *existing: str) -> Sequence[bytes]:
     log = kept.find("web", wanted, exists=lambda task_id: task_id in existing)
     return [line.line for _, lines in [one async for one in log] for line in lines]
+
+
+async def test_a_log_that_could_not_be_written_is_reported_after_a_restart(tmp_path: Path) -> None:
+    stage = Stage(tmp_path, behave=lambda _: Behaviour(says=(b"one\n",)))
+    kept = KeptLogs(tmp_path / "kept", stage.engine, stage.clock)
+    kept.limit("14d")
+    (tmp_path / "kept" / "lines").write_text("not a directory")
+    async with stage.daemon() as daemon:
+        await daemon.complete(assigned("t1"))
+        await kept.keep(assigned("t1"), stage.engine.container_of("t1").id)
+    (tmp_path / "kept" / "lines").unlink()
+    restarted = KeptLogs(tmp_path / "kept", stage.engine, stage.clock)
+    [message] = await found(restarted)
+    assert message.startswith(b"lines of web are missing: the log of task t1, removed at ")
+    assert await found(restarted, LogRange(since=stage.clock.wall() + 1)) == []
+    assert [one async for one in restarted.find("db", ALL, exists=lambda _: False)] == []
+    await stage.clock.advance(15 * 86_400)
+    assert await found(restarted) == []
 
 
 async def test_a_removed_task_leaves_its_log_if_the_swarm_wants_that(tmp_path: Path) -> None:
