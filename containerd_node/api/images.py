@@ -137,10 +137,15 @@ class Images:
         # Also those of containers that have ended, as in Docker.
         needed = {container.image_id for container in await self._engine.details.all()}
         needed |= {digest_of(reference) for reference in request.query.all("keep")}
+        needed_names = {full_name(one) for one in request.query.all("keep") if one and not digest_of(one)}
 
         removed, reclaimed = list[Mapping[str, str]](), 0
         for image in await self._images.all():
-            if image.id in needed or (image.names and not with_named):
+            if (
+                image.id in needed
+                or needed_names.intersection(image.names)
+                or (image.names and not with_named)
+            ):
                 continue
             if matches(image, other_filters, before=before):
                 await self._images.untag(image, *image.names)

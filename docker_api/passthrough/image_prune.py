@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager
 from urllib.parse import urlencode
 
+from cluster.api.errors import Unavailable
 from cluster.api.images import digest_of, tag_of_folder
 from docker_api.http.messages import ApiRequest, ApiResponse, as_response
 from engine.docker.answers import EngineReply
@@ -31,7 +32,7 @@ async def prune(link: EngineLink, request: ApiRequest, keep: Collection[str] = (
     images = (*keep, *request.query.all("keep"))
     # They would keep the images of folders.
     await remove_unused(link)
-    names = {image if tag_of_folder(image) else digest_of(image) for image in images}
+    names = {image if tag_of_folder(image) else digest_of(image) or image for image in images}
     async with _held(link, sorted(names - {""})):
         return as_response(await link.call("POST", PATH, query=query_of(request, keep)))
 
@@ -48,6 +49,11 @@ async def _held(link: EngineLink, images: Sequence[str]) -> AsyncIterator[None]:
             reply: EngineReply = await link.call("POST", "/containers/create", json=body)
             if reply.ok:
                 held.append(reply.json()["Id"])
+            elif reply.status == 500:  # for example, the disk is full
+                raise Unavailable(
+                    f"cannot prune images: {image} is needed by a service and cannot be protected: "
+                    f"{reply.message}. Remove other images with `shoal rmi` first"
+                )
         yield
     finally:
         for container_id in held:

@@ -8,7 +8,7 @@ have none, so `docker system prune -af` deletes it, and the next task would fail
 
 from collections.abc import Collection, Iterator
 
-from cluster.api.images import FOUND, NODES, name_of, tag_of_folder
+from cluster.api.images import FOUND, NODES, REGISTRY, digest_of, name_of, tag_of_folder
 from cluster.api.objects import Service
 from cluster.api.states import Kind
 from manager.problems.troubles.trouble import Cure, Trouble
@@ -18,18 +18,23 @@ from manager.store.snapshot import Snapshot
 
 
 def images_from_nodes(now: Snapshot) -> frozenset[str]:
-    """Return the images and folders that services get from nodes, now and after a rollback."""
+    """Return the images and directories that only nodes may have, for all versions in the history."""
     images = set[str]()
     for service in now.services.values():
         current = (service.spec, service.extensions)
-        # An automatic rollback needs the old image, too.
         previous = (service.previous_spec, service.previous_extensions or service.extensions)
-        for spec, extensions in (current, previous):
+        for spec, extensions in (
+            current,
+            previous,
+            *((past.spec, past.extensions) for past in service.history),
+        ):
             container = None if spec is None else spec.task_template.container_spec
             if container is None:
                 continue
             images.update(mount.source for mount in container.mounts if tag_of_folder(mount.source))
-            if extensions.image_from in (NODES, FOUND):
+            # Without a digest, no registry has confirmed that it has the image.
+            is_unconfirmed = not digest_of(container.image) and extensions.image_from != REGISTRY
+            if extensions.image_from in (NODES, FOUND) or is_unconfirmed:
                 images.add(container.image)
     return frozenset(images)
 

@@ -32,3 +32,13 @@ def test_images_are_kept_for_a_rollback_too() -> None:
     service = world.now.services["s1"]
     world.do(Put(object=replace(service, spec=web(PINNED), previous_spec=service.spec), base=service.version))
     assert images_from_nodes(world.now) == {PINNED, EARLIER}
+
+
+def test_every_version_in_the_history_is_kept_unless_a_registry_has_it() -> None:
+    world = World()
+    world.create(web(EARLIER), extensions=NODES)
+    for image in ("built-here:2", f"far:3@sha256:{'c' * 64}", PINNED, f"far:4@sha256:{'d' * 64}"):
+        world.update(
+            web(image), extensions=NODES if image == PINNED else Extensions(), previous_extensions=None
+        )
+    assert images_from_nodes(world.now) == {EARLIER, "built-here:2", PINNED}
