@@ -65,11 +65,11 @@ def _df(session: Session, parsed: ParsedArguments) -> None:
     """Show the disk usage, of this node's engine or of all."""
     if parsed.flags.on("all-nodes"):
         rows = []
-        for node, usage in ask_every_node(session, "/system/df"):
+        for node, usage in ask_every_node(session, "/system/df", {"logs": "1"}):
             rows += [{"Node": node, **row} for row in df_rows(usage)]
         show(session, Listing({"Node": "NODE", **HEADERS}, ("Node", *HEADERS)), rows, form_of(parsed.flags))
         return
-    usage = session.client.get("/system/df") or {}
+    usage = session.client.get("/system/df", {"logs": "1"}) or {}
     if parsed.flags.on("verbose"):
         if form_of(parsed.flags):
             raise CliError("--format and --verbose cannot be used together")
@@ -88,6 +88,7 @@ def df_rows(usage: Json) -> list[dict[str, str]]:
         _containers_row(usage.get("Containers") or []),
         _volumes_row(usage.get("Volumes") or []),
         _cache_row(usage.get("BuildCache") or []),
+        *_log_rows(usage.get("Containers") or []),
     ]
 
 
@@ -103,17 +104,25 @@ def _images_row(images: Sequence[Json], layers_size: int) -> dict[str, str]:
     return _row("Images", len(images), len(in_use), layers_size, reclaimable)
 
 
-def _containers_row(containers: Sequence[Json]) -> dict[str, str]:
+def _log_rows(containers: Sequence[Json]) -> list[dict[str, str]]:
+    """Return the row for container logs, unless no log was measured."""
+    measured = [container for container in containers if "LogSize" in container]
+    return [_containers_row(measured, "Container Logs", "LogSize")] if measured else []
+
+
+def _containers_row(
+    containers: Sequence[Json], kind: str = "Containers", field: str = "SizeRw"
+) -> dict[str, str]:
     active, size, reclaimable = 0, 0, 0
     for container in containers:
-        written = container.get("SizeRw") or 0
+        written = container.get(field) or 0
         size += written
         # A prune only removes containers that have ended.
         if container.get("State") in {"running", "paused", "restarting"}:
             active += 1
         else:
             reclaimable += written
-    return _row("Containers", len(containers), active, size, reclaimable)
+    return _row(kind, len(containers), active, size, reclaimable)
 
 
 def _volumes_row(volumes: Sequence[Json]) -> dict[str, str]:

@@ -119,7 +119,7 @@ def _follow(session: Session, parsed: ParsedArguments) -> None:
 def name_in(address: str) -> str:
     """Return the name of a project in a repository: that of the file's folder, or of the repository."""
     url, _, place = address.partition("#")
-    folder = os.path.dirname(place.partition(":")[2])
+    folder = os.path.dirname(os.path.normpath(place.partition(":")[2]))
     # Without a folder, such as in `git@git.example.org:shop.git`, the host ends with a colon.
     name = os.path.basename(folder) or re.split("[/:]", url.removesuffix("/").removesuffix(".git"))[-1]
     return re.sub("[^a-z0-9_-]", "", name.lower()).lstrip("_-")

@@ -135,6 +135,10 @@ class System:
             volumes.append(
                 {**shown(volume), "UsageData": {"Size": size, "RefCount": of_volumes[volume.name]}}
             )
+        rows = [{**row(one, now), "SizeRw": await self._engine.written(one.state.id)} for one in containers]
+        if request.query.flag("logs"):
+            for one, fields in zip(containers, rows, strict=True):
+                fields["LogSize"] = await self._engine.log_size(one.state.id)
         return json_response(
             {
                 "LayersSize": sum(image.unpacked for image in images),
@@ -142,10 +146,7 @@ class System:
                     image_row(image, containers=of_images[image.id], client=request.version)
                     for image in images
                 ],
-                "Containers": [
-                    {**row(one, now), "SizeRw": await self._engine.written(one.state.id)}
-                    for one in containers
-                ],
+                "Containers": rows,
                 "Volumes": volumes,
                 "BuildCache": [],
             }

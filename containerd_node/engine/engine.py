@@ -467,6 +467,10 @@ class ContainerdEngine:
         except NotThere:
             return 0
 
+    async def log_size(self, container_id: str) -> int:
+        """Return the bytes that the container's log uses on the disk."""
+        return await asyncio.to_thread(self._logs.size, container_id)
+
     async def _find(self, container_id: str) -> Container | None:
         """Return containerd's record, or None."""
         try:

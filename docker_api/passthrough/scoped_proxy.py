@@ -17,7 +17,7 @@ from cluster.http.wire import Hangups, Wire
 from docker_api.http.messages import ApiRequest, PassToEngine, Response
 from docker_api.http.routing import Route
 from docker_api.http.server import ApiServer
-from docker_api.passthrough import image_prune
+from docker_api.passthrough import image_prune, log_sizes
 from docker_api.passthrough.engine_proxy import EngineProxy
 from engine.docker.link import EngineLink, segment
 from worker.standstills import Standstills
@@ -120,7 +120,8 @@ def _node_routes(link: EngineLink) -> Sequence[Route]:
         return PassToEngine()
 
     return [
-        *(Route("GET", path, pass_on) for path in LISTS),
+        *(Route("GET", path, pass_on) for path in LISTS if path != log_sizes.PATH),
+        Route("GET", log_sizes.PATH, partial(log_sizes.disk_usage, link)),
         Route("DELETE", "/volumes/{name}", pass_on),
         Route("POST", image_prune.PATH, partial(image_prune.prune, link)),
     ]

@@ -16,7 +16,7 @@ from cluster.api.states import Kind
 from cluster.http.wire import Hangups
 from docker_api.http.messages import ApiRequest, ApiResponse, PassToEngine, Response, as_response, no_content
 from docker_api.http.routing import Route
-from docker_api.passthrough import image_prune
+from docker_api.passthrough import image_prune, log_sizes
 from docker_api.passthrough.remote_containers import RemoteLink, Reply
 from docker_api.passthrough.scoped_proxy import LISTS
 from docker_api.resources.node_paths import paths_on
@@ -44,6 +44,7 @@ class NodeLists:
             *lists,
             Route("POST", f"/shoal/nodes/{{id}}{prune}", self._prune),
             Route("POST", prune, self._prune_here),
+            Route("GET", log_sizes.PATH, partial(log_sizes.disk_usage, self._link)),
             Route("DELETE", "/shoal/nodes/{id}/volumes/{name}", self._remove_volume),
             Route("DELETE", "/volumes/{name}", self._remove_volume_here),
         ]
@@ -141,6 +142,8 @@ class NodeLists:
         through = None
         if node.id != self._swarm.node_id:
             through = self.link_to(now, node.id)
+        elif path == log_sizes.PATH:
+            return await log_sizes.disk_usage(self._link, request)
         return PassToEngine(path=path, query=query, reply=reply, through=through)
 
     def link_to(self, now: Snapshot, node_id: Id) -> EngineLink:

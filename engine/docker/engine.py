@@ -27,6 +27,7 @@ from engine.docker.folders import FIRST_VERSION, as_volumes, check_kept
 from engine.docker.health_checks import SYSTEMD, WRITTEN_WITHIN, HealthChecks
 from engine.docker.images import DockerImages, inspect_image
 from engine.docker.link import EngineLink, segment
+from engine.docker.log_limit import LogLimit
 from engine.docker.logs import FramedLog, TerminalLog, log_query
 from engine.docker.podman import podman_body, refuse_missing, volumes
 from engine.docker.read_ahead import SHORTEST_ROTATION, read_ahead, rotates_within
@@ -84,6 +85,7 @@ class DockerEngine:
         self._images = ImagePulls(DockerImages(self._link), clock)
         self._health_checks = HealthChecks(self._link, clock)
         self._commands = Commands(self._link, clock)
+        self._log_limit = LogLimit(self._link)
         self._labels_files = False
         """See `EngineInfo`; from the engine's last answer."""
         self._told_of_health: dict[str, float] = {}
@@ -132,6 +134,10 @@ class DockerEngine:
         if not versions.is_podman and not versions.can(FIRST_VERSION):
             folders = plan.spec.mounts
             plan = replace(plan, spec=replace(plan.spec, mounts=await as_volumes(self._link, folders)))
+        if not versions.is_podman:
+            plan = replace(
+                plan, log_driver=await self._log_limit.driver_for(plan.log_driver, plan.spec.image)
+            )
         body = create_body(plan, versions, labels_files=self._labels_files)
         if versions.is_podman:
             body = podman_body(plan, body, versions)
@@ -308,6 +314,7 @@ class DockerEngine:
         wanted = event_filters(is_podman=is_podman)
         stream = EventStream()
         async with self._link.stream("GET", "/events", query={"filters": wanted}) as answer:
+            self._log_limit.reset()
             yield EngineEvent(container_id="", kind=LISTENING)
             while received := await answer.next():
                 for event in stream.feed(received):

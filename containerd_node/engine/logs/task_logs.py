@@ -95,6 +95,13 @@ class TaskLogs:
             await self._tell(End(container_id=container_id))
         self._let_go(container_id)
 
+    def size(self, container_id: str) -> int:
+        """Return the bytes that a container's log uses. Blocks."""
+        try:
+            return sum(file.stat().st_size for file in (self._logs / container_id).iterdir())
+        except OSError:  # it has no log, or a segment was just removed
+            return 0
+
     async def remove(self, container_id: str) -> None:
         """Remove the log of a container."""
         await self.end(container_id)
