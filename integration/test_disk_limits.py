@@ -69,7 +69,7 @@ def test_logs_have_a_limit_unless_the_service_or_the_engine_has_its_own(
 
 
 def test_service_logs_reports_lines_that_were_lost_to_a_full_disk(cluster: Cluster, manager: Daemon) -> None:
-    [worker_state] = (cluster.daemons["w1"].folder / "data").glob("*/worker")
+    [worker_state] = (cluster.daemons["w1"].folder / "data").glob("**/worker")
     directory = worker_state / "kept-logs"
     directory.mkdir(exist_ok=True)
     run(("mount", "-t", "tmpfs", "-o", "size=200k", "tmpfs", str(directory)))

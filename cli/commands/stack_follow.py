@@ -165,8 +165,9 @@ def _one_request(verb: str) -> Callable[[Session, ParsedArguments], None]:
 def _unfollow(session: Session, parsed: ParsedArguments) -> None:
     """Stop following repositories, and name the secrets that only they may have needed."""
     secrets = {
-        row["Name"]: (row.get("Repository") or {}).get("Secrets") or ()
+        row["Name"]: row["Repository"].get("Secrets") or ()
         for row in session.client.get("/shoal/stacks")
+        if "Repository" in row
     }
     unused = set[str]()
     for stack in parsed.args:
