@@ -288,6 +288,7 @@ def _of_service(service: Service) -> Feature | None:
         features.REPLICA_IDENTITY: bool(service.adopted_hostnames),
         features.STEPS: service.step is not None,
         features.AUTO_UPDATES: service.image_updates is not None,
+        features.UPDATE_HINTS: service.image_updates is not None and service.image_updates.has_hints,
         features.VOLUME_HOMES: _has_sticky_volume(service.spec),
         features.HOST_NAMES: site is not None,
     }

@@ -73,3 +73,7 @@ class ImageUpdates(Value, frozen=True, kw_only=True):
     """Why the last check skipped a version that the policy allows, such as for a missing platform."""
     outside_policy: str = ""
     """A newer image that the policy does not allow, without its digest."""
+
+    @property
+    def has_hints(self) -> bool:
+        return bool(self.skipped or self.outside_policy)
