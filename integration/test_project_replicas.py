@@ -138,6 +138,9 @@ def test_data_and_hostnames_survive_everything_but_down_with_volumes(nodes, proj
     assert project.state() == expected
     project("scale", "cache=2")
     assert project.sh("cache-2", "ls /cache") == ""
+    project("rm", "--force", "--stop", "--volumes", "cache")
+    project.up(SHOP)
+    assert project.state() == [*expected[:2], ["shop-cache-1"]]
     project("down", "--volumes", "--yes")
     assert not any(daemon.get("/volumes")["Volumes"] for daemon in nodes)
     project.up(SHOP)

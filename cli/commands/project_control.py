@@ -313,8 +313,13 @@ def _rm(session: Session, parsed: ParsedArguments) -> None:
     if not services:
         session.warn("No stopped containers")
         return
+    from cli.project import removal  # noqa: PLC0415 - the other commands do not need it
+
+    volumes = removal.anonymous_volumes_of(session, project.name, services) if flags.on("volumes") else []
+    tasks = tasks_of(session, project, project.parts([*services])) if volumes else []
     if not flags.on("force"):
-        session.out.write(f"Going to remove {', '.join(services)}\nAre you sure? [yN] ")
+        doomed = dict.fromkeys((*services, *(f"volume {volume.name}" for volume in volumes)))
+        session.out.write(f"Going to remove {', '.join(doomed)}\nAre you sure? [yN] ")
         session.out.flush()
         if session.stdin.readline().strip().lower() not in (b"y", b"yes"):
             return
@@ -322,6 +327,12 @@ def _rm(session: Session, parsed: ParsedArguments) -> None:
         _stop_services(session, project, services, None)
     if not remove(session, "service", list(services.values())):
         raise CliError("some services could not be removed")
+    if volumes:
+        nodes = {str(task.task["NodeID"]) for task in tasks if task.container}
+        for name in services:
+            removal.wait_without_containers(session, project.name, nodes, service=name)
+        if not removal.remove_volumes(session, volumes):
+            raise CliError("some volumes could not be removed")
 
 
 # -- the table of commands -----------------------------------------------------------------------------------
@@ -387,6 +398,6 @@ rm = Command(
         *(flag._replace(short="") if flag.name == "file" else flag for flag in FLAGS),
         Flag("force", SWITCH, "Do not ask", short="f"),
         Flag("stop", SWITCH, "Stop them before", short="s"),
-        Flag("volumes", SWITCH, "Volumes without a name go with their containers", short="v", hidden=True),
+        Flag("volumes", SWITCH, "Also delete their anonymous volumes", short="v"),
     ),
 )

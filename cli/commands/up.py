@@ -401,8 +401,8 @@ up = Command(
     instead={
         "always-recreate-deps": "use --force-recreate",
         "no-start": "use --dry-run to see what would start, or `shoal project build` to get images",
-        "renew-anon-volumes": "remove the volume: shoal project rm -s SERVICE, then shoal volume rm",
-        "V": "remove the volume: shoal project rm -s SERVICE, then shoal volume rm",
+        "renew-anon-volumes": "delete the volumes first: shoal project rm --stop --volumes SERVICE",
+        "V": "delete the volumes first: shoal project rm --stop --volumes SERVICE",
     },
 )
 down = Command(

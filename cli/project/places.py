@@ -43,6 +43,7 @@ from compose_specs.swarm.homes import (
     groups,
     mounted,
     services_of,
+    with_anonymous,
     written_since,
 )
 from compose_specs.swarm.host_paths import LARGEST_FILE, Place
@@ -116,6 +117,8 @@ def find(
     try:
         if not own and not stays:
             _check_reachable(data, used)
+        if not stays:
+            data = with_anonymous(project.model, data, session.client.list("/shoal/volumes"))
         nodes = _ask(session, project, data, is_needed=not stays)
         doubtful = [item for item in data if written_since(item, nodes)]
         notes = tuple(_also_elsewhere(item, nodes) for item in doubtful if item.name in in_use)

@@ -76,6 +76,20 @@ def volumes_of(session: Session, project: str, names: Collection[str]) -> list[V
     return copies
 
 
+def anonymous_volumes_of(session: Session, project: str, services: Collection[str]) -> list[VolumeCopy]:
+    """Return the anonymous volumes of these services, on all nodes."""
+    owners = {f"{project}_{service}" for service in services}
+    known = session.client.list("/shoal/volumes")
+    names = {item["Name"] for item in known if (item.get("Owner") or {}).get("ServiceName") in owners}
+    # The volumes of a global service have no record.
+    prefixes = tuple(f"{owner}." for owner in owners)
+    return [
+        copy
+        for copy in volumes_of(session, project, ())
+        if copy.name in names or copy.name.startswith(prefixes)
+    ]
+
+
 def confirm_loss(session: Session, volumes: Sequence[VolumeCopy], *, is_sure: bool) -> None:
     """Ask before data is deleted. Raises CliError without a terminal, or if the answer is not yes."""
     # An empty volume has nothing to lose.
@@ -140,14 +154,17 @@ def wait_without_containers(
     project: str,
     nodes: Collection[str],
     *,
+    service: str = "",
     clock: Callable[[], float] = time.monotonic,
     pause: Callable[[float], None] = time.sleep,
 ) -> None:
     """Wait until these nodes have removed the project's containers, which still use volumes and images.
 
-    A node that does not answer, or takes longer, keeps them. The removal then says so.
+    A node that does not answer, or takes longer, keeps them. The removal then says so. `service`: wait for
+    the containers of this service only.
     """
-    query = {"all": True, **filter_query({"label": [f"{NAMESPACE}={project}"]})}
+    label = f"com.docker.swarm.service.name={project}_{service}" if service else f"{NAMESPACE}={project}"
+    query = {"all": True, **filter_query({"label": [label]})}
     deadline = clock() + _PATIENCE
     for node_id in nodes:
         while clock() < deadline:

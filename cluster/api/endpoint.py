@@ -140,9 +140,11 @@ class Backend(Value, frozen=True, kw_only=True):
     """SERVICE.SLOT.TASKID"""
     container_id: str = ""
     """Empty until the container exists."""
-    # The next three need no feature level: an older node ignores them.
+    # The next four need no feature level: an older node ignores them.
     names: tuple[str, ...] = ()
     """Further DNS names of the container: its hostname, and the name that Compose would give it."""
+    reverse_name: str = ""
+    """The name for its addresses in a reverse lookup, if that is not `container_name`."""
     started: bool = False
     """Set with `names`: True once it is started. It then has priority over a prepared task with its names."""
     fallback: bool = False

@@ -25,6 +25,8 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
 from itertools import chain
 from pathlib import PurePosixPath
+from posixpath import normpath
+from typing import Any
 
 import msgspec
 
@@ -125,6 +127,31 @@ def mounted(model: Model, folder: str, look: Look) -> tuple[Data, ...]:
                 mains=(*before.mains, main) if main else before.mains,
             )
     return tuple(by_name.values())
+
+
+def with_anonymous(
+    model: Model, data: Sequence[Data], volumes: Iterable[Mapping[str, Any]]
+) -> tuple[Data, ...]:
+    """Add the existing anonymous volumes of services that also mount shared data, which must be on their node.
+
+    `volumes`: the response of `/shoal/volumes`.
+    """
+    names = {item.name for item in data}
+    anonymous = []
+    for volume in volumes:
+        owner = volume.get("Owner") or {}
+        name = str(owner.get("ServiceName")).removeprefix(f"{model.name}_")
+        if owner.get("Project") != model.name or name not in model.services or volume["Name"] in names:
+            continue
+        service = model.services[name]
+        shared = [mount for _, mount in _mounts(model, name) if mount.source]
+        declared = {volume_name(model, name, mount) for mount in service.volumes if not mount.source}
+        has_shared = any(name in item.services and item.name not in declared for item in data)
+        is_replaced = any(normpath(mount.target) == owner["Target"] for mount in shared)
+        replicas = (service.deploy and service.deploy.replicas) or service.scale or 1
+        if has_shared and not is_replaced and owner["Slot"] <= replicas and volume.get("HasData"):
+            anonymous.append(Data(name=volume["Name"], is_path=False, services=(name,)))
+    return (*data, *anonymous)
 
 
 def _mounts(model: Model, name: str) -> Iterator[tuple[str, Mount]]:

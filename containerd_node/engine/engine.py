@@ -431,6 +431,7 @@ class ContainerdEngine:
             error=self._refusals.get(container_id, state.error),
             addresses=self.networks.addresses.of(container_id),
             ports=self.networks.ports.of(container_id),
+            has_anonymous_volumes=(self._runs.of(container_id) / ANONYMOUS).exists(),
         )
 
     async def list(self, labels: Mapping[str, str]) -> Sequence[ContainerState]:

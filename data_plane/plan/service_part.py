@@ -220,7 +220,7 @@ def _on_network(
             remote[address] = peer.addr
         if backend.container_name:
             names[backend.container_name.lower()] = NameTargets(tasks=(address,))
-            pointers[address] = backend.container_name
+            pointers[address] = backend.reverse_name or backend.container_name
         # By default this is the container's host name, by which some entry points look themselves up.
         if backend.container_id:
             by_container_id[backend.container_id[:_SHORT]] = NameTargets(tasks=(address,))

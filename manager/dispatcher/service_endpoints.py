@@ -5,7 +5,6 @@ In a Compose project, a started task that is not ready is a fallback. Pure.
 """
 
 from collections.abc import Iterable
-
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -20,10 +19,10 @@ from cluster.api.endpoint import (
 )
 from cluster.api.ids import Id
 from cluster.api.objects import Endpoint, Service, Task, Template
-from cluster.api.replicas import compose_name
-from cluster.api.templates import TemplateError
+from cluster.api.replicas import RUN_OF, compose_name
 from cluster.api.specs import STACK_LABEL, PortConfig
 from cluster.api.states import NodeState, TaskState
+from cluster.api.templates import TemplateError
 from manager.dispatcher import web
 from manager.store.indexes import slot_of
 from manager.store.replicas import expand_for_task, project_of, replica_name
@@ -153,6 +152,7 @@ def backend_of(now: Snapshot, task: Task, service_name: str) -> Backend | None:
         ready=is_available and task.is_ready,
         fallback=is_available and not task.is_ready and bool(project) and not _has_readiness(now, task),
         names=names,
+        reverse_name=names[0] if project and names else "",
         started=is_started and bool(names),
         addresses={
             attachment.network_id: attachment.address.partition("/")[0]
@@ -171,6 +171,9 @@ def _container_names(snapshot: Snapshot, task: Task, template: Template, project
     names = []
     if project:
         names.append(compose_name(project, template.service_name, replica_name(snapshot, slot_of(task))))
+    elif RUN_OF in template.service_labels:
+        stack = template.service_labels.get(STACK_LABEL, "")
+        names.append(f"{stack}-{template.service_name.removeprefix(f'{stack}_')}")
     hostname = template.spec.container.hostname or task.hostname
     # The node rejects a task whose template is invalid.
     with suppress(TemplateError):

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from cluster.api.project_data import HostPath, NodeData
-from compose_specs.swarm.homes import Homes, SeveralPlaces, choose, mounted
+from compose_specs.swarm.homes import Homes, SeveralPlaces, choose, mounted, with_anonymous
 from compose_specs.swarm.host_paths import Place
 from stack_specs.errors import Fault
 from tests.unit.compose_specs.compose_projects import FOLDER, project
@@ -84,6 +84,19 @@ def test_a_share_does_not_move_with_the_folders_beside_it() -> None:
     found = homes([*nodes, silent], db=("/srv/a:/media", "/srv/b:/config"))
     assert (found.sticky, found.volumes) == ({"db": ("/srv/b",)}, {"/srv/b": "id-w1"})
     assert found.constraints == {"db": ("node.id != id-w3", "node.id != id-w4")}
+
+
+@pytest.mark.parametrize(
+    ("mount", "expected"),
+    [("/srv/a:/a", {"/srv/a": "id-w2"}), ("/srv/a:/data", {"/srv/a": "id-w1"}), ("/a", {})],
+)
+def test_a_new_folder_joins_the_anonymous_volume_of_its_service_unless_it_replaces_it(mount, expected):
+    read = project(f"services: {{db: {{image: a, volumes: ['{mount}']}}}}")
+    name = read.model.name
+    owner = {"Project": name, "ServiceName": f"{name}_db", "Slot": 1, "Target": "/data"}
+    known = [{"Name": "anonymous", "HasData": True, "Owner": owner}]
+    data = with_anonymous(read.model, mounted(read.model, read.folder, lambda _: None), known)
+    assert choose(data, [node("w1"), node("w2", tasks=5, homes=("anonymous",))]).folders == expected
 
 
 def test_an_empty_folder_is_no_data() -> None:

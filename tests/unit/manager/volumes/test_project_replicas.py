@@ -185,6 +185,15 @@ def test_a_replica_waits_for_the_node_with_its_data():
     assert {task.node_id for task in world.tasks()} == {node, ""}
 
 
+def test_scaling_down_removes_the_highest_replica():
+    world = Project()
+    world.create(db(replicas=5))
+    first = world.replicas()
+    for replicas in (4, 3, 2):
+        world.scale(replicas)
+        assert world.replicas() == first[:replicas]
+
+
 def test_a_wrong_image_in_between_loses_nothing():
     world = Project(level=LEVEL - 1)
     world.create(db())
