@@ -38,13 +38,17 @@ async def test_a_member_signs_in_and_keeps_the_account(
 ) -> None:
     with identity_provider(tmp_path / "id", BACK, in_token=in_token) as company:
         monkeypatch.setenv("SSL_CERT_FILE", str(company.root))
-        people = {"ann": Rights.VIEW, "bob@example.org": Rights.VIEW}
+        members = ("ann", "bob@example.org", "cid@example.com", "o'hara+ops@example.org")
+        people = dict.fromkeys(members, Rights.VIEW)
         async with signing_in(tmp_path, KEY, settings=setting(company), passwords=("ann",), **people) as rig:
             assert (await rig.ask("GET", "/shoal/sign-in")).body["Provider"] == {"Name": "Company"}
+            status, reason = await visit(rig, company, "unverified:bob")
+            assert (status, "did not mark it as verified" in reason) == (403, True)
             assert await visit(rig, company, "bob") == (200, "bob@example.org")
             assert await visit(rig, company, "bob") == (200, "bob@example.org")
             assert (await visit(rig, company, "2:bob"))[0] == 403, "another person there, who got the name"
-            assert (await visit(rig, company, "eve"))[0] == 403
+            assert (await visit(rig, company, "cid@example.com"))[0] == 403, "the verified address differs"
+            assert await visit(rig, company, "o'hara+ops") == (200, "o'hara+ops@example.org")
             # Ann has a password here, and connects both accounts.
             status, reason = await visit(rig, company, "ann")
             assert (status, "connect Company" in reason) == (403, True)

@@ -11,10 +11,16 @@ const { default: Provider } = await import(
 );
 const find = (_, login) => {
   const name = login.split(":").at(-1);
-  const claims = { sub: login, preferred_username: name, email: `${name}@example.org`, email_verified: true };
+  const claims = { sub: login, preferred_username: name, email: `${name.split("@")[0]}@example.org` };
+  // Like Okta, it only reports at the userinfo endpoint whether the address is verified.
+  const verified = (use) => (use === "userinfo" ? { email_verified: !login.startsWith("unverified:") } : {});
   return {
     accountId: login,
-    claims: () => ({ ...claims, groups: JSON.parse(readFileSync(`${folder}/groups.json`))[name] }),
+    claims: (use) => ({
+      ...claims,
+      ...verified(use),
+      groups: JSON.parse(readFileSync(`${folder}/groups.json`))[name],
+    }),
   };
 };
 const files = { cert: readFileSync(`${folder}/site.pem`), key: readFileSync(`${folder}/site-key.pem`) };

@@ -39,6 +39,7 @@ class IdentityProvider:
         """Sign a person in at the page to which a browser was led, and return the query of its way back.
 
         It is also their ID there. Before a colon it has what others of that name do not have: `2:ann`.
+        The address of `unverified:ann` is not verified.
         """
         with requests.Session() as browser:
             browser.trust_env = False  # the machine may name other roots

@@ -10,6 +10,7 @@ host. A signed-in browser has a token, too (`accounts`).
 import enum
 import hashlib
 import re
+import shlex
 from collections.abc import Mapping
 
 from cluster.api.accounts import Account, Accounts, Identity, Invitation, Passkey, Password, Session
@@ -59,6 +60,12 @@ _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.@-]{0,62}\Z")
 def is_name(name: str) -> bool:
     """True if a team or person can have this name."""
     return _NAME.match(name) is not None
+
+
+def is_user_name(name: str) -> bool:
+    """True if a user can have this name. The local part of an email address may also contain + and '."""
+    local, at, domain = name.rpartition("@")
+    return is_name(re.sub("[+']", "-", local) + at + domain)
 
 
 GROUP = "group:"
@@ -172,7 +179,7 @@ class Teams(Value, frozen=True, kw_only=True):
         """Return what to say about a person who is in no team."""
         if alike := self.namesake(person):
             return f"{person} is in no team: do you mean {alike}?"
-        return f"{person} is in no team: shoal team add TEAM {person} --role deploy"
+        return f"{person} is in no team: shoal team add TEAM {shlex.quote(person)} --role deploy"
 
     def team(self, name: str) -> Team | None:
         return next((team for team in self.teams if team.name == name), None)

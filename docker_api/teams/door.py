@@ -5,6 +5,7 @@ of the swarm: the objects that the person may see (`swarm`).
 """
 
 import logging
+import shlex
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -86,8 +87,9 @@ class Door:
         scope = scope_of(now.cluster, person)
         if scope is None:
             raise Forbidden(
-                f"{person} is in no team of this swarm: ask an administrator (shoal team add TEAM {person}); "
-                "if your teams come from the company's groups, sign in to the console again"
+                f"{person} is in no team of this swarm: ask an administrator "
+                f"(shoal team add TEAM {shlex.quote(person)}); if your teams come from the company's groups, "
+                "sign in to the console again"
             )
         ASKER.set(asker(person, request.peer.address))
         if request.method == "POST" and request.path.endswith("/exec"):

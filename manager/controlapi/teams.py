@@ -40,8 +40,9 @@ from cluster.api.teams import (
     UseSessions,
     is_group,
     is_name,
+    is_user_name,
 )
-from manager.access.teams.scope import owner_among, owns, patterns_among, rivals_of
+from manager.access.teams.scope import owner_among, owns, patterns_among, rivals_of, teams_of
 from manager.controlapi import credentials
 from manager.controlapi.admission import Admission, replacement
 from manager.controlapi.validate_service import check_resources
@@ -51,6 +52,7 @@ MOST_TEAMS, MOST_MEMBERS = 500, 1_000
 """Every manager keeps them in memory, and each change of one writes all of them."""
 LONGEST_GROUP = 200
 MOST_RECEIVERS = 20
+_NAME_RULE = "use up to 63 letters from a to z, digits and - _ . @"
 _PATTERN = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.*-]{0,62}\Z")
 """A stack's name, or one with `*`, as in `shop-*`.
 
@@ -71,7 +73,8 @@ def change(now: Snapshot, command: ChangeTeams) -> Admission:
         return Admission(id=now.cluster.id)
     warnings: list[str] = []
     if isinstance(command.change, PutTeam):
-        warnings = [*_losses(now, before, after), *_lacks(command.change.team)]
+        team = command.change.team
+        warnings = [*_losses(now, before, after), *_lacks(team), *_overlaps(now, before, after, team)]
     return replacement(now.cluster, replace(now.cluster, teams=after), command.request_id, warnings=warnings)
 
 
@@ -103,6 +106,47 @@ def _losses(now: Snapshot, before: Teams, after: Teams) -> Iterator[str]:
                 f"team {team} no longer has {', '.join(lost)}, and its members do not see the services "
                 f"there any more; to give it back: shoal team update {added} {team}"
             )
+
+
+def _overlaps(snapshot: Snapshot, before: Teams, after: Teams, team: Team) -> Iterator[str]:
+    """Warn about the stacks that a team now shares with another team."""
+    known = _shared_stacks(snapshot, before, team.name)
+    for other, stacks in _shared_stacks(snapshot, after, team.name).items():
+        if new := sorted(stacks - known.get(other, frozenset())):
+            yield (
+                f"team {other} also has {', '.join(new)}: the members of both teams have access, and the "
+                "limits of both teams apply"
+            )
+
+
+def _shared_stacks(snapshot: Snapshot, teams: Teams, name: str) -> Mapping[str, frozenset[str]]:
+    """Return, for each other team, the patterns and running stacks that it has in common with this one."""
+    running = _stacks_of(snapshot, teams)
+    owned = {team.name: running[team.name].union(team.stacks) for team in teams.teams}
+    own = owned.pop(name, frozenset())
+    return {other: stacks & own for other, stacks in owned.items()}
+
+
+def check_lockout(snapshot: Snapshot, change: TeamChange, user: str) -> None:
+    """Raise FailedPrecondition if the last administrator would remove their own role.
+
+    Root on a manager needs no role, and can always remove it.
+    """
+    before = teams_of(snapshot.cluster)
+    if user == "root" or not isinstance(change, RemovePerson | RemoveTeam | PutMember):
+        return
+    if not _is_administrator(before, user):
+        return
+    after = _with_groups(changed(before, change))
+    if not any(_is_administrator(after, other) for other in (user, *after.people)):
+        raise FailedPrecondition(
+            f"cannot remove the admin role of {user}: there is no other administrator. Add one first "
+            "(shoal user invite --role admin NAME), or make this change as root on a manager"
+        )
+
+
+def _is_administrator(teams: Teams, user: str) -> bool:
+    return Rights.ADMIN in teams.roles_of(user).values()
 
 
 def _stacks_of(now: Snapshot, teams: Teams) -> Mapping[str, frozenset[str]]:
@@ -166,9 +210,9 @@ def _with_credential(teams: Teams, change: CredentialChange) -> Teams:
 
 
 def check_name(name: str) -> None:
-    """Raise InvalidArgument for a name that neither a team nor a person can have."""
-    if not is_name(name):
-        raise InvalidArgument(f"invalid name {name!r}: use up to 63 letters from a to z, digits and - _ . @")
+    """Raise InvalidArgument for a name that a user cannot have."""
+    if not is_user_name(name):
+        raise InvalidArgument(f"invalid name {name!r}: {_NAME_RULE}, or an email address")
 
 
 def _check_member_name(name: str) -> None:
@@ -196,7 +240,8 @@ def _with_team(teams: Teams, team: Team, *, is_new: bool) -> Teams:
         raise Conflict(f"team {team.name} already exists")
     if before is None and not is_new:
         raise NotFound(f"team {team.name} not found")
-    check_name(team.name)
+    if not is_name(team.name):
+        raise InvalidArgument(f"invalid name {team.name!r}: {_NAME_RULE}")
     for pattern in team.stacks:
         if not _PATTERN.match(pattern):
             raise InvalidArgument(

@@ -25,7 +25,7 @@ from cluster.aio.clock import Clock
 from cluster.api.accounts import Identity, Passkey, Password
 from cluster.api.errors import Forbidden, ShoalError, Unauthorized, Unavailable
 from cluster.api.sign_in_provider import SignInProvider
-from cluster.api.teams import GROUP, Teams, is_group, is_name
+from cluster.api.teams import GROUP, Teams, is_group, is_user_name
 from cluster.api.values import Value
 from cluster.http.dial import reason_of
 from cluster.http.grammar import RemoteProtocolError
@@ -45,6 +45,8 @@ ALGORITHMS = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES
 CLOCKS_DIFFER = 60
 """Seconds by which the provider's clock may be wrong."""
 LONGEST_REASON = 200
+_PERSONAL_TENANT = "9188040d-6c67-4c5b-b112-36a304b66dad"
+"""The Entra ID tenant of personal Microsoft accounts."""
 
 
 class Attempt(Value, frozen=True, kw_only=True):
@@ -67,8 +69,10 @@ class Visitor(NamedTuple):
     subject: str
     """The person's ID there, which never changes and is never given to another person."""
     names: Sequence[str]
-    """The verified email address, and the user name."""
+    """The verified email addresses, and the user name unless it looks like an address."""
     groups: frozenset[str] = frozenset()
+    hints: Sequence[str] = ()
+    """Why an address or the groups are missing above, for the error if the user is in no team."""
 
 
 class _Places(Value, frozen=True, kw_only=True, rename=None):
@@ -151,14 +155,27 @@ class Company:
             raise self._broken(f"its answer is not valid: {invalid}") from invalid
         if not hmac.compare_digest(str(claims.get("nonce")).encode(), attempt.nonce.encode()):
             raise Unauthorized(f"this answer of {self.provider.name} is for another sign-in: begin again")
-        names, grouped = _names_in(claims), claims
-        lacks_groups = self._with_groups and GROUPS not in claims
-        if places.userinfo_endpoint and (lacks_groups or not names):
-            details = await self._details(places.userinfo_endpoint, tokens, claims)
-            # A name here may not be the one that is verified there.
-            names = names or _names_in(details)
-            grouped = details if lacks_groups else claims
-        return Visitor(str(claims["sub"]), names, _groups_in(grouped))
+        return await self._fetch_visitor(places.userinfo_endpoint, tokens, claims)
+
+    async def _fetch_visitor(
+        self, userinfo_url: str, tokens: Mapping[str, Any], claims: Mapping[str, Any]
+    ) -> Visitor:
+        """Return the user of an ID token, completed from the userinfo endpoint.
+
+        Okta, for example, only reports there whether an address is verified.
+        """
+        visitor = parse_visitor(claims, {}, with_groups=self._with_groups)
+        is_incomplete = not visitor.names or (self._with_groups and GROUPS not in claims)
+        if not userinfo_url or (_verified_addresses(claims) and not is_incomplete):
+            return visitor
+        try:
+            userinfo = await self._details(userinfo_url, tokens, claims)
+        except Unavailable as failed:
+            if is_incomplete:
+                raise
+            # Some providers deny access to this endpoint. The user name may be enough.
+            return visitor._replace(hints=(*visitor.hints, f"The userinfo request failed: {failed}"))
+        return parse_visitor(claims, userinfo, with_groups=self._with_groups)
 
     async def _places(self) -> _Places:
         described = await self._ask("GET", self.provider.issuer.rstrip("/") + DESCRIBED)
@@ -166,6 +183,11 @@ class Company:
             places = msgspec.convert(described, _Places)
         except msgspec.ValidationError as incomplete:
             raise self._broken(f"its description of itself is incomplete: {incomplete}") from incomplete
+        if "{tenantid}" in places.issuer:
+            raise self._broken(
+                "the issuer is a multi-tenant endpoint of Entra ID. Use your tenant ID instead: "
+                f"issuer={places.issuer.replace('{tenantid}', 'TENANT_ID')}"
+            )
         # A description only counts for its own issuer (OpenID Connect Discovery, section 4.3).
         if places.issuer != self.provider.issuer:
             raise self._broken(f"it calls itself {_shown(places.issuer)}: write the issuer in the same way")
@@ -279,13 +301,57 @@ def claims_in(token: str, keys: Mapping[str, Any], client: str, issuer: str) -> 
     return claims
 
 
-def _names_in(claims: Mapping[str, Any]) -> Sequence[str]:
-    """Return the names by which this swarm may know a person."""
-    names = [claims.get("preferred_username")]
-    # Anyone could claim an address that was not verified.
-    if claims.get("email_verified") is True:
-        names.insert(0, claims.get("email"))
-    return [name for name in names if isinstance(name, str) and name]
+def parse_visitor(claims: Mapping[str, Any], userinfo: Mapping[str, Any], *, with_groups: bool) -> Visitor:
+    """Return the user that an ID token and a userinfo response describe.
+
+    Users can often choose their user name and an unverified address. Neither may stand for an email address
+    here, because administrators and applications trust such a name to belong to the owner of the mailbox.
+    """
+    addresses = _verified_addresses(claims) or _verified_addresses(userinfo)
+    username = next(iter(_texts((claims, userinfo), "preferred_username")), "")
+    names = [*addresses, username] if username and "@" not in username else addresses
+    claimed = [*_texts((claims, userinfo), "email"), username]
+    verified = {address.lower() for address in addresses}
+    hints = [
+        f"The address {_shown(address)} was ignored because the provider did not mark it as verified "
+        "(email_verified). Verify it there, or add the member by a user name without @"
+        for address in dict.fromkeys(claimed)
+        if "@" in address and address.lower() not in verified
+    ]
+    if with_groups and _has_group_overage(claims):
+        hints.append(
+            "The provider left out your groups because you are in too many (groups overage claim; the limit "
+            "of Entra ID is 200). Configure it to send only the groups that are assigned to the application"
+        )
+    return Visitor(str(claims["sub"]), names, _groups_in(claims if GROUPS in claims else userinfo), hints)
+
+
+def _texts(documents: Sequence[Mapping[str, Any]], claim: str) -> Sequence[str]:
+    """Return the values of a claim that are nonempty strings."""
+    return [value for document in documents if isinstance(value := document.get(claim), str) and value]
+
+
+def _verified_addresses(claims: Mapping[str, Any]) -> Sequence[str]:
+    """Return the email addresses that the provider vouches for."""
+    addresses: list[str] = []
+    # Cognito sends a string. Entra ID has no email_verified, but the optional claim xms_edov.
+    if any(claims.get(flag) is True or claims.get(flag) == "true" for flag in ("email_verified", "xms_edov")):
+        addresses += _texts((claims,), "email")
+    # In Entra ID, administrators assign user names from verified domains. Guests have another `idp`.
+    tenant, issuer = claims.get("tid", _PERSONAL_TENANT), str(claims.get("iss"))
+    if (
+        tenant != _PERSONAL_TENANT
+        and issuer.endswith(f"/{tenant}/v2.0")
+        and claims.get("idp", issuer) == issuer
+    ):
+        addresses += _texts((claims,), "preferred_username")
+    return [address for address in dict.fromkeys(addresses) if "@" in address]
+
+
+def _has_group_overage(claims: Mapping[str, Any]) -> bool:
+    """True if the token only refers to the groups, instead of listing them."""
+    references = claims.get("_claim_names")
+    return (isinstance(references, dict) and GROUPS in references) or "hasgroups" in claims
 
 
 def _groups_in(claims: Mapping[str, Any]) -> frozenset[str]:
@@ -333,23 +399,25 @@ def person_of(teams: Teams, provider: SignInProvider, visitor: Visitor) -> str:
 
 def in_no_team(provider: SignInProvider, visitor: Visitor) -> Forbidden:
     """Return the refusal for a person without rights here."""
-    called = " and ".join(visitor.names) or "without a name or verified address"
-    return Forbidden(
+    called = " and ".join(visitor.names) or "a user without a name or verified address"
+    summary = (
         f"{provider.name} knows you as {_shown(called)}, who is in no team of this swarm: "
         "ask an administrator to add you (shoal team add TEAM NAME)"
     )
+    return Forbidden(". ".join((summary, *visitor.hints)))
 
 
 def _free_name(teams: Teams, names: Sequence[str]) -> str:
     """Return the first name that a new person can have; empty if there is none."""
     # People who have left all teams may still have a token or certificate.
     taken = {person.casefold() for person in teams.people}
-    return next((name for name in names if is_name(name) and name.casefold() not in taken), "")
+    return next((name for name in names if is_user_name(name) and name.casefold() not in taken), "")
 
 
 def _member_named(teams: Teams, name: str) -> str:
     """Return the member of a team with this name, in any case; empty if there is none, or more than one."""
-    if is_group(name):
+    # Some other letters become ASCII in lower case, such as the Kelvin sign.
+    if is_group(name) or not name.isascii():
         return ""
     alike = {member for team in teams.teams for member in team.members if member.lower() == name.lower()}
     if name in alike:

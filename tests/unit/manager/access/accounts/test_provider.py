@@ -10,11 +10,12 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from msgspec.structs import replace
 
+from cluster.aio.clock import SystemClock
 from cluster.api.accounts import Accounts, Identity, Password
-from cluster.api.errors import Forbidden
+from cluster.api.errors import Forbidden, Unavailable
 from cluster.api.sign_in_provider import PROVIDER, SignInProvider, provider_in
 from cluster.api.teams import Rights, Team, Teams
-from manager.access.accounts.provider import Visitor, claims_in, person_of
+from manager.access.accounts.provider import Company, Visitor, claims_in, parse_visitor, person_of
 
 ISSUER = "https://id.example.org"
 COMPANY = SignInProvider(issuer=ISSUER, client="shoal", name="Company")
@@ -95,6 +96,79 @@ def test_a_name_at_the_provider_is_no_way_into_somebodys_account() -> None:
     for names in ([], ["eve", "eve@example.org"]):
         with pytest.raises(Forbidden, match="in no team of this swarm"):
             person_of(TEAMS, COMPANY, Visitor("1", names))
+
+
+BOB = "bob@example.org"
+ENTRA = {"iss": "https://login.microsoftonline.com/t1/v2.0", "tid": "t1"}
+
+
+def sign_in(claims, userinfo=None, teams=TEAMS):
+    return person_of(teams, COMPANY, parse_visitor({"sub": "1", **claims}, userinfo or {}, with_groups=True))
+
+
+@pytest.mark.parametrize(
+    ("claims", "userinfo"),
+    [
+        ({"email": BOB, "email_verified": True}, {}),
+        ({"email": BOB, "email_verified": "true"}, {}),
+        ({"email": BOB, "preferred_username": BOB}, {"email": BOB, "email_verified": True}),
+        ({**ENTRA, "preferred_username": BOB}, {}),
+        ({**ENTRA, "idp": "live.com", "email": BOB, "xms_edov": True}, {}),
+    ],
+)
+def test_a_verified_address_matches_a_member(claims, userinfo):
+    assert sign_in(claims, userinfo) == BOB
+
+
+@pytest.mark.parametrize(
+    ("claims", "userinfo"),
+    [
+        ({"email": BOB, "email_verified": False, "preferred_username": "bob"}, {}),
+        ({"email": BOB, "email_verified": "false"}, {}),
+        ({"email": "eve@example.org", "email_verified": True, "preferred_username": BOB}, {}),
+        ({"email": BOB}, {"email": "eve@example.org", "email_verified": True}),
+        ({"email": BOB}, {"email_verified": True}),
+        ({}, {"preferred_username": BOB}),
+        ({**ENTRA, "preferred_username": "eve@example.org", "email": BOB}, {}),
+        ({**ENTRA, "idp": "live.com", "preferred_username": BOB}, {}),
+        ({"iss": ISSUER, "tid": "t1", "preferred_username": BOB}, {}),
+    ],
+)
+def test_an_unverified_address_is_ignored_and_named_in_the_error(claims, userinfo):
+    with pytest.raises(Forbidden, match=f"The address {BOB} was ignored"):
+        sign_in(claims, userinfo)
+
+
+def test_a_group_member_is_not_named_by_an_unverified_address():
+    teams = Teams(teams=(Team(name="group:dev"), Team(name="shop", members={"group:dev": Rights.VIEW})))
+    claims = {"preferred_username": BOB, "groups": ["dev"]}
+    with pytest.raises(Forbidden, match="was ignored"):
+        sign_in(claims, teams=teams)
+    address = "o'hara+ops@example.org"
+    assert sign_in({**claims, "email": address, "email_verified": True}, teams=teams) == address
+
+
+def test_a_lookalike_letter_does_not_match_a_member():
+    teams = Teams(teams=(Team(name="shop", members={"kim": Rights.VIEW}),))
+    with pytest.raises(Forbidden):
+        sign_in({"preferred_username": "\N{KELVIN SIGN}im"}, teams=teams)
+
+
+@pytest.mark.parametrize("overage", [{"_claim_names": {"groups": "src1"}}, {"hasgroups": True}])
+def test_a_group_overage_is_named_as_the_cause(overage):
+    with pytest.raises(Forbidden, match="groups overage claim"):
+        sign_in({**ENTRA, "preferred_username": "eve@example.org", **overage})
+
+
+async def test_a_multi_tenant_issuer_asks_for_the_tenant_id():
+    class MultiTenant(Company):
+        async def _ask(self, method, url):
+            endpoints = dict.fromkeys(("authorization_endpoint", "token_endpoint", "jwks_uri"), url)
+            return {"issuer": "https://login.microsoftonline.com/{tenantid}/v2.0", **endpoints}
+
+    provider = replace(COMPANY, issuer="https://login.microsoftonline.com/organizations/v2.0")
+    with pytest.raises(Unavailable, match=r"tenant ID instead: issuer=https://\S+/TENANT_ID/v2.0"):
+        await MultiTenant(SystemClock(), provider, password="", back="").begin(lambda: "x")
 
 
 # -- the setting ---------------------------------------------------------------------------------------------
