@@ -7,7 +7,7 @@ from typing import assert_never
 
 from cluster.api.accounts import Session
 from cluster.api.changes import Deed
-from cluster.api.commands import Ref, UnsignedCommand
+from cluster.api.commands import Ref, UnsignedCommand, UpdateCluster
 from cluster.api.ids import Id
 from cluster.api.objects import Config, Network, Secret, Service
 from cluster.api.specs import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
@@ -32,6 +32,11 @@ from cluster.api.teams import (
     UseSessions,
 )
 from manager.access.teams.scope import stack_in, stack_of, teams_of
+from manager.controlapi.setting_changes import (
+    describe_receivers,
+    describe_swarm_changes,
+    describe_team_changes,
+)
 from manager.store.snapshot import Snapshot
 
 
@@ -57,6 +62,8 @@ def deed(now: Snapshot, command: UnsignedCommand, by: str) -> Deed:
                 stack = stack_of(now.cluster, part.name, part.labels)
             case _:
                 texts.append(_team_words(now, part))
+    if isinstance(command, UpdateCluster) and now.cluster is not None:
+        texts += describe_swarm_changes(now.cluster.spec, command.spec)
     return Deed(by=by, what=" ".join(texts), stack=stack)
 
 
@@ -77,15 +84,16 @@ def _team_words(now: Snapshot, change: TeamChange) -> str:
         case PutTeam(team=team, is_new=True):
             return f"team create {team.name}"
         case PutTeam(team=team):
-            return f"team update {team.name}"
+            before = teams_of(now.cluster).team(team.name) or team
+            return " ".join((f"team update {team.name}", *describe_team_changes(before, team)))
         case RemoveTeam(name=name):
             return f"team rm {name}"
         case PutMember(team=team, person=person, rights=None):
             return f"team remove {team} {person}"
         case PutMember(team=team, person=person, rights=rights):
             return f"team add --role {rights} {team} {person}"
-        case PutReceivers(team=team):
-            return f"team update --notify {team}"
+        case PutReceivers(team=team, notify=notify):
+            return f"team update --notify {team} notify={describe_receivers(notify)}"
         case RemovePerson(person=person):
             return f"user rm {person}"
         case PutAuthority():

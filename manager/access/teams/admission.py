@@ -40,7 +40,17 @@ from cluster.api.states import Kind
 from manager.access.teams.limits import check_limits
 from manager.access.teams.members import check_asked_of_lead, check_led
 from manager.access.teams.names import check_asked_services, check_host_names, check_traefik_names
-from manager.access.teams.scope import Owned, Scope, is_shared, owner_of, stack_in, visible
+from manager.access.teams.scope import (
+    Owned,
+    Scope,
+    is_shared,
+    owner_of,
+    owns,
+    patterns_of,
+    stack_in,
+    teams_of,
+    visible,
+)
 from manager.access.teams.services import check_data, check_service, check_volume, only_stops_tasks
 from manager.store.indexes import ports_of
 from manager.store.snapshot import Snapshot
@@ -109,7 +119,13 @@ def check(now: Snapshot, scope: Scope, changes: Iterable[Change]) -> None:
                 pass
             case _:
                 raise Forbidden("only an administrator may change this")
-    for team in scope.deploys:
+    # Several teams can have the same stack. The limits of each apply, whichever team the member is in.
+    patterns = patterns_of(now.cluster)
+    changed = (change.object for change in changes if isinstance(change, Put))
+    stacks = {owner_of(now.cluster, item) for item in changed if isinstance(item, Service)}
+    for team in teams_of(now.cluster).teams:
+        if not any(owns(team, patterns, stack) for stack in stacks):
+            continue
         # After the loop, as a limit is for all changes of a stack together.
         check_limits(now, team, changes)
 

@@ -6,12 +6,14 @@ A name belongs to another team not only while one of its services has it. The se
 again.
 """
 
+import re
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
 from itertools import product
 from typing import NamedTuple
 
 from cluster.api.errors import Forbidden
+from cluster.api.ids import Id
 from cluster.api.objects import Network, Service
 from cluster.api.specs import ServiceSpec
 from cluster.api.states import Kind
@@ -29,6 +31,9 @@ from manager.access.teams.scope import (
 from manager.store.snapshot import Snapshot
 from manager.web import web_names
 
+_SAFE_PLACEHOLDER = re.compile(r"\{\{ *\.(Node|Service|Task)\.(Hostname|ID|Name|Slot) *\}\}")
+"""Placeholders that a member cannot turn into a name of their choice, unlike labels and functions."""
+
 
 # -- networks ------------------------------------------------------------------------------------------------
 def foreign_aliases(now: Snapshot, scope: Scope, spec: ServiceSpec) -> Iterator[str]:
@@ -43,6 +48,37 @@ def foreign_aliases(now: Snapshot, scope: Scope, spec: ServiceSpec) -> Iterator[
         for alias in attachment.aliases:
             if _is_foreign(now, scope, alias.lower().removeprefix("tasks.")):
                 yield f"alias {alias} on network {network.spec.name} is a name of another team"
+
+
+def shadowing_names(
+    snapshot: Snapshot, scope: Scope, spec: ServiceSpec, before: Service | None
+) -> Iterator[str]:
+    """Yield new aliases and hostnames that would replace another DNS name for the tasks of other teams.
+
+    Names that the service already has stay allowed: an administrator may have added them.
+    """
+    known = set() if before is None else set(_dns_names(snapshot, before.spec))
+    for network_id, kind, name in _dns_names(snapshot, spec):
+        network, literal = snapshot.networks[network_id], _SAFE_PLACEHOLDER.sub("-", name)
+        if (network_id, kind, name) in known or not _others_hear(snapshot, scope, network):
+            continue
+        subject = f"{kind} {name} on network {network.spec.name}"
+        if "{{" in literal:
+            yield f"{subject} is a template that could expand to a public DNS name"
+        elif "." in literal:
+            yield f"{subject} contains a dot, so it would replace that DNS name for other teams"
+        elif _is_foreign(snapshot, scope, literal.lower()):
+            yield f"{subject} is a name of another team"
+
+
+def _dns_names(snapshot: Snapshot, spec: ServiceSpec) -> Iterator[tuple[Id, str, str]]:
+    """Yield the network ID, the kind and the text of each DNS name that a spec chooses freely."""
+    for attachment in (*spec.task_template.networks, *spec.networks):
+        network = snapshot.networks.get(attachment.target) or snapshot.named(Kind.NETWORK, attachment.target)
+        if isinstance(network, Network):
+            yield from ((network.id, "alias", alias) for alias in attachment.aliases)
+            if hostname := spec.task_template.container.hostname:
+                yield network.id, "hostname", hostname
 
 
 def _others_hear(now: Snapshot, scope: Scope, network: Network) -> bool:

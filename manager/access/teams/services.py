@@ -37,7 +37,7 @@ from cluster.api.specs import (
 from cluster.api.states import Kind
 from cluster.api.web import Web
 from manager.access.host_access import beyond_allowed_paths
-from manager.access.teams.names import foreign_aliases, is_of_other_team
+from manager.access.teams.names import foreign_aliases, is_of_other_team, shadowing_names
 from manager.access.teams.scope import (
     Owned,
     Scope,
@@ -154,6 +154,7 @@ def check_service(
     faults = chain(
         _held(now, scope, spec, extensions),
         foreign_aliases(now, scope, spec),
+        shadowing_names(now, scope, spec, before),
         _asked(now, scope, spec, extensions),
         _joined_volumes(now, scope, spec, before),
     )

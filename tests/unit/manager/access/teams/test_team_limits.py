@@ -13,10 +13,20 @@ from cluster.api.objects import Task
 from cluster.api.reports import TaskStatus
 from cluster.api.specs import Limits, ReplicatedMode, Reservations, Resources, ServiceMode, ServiceSpec
 from cluster.api.states import TaskState
+from cluster.api.teams import Team
 from manager.controlapi.control import admit
 from manager.store.snapshot import Snapshot
 from testkit.snapshots import applied
-from tests.unit.manager.access.teams.test_team_scope import BANK, LIMITED, ask, made, service, sized, swarm
+from tests.unit.manager.access.teams.test_team_scope import (
+    BANK,
+    LIMITED,
+    SHOP,
+    ask,
+    made,
+    service,
+    sized,
+    swarm,
+)
 
 
 def plain(replicas: int, limits: Limits | None = None) -> ServiceSpec:
@@ -119,3 +129,11 @@ def test_a_reservation_above_the_default_is_the_limit() -> None:
     reserving = service("shop_a", resources=Resources(reservations=Reservations(memory_bytes=512 << 20)))
     now = ask(swarm(DEFAULTS, BANK), "ann", made(reserving))
     assert limits_in(now) == replace(FILLED, memory_bytes=512 << 20)
+
+
+def test_the_limits_of_a_second_team_on_the_same_stack_apply_to_the_first():
+    second = Team(name="second", stacks=("shop",), limit_cpu=10**9)
+    spec = plain(2, Limits(nano_cpus=10**9))
+    with pytest.raises(Forbidden, match="team second may use 1 CPUs"):
+        ask(swarm(SHOP, second), "ann", made(spec))
+    ask(swarm(SHOP, replace(second, stacks=("sh*",))), "ann", made(spec))

@@ -1,0 +1,84 @@
+"""Describes the settings that `swarm update` and `team update` change, for the audit log. Pure.
+
+The log outlives the settings, so it never contains a value that can hold a credential.
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+
+from msgspec.structs import asdict
+
+from cluster.api.cluster_spec import ClusterSpec
+from cluster.api.notices import NOTIFY, receivers_among
+from cluster.api.specs import SECOND
+from cluster.api.teams import Team
+from cluster.visible import visible
+
+MAX_VALUE_LENGTH = 120
+_PREFIX = "io.shoal."
+_MIB = 1 << 20
+_CHANGED = "(changed)"
+
+
+def describe_swarm_changes(before: ClusterSpec, after: ClusterSpec) -> Sequence[str]:
+    """Return `name=value` for each changed setting. A removed setting has an empty value."""
+    changes = _describe_differences(_swarm_settings(before), _swarm_settings(after))
+    # Options of log drivers and external CAs, and the user's own labels, can be tokens.
+    if before.task_defaults != after.task_defaults:
+        changes.append(f"log-driver={_CHANGED}")
+    if before.ca_config.external_cas != after.ca_config.external_cas:
+        changes.append(f"external-ca={_CHANGED}")
+    for name in sorted(before.labels.keys() | after.labels.keys()):
+        value = after.labels.get(name, "")
+        if value != before.labels.get(name, ""):
+            changes.append(_format(name.removeprefix(_PREFIX), value and _redact_label(name, value)))
+    return changes
+
+
+def describe_team_changes(before: Team, after: Team) -> Sequence[str]:
+    """Return `name=value` for each changed stack list or limit."""
+    return _describe_differences(_team_settings(before), _team_settings(after))
+
+
+def describe_receivers(entries: Sequence[str]) -> str:
+    """Return notification receivers without the tokens in their URLs."""
+    return ",".join(receiver.shown for receiver in receivers_among(entries))
+
+
+def _swarm_settings(spec: ClusterSpec) -> Mapping[str, str]:
+    return {
+        "autolock": str(spec.encryption_config.auto_lock_managers).lower(),
+        "cert-expiry": f"{spec.ca_config.node_cert_expiry / SECOND / 3600:g}h",
+        "dispatcher-heartbeat": f"{spec.dispatcher.heartbeat_period / SECOND:g}s",
+        "task-history-limit": str(spec.orchestration.task_history_retention_limit),
+        **{name.replace("_", "-"): str(value) for name, value in asdict(spec.raft).items()},
+    }
+
+
+def _team_settings(team: Team) -> Mapping[str, str]:
+    return {
+        "stacks": ",".join(team.stacks),
+        "limit-cpu": f"{team.limit_cpu / 1e9:g}",
+        "limit-memory": f"{team.limit_memory / _MIB:.10g}MiB",
+        "default-limit-cpu": f"{team.default_limit_cpu / 1e9:g}",
+        "default-limit-memory": f"{team.default_limit_memory / _MIB:.10g}MiB",
+    }
+
+
+def _describe_differences(before: Mapping[str, str], after: Mapping[str, str]) -> list[str]:
+    return [_format(name, value) for name, value in after.items() if value != before[name]]
+
+
+def _redact_label(name: str, value: str) -> str:
+    if name == NOTIFY:
+        return describe_receivers(value.split())
+    if not name.startswith(_PREFIX) or "\n" in value:
+        return _CHANGED
+    # The user information and query of a URL.
+    return re.sub(r"(?<=//).*@|\?.*", "", value)
+
+
+def _format(name: str, value: str) -> str:
+    if len(value) > MAX_VALUE_LENGTH:
+        value = f"{value[:MAX_VALUE_LENGTH]}..."
+    return visible(f"{name}={value}")
