@@ -161,6 +161,17 @@ class Daemon:
             answer.close()
         return json.loads(raw) if raw.strip() else None
 
+    async def explain_interruption(self) -> Refused:
+        """Return why a stream broke off. The daemon drops the streams of a user who loses access."""
+        try:
+            await self.ask("GET", "/shoal/whoami")
+        except Refused as refused:
+            if refused.status in (401, 403):
+                return refused
+        except (CliError, OSError):
+            pass
+        return Refused(502, "The connection to the daemon was interrupted.")
+
     async def _connected(self) -> Wire:
         """Return a new connection.
 

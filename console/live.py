@@ -67,7 +67,10 @@ class Live:
             ended, status = refused.message, refused.status
         except KeyError as missing:
             ended, status = f"Unknown channel, or missing parameter: {missing}.", 400
-        except (CliError, OSError, ValueError) as gone:  # ValueError: the answer was not valid JSON
+        except OSError:
+            cause = await self._daemon.explain_interruption()
+            ended, status = cause.message, cause.status
+        except (CliError, ValueError) as gone:  # ValueError: the answer was not valid JSON
             ended, status = str(gone), 502
         await self._say({"of": number, "ended": ended, "status": status})
 

@@ -50,7 +50,9 @@ class Terminal:
             ended = await self._run(query)
         except Refused as refused:
             ended = refused.message
-        except (CliError, OSError) as gone:
+        except OSError:
+            ended = (await self._daemon.explain_interruption()).message
+        except CliError as gone:
             ended = str(gone)
         with suppress(ConnectionError):
             await self._socket.send_str(json.dumps({"ended": ended}))

@@ -2,6 +2,7 @@
 other's.
 """
 
+import asyncio
 import json
 import os
 import re
@@ -11,10 +12,14 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from http.client import IncompleteRead
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import pytest
 
+from cli.endpoint import endpoint
+from console.daemon import Daemon as ConsoleDaemon
+from console.live import Live
 from docker_api.http.asker import name_in
 from docker_api.teams.routes import ROUTES
 from testkit.api_client import Answer, Connection, ask, filtered
@@ -103,6 +108,26 @@ def world(archive: Path) -> Iterator[World]:
             manager.wait_running(f"{stack}_web", 1)
         yield World(manager, people)
     shutil.rmtree(folder, ignore_errors=True)
+
+
+async def test_a_removed_member_sees_why_the_console_stream_ended(world: World) -> None:
+    token = world.manager.shoal("user", "token", "o'hara+ci@example.org", "--team", "shop").strip()
+    door = endpoint(f"unix://{world.people['ann'].socket}")
+    daemon = ConsoleDaemon(door._replace(headers=(("Authorization", f"Bearer {token}"),)))
+    messages = []
+
+    async def receive(text: str) -> None:
+        if not messages:
+            await asyncio.to_thread(world.manager.shoal, "team", "remove", "shop", "o'hara+ci@example.org")
+        messages.append(json.loads(text))
+
+    try:
+        await Live(daemon, SimpleNamespace(send_str=receive))._stream(1, "events", {})
+    finally:
+        daemon.close()
+        world.manager.shoal("user", "rm", "o'hara+ci@example.org")
+    assert messages[-1]["status"] == 403
+    assert "is in no team of this swarm" in messages[-1]["ended"]
 
 
 def test_members_work_on_their_stack(world: World) -> None:

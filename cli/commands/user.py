@@ -132,6 +132,7 @@ def _invite(session: Session, parsed: ParsedArguments) -> None:
     # On standard error, so that a script gets nothing but the link.
     until = human.to_the_second(invitation["ExpiresAt"])
     session.warn(f"Until {until}, whoever opens this link first can sign in as {person}")
+    session.pass_warnings_on(invitation)
 
 
 def _password(session: Session, parsed: ParsedArguments) -> None:

@@ -26,7 +26,7 @@ from docker_api.resources.passwords import Passwords, WithPassword
 from docker_api.resources.ports import WholeSwarm
 from docker_api.resources.requests import body_as
 from docker_api.resources.teams import rights_of
-from manager.queries import check_name, teams_of
+from manager.queries import check_name, invitation_warnings, teams_of
 
 ADMINISTRATORS = "administrators"
 """The team of administrators who were invited without one. It needs no stacks."""
@@ -84,7 +84,7 @@ class AccountsResource:
         # Browsers send no fragment to servers, so the secret is in no log on the way.
         link = f"https://{host}/invitation#{secret}"
         answer = {"ID": invitation.id, "Link": link, "ExpiresAt": timestamp(invitation.expires_at)}
-        return json_response(answer, status=201)
+        return json_response({**answer, "Warnings": list(invitation_warnings(now, wall))}, status=201)
 
     async def _join(self, teams: Teams, person: str, name: str, role: str) -> None:
         """Make a person a member of a team, if one is given.

@@ -18,15 +18,27 @@ from manager.web.certificates.told import ACCOUNT
 from manager.web.web_names import OLDER, console_of, serving_nodes
 
 
+def invitation_warnings(snapshot: Snapshot, at: int) -> Iterator[str]:
+    """Warn if an invitation link does not work yet."""
+    if _lacks_certificate(snapshot, at):
+        hint = (
+            f"Set up a CA: {ACCOUNT}" if settings_of(snapshot) is None else "Check the progress: shoal status"
+        )
+        yield f"The link does not work yet: the console at {console_of(snapshot)} has no certificate. {hint}"
+
+
+def _lacks_certificate(snapshot: Snapshot, at: int) -> bool:
+    certificate = newest(snapshot, console_of(snapshot))
+    # A load balancer in front of the nodes may have a certificate of its own.
+    return (certificate is None or certificate.expires <= at) and not snapshot.settings.get(WEB_BALANCERS)
+
+
 def of_console(now: Snapshot, at: int) -> Iterator[Trouble]:
     """Yield what is missing, each with the command to type."""
     host = console_of(now)
     if not host or now.cluster is None:
         return
-    certificate = newest(now, host)
-    is_certified = certificate is not None and certificate.expires > at
-    # A load balancer before the nodes may have a certificate of its own.
-    if not is_certified and settings_of(now) is None and not now.settings.get(WEB_BALANCERS):
+    if _lacks_certificate(now, at) and settings_of(now) is None:
         yield Trouble(
             problem="console-certificate",
             kind=Kind.CLUSTER,
