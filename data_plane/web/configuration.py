@@ -392,7 +392,8 @@ def _login(where: Surroundings) -> str:
     is_too_long = f"{{ res.body_len gt {_LARGEST_PAGE} }}"
     return f"""listen {LOGIN}
 {_own_socket(where, LOGIN)}
-{_AGAIN}  timeout connect 1s
+{_AGAIN}  http-reuse always
+  timeout connect 1s
   timeout server {_LOGIN_SECONDS}s
   http-request set-dst ipv4(127.0.0.1)
   http-request set-dst-port req.hdr(x-shoal-port)
