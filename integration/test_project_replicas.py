@@ -109,6 +109,10 @@ def check_survival(project, expected):
     project("kill", "db")
     wait_until(lambda: len(project.containers() - before) == 2, what="both replicas were replaced")
     assert project.state() == expected
+    volumes = project.manager.get("/shoal/volumes")
+    (moved,) = (one for one in volumes if one.get("Owner", {}).get("Slot") == 2)
+    project.manager.shoal("volume", "move", moved["Name"], "w1" if moved["Home"]["Node"] == "m1" else "m1")
+    assert project.state() == expected
 
 
 def test_an_upgrade_adopts_the_data_and_hostnames_of_running_containers(nodes, project):

@@ -132,7 +132,7 @@ def mounted(model: Model, folder: str, look: Look) -> tuple[Data, ...]:
 def with_anonymous(
     model: Model, data: Sequence[Data], volumes: Iterable[Mapping[str, Any]]
 ) -> tuple[Data, ...]:
-    """Add the existing anonymous volumes of services that also mount shared data, which must be on their node.
+    """Add the existing anonymous volumes of services with other data, which must be on the same node.
 
     `volumes`: the response of `/shoal/volumes`.
     """

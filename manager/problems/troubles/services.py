@@ -220,6 +220,8 @@ def _ended(now: Snapshot, service: Service, tasks: Sequence[Task]) -> Trouble:
 def _silent(now: Snapshot, service: Service, tasks: Sequence[Task]) -> Trouble:
     """Return the problem of tasks that run and get no traffic, as their readiness check fails."""
     title = _some(now, service, tasks, "runs, and is not ready for traffic", "is not ready for traffic on")
+    if all(task.is_unhealthy for task in tasks):
+        title = _some(now, service, tasks, "is running but unhealthy", "is unhealthy on")
     last = max(tasks, key=age)
     return _trouble(service, "not-ready", title, last.status.err, cure=_look(service, last))
 
@@ -498,17 +500,17 @@ def _left_out(service: Service) -> str:
 def _last_failure(now: Snapshot, service: Service, *, new: bool) -> str:
     """Return the last failure of a task with the present template, or of another one.
 
-    A running task may also have failed, if its program could not be notified of new files.
+    A running task may also have failed, if its program could not be notified of new files, or is unhealthy.
     """
     failed = []
     for task in now.tasks_of(service.id).values():
         is_new = task.template_version == service.template_version
-        if is_new is new and (task.state in _FAILED or task.status.files_error):
+        if is_new is new and (task.state in _FAILED or task.is_unhealthy or task.status.files_error):
             failed.append(task)
     if not failed:
         return ""
     last = max(failed, key=age)
-    return end_of(last) if last.state in _FAILED else last.status.files_error
+    return end_of(last) if last.state in _FAILED else last.status.files_error or last.status.err
 
 
 def _go_back(now: Snapshot, service: Service) -> Cure | None:

@@ -124,9 +124,9 @@ def _waits_for_volume(now: Snapshot, task: Task) -> bool:
 
 
 def _is_silent(task: Task, at: int) -> bool:
-    """True if a task runs, and has failed its readiness check for long."""
+    """True if a task runs, and has failed its readiness check for long, or its health check."""
     is_unready = task.state is TaskState.RUNNING and not task.status.ready
-    return is_unready and bool(task.status.err) and at - task.updated_at > SILENT
+    return task.is_unhealthy or (is_unready and bool(task.status.err) and at - task.updated_at > SILENT)
 
 
 def _fails(wanted: Task, failed: list[Task], at: int) -> bool:
