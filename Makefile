@@ -95,6 +95,7 @@ sim: setup  ## Simulation of the consensus and of whole managers: make sim SEEDS
 	$(PY) -m tests.sim.run --seeds $(SEEDS)
 
 soak: setup-test  ## The long forms
+	@packaging/engines.sh 26 28-containerd buildx || echo "Some tests of builds will be skipped."
 	$(PY) -m pytest -q tests integration -m soak
 
 demo: setup-demo  ## A real five-node cluster on this machine, a stack on it, and two nodes killed; without dockerd: ENGINE=containerd

@@ -107,7 +107,7 @@ def _with_arguments(service: Service, typed: Sequence[str]) -> Service:
 
 
 # -- the table of commands -----------------------------------------------------------------------------------
-_BUILDX = "use `shoal compose build` with this flag, then `shoal up --no-build`"
+_BUILDX = "use `docker compose build` with this flag, then `shoal up --no-build`"
 pull = Command(
     "pull",
     _pull,
