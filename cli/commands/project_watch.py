@@ -17,6 +17,7 @@ from cli.errors import CliError
 from cli.flags.grammar import SWITCH, Flag, ParsedArguments
 from cli.project import building
 from cli.project.deployed import check_manager
+from cli.project.failures import ServicesNotRunning
 from cli.project.planning import Choices, plan_project
 from cli.project.watch_rules import rules_of
 from cli.project.watching import Watching
@@ -32,9 +33,10 @@ def _watch(session: Session, parsed: ParsedArguments) -> None:
     check_manager(session)
     watching = watching_for(session, project)
     if not flags.on("no-up"):
-        up.up.act(session, ParsedArguments(flags.with_value("detach", True), parsed.args))
-    session.say("Watching for changes")
-    session.out.flush()
+        try:
+            up.up.act(session, ParsedArguments(flags.with_value("detach", True), parsed.args))
+        except ServicesNotRunning as failed:
+            session.warn(failed.reasons)  # the next edit may fix it
     try:
         watching.run(Event())
     except KeyboardInterrupt:
@@ -70,7 +72,10 @@ def watching_for(session: Session, project: Project) -> Watching:
         # The same files can give the same image, and the program has to start again nevertheless.
         choices = Choices(only={name}, recreate=(name,))
         plan = plan_project(session, changed, {name: image}, choices)
-        up.wait_until_running(session, plan, up.carry_out(session, plan))
+        try:
+            up.wait_until_running(session, plan, up.carry_out(session, plan))
+        except ServicesNotRunning as failed:
+            session.warn(failed.reasons)
 
     return Watching(session, project.model.name, rules, renew)
 

@@ -86,13 +86,8 @@ def _up(session: Session, parsed: ParsedArguments) -> None:
     services = carry_out(session, plan)
 
     # Follow the services. If the command waits for the end of a container, that end is not a failure.
-    if end.until is Until.ALL_ENDED:
-        is_followed = wait_until_running(session, plan, services, flags.number("wait-timeout"))
-        if is_followed and plan.followers:
-            is_followed = _restart_followers(session, plan)
-        is_attached = is_attached and is_followed
-        if is_followed and any(step.kind == "service" and step.action == UPDATE for step in plan.steps):
-            _remove_former_images(session, project)
+    if end.until in (Until.ALL_ENDED, Until.REMOVED):
+        is_attached = _await_services(session, project, plan, services, flags) and is_attached
     if is_attached and flags.on("watch"):
         from cli.commands import project_watch  # noqa: PLC0415 - only --watch pays for it
 
@@ -100,6 +95,24 @@ def _up(session: Session, parsed: ParsedArguments) -> None:
             _show_logs(session, project, parsed, end, began_at)
     elif is_attached:
         _show_logs(session, project, parsed, end, began_at)
+
+
+def _await_services(
+    session: Session, project: Project, plan: Plan, services: Mapping[str, str], flags: Flags
+) -> bool:
+    """Wait until the services run, then clean up. Returns False if Ctrl+C has ended the wait."""
+    try:
+        is_followed = wait_until_running(session, plan, services, flags.number("wait-timeout"))
+        if is_followed and plan.followers:
+            is_followed = _restart_followers(session, plan)
+    except failures.ServicesNotRunning as failed:
+        if not flags.on("watch"):
+            raise
+        session.warn(failed.reasons)  # the next edit may fix it
+        return True
+    if is_followed and any(step.kind == "service" and step.action == UPDATE for step in plan.steps):
+        _remove_former_images(session, project)
+    return is_followed
 
 
 def _follow(session: Session, parsed: ParsedArguments) -> None:
@@ -157,10 +170,10 @@ def _scale(project: Project, entries: Iterable[str]) -> dict[str, int]:
 def _images(session: Session, project: Project, choices: Choices, flags: Flags) -> dict[str, str]:
     """Build the images that the project describes. Returns the image of each service."""
     services = building.buildable(project.model)
-    if flags.on("no-build"):
-        return building.built_before(session, project, services)
     if choices.only is not None:
         services = {name: service for name, service in services.items() if name in choices.only}
+    if flags.on("no-build"):
+        return building.built_before(session, project, services)
     if flags.on("dry-run"):
         return building.as_if_built(session, project, services)
     return building.build_all(session, project, services)
@@ -270,7 +283,9 @@ def _end(project: Project, flags: Flags) -> End:
         raise CliError(f"--exit-code-from {code_from}: there is no such service")
     if code_from or flags.on("abort-on-container-exit"):
         return End(Until.FIRST_ENDED, code_from)
-    return End(Until.FIRST_FAILED if flags.on("abort-on-container-failure") else Until.ALL_ENDED)
+    if flags.on("abort-on-container-failure"):
+        return End(Until.FIRST_FAILED)
+    return End(Until.REMOVED if flags.on("watch") else Until.ALL_ENDED)
 
 
 def _show_logs(session: Session, project: Project, parsed: ParsedArguments, end: End, began_at: str) -> None:

@@ -25,6 +25,8 @@ class Until(Enum):
     ALL_ENDED = auto()
     LOGS_ENDED = auto()
     """All have ended, or their logs, as `--until` wants."""
+    REMOVED = auto()
+    """All services were removed. With --watch, an edit starts those that have ended again."""
     FIRST_ENDED = auto()
     FIRST_FAILED = auto()
 
@@ -89,7 +91,8 @@ def stay_attached(
             if parts:
                 continue
         ended_before = _report_ends(session, tasks, ended_before)
-        if have_ended(project, tasks) or (is_only_log and not reader.is_alive()):
+        is_over = not parts if end.until is Until.REMOVED else have_ended(project, tasks)
+        if is_over or (is_only_log and not reader.is_alive()):
             break
         ended = [task for task in tasks if task.state in ENDED]
         if end.until is Until.FIRST_FAILED:
@@ -100,7 +103,7 @@ def stay_attached(
     reader.join(_LAST_LINES)
     if is_only_log and failures:
         raise failures[0]
-    if end.until in (Until.ALL_ENDED, Until.LOGS_ENDED):
+    if end.until in (Until.ALL_ENDED, Until.LOGS_ENDED, Until.REMOVED):
         return 0
     ended = [task for task in tasks if task.state in ENDED]
     if not ended:

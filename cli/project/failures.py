@@ -18,6 +18,7 @@ from cli.reasons import refusals
 from cli.session import Session
 from cluster.api.steps import job_name
 
+_RETRY = "After a correction, type `shoal up` again"
 _LAST_LINES = 10
 _FAILED = ("failed", "rejected")
 _NODES = 3
@@ -30,6 +31,15 @@ _WRAPPERS = (
     "unable to start container process: ",
 )
 """What the programs between an engine and a container put before the reason."""
+
+
+class ServicesNotRunning(CliError):
+    """The project was deployed, but some of its services do not run."""
+
+    @property
+    def reasons(self) -> str:
+        """The message without the advice to run `up` again, which does not apply while watching."""
+        return self.message.removesuffix(f"\n{_RETRY}")
 
 
 class Failure(NamedTuple):
@@ -108,7 +118,7 @@ def wait_until_running(
             if name in running.services:
                 failure = _explained(session, running.services[name], name)
             reasons[name] = (failure and failure.reason) or text
-        raise CliError(_message(reasons, is_late=failed.is_late), code=failed.code) from failed
+        raise ServicesNotRunning(_message(reasons, is_late=failed.is_late), code=failed.code) from failed
     return True
 
 
@@ -118,7 +128,7 @@ def _message(reasons: Mapping[str, str], *, is_late: bool) -> str:
     lines = [f"{name}: {' '.join(reason.split())}" for name, reason in reasons.items()]
     if is_late:
         return "\n".join(["Not all services run in time", *lines])
-    return "\n".join([*lines, "After a correction, type `shoal up` again"])
+    return "\n".join([*lines, _RETRY])
 
 
 def _explained(session: Session, service: Json, name: str) -> Failure | None:

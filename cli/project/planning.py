@@ -116,6 +116,10 @@ def plan_project(
 
     # What the files mean on this swarm
     wanted, homes = _placed(session, adjusted(project, existing, choices), existing, source, choices.home)
+    if choices.only is not None:
+        # Services that are left out below were not built, but their requests need an image name.
+        unbuilt = {key: key for key, one in project.model.services.items() if one.build and not one.image}
+        images = {**unbuilt, **images}
     plan = _requests(wanted, homes, images, source.read)
     completed = tuple(map(source.complete, plan.requests.services))
     plan = replace(plan, requests=replace(plan.requests, services=completed))

@@ -23,6 +23,7 @@ from typing import IO
 from cli.archives import pieces
 from cli.client import Client, frames
 from cli.errors import ApiError, CliError
+from cli.project.control import is_stopped
 from cli.project.deployed import Part, deployed_project, tasks_of
 from cli.project.watch_rules import Rule, Work, files_at, first_files, work_for
 from cli.session import Session
@@ -54,6 +55,8 @@ class Watching:
         """The running containers of each service."""
         self._files: dict[str, dict[str, str]] = {}
         """What went into the containers of each service since its image was built, by the places there."""
+        self._synced: set[str] = set()
+        """Services with changed files that are not in their image."""
         self._states: dict[str, tuple[int, int] | None] = {}
         """The time and size of each file when its last change was handled. None for one that was gone."""
 
@@ -68,7 +71,11 @@ class Watching:
             files.add(os.path.dirname(path)) if os.path.isfile(path) else folders.add(path)
         for paths, is_deep in ((folders, True), (files, False)):
             if paths:
-                Thread(target=self._follow, args=(paths, is_deep, stop, changes), daemon=True).start()
+                ready = Event()
+                Thread(target=self._follow, args=(paths, is_deep, stop, changes, ready), daemon=True).start()
+                ready.wait()
+        self._session.say("Watching for changes")
+        self._session.out.flush()
         self._look()
         self.change(first_files(self._rules))
         while not stop.is_set():
@@ -82,29 +89,49 @@ class Watching:
             changed = {path for path in changed if self._is_news(path)}
             try:
                 self.change(changed) if changed else self._look()
+                self._restart_crashed()
             except CliError as failed:
                 self._session.warn(failed.message)
 
     def _follow(
-        self, paths: set[str], is_deep: bool, stop: Event, changes: SimpleQueue[set[str] | CliError]
+        self,
+        paths: set[str],
+        is_deep: bool,
+        stop: Event,
+        changes: SimpleQueue[set[str] | CliError],
+        ready: Event,
     ) -> None:
-        """Report what changes at these paths, until the event, or why that cannot be seen."""
+        """Report what changes at these paths, until the event, or why that cannot be seen.
+
+        `ready` is set once no change can be missed.
+        """
         from watchfiles import Change, watch  # noqa: PLC0415 - only this command pays for it
 
         reports = watch(
-            *paths, watch_filter=None, debounce=TOGETHER, step=QUIET, recursive=is_deep, stop_event=stop
+            *paths,
+            watch_filter=None,
+            debounce=TOGETHER,
+            step=QUIET,
+            recursive=is_deep,
+            stop_event=stop,
+            rust_timeout=200,
+            yield_on_timeout=True,
         )
         try:
             for changed in reports:
+                ready.set()
                 files: set[str] = set()
                 for kind, path in changed:
                     # A folder that was moved to here comes with all of its files.
                     files.update(files_at(self._rules, path) if kind == Change.added else (path,))
-                changes.put(files)
+                if files:
+                    changes.put(files)
         except (OSError, RuntimeError) as failed:
             # The kernel limits the number of watched folders.
             cure = "for more folders, type: sysctl fs.inotify.max_user_watches=1000000"
             changes.put(CliError(f"cannot watch {', '.join(sorted(paths))}: {failed}; {cure}"))
+        finally:
+            ready.set()
 
     def _is_news(self, path: str) -> bool:
         """True if a file is not as it was when its last change was handled."""
@@ -121,20 +148,44 @@ class Watching:
         """Do what these changes mean for the services."""
         for service, work in work_for(self._rules, paths).items():
             files = self._files.setdefault(service, {})
-            if work.rebuild:
-                self._session.say(f"{service}: building it again")
-                files.clear()
-                self._replace(service, {})
-                self._look(has_files=True)
-            elif work.restart:
-                files.update(work.files)
-                self._session.say(f"{service}: starting it again")
-                self._replace(service, files)
-                self._look(has_files=True)
-            else:
-                files.update(work.files)
-                self._sync(service, work)
+            files.update(work.files)
+            try:
+                if work.rebuild:
+                    files.clear()
+                    self._renew(service, "building it again")
+                elif work.restart:
+                    self._renew(service, "starting it again")
+                else:
+                    if work.files:
+                        self._synced.add(service)
+                    self._sync(service, work)
+            except CliError as failed:
+                self._session.warn(failed.message)  # the other services still get their changes
             self._session.out.flush()
+
+    def _renew(self, service: str, action: str) -> None:
+        """Replace the containers of a service, with the changed files in their image."""
+        self._session.say(f"{service}: {action}")
+        self._session.out.flush()
+        self._synced.discard(service)
+        self._replace(service, self._files[service])
+        self._look(has_files=True)
+
+    def _restart_crashed(self) -> None:
+        """Restart crashed services with their changed files, because no container is left to receive them."""
+        for name in sorted(self._synced):
+            if self._containers.get(name):
+                continue
+            service = deployed_project(self._session, self._project).services.get(name)
+            if service is None or is_stopped(service):
+                continue
+            tasks = self._session.client.list("/tasks", {"service": [service["ID"]]})
+            image = service["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]
+            if any(
+                task["Status"]["State"] == "failed" and task["Spec"]["ContainerSpec"]["Image"] == image
+                for task in tasks
+            ):
+                self._renew(name, "restarting it with the changed files")
 
     # -- containers ------------------------------------------------------------------------------------------
     def _look(self, commands: tuple[Hook, ...] = (), *, has_files: bool = False) -> None:
