@@ -275,12 +275,14 @@ def _answering(
     mapper = SwarmNetworkMapper(swarm, networks)
     # Containers that mount the engine's socket get this one instead.
     our_socket = config.socket_path if config.socket_rewrite else None
-    rewriter = RequestRewriter(link, mapper, clock, our_socket=our_socket)
+    rewriter = RequestRewriter(
+        link, mapper, clock, our_socket=our_socket, sticky_volumes=swarm.sticky_volumes
+    )
     metrics = MetricsPage(VERSION, swarm, parts.saved, clock)
     images = SharedImages(swarm, link)
     networks_resource = Networks(swarm, link, clock, mapper)
     system = System(product, link, swarm, hostname=config.hostname)
-    lists = NodeLists(swarm, link)
+    lists = NodeLists(swarm, link, clock)
     passwords = Passwords(swarm, clock, machine.draw_secret)
     places = DataPlaces(swarm, lists.link_to)
     commits, keys = config.data / "repositories", config.runtime / "repositories"

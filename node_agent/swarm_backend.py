@@ -16,6 +16,7 @@ from cluster.aio.latest import Latest
 from cluster.aio.supervise import background, first_of
 from cluster.api.assignment import LogChunk
 from cluster.api.commands import AttachContainer, Command, DetachContainer, Outcome, Signed, UpdateCluster
+from cluster.api.contracts import VolumeNames, Volumes
 from cluster.api.errors import Conflict, ManagerEnded, ShoalError, Unavailable
 from cluster.api.features import AUDIT, LEVEL
 from cluster.api.ids import Id
@@ -31,6 +32,7 @@ from manager.allocator.room import crowded
 from manager.manager import Manager
 from manager.raft.status import RaftStatus
 from manager.store.snapshot import Snapshot
+from manager.store.volumes import sticky_among
 from manager.streams.image_broker import FoundImage
 from manager.streams.logs.selection import LogRequest
 from manager.streams.stream_broker import Stream, node_name
@@ -205,6 +207,18 @@ class SwarmBackend:
         """The containers of this node on networks of the swarm that are not tasks."""
         side = self._worker_side
         return None if side is None else side.attachments
+
+    async def sticky_volumes(self, names: Sequence[str]) -> Sequence[str]:
+        """Return those of the volumes that are sticky. Raises ShoalError if no manager responds."""
+        if self.state is LocalState.INACTIVE:
+            return ()
+        side = self._worker_side
+        if side is None:
+            raise Unavailable(f"this node is {self.state.value}")
+        if self.is_manager:
+            return sticky_among(await self.read(), names)
+        response: VolumeNames = await side.ask(Volumes.sticky, VolumeNames(names=tuple(names)))
+        return response.names
 
     def network_names(self) -> Mapping[Id, str]:
         """Return the names of the swarm's networks that this node knows, by id."""

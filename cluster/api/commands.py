@@ -388,6 +388,17 @@ class SetVolumeHome(_Command, frozen=True, kw_only=True, tag=24):
         return "volume home", Ref(Kind.VOLUME, self.name), Ref(Kind.NODE, self.node_id)
 
 
+class ReleaseVolumeCopy(_Command, frozen=True, kw_only=True, tag=40):
+    """Remove the ended tasks whose containers keep a node from removing its stale copy of a volume."""
+
+    request_id: Id
+    name: str
+    node_id: Id
+
+    def words(self) -> Words:
+        return "volume rm --node", Ref(Kind.NODE, self.node_id), Ref(Kind.VOLUME, self.name)
+
+
 class RemoveVolumeCopy(_Command, frozen=True, kw_only=True, tag=25):
     """A node's engine has removed a volume."""
 
@@ -564,6 +575,7 @@ AdministratorCommand = (
     | DetachContainer
     | FollowRepository
     | SetVolumeHome
+    | ReleaseVolumeCopy
     | RemoveVolumeCopy
     | MoveVolume
     | StayVolume

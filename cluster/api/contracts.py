@@ -415,6 +415,19 @@ class Attachments(Protocol):
     async def detach(self, caller: Caller, request: DetachRequest) -> Taken: ...
 
 
+class VolumeNames(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    names: tuple[str, ...] = ()
+
+
+class Volumes(Protocol):
+    """Lets a worker ask about its volumes before it prunes them."""
+
+    @allow(NODES)
+    async def sticky(self, caller: Caller, request: VolumeNames) -> VolumeNames:
+        """Return those of the volumes that are sticky. Served by every manager, from a current snapshot."""
+        ...
+
+
 class Streams(Protocol):
     """Logs, from the node of a task to the manager whose client reads them, never through the leader."""
 
@@ -502,6 +515,7 @@ CONTRACTS: tuple[type, ...] = (
     LoadHistory,
     NodeCA,
     Attachments,
+    Volumes,
     Streams,
     Conversations,
     Images,

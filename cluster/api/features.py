@@ -240,6 +240,8 @@ TEAM_NOTICES = Feature(12, "telling a team of its problems")
 """Team.notify and Cluster.team_notices: an older manager would drop them."""
 
 # -- level 13 ------------------------------------------------------------------------------------------------
+VOLUME_RELEASE = Feature(13, "removing a stale copy that ended tasks still hold")
+"""The command `ReleaseVolumeCopy`. This level also brings the contract `Volumes`."""
 ATTACHED_START = Feature(13, "attaching to a container before it starts")
 """The container label `START_ON_ATTACH`. An older node ignores it, and the client then reads the log."""
 PROJECT_DIRECTORIES = Feature(13, "recording the directory that a project was deployed from")

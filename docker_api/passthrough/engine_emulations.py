@@ -195,7 +195,7 @@ async def prune_anonymous_volumes(request: EngineRequest, engine: EngineLink) ->
     if not listed.ok:
         return listed
     volumes = rows_in(listed, "Volumes")
-    unused = [volume for volume in volumes if _is_anonymous(volume) and _matches(volume, rest)]
+    unused = [volume for volume in volumes if is_anonymous(volume) and _matches(volume, rest)]
     return await remove_volumes(unused, engine)
 
 
@@ -220,7 +220,7 @@ async def no_build_cache(_: EngineRequest, __: EngineLink) -> EngineReply:
     return _reply({"CachesDeleted": None, "SpaceReclaimed": 0})
 
 
-def _is_anonymous(volume: Mapping[str, Any]) -> bool:
+def is_anonymous(volume: Mapping[str, Any]) -> bool:
     return (
         _ANONYMOUS.fullmatch(volume["Name"]) is not None
         and volume["Driver"] == "local"

@@ -3,11 +3,12 @@
 As in Docker, a manager also removes unused networks of the cluster.
 """
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
 from cluster.aio.clock import Clock
+from cluster.api.errors import NotSupported, ShoalError, Unavailable
 from cluster.api.objects import Network
 from cluster.api.specs import SECOND
 from cluster.api.volumes import STICKY
@@ -23,7 +24,7 @@ from docker_api.http.messages import (
     rows_in,
 )
 from docker_api.http.timestamps import moment
-from docker_api.passthrough.engine_emulations import remove_volumes
+from docker_api.passthrough.engine_emulations import is_anonymous, remove_volumes
 from engine.docker.answers import EngineReply
 from engine.docker.link import EngineLink, segment
 from manager.queries import Snapshot
@@ -153,23 +154,59 @@ def _is_prunable(thing: Mapping[str, Any], kind: Prunable, wanted: Prune) -> boo
 
 
 # -- volumes -------------------------------------------------------------------------------------------------
-def pruning_volumes(link: EngineLink) -> Callable[[ApiRequest], Awaitable[Response]]:
-    """Return the handler for prune requests of volumes. Sticky ones stay, as their data is nowhere else."""
+StickyVolumes = Callable[[Sequence[str]], Awaitable[Collection[str]]]
+"""Returns those of the named volumes that the cluster keeps. Raises ShoalError if it cannot be asked."""
+
+
+async def outside_cluster(_: Sequence[str]) -> Collection[str]:
+    return ()
+
+
+async def reject_native_prune(_: ApiRequest) -> Response:
+    """Reject the prune routes of Podman's own API, which would delete sticky volumes."""
+    raise NotSupported(
+        "cannot prune through Podman's native API: it ignores sticky volumes. Use Docker's API"
+    )
+
+
+def pruning_volumes(link: EngineLink, sticky: StickyVolumes) -> Callable[[ApiRequest], Awaitable[Response]]:
+    """Return the handler for prune requests of volumes. Sticky ones stay, as their data is nowhere else.
+
+    The label is not enough: a volume may have become sticky after its creation, and labels cannot be added.
+    """
 
     async def prune(request: ApiRequest) -> Response:
         filters = request.query.filters("all", "label", "label!")
         # Without `all`, the engine keeps every volume that has a name.
-        if request.version >= ANONYMOUS_ONLY and not filters.flag("all", default=False):
-            return PassToEngine()
-        listed = await link.call("GET", "/volumes", query=_DANGLING)
+        takes_named = request.version < ANONYMOUS_ONLY or filters.flag("all", default=False)
+        # Volumes in use count too, because their containers may be gone by the time the engine prunes.
+        listed = await link.call("GET", "/volumes")
         if not listed.ok:
             return as_response(listed)
-        wanted, volumes = Prune(filters), rows_in(listed, "Volumes")
-        unused = [volume for volume in volumes if wanted.takes(volume.get("Labels"), 0)]
-        others = [volume for volume in unused if (volume.get("Labels") or {}).get(STICKY) != "true"]
-        # None of them is to be kept, so the engine's own prune is right.
-        if others == unused:
+        candidates = [
+            volume
+            for volume in rows_in(listed, "Volumes")
+            if (takes_named or is_anonymous(volume)) and Prune(filters).takes(volume.get("Labels"), 0)
+        ]
+        kept = {volume["Name"] for volume in candidates if (volume.get("Labels") or {}).get(STICKY) == "true"}
+        try:
+            if unknown := [volume["Name"] for volume in candidates if volume["Name"] not in kept]:
+                kept.update(await sticky(unknown))
+        except ShoalError as error:
+            # A node without managers must still be able to free the space of anonymous volumes.
+            if takes_named:
+                raise Unavailable(
+                    f"cannot prune named volumes: no manager reported which ones are sticky: {error}. "
+                    "Try again later, or remove volumes by name"
+                ) from error
+        if not kept:
             return PassToEngine()
+        # Like Docker, leave volumes of plugins and those with options. The engine rejects those in use.
+        others = [
+            volume
+            for volume in candidates
+            if volume["Name"] not in kept and volume.get("Driver") == "local" and not volume.get("Options")
+        ]
         return as_response(await remove_volumes(others, link))
 
     return prune

@@ -31,7 +31,15 @@ from docker_api.passthrough.cluster_networks import (
     with_engine_networks,
 )
 from docker_api.passthrough.container_lists import query_for_engine
-from docker_api.passthrough.prune import CONTAINERS, NETWORKS, pruning, pruning_volumes
+from docker_api.passthrough.prune import (
+    CONTAINERS,
+    NETWORKS,
+    StickyVolumes,
+    outside_cluster,
+    pruning,
+    pruning_volumes,
+    reject_native_prune,
+)
 from engine.docker.answers import EngineReply
 from engine.docker.link import EngineLink, segment
 from worker.plan import ENGINE_SOCKETS
@@ -71,8 +79,15 @@ class RequestRewriter:
     """The routes of all requests that are changed on their way."""
 
     def __init__(
-        self, link: EngineLink, mapper: NetworkMapper, clock: Clock, *, our_socket: str | None
+        self,
+        link: EngineLink,
+        mapper: NetworkMapper,
+        clock: Clock,
+        *,
+        our_socket: str | None,
+        sticky_volumes: StickyVolumes = outside_cluster,
     ) -> None:
+        self._sticky_volumes = sticky_volumes
         self._link, self._mapper, self._clock, self._our_socket = link, mapper, clock, our_socket
 
     def routes(self) -> Sequence[Route]:
@@ -84,7 +99,8 @@ class RequestRewriter:
             Route("GET", "/containers/{id}/json", self.inspect_container),
             Route("POST", "/containers/prune", prune_containers),
             Route("POST", "/networks/prune", prune_networks),
-            Route("POST", "/volumes/prune", pruning_volumes(self._link)),
+            Route("POST", "/volumes/prune", pruning_volumes(self._link, self._sticky_volumes)),
+            *(Route("POST", f"/libpod/{kind}/prune", reject_native_prune) for kind in ("volumes", "system")),
             Route("POST", "/networks/{id:*}/connect", self.connect),
             Route("POST", "/networks/{id:*}/disconnect", self.disconnect),
         ]

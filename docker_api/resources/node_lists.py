@@ -8,8 +8,10 @@ import shlex
 from collections.abc import Sequence
 from functools import partial
 
-from cluster.api.commands import RemoveVolumeCopy
+from cluster.aio.clock import Clock
+from cluster.api.commands import ReleaseVolumeCopy, RemoveVolumeCopy
 from cluster.api.errors import Conflict, NotFound
+from cluster.api.features import VOLUME_RELEASE
 from cluster.api.host_folders import is_path, volume_called
 from cluster.api.ids import Id
 from cluster.api.states import Kind
@@ -24,16 +26,20 @@ from docker_api.resources.ports import WholeSwarm
 from docker_api.resources.requests import look_up
 from engine.docker.answers import EngineReply
 from engine.docker.link import EngineLink, segment
-from manager.queries import Snapshot, has_copy, has_second, images_from_nodes, node_name
+from manager.queries import Snapshot, has_copy, has_second, images_from_nodes, is_fenced, node_name
+
+RELEASE_TIMEOUT = 15.0
+"""Seconds that a node has to remove the containers of ended tasks."""
 
 
 class NodeLists:
     """Handlers that use the stream to any node's engine."""
 
-    def __init__(self, swarm: WholeSwarm, link: EngineLink) -> None:
+    def __init__(self, swarm: WholeSwarm, link: EngineLink, clock: Clock) -> None:
         """`link`: to the engine of this node."""
         self._swarm = swarm
         self._link = link
+        self._clock = clock
         self._hangups: Hangups | None = None
 
     def routes(self) -> Sequence[Route]:
@@ -77,10 +83,27 @@ class NodeLists:
         _check_removable(now, name, node_id)
         if is_path(name):
             return await self._remove_path(name, node_id, force=force)
+        if _is_stale(now, name, node_id):
+            return await self._remove_stale(now, name, node_id)
         removed = partial(self._forget_copy, name, node_id)
         return PassToEngine(
             path=f"/volumes/{segment(name)}", reply=removed, through=self.link_to(now, node_id)
         )
+
+    async def _remove_stale(self, snapshot: Snapshot, name: str, node_id: Id) -> ApiResponse:
+        """Remove a stale copy together with the ended tasks whose containers still hold it."""
+        await self._swarm.execute(
+            ReleaseVolumeCopy(request_id=self._swarm.draw_id(), name=name, node_id=node_id)
+        )
+        link, deadline = self.link_to(snapshot, node_id), self._clock.monotonic() + RELEASE_TIMEOUT
+        reply = await link.call("DELETE", f"/volumes/{segment(name)}")
+        while reply.status == 409 and self._clock.monotonic() < deadline:
+            await self._clock.sleep(0.25)
+            # The copy may have become the primary one in the meantime.
+            if not _is_stale(await self._swarm.read(), name, node_id):
+                break
+            reply = await link.call("DELETE", f"/volumes/{segment(name)}")
+        return await self._forget_copy(name, node_id, reply)
 
     async def _remove_path(self, path: str, node_id: Id, *, force: bool) -> ApiResponse:
         """Have a node remove the old copy of a file or folder. No engine can do that."""
@@ -114,8 +137,11 @@ class NodeLists:
         if now is None:
             # A worker does not know the volumes of the swarm.
             return PassToEngine()
-        _check_removable(now, request.params["name"], self._swarm.node_id)
-        return PassToEngine(reply=partial(self._forget_copy, request.params["name"], self._swarm.node_id))
+        name, node_id = request.params["name"], self._swarm.node_id
+        _check_removable(now, name, node_id)
+        if not is_path(name) and _is_stale(now, name, node_id):
+            return await self._remove_stale(now, name, node_id)
+        return PassToEngine(reply=partial(self._forget_copy, name, node_id))
 
     async def _forget_copy(self, name: str, node_id: Id, reply: EngineReply) -> ApiResponse:
         """Tell the swarm that a node no longer has a volume, so that its tasks may start with an empty one.
@@ -157,6 +183,15 @@ class NodeLists:
             partial(self._swarm.connect, "", node_id=node_id),
             self._hangups,
         )
+
+
+def _is_stale(snapshot: Snapshot, name: str, node_id: Id) -> bool:
+    """True if the node has a stale copy of the volume, and the managers can release it."""
+    volume, node = snapshot.volumes.get(name), snapshot.nodes.get(node_id)
+    if volume is None or node is None or snapshot.feature_level < VOLUME_RELEASE.level:
+        return False
+    is_target = any(job is not None and job.target == node_id for job in (volume.move, volume.restore))
+    return volume.home != node_id and not is_target and is_fenced(snapshot, volume, node)
 
 
 def _check_removable(now: Snapshot, name: str, node_id: Id) -> None:

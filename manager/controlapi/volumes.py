@@ -13,11 +13,12 @@ from datetime import UTC, datetime
 from msgspec.structs import replace
 
 from cluster.api.changes import Change, Put, Remember, Remove, TaskChange
-from cluster.api.commands import RemoveVolumeCopy, SetVolumeHome
+from cluster.api.commands import ReleaseVolumeCopy, RemoveVolumeCopy, SetVolumeHome
 from cluster.api.constraints import InvalidConstraint, all_satisfied, parse_all
 from cluster.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from cluster.api.features import NAMED_HOMES
 from cluster.api.host_folders import is_path, refusal, volume_called
+from cluster.api.ids import Id
 from cluster.api.objects import Node, Service, Volume
 from cluster.api.second_copies import UsedCopy
 from cluster.api.specs import SECOND, START_FIRST, Mode, Mount, mode_of, replicas_of
@@ -284,6 +285,23 @@ def _with_copy_at_home(now: Snapshot, volume: Volume, node: Node | None) -> Volu
     # The store adds the time.
     used = UsedCopy(at=0, as_of=second.at, before=before)
     return replace(without_second(volume), used=used)
+
+
+def forget_tasks(now: Snapshot, volume: Volume, node_id: Id) -> Sequence[Change]:
+    """Remove the ended tasks that keep a volume on a node, as engines remove none that a container has."""
+    changes = []
+    for task in VolumeUsers(now).of(volume.id):
+        if task.node_id == node_id and task.state.ended and task.desired_state < TaskState.REMOVE:
+            changes.append(TaskChange(id=task.id, desired_state=TaskState.REMOVE))
+    return changes
+
+
+def release_copy(snapshot: Snapshot, command: ReleaseVolumeCopy) -> Admission:
+    """Remove the ended tasks that hold a stale copy. Those on the primary node keep protecting its data."""
+    volume = snapshot.volumes.get(command.name)
+    if volume is None or volume.home == command.node_id:
+        return Admission(id=command.name)
+    return Admission(id=volume.id, changes=tuple(forget_tasks(snapshot, volume, command.node_id)))
 
 
 def remove_copy(now: Snapshot, command: RemoveVolumeCopy) -> Admission:

@@ -18,7 +18,7 @@ Files and folders of a host are followed in the same way, if the service names t
 """
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -28,7 +28,7 @@ from cluster.api.feature_needs import plain
 from cluster.api.features import VOLUME_CARE, VOLUME_HOMES
 from cluster.api.ids import Id
 from cluster.api.objects import Node, Service, Task, Template, Volume
-from cluster.api.specs import Mount
+from cluster.api.specs import Mode, Mount, mode_of
 from cluster.api.states import Availability, NodeState, TaskState
 from cluster.api.templates import TemplateContext, TemplateError, expand
 from cluster.api.volume_options import is_local_volume
@@ -107,6 +107,16 @@ def followed_by(now: Snapshot, template: Template, service_id: Id, slot: int) ->
         if name and (is_sticky or name in now.volumes):
             names[name] = None
     return (*names, *_paths_of(now, template, service_id))
+
+
+def sticky_among(snapshot: Snapshot, names: Iterable[str]) -> tuple[str, ...]:
+    """Return those of the volumes that have a record, or that a service would follow once it has tasks."""
+    followed_names = set[str]()
+    for service in snapshot.services.values():
+        template = snapshot.templates.get((service.id, service.template_version))
+        if template is not None and mode_of(service.spec) not in (Mode.GLOBAL, Mode.GLOBAL_JOB):
+            followed_names.update(followed_by(snapshot, template, service.id, 1))
+    return tuple(name for name in names if name in snapshot.volumes or name in followed_names)
 
 
 def follows(now: Snapshot, service: Service, slot: int) -> bool:

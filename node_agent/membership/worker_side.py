@@ -37,7 +37,7 @@ from node_agent.manager_link import (
     session_line,
 )
 from node_agent.membership.console_way import ConsoleWay
-from node_agent.network_attachments import NetworkAttachments
+from node_agent.network_attachments import Ask, NetworkAttachments
 from node_agent.own_description import OwnDescription
 from node_agent.parts import NodeParts
 from node_agent.state.folder import NodeFacts
@@ -78,6 +78,7 @@ class WorkerSide(Struct, frozen=True, kw_only=True):
     conversations: Conversations
     images: ImageOrders
     attachments: NetworkAttachments
+    ask: Ask
 
     async def serve_streams(self) -> None:
         """Serve streams for managers. Their orders wait until the worker has found its containers."""
@@ -361,6 +362,7 @@ def _put_together(
             clock=parts.clock,
         ),
         images=images,
+        ask=ask,
         attachments=NetworkAttachments(
             plane, parts.networks, node_id=node.node_id, ask=ask, clock=parts.clock, draw_id=machine.draw_id
         ),

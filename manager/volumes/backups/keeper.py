@@ -23,6 +23,7 @@ from cluster.api.volume_backups import BACKUP, EMPTY, FORGET, RESTORE, TAKE_BACK
 from cluster.api.volume_copies import LOOK, PREPARE, REMOVE, VolumeFacts, VolumeOrder
 from cluster.api.volumes import FORMER, BackupRun, FormerFiles
 from manager.controlapi.backup_repository import is_new, repository_of, settings_of
+from manager.controlapi.volumes import forget_tasks
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
@@ -41,7 +42,6 @@ from manager.volumes.backups.restores import (
 )
 from manager.volumes.jobs import StepPlan, VolumeJobs
 from manager.volumes.moves.copies import NodeFailed
-from manager.volumes.moves.plan import forget_tasks
 
 AT_ONCE = 4
 """Backups at a time."""

@@ -32,6 +32,7 @@ from cluster.api.volume_copies import (
     VolumeFacts,
     VolumeOrder,
 )
+from manager.controlapi.volumes import forget_tasks
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
@@ -256,7 +257,7 @@ class Mover:
         """Remove a copy that no task may mount, with the ended tasks whose containers keep it."""
         now = self._store.snapshot
         volume = now.volumes.get(name)
-        if volume is None or not await self._jobs.try_to_propose(plan.forget_tasks(now, volume, node_id)):
+        if volume is None or not await self._jobs.try_to_propose(forget_tasks(now, volume, node_id)):
             return
         if await self._has_changed(volume, node_id):
             _log.warning("node %s keeps its old copy of volume %s, which was changed", node_id, name)

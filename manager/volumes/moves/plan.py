@@ -600,15 +600,6 @@ def expired(now: Snapshot, wall: int) -> Iterable[tuple[Volume, Id]]:
                 yield volume, copy.node_id
 
 
-def forget_tasks(now: Snapshot, volume: Volume, node_id: Id) -> Sequence[Change]:
-    """Remove the ended tasks that keep a volume on a node, as engines remove none that a container has."""
-    changes = []
-    for task in VolumeUsers(now).of(volume.id):
-        if task.node_id == node_id and task.state.ended and task.desired_state < TaskState.REMOVE:
-            changes.append(TaskChange(id=task.id, desired_state=TaskState.REMOVE))
-    return changes
-
-
 def not_removed(volume: Volume | None, node_id: Id, error: str, *, at: int) -> Sequence[Change]:
     """Store why a node still has a copy, if that takes long.
 

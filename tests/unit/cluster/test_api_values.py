@@ -166,7 +166,13 @@ def test_every_rpc_says_who_may_call_it() -> None:
     workers = {f"{method.contract}.{method.name}" for method in methods if Role.WORKER in method.roles}
     streams = {"Dispatcher.session", "Streams.publish", "Conversations.converse", "Images.fetch"}
     streams.add("Console.visit")
-    assert workers == streams | {"Guests.attach", "Guests.detach", "Membership.leave", "NodeCA.renew"}
+    assert workers == streams | {
+        "Guests.attach",
+        "Guests.detach",
+        "Membership.leave",
+        "NodeCA.renew",
+        "Volumes.sticky",
+    }
 
 
 def test_a_contract_method_without_roles_is_found_at_start() -> None:

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.api.changes import Put
-from cluster.api.commands import MoveVolume, SetVolumeHome, StayVolume
+from cluster.api.commands import MoveVolume, ReleaseVolumeCopy, SetVolumeHome, StayVolume
 from cluster.api.errors import Conflict, FailedPrecondition, NotFound, ShoalError, Unavailable
 from cluster.api.extensions import Extensions
 from cluster.api.features import LEVEL
@@ -23,8 +23,10 @@ from cluster.api.states import Availability, NodeState, TaskState
 from cluster.api.volume_copies import VolumeFacts
 from cluster.api.volumes import DRAIN_VOLUMES, STICKY, FencedCopy
 from manager.controlapi.control import admit
+from manager.controlapi.volumes import forget_tasks, release_copy
 from manager.problems.troubles.status import status
 from manager.problems.why import of_service
+from manager.store.volumes import sticky_among
 from manager.volumes.moves import plan
 from manager.volumes.moves.plan import Command, Copy, GiveUp, Prepare, Progress, Step, Stop, Switch, Wait
 from tests.unit.manager.orchestrator.conftest import World, web
@@ -328,9 +330,12 @@ def test_ended_tasks_no_longer_keep_an_old_copy() -> None:
     world.do(*plan.switch(world.now, world.volumes, at=7))
     world.settle()
     volume = world.now.volumes["data"]
-    (gone,) = plan.forget_tasks(world.now, volume, world.home)
+    (gone,) = forget_tasks(world.now, volume, world.home)
     assert world.now.tasks[gone.id].node_id == world.home
-    assert not plan.forget_tasks(world.now, volume, world.target)
+    assert not forget_tasks(world.now, volume, world.target)
+    release = ReleaseVolumeCopy(request_id="r", name="data", node_id=world.home)
+    assert release_copy(world.now, release).changes == (gone,)
+    assert sticky_among(world.now, ["scratch", "data"]) == ("data",)
     assert list(plan.expired(world.now, 7 + plan.KEPT - 1)) == []
     assert [node_id for _, node_id in plan.expired(world.now, 7 + plan.KEPT)] == [world.home]
     (put,) = plan.without_copy(volume, world.home)

@@ -1,0 +1,69 @@
+"""Volume prune spares what the cluster keeps, and never deletes more than the engine would."""
+
+import json
+
+import pytest
+
+from cluster.api.errors import Unavailable
+from cluster.api.volumes import STICKY
+from cluster.http.grammar import Headers
+from docker_api.http.messages import ApiRequest, PassToEngine, Peer, Query
+from docker_api.passthrough.prune import pruning_volumes
+from engine.docker.answers import EngineReply
+from engine.docker.versions import ApiVersion
+
+ANONYMOUS, ADOPTED = "a" * 64, "b" * 64
+VOLUMES = [
+    *({"Name": name, "Driver": "local"} for name in ("scratch", "late", ANONYMOUS, ADOPTED)),
+    {"Name": "labeled", "Driver": "local", "Labels": {STICKY: "true"}},
+    {"Name": "nfs", "Driver": "local", "Options": {"type": "nfs"}},
+    {"Name": "cloud", "Driver": "plugin"},
+]
+ALL = 'filters={"all":["true"]}'
+
+
+class Engine:
+    def __init__(self):
+        self.deleted = []
+
+    async def call(self, method, path, **_):
+        if method == "DELETE":
+            self.deleted.append(path.removeprefix("/volumes/"))
+        return EngineReply(status=200, headers=Headers(), body=json.dumps({"Volumes": VOLUMES}).encode())
+
+
+async def prune(engine, sticky, version, query):
+    request = ApiRequest(
+        method="POST",
+        path="/volumes/prune",
+        query=Query(query),
+        headers=Headers(),
+        version=ApiVersion.parse(version),
+        peer=Peer(),
+        body=None,
+    )
+    return await pruning_volumes(engine, sticky)(request)
+
+
+@pytest.mark.parametrize(
+    ("version", "query", "deleted"),
+    [("1.44", ALL, ["scratch", ANONYMOUS]), ("1.41", "", ["scratch", ANONYMOUS]), ("1.44", "", [ANONYMOUS])],
+)
+async def test_sticky_volumes_need_no_label(version, query, deleted):
+    async def sticky(names):
+        return {"late", ADOPTED} & set(names)
+
+    engine = Engine()
+    assert not isinstance(await prune(engine, sticky, version, query), PassToEngine)
+    assert engine.deleted == deleted
+
+
+async def test_only_anonymous_volumes_are_pruned_without_managers():
+    async def unreachable(_):
+        raise Unavailable("no manager is known")
+
+    engine = Engine()
+    with pytest.raises(Unavailable):
+        await prune(engine, unreachable, "1.44", ALL)
+    assert engine.deleted == []
+    assert isinstance(await prune(engine, unreachable, "1.44", ""), PassToEngine)
