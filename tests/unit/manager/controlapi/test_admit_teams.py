@@ -3,8 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.commands import ChangeTeams, Signed
-from cluster.api.errors import Conflict, NotFound
+from cluster.api.cluster_spec import ClusterSpec, DispatcherConfig
+from cluster.api.commands import ChangeTeams, Signed, UpdateCluster
+from cluster.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
 from cluster.api.objects import Cluster, Node, Service
 from cluster.api.specs import SECOND, ServiceSpec
 from cluster.api.teams import (
@@ -15,6 +16,7 @@ from cluster.api.teams import (
     PutTeam,
     PutToken,
     RemovePerson,
+    RemoveTeam,
     Rights,
     Team,
     TeamChange,
@@ -137,3 +139,93 @@ def test_whoever_takes_running_stacks_from_a_team_is_told() -> None:
     (lost,) = told(Team(name="pay", stacks=("shop-pay",)), is_new=True)
     assert lost.startswith("team shop no longer has shop-pay, and")
     assert not told(replace(shop, stacks=("shop*", "more")))
+
+
+def sign(snapshot, change, by="root on m1"):
+    return admit(snapshot, Signed(by=by, command=ChangeTeams(request_id="r", change=change)))
+
+
+def test_sharing_a_stack_with_another_team_warns_once():
+    snapshot = holding(Cluster(id="c", teams=TEAMS))
+    second = Team(name="second", stacks=("blog", "shop"))
+    created = sign(snapshot, PutTeam(team=second, is_new=True))
+    (warning,) = created.warnings
+    assert warning.startswith("team shop also has shop:")
+    update = ChangeTeams(request_id="r2", change=PutTeam(team=replace(second, limit_cpu=10**9)))
+    assert not admit(applied(snapshot, *created.changes), update).warnings
+
+
+def test_the_audit_log_has_the_changed_settings_of_a_team():
+    team = replace(TEAMS.teams[0], stacks=("shop", "blog"), limit_memory=2 << 30)
+    entry = sign(holding(Cluster(id="c", teams=TEAMS)), PutTeam(team=team)).changes[-1]
+    assert entry.what == "team update shop stacks=shop,blog limit-memory=2048MiB"
+
+
+def test_the_audit_log_has_the_changed_settings_of_the_swarm_without_credentials():
+    before = ClusterSpec(labels={"io.shoal.rebalance": "2", "io.shoal.share-images": "true"})
+    labels = {
+        "io.shoal.share-images": "true",
+        "io.shoal.allow-privileged": "false",
+        "io.shoal.notify": "https://hooks.slack.com/services/T1/B1/hunter2",
+        "io.shoal.acme-email": "ops@example.org",
+        "io.shoal.acme-server": "https://ann:hunter2@ca.example.org/acme?key=hunter2",
+        "token": "hunter2",
+    }
+    spec = replace(before, labels=labels, dispatcher=DispatcherConfig(heartbeat_period=5 * SECOND))
+    snapshot = holding(Cluster(id="c", spec=before))
+    command = UpdateCluster(request_id="r", version=snapshot.version, spec=spec)
+    words = admit(snapshot, Signed(by="root on m1", command=command)).changes[-1].what.split()
+    assert words[:2] == ["swarm", "update"]
+    assert {word.partition("=")[0] for word in words[2:] if "=" in word} == {
+        *(
+            "dispatcher-heartbeat",
+            "acme-email",
+            "acme-server",
+            "allow-privileged",
+            "notify",
+            "rebalance",
+            "token",
+        )
+    }
+    assert {"dispatcher-heartbeat=5s", "allow-privileged=false", "rebalance="} <= set(words)
+    assert "hunter2" not in " ".join(words)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        RemovePerson(person="ann", at=1),
+        RemoveTeam(name="ops"),
+        PutMember(team="ops", person="ann"),
+        PutMember(team="ops", person="ann", rights=Rights.LEAD),
+    ],
+)
+def test_the_only_administrator_cannot_give_up_the_role(change):
+    ops = Team(name="ops", members={"ann": Rights.ADMIN})
+    teams = replace(TEAMS, teams=(ops, *TEAMS.teams))
+    snapshot, ann = holding(Cluster(id="c", teams=teams)), "ann from 192.0.2.7 on m1"
+    with pytest.raises(FailedPrecondition, match="there is no other administrator"):
+        sign(snapshot, change, ann)
+    assert sign(snapshot, change).changes
+    two = changed(teams, PutMember(team="shop", person="eve", rights=Rights.ADMIN))
+    assert sign(holding(Cluster(id="c", teams=two)), change, ann).changes
+
+
+def test_an_administrator_by_group_cannot_remove_that_group():
+    group = Team(name="group:ops", members={"ann": Rights.VIEW})
+    snapshot = holding(
+        Cluster(id="c", teams=Teams(teams=(group, Team(name="ops", members={"group:ops": Rights.ADMIN}))))
+    )
+    with pytest.raises(FailedPrecondition, match="there is no other administrator"):
+        sign(snapshot, PutMember(team="ops", person="group:ops"), "ann on m1")
+    assert sign(snapshot, PutMember(team="group:ops", person="ann"), "https://id.example.org on m1").changes
+
+
+def test_only_the_local_part_of_an_address_may_have_a_plus_or_an_apostrophe():
+    address = "o'hara+ops@example.org"
+    assert address in after(PutMember(team="shop", person=address, rights=Rights.VIEW)).people
+    for name in ("o'hara", "a@b+c.org", "+a@example.org"):
+        with pytest.raises(InvalidArgument):
+            after(PutMember(team="shop", person=name, rights=Rights.VIEW))
+    with pytest.raises(InvalidArgument):
+        after(PutTeam(team=Team(name=address), is_new=True))

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from cluster.api.changes import Put
 from cluster.api.cluster_spec import TRAEFIK_LABELS, ClusterSpec
-from cluster.api.commands import CreateService, UpdateService
+from cluster.api.commands import CreateNetwork, CreateService, RemoveNetwork, UpdateService
 from cluster.api.errors import Forbidden
 from cluster.api.extensions import Extensions
 from cluster.api.features import LEVEL
@@ -19,7 +19,17 @@ from manager.controlapi.control import admit
 from manager.store.snapshot import Snapshot
 from manager.web.web_names import reads_labels
 from testkit.snapshots import applied
-from tests.unit.manager.access.teams.test_team_scope import BANK, SHOP, ask, made, scope, service, swarm, web
+from tests.unit.manager.access.teams.test_team_scope import (
+    BANK,
+    SHOP,
+    ask,
+    made,
+    scope,
+    service,
+    subnet,
+    swarm,
+    web,
+)
 
 
 # -- DNS -----------------------------------------------------------------------------------------------------
@@ -39,6 +49,48 @@ def test_a_name_of_others_is_theirs_whether_its_service_exists_or_not(alias: str
 @pytest.mark.parametrize("alias", ["web", "bank", "shop_new", "my_api"])
 def test_short_names_and_their_own_are_for_everybody(alias: str) -> None:
     ask(swarm(), "ann", with_alias(alias))
+
+
+@pytest.mark.parametrize(
+    "alias", ["api.payments.example", "GitHub.com", "example.org.", "shop_x.example.org"]
+)
+def test_a_public_name_is_only_an_alias_on_a_private_network(alias):
+    with pytest.raises(Forbidden, match="contains a dot"):
+        ask(swarm(), "ann", with_alias(alias, "front"))
+    private = Network(id="w", spec=NetworkSpec(name="shop_own"))
+    ask(applied(swarm(), Put(object=private)), "ann", with_alias(alias, "w"))
+
+
+def test_a_hostname_is_checked_like_an_alias():
+    def with_hostname(hostname):
+        container = ContainerSpec(image="web", hostname=hostname)
+        return made(
+            service("shop_x", container=container, networks=(NetworkAttachmentConfig(target="w-all"),))
+        )
+
+    for hostname in ("api.payments.example", '{{index .Service.Labels "name"}}', "bank_new"):
+        with pytest.raises(Forbidden, match=r"hostname .* on network front"):
+            ask(swarm(), "ann", with_hostname(hostname))
+    for hostname in ("db", "{{.Node.Hostname}}", "db-{{ .Task.Slot }}"):
+        ask(swarm(), "ann", with_hostname(hostname))
+
+
+def test_a_dotted_alias_from_an_administrator_does_not_block_updates():
+    created = with_alias("sso.example.org")
+    snapshot = applied(swarm(), *admit(swarm(), created).changes)
+    stored = snapshot.services["new"]
+    spec = replace(stored.spec, labels={"a": "b"})
+    ask(snapshot, "ann", UpdateService(request_id="r", id="new", version=stored.version, spec=spec))
+
+
+@pytest.mark.parametrize("cidr", ["10.1.2.0/24", "10.1.255.248/29"])
+def test_only_an_administrator_may_use_a_subnet_of_the_hosts(cidr):
+    create = CreateNetwork(id="new", spec=subnet("shop_back", cidr))
+    with pytest.raises(Forbidden, match="overlaps a network of the hosts"):
+        ask(swarm(), "ann", create)
+    admission = admit(swarm(), create)
+    assert "overlaps a network of the hosts" in admission.warnings[0]
+    assert "new" not in ask(applied(swarm(), *admission.changes), "ann", RemoveNetwork(id="new")).networks
 
 
 def test_names_count_where_others_hear_them() -> None:
