@@ -49,6 +49,7 @@ async def logs(daemon: Daemon, parameters: Parameters) -> Items:
 
     It starts with the last `tail` lines of each task, or with the time `since`. With `until`, it ends at that
     time. `pattern`: a regular expression for `grep -E`; the nodes leave out lines that do not match.
+    `removed`: read the retained log of a service that no longer exists.
     """
     kind = "service" if parameters.get("service") else "task"
     path = f"/{kind}s/{quote(str(parameters[kind]), safe='')}/logs"
@@ -60,6 +61,8 @@ async def logs(daemon: Daemon, parameters: Parameters) -> Items:
         "follow": "1",
         "tail": str(parameters.get("tail", 500)),
     }
+    if parameters.get("removed"):
+        query |= {"follow": "0", "kept": "1"}
     # With a time, all lines since then are meant, and `tail` would cut off the oldest.
     if parameters.get("since"):
         query |= {"since": str(parameters["since"]), "tail": "all"}
@@ -137,7 +140,13 @@ async def before(daemon: Daemon, parameters: Parameters) -> Items:
     until, most = datetime.fromisoformat(str(parameters["until"])).timestamp(), parameters["most"]
     # Lines rarely come evenly, so this looks at 20 times the expected span.
     likely = max(1, until - 20 * max(1, float(parameters["span"])))
-    newest = await _newest(daemon, {**parameters, "since": f"{likely:.6f}"}, most)
+    try:
+        newest = await _newest(daemon, {**parameters, "since": f"{likely:.6f}"}, most)
+    except Refused as refused:
+        # For a removed service, 404 also means that there are no lines in this period.
+        if refused.status != 404:
+            raise
+        newest = []
     # The service wrote less than the page expected, so the whole log before `until` is read.
     if len(newest) < most:
         newest = await _newest(daemon, parameters, most)

@@ -95,6 +95,10 @@ def test_an_administrator_invites_somebody_and_signs_them_out(open_page: Callabl
     eve.keyboard.press("Enter")
     link = eve.locator(".invitation code").text_content() or ""
     expect(eve.get_by_role("heading", name="2 people")).to_be_visible()
+    expect(eve.get_by_text("console.example.org has no certificate")).to_be_visible()
+    invitation = "/api/shoal/users/{}/invitation?team=shop"
+    post = "path => fetch(path, { method: 'POST' }).then(response => response.status)"
+    assert eve.evaluate(post, invitation.format("Ann")) == 400, "ann exists"
 
     ann = open_page()
     ann.goto(f"/invitation{link[link.index('#') :]}")

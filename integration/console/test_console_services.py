@@ -157,6 +157,36 @@ def test_the_log_of_a_task_on_another_node_is_live_and_stays_text(
     expect(shown).to_contain_text("later")
 
 
+@pytest.mark.soak
+def test_the_retained_log_of_a_removed_service_opens(page: Page, first: Daemon, said: list[str]) -> None:
+    first.shoal("swarm", "update", "--keep-logs", "1d")
+    try:
+        create(first, "retired", does=("sh", "-c", "echo needle; seq 600; sleep 10000"))
+        page.goto("/services/retired")
+        shown = page.locator(".log .lines")
+        expect(shown).to_contain_text("600")
+        first.shoal("service", "rm", "retired")
+        expect(page.get_by_role("heading", name="There is no service retired")).to_be_visible()
+        wait_until(lambda: "600" in first.shoal("service", "logs", "retired"), what="the log is retained")
+        page.get_by_role("button", name="Show retained log").click()
+        expect(shown).to_contain_text("600")
+        page.get_by_role("button", name="Older lines", exact=True).click()
+        expect(shown).to_contain_text("needle")
+
+        page.goto("/services")
+        page.keyboard.press("Control+k")
+        page.keyboard.type("retired log")
+        page.get_by_role("option", name="Retained log of retired").click()
+        expect(shown).to_contain_text("600")
+        page.get_by_label("Find in the log").fill("needle")
+        expect(page.locator(".log .bar")).to_contain_text("1 line found")
+        page.goto("/services/unknown?show=retained")
+        expect(page.locator(".log .bar")).to_contain_text("service unknown not found")
+    finally:
+        first.shoal("swarm", "update", "--keep-logs", "off")
+    said[:] = [line for line in said if "404" not in line]  # requests that the removal overtook
+
+
 def test_a_find_goes_back_to_the_first_line(page: Page, first: Daemon, made: list[str]) -> None:
     create(first, "long", does=("sh", "-c", "echo needle; seq 3000; sleep 10000"))
     made.append("long")

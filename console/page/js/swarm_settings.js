@@ -67,7 +67,7 @@ export const backupPlace = (api, done) => ({
         return { will, name: address && "Save backups there" };
       },
       async act() {
-        const secret = `backup-keys-${password.slice(0, 4).toLowerCase()}`;
+        const secret = `backup-keys-${Date.now().toString(36)}`;
         const lines = [`RESTIC_PASSWORD=${password}`, keys.value.trim(), ""].join("\n");
         const { ID: id } = await api.post("/secrets/create", { Name: secret, Data: base64(lines) });
         try {

@@ -91,16 +91,16 @@ export function show(root, { api, model }) {
           await api.post("/shoal/teams/create", { Name: chosen().Name, Stacks: chosen().Stacks });
           chosen().isNew = false; // if the invitation fails, the next attempt finds the team
         }
-        const { Link: address } = await api.post(
+        const { Link: address, Warnings: warnings = [] } = await api.post(
           `${path`/shoal/users/${person}/invitation`}?${new URLSearchParams(member)}`,
         );
-        showLink(person, address);
+        showLink(person, address, warnings);
         asking.again();
       },
     };
   }
 
-  function showLink(person, address) {
+  function showLink(person, address, warnings) {
     const copy = element(
       "button",
       {
@@ -114,6 +114,7 @@ export function show(root, { api, model }) {
     link.replaceChildren(
       element("p", {}, "Send this link to ", element("bdi", {}, plain(person)), ". It is shown only now:"),
       element("p", { class: "invitation" }, element("code", {}, address), copy),
+      ...warnings.map((warning) => element("p", { class: "soft" }, plain(warning))),
     );
   }
 

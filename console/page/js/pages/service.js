@@ -36,6 +36,8 @@ export function show(root, context) {
   root.append(place);
   let leave = () => {};
   let shown;
+  let name = parameters.name;
+  let isMissing = false;
 
   /**
    * Show the service of this name or ID. Later, the page follows that service, not its name, until it is
@@ -48,17 +50,17 @@ export function show(root, context) {
           (one) => one.Spec.Name === parameters.name || one.ID === parameters.name,
         );
     if (service && !shown) {
+      leave();
       shown = service.ID;
+      name = service.Spec.Name;
+      isMissing = false;
       place.replaceChildren();
       leave = showService(place, service, context);
-    } else if (!service && now.heard) {
+    } else if (!service && now.heard && !isMissing) {
       leave();
-      leave = () => {};
       shown = undefined;
-      renew(place, parameters.name, () => [
-        element("h1", {}, "There is no service ", element("bdi", {}, plain(parameters.name))),
-        element("a", { href: "/services" }, "All services"),
-      ]);
+      isMissing = true;
+      leave = showMissing(place, name, context);
     }
   }
 
@@ -68,6 +70,29 @@ export function show(root, context) {
     end();
     leave();
   };
+}
+
+/** Show that there is no such service, and offer the log that nodes retain of a removed one. */
+function showMissing(place, name, { model, live, parameters }) {
+  const log = createLogView({
+    live,
+    service: name,
+    name,
+    removed: true,
+    lives: () => false,
+    nameOf: (task, node) => `${name} on ${nodeName(model.now, node)}`,
+  });
+  function showLog() {
+    place.append(log.element);
+    log.watch("");
+  }
+  place.replaceChildren(
+    element("h1", {}, "There is no service ", element("bdi", {}, plain(name))),
+    element("p", {}, element("a", { href: "/services" }, "All services")),
+    element("p", {}, element("button", { onclick: showLog }, "Show retained log")),
+  );
+  if (parameters.show === "retained") showLog();
+  return log.leave;
 }
 
 function showService(place, { ID: id, Spec: { Name: name } }, { model, api, live, go, parameters, keys }) {

@@ -209,6 +209,12 @@ export function matching(entries, typed) {
       }
     }
   }
+  // The name may be that of a removed service, whose log the nodes retain.
+  const [name] = typed.split(/\s+/).filter((word) => word && !/^logs?$/i.test(word));
+  if (!found.length && words.length === 2 && name && words.some((word) => /^logs?$/.test(word))) {
+    const address = `/services/${encodeURIComponent(name)}?show=retained`;
+    return [{ kind: "action", name: `Retained log of ${name}`, more: "removed service", address }];
+  }
   const order = ([rank, { kind }]) => rank * KINDS.length + KINDS.indexOf(kind);
   return found
     .sort(

@@ -6,15 +6,15 @@ const AGAIN = 2000;
 
 /**
  * `hear(items)`: called with new lines. `isKnown(item)`: true if the line has arrived before. `lives(task)`:
- * true if the task may write more.
+ * true if the task may write more. `removed`: true to read the retained log of a removed service once.
  */
-export function createStreams({ live, service, hear, fail, isKnown, lives }) {
+export function createStreams({ live, service, hear, fail, isKnown, lives, removed }) {
   const streams = new Set();
 
   function open(task, tail) {
     const stream = { newest: "", end: () => {} };
     streams.add(stream);
-    connect(stream, task ? { task } : { service }, tail);
+    connect(stream, task ? { task } : removed ? { service, removed } : { service }, tail);
   }
 
   function connect(stream, of, tail) {
@@ -31,7 +31,8 @@ export function createStreams({ live, service, hear, fail, isKnown, lives }) {
       ({ status, message }) => {
         if (!status) return again();
         if (status !== 200) fail(message);
-        if (status !== 404 && (!of.task || lives(of.task))) stream.retry = setTimeout(again, AGAIN);
+        if (status !== 404 && !removed && (!of.task || lives(of.task)))
+          stream.retry = setTimeout(again, AGAIN);
       },
     );
   }

@@ -24,9 +24,9 @@ const PAUSE = 700;
 
 /**
  * `service`: its ID; `name`: its name. `nameOf(task, node)`: the name for a line's task. `lives(task)`: true
- * if the task may write more.
+ * if the task may write more. `removed`: true for the retained log of a removed service.
  */
-export function createLogView({ live, service, name, nameOf, lives, choose }) {
+export function createLogView({ live, service, name, nameOf, lives, choose, removed }) {
   /**
    * The chosen task, or "" for all; and the tasks whose lines the log has: this one and those that it
    * replaced.
@@ -47,7 +47,11 @@ export function createLogView({ live, service, name, nameOf, lives, choose }) {
   let pausing;
 
   // -- parts of the view --
-  const choice = element("select", { "aria-label": "Whose lines", onchange: () => choose(choice.value) });
+  const choice = element("select", {
+    "aria-label": "Whose lines",
+    hidden: removed,
+    onchange: () => choose(choice.value),
+  });
   const search = element("input", {
     type: "search",
     placeholder: "Find in the log",
@@ -57,7 +61,11 @@ export function createLogView({ live, service, name, nameOf, lives, choose }) {
       if (event.key === "Enter") findOlder();
     },
   });
-  const hold = element("button", { onclick: () => (isPaused ? resume() : pause()) }, "Pause");
+  const hold = element(
+    "button",
+    { hidden: removed, onclick: () => (isPaused ? resume() : pause()) },
+    "Pause",
+  );
   const status = element("span", { class: "soft", role: "status" });
   const further = element(
     "button",
@@ -97,7 +105,7 @@ export function createLogView({ live, service, name, nameOf, lives, choose }) {
 
   // -- where lines come from --
   const lines = new LogLines();
-  const streams = createStreams({ live, service, hear, fail: say, isKnown, lives });
+  const streams = createStreams({ live, service, hear, fail: say, isKnown, lives, removed });
   const older = createOlderLines({ live, lines, tail: TAIL });
   const back = createLookingBack({ live, changed: draw });
   const near = createNearLines({ live, changed: redrawAt, fail: say });
