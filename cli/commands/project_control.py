@@ -105,14 +105,21 @@ def _start(session: Session, parsed: ParsedArguments) -> None:
     """Start services that were stopped or have ended, after those that they depend on."""
     files, project = _files_and_project(session, parsed.flags)
     services = control.with_dependencies(project, _chosen(project, parsed.args))
-    over = ended_among(session, project, services)
-    specs, starting = {}, {}
-    for name, service in services.items():
-        specs[name] = (control.restarted if name in over else control.started)(service["Spec"])
-        if specs[name] != service["Spec"]:
-            starting[name] = specs[name]
+    specs = _fetch_start_specs(session, project, services)
+    starting = {name: spec for name, spec in specs.items() if spec != services[name]["Spec"]}
     specs |= _with_edits(session, files, starting)
     _change_and_wait(session, parsed, project, "Starting", specs)
+
+
+def _fetch_start_specs(
+    session: Session, project: DeployedProject, services: Mapping[str, Json]
+) -> dict[str, dict[str, Any]]:
+    """Return the specs that start services which are stopped or have exited. Other specs are unchanged."""
+    exited = ended_among(session, project, services)
+    return {
+        name: (control.restarted if name in exited else control.started)(service["Spec"])
+        for name, service in services.items()
+    }
 
 
 def _restart(session: Session, parsed: ParsedArguments) -> None:
@@ -213,14 +220,25 @@ def _scale(session: Session, parsed: ParsedArguments) -> None:
         set_replicas(specs[name], number)
         shared_volumes.check_service(session, specs[name], service)
         numbers.append(f"{name} to {number}")
+    starts = {}
+    if not parsed.flags.on("no-deps"):
+        # Without this, new replicas would wait forever for a dependency that has exited.
+        needed = control.with_dependencies(project, {name: project.services[name] for name in specs})
+        if dependencies := {name: service for name, service in needed.items() if name not in specs}:
+            starts = _fetch_start_specs(session, project, dependencies)
     session.say(f"Scaling {', '.join(numbers)}")
     session.out.flush()
     ids = {}
     begun = {}
-    for name, spec in specs.items():
+    for name, spec in (starts | specs).items():
         service = project.services[name]
-        control.change(session, service, spec)
-        write_change(session, service)
+        if name in specs:
+            control.change(session, service, spec)
+            write_change(session, service)
+        elif spec != service["Spec"]:
+            control.change(session, service, spec)
+        else:
+            continue
         ids[name] = str(service["ID"])
         begun[name] = iteration(service)
     wait_until_running(session, project.name, ids, begun)
@@ -366,7 +384,7 @@ scale = Command(
     help="Set the number of containers of services, until the next `up`",
     arguments="SERVICE=REPLICAS...",
     arity=ONE_OR_MORE,
-    flags=(*FLAGS, Flag("no-deps", SWITCH, "Only the named services, which is always so", hidden=True)),
+    flags=(*FLAGS, Flag("no-deps", SWITCH, "Do not start the services that they depend on")),
 )
 kill = Command(
     "kill",

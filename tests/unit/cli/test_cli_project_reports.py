@@ -64,6 +64,31 @@ def test_scale_waits_for_all_services_at_once_by_their_names(monkeypatch: pytest
             project_control.scale.act(session, ParsedArguments(Flags({}), (word,)))
 
 
+@pytest.mark.parametrize(("flags", "expected"), [({}, ["db", "cache", "web"]), ({"no-deps": True}, ["web"])])
+def test_scale_starts_dependencies_that_are_stopped_or_have_exited(
+    monkeypatch: pytest.MonkeyPatch, flags: dict[str, Any], expected: list[str]
+) -> None:
+    def service(name: str, spec: dict[str, Any], *dependencies: str) -> dict[str, Any]:
+        depends_on = [{"Service": f"shop_{other}"} for other in dependencies]
+        return {"ID": name, "Spec": spec, "Shoal": {"DependsOn": depends_on}}
+
+    services = {
+        "db": service("db", control.stopped(SPEC)),
+        "cache": service("cache", SPEC),
+        "api": service("api", SPEC, "db", "cache"),
+        "web": service("web", SPEC, "api"),
+        "unrelated": service("unrelated", control.stopped(SPEC)),
+    }
+    changed = {}
+    monkeypatch.setattr(project_control, "deployed", lambda *_: DeployedProject("shop", services))
+    monkeypatch.setattr(project_control, "ended_among", lambda *_: {"cache"})
+    monkeypatch.setattr(project_control, "wait_until_running", MagicMock())
+    monkeypatch.setattr(control, "change", lambda _, service, spec: changed.update({service["ID"]: spec}))
+    project_control.scale.act(MagicMock(), ParsedArguments(Flags(flags), ("web=3",)))
+    assert list(changed) == expected
+    assert not any(control.is_stopped({"Spec": spec}) for spec in changed.values())
+
+
 def test_a_pipe_gets_what_services_wait_for_after_some_silence() -> None:
     session: Any = MagicMock(on_terminal=False)
     clock = [0.0]
