@@ -1,6 +1,6 @@
 ARG REGISTRY
 FROM ${REGISTRY}/python:3.11
-RUN useradd --uid 1000 app
+RUN echo 'app:x:1000:1000::/app:/bin/sh' >> /etc/passwd
 WORKDIR /app
 COPY app.py .
 USER app
