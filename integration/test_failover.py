@@ -232,3 +232,28 @@ def test_a_migration_runs_where_the_directory_has_moved(rig: Rig) -> None:
     assert (disks / rig.standby.name / "db" / "schema").read_text().split() == ["2", "3"]
     assert (disks / rig.primary.name / "db" / "schema").read_text().split() == ["2"]
     assert set(rig.acks()) <= set((disks / rig.standby.name / "db" / "log").read_text().split())
+
+
+def test_the_remedy_for_a_scheduled_job_is_accepted_and_a_sidecar_needs_none(rig: Rig) -> None:
+    rig.create(*VOLUME, *STOPS)
+    rig.replicate()
+    create = ("service", "create", "--detach", "--no-resolve-image", *VOLUME)
+    rig.admin.shoal(*create, "--name", "sidecar", "--companion-of", "db", IMAGE, "sleep", "9999")
+    rig.admin.wait_running("sidecar", 1)
+    job = ("--mode", "replicated-job", "--restart-delay", "1s", "--schedule", "* * * * *")
+    rig.admin.shoal(*create, "--name", "vacuum", *job, IMAGE, "true")
+    rig.run_remedy(rig.problem("tasks of vacuum keep running"))
+    assert rig.admin.get("/shoal/status")["Troubles"] == []
+    rig.partition()
+    rig.assert_failed_over()
+
+
+def test_a_restart_announcement_survives_a_leader_change(rig: Rig) -> None:
+    leader = rig.cluster.leader()
+    stopping, other = (each for each in rig.cluster.daemons.values() if each is not leader)
+    wait_until(lambda: state_of(other, stopping.name) == "ready", what="the node has a session")
+    leader.pause()
+    stopping.stop()
+    leader.go_on()
+    wait_until(lambda: state_of(other, stopping.name) != "ready", what="the node is missed")
+    assert state_of(other, stopping.name) == "disconnected"
