@@ -24,6 +24,7 @@ from random import Random
 
 from cluster.aio.backoff import Backoff
 from cluster.aio.clock import Clock
+from cluster.aio.detached_process import spawn_detached
 from cluster.aio.latest import Latest
 from cluster.aio.supervise import first_of
 from engine.docker.address import engine_address
@@ -195,13 +196,8 @@ class EngineLauncher:
         self._file.touch(mode=0o600)  # the host's settings may have a proxy's password
         self._file.write_text(self._file_text)
         self.pidfile.unlink(missing_ok=True)  # dockerd would not start if another process has the old pid now
-        out = [
-            (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
-            (os.POSIX_SPAWN_OPEN, 1, str(self._log), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600),
-            (os.POSIX_SPAWN_DUP2, 1, 2),
-        ]
         command = [sys.executable, "-P", "-m", "engine.plain_start", path, *self.arguments()[1:]]
-        pid = os.posix_spawn(command[0], command, _GO | os.environ, file_actions=out, setsid=True)
+        pid = spawn_detached(command, _GO | os.environ, log=self._log, log_flag=os.O_APPEND)
         _log.info("started %s as process %d, log in %s", path, pid, self._log)
         return pid
 

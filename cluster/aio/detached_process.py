@@ -5,10 +5,31 @@ The next daemon finds it again, and watches it by its process id.
 
 import asyncio
 import os
-from collections.abc import Mapping
+import subprocess
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from cluster.kernel.syscalls import pidfd_open
+
+
+def spawn_detached(
+    command: Sequence[str], environment: Mapping[str, str], *, log: Path, log_flag: int
+) -> int:
+    """Start a process in a new session and return its pid. The caller reaps it. Raises OSError.
+
+    `log_flag`: O_TRUNC or O_APPEND. This avoids os.posix_spawn, which lacks `setsid` in some Python builds.
+    """
+    with open(os.open(log, os.O_WRONLY | os.O_CREAT | log_flag, 0o600), "wb") as output:
+        process = subprocess.Popen(
+            command,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            start_new_session=True,
+        )
+    process.returncode = 0  # otherwise Popen warns that the process still runs, and reaps it later
+    return process.pid
 
 
 class DetachedProcess:
@@ -30,18 +51,11 @@ class DetachedProcess:
 
         `log`: the file for its output. Raises OSError.
         """
-        streams = [
-            (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
-            # Only the last process's output is kept, so the file cannot grow with every start.
-            (os.POSIX_SPAWN_OPEN, 1, str(log), os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600),
-            (os.POSIX_SPAWN_DUP2, 1, 2),
-        ]
         if self._child:
             # It may still run for a while: HAProxy ends with its last connection.
             self._former.append(self._child)
-        self._child = os.posix_spawnp(
-            command[0], command, environment or os.environ, file_actions=streams, setsid=True
-        )
+        # Only the last process's output is kept, so the file cannot grow with every start.
+        self._child = spawn_detached(command, environment or os.environ, log=log, log_flag=os.O_TRUNC)
 
     def reap(self) -> bool:
         """Return True if the process that we started has ended. Its predecessors are collected too."""

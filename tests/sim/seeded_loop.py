@@ -96,10 +96,14 @@ def seeded_loop(rng: Random, *, shuffles: float) -> Generator[SeededLoop, None, 
 
 
 def _end_all(loop: SeededLoop) -> None:
-    for task in sorted(asyncio.all_tasks(loop), key=hash):
-        task.cancel()
-    loop.call_later(1.0, loop.stop)
-    loop.run_forever()
+    """Nested task groups end one level at a time. A task that is left over would fail a later test."""
+    for _ in range(100):
+        for task in sorted(asyncio.all_tasks(loop), key=hash):
+            task.cancel()
+        loop.call_later(1.0, loop.stop)
+        loop.run_forever()
+        if not asyncio.all_tasks(loop):
+            return
 
 
 def run_until(loop: SeededLoop, main: Coroutine[Any, Any, None]) -> None:

@@ -5,6 +5,7 @@ import os
 import shutil
 import sqlite3
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -86,7 +87,7 @@ async def test_a_database_that_is_written_to_goes_on_with_any_copy(tmp_path: Pat
         assert await use(other, progress.since) == ""
         assert sorted(os.listdir(copy.parent)) == ["_data"]
         assert old in (0, (copy / "old").stat().st_ino), "an unchanged file is not written again"
-        with sqlite3.connect(copy / "app.db") as table:
+        with closing(sqlite3.connect(copy / "app.db")) as table:
             assert table.execute("pragma integrity_check").fetchall() == [("ok",)]
             (after,) = table.execute("select max(id) from rows").fetchone()
         assert after > rows

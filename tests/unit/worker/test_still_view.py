@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -102,7 +103,7 @@ async def test_a_database_that_is_written_to_comes_back_whole(tmp_path: Path, gr
         other = Node(tmp_path, "w2")
         there = other.volume("data")
         assert (await other.ask(RESTORE)).error == ""
-        with sqlite3.connect(there / "app.db") as table:
+        with closing(sqlite3.connect(there / "app.db")) as table:
             assert table.execute("pragma integrity_check").fetchall() == [("ok",)]
         assert (there / "pictures" / "one").read_text() == "old"
 
