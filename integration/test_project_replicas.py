@@ -11,6 +11,7 @@ from cluster.api.features import LEVEL
 from integration.test_cluster_upgrade import level
 from testkit.cluster_rig import REPOSITORY, Cluster
 from testkit.commands import CommandFailed
+from testkit.git_server import Repository, served
 from testkit.netlab import why_no_engine
 from testkit.waits import wait_until
 
@@ -27,7 +28,7 @@ REPLICAS = ("db-1", "db-2", "cache-1")
 
 
 @pytest.fixture(scope="module")
-def nodes(archive, tmp_path_factory):
+def cluster(archive, tmp_path_factory):
     """A manager and a worker that run the previous release until a test upgrades them."""
     if reason := why_no_engine():
         pytest.skip(reason)
@@ -43,8 +44,13 @@ def nodes(archive, tmp_path_factory):
         cluster.bring_up(managers=1, workers=1, archive=archive).set_heartbeat("20s")
         for daemon in cluster.daemons.values():
             daemon.import_image("localhost/store", archive, "ENV PATH=/bin", "VOLUME /data")
-        yield cluster.daemons["m1"], cluster.daemons["w1"]
+        yield cluster
     shutil.rmtree(directory, ignore_errors=True)
+
+
+@pytest.fixture
+def nodes(cluster):
+    return cluster.daemons["m1"], cluster.daemons["w1"]
 
 
 def restart_daemons(nodes):
@@ -149,6 +155,24 @@ def test_data_and_hostnames_survive_everything_but_down_with_volumes(nodes, proj
     assert not any(daemon.get("/volumes")["Volumes"] for daemon in nodes)
     project.up(SHOP)
     assert project.state() == [state[:1] for state in expected]
+
+
+def test_data_survives_a_commit_in_the_repository_of_a_project(cluster, nodes, project, tmp_path):
+    if level(nodes[0]) < LEVEL:
+        restart_daemons(nodes)
+    project.file.write_text(SHOP)
+    (tmp_path / "git").mkdir()
+    repository = Repository(tmp_path / "git")
+    repository.push("First", compose__yaml=SHOP)
+    with served(repository, host=cluster.client("git")):
+        nodes[0].shoal("up", "--git", f"{repository.url}#main:compose.yaml", "--project-name", "shop")
+        project.write_markers()
+        expected = project.state()
+        repository.push("Second", compose__yaml=SHOP.replace("one", "two"))
+        nodes[0].shoal("stack", "sync", "shop")
+        for replica in ("db-1", "db-2"):
+            project.sh(replica, "test $VERSION = two")
+        assert project.state() == expected
 
 
 HEALTH = """
