@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from integration.conftest import IMAGE
+from testkit.browsers import curl_flags
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.netlab import Host
 from testkit.pebble import pebble
@@ -53,7 +54,7 @@ def test_a_name_gets_its_certificate_on_every_node(cluster: Cluster, manager: Da
             for node in nodes:
                 ask = (
                     "curl",
-                    "-sf",
+                    *curl_flags("-sf", "--compressed"),
                     "-m",
                     "5",
                     "--cacert",

@@ -43,6 +43,8 @@ pytestmark = [pytest.mark.root, pytest.mark.soak, pytest.mark.skipif(bool(REASON
 @asynccontextmanager
 async def open_browser(on: Host, directory: Path) -> AsyncIterator[Page]:
     """Start Chromium in the host's network namespace, with all test names resolving to that host."""
+    # Chromium aborts requests when an address appears, as the IPv6 link-local one does after a few seconds.
+    on.run("sysctl", "-qew", "net.ipv6.conf.all.disable_ipv6=1")
     launcher = directory / "chromium"
     launcher.write_text(f'#!/bin/sh\nexec {shlex.join(on.command(CHROMIUM))} "$@"\n')
     launcher.chmod(0o755)

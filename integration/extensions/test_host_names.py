@@ -2,10 +2,12 @@
 each client.
 """
 
+import shlex
 from collections.abc import Iterator
 
 import pytest
 
+from testkit.browsers import curl_flags
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.commands import CommandFailed
 from testkit.netlab import Host
@@ -41,11 +43,8 @@ class Visitor:
         name, _, path = address.partition("/")
         found = set()
         for node in self._cluster.daemons.values():
-            said = self._host.run(
-                "sh",
-                "-c",
-                f"curl -s --max-time 5 -w '%{{http_code}}' -H 'Host: {name}' {node.address}/{path}; true",
-            )
+            flags = curl_flags("-s", "--compressed", "-m", "5", "-w", "%{http_code}", "-H", f"Host: {name}")
+            said = self._host.run("sh", "-c", f"curl {shlex.join(flags)} {node.address}/{path}; true")
             text, status = said[:-3].strip(), said[-3:]
             found.add(text if status == "200" else status)
         return found
