@@ -178,7 +178,7 @@ def test_an_image_is_built_pushed_and_served_without_dockers_client(
     )
     shoal("build", "-t", built, str(tmp_path))
     shoal("push", "-q", built)
-    shoal("rmi", "-f", built, PRIVATE)
+    shoal("rmi", "-f", *shoal("images", "-q", f"{REGISTRY}/private/app").split())
     shoal("service", "create", "--with-registry-auth", "--name", "app", *ON_W1, built)
     manager.wait_running("app", 1)
     wait_until(lambda: shoal("logs", "app.1") == "built", what="it serves")
