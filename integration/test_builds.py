@@ -22,6 +22,7 @@ from testkit.certificates import Authority
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
 from testkit.commands import run
 from testkit.engine_choice import skip_without_dockerd
+from testkit.git_server import Repository, served
 from testkit.images import busybox_archive, saved_image, shared_libraries
 from testkit.netlab import Host, end, why_no_engine
 from testkit.registry import REGISTRY, log_in, push, serve_registry
@@ -63,6 +64,7 @@ def site(request) -> Iterator[Site]:
         with pytest.MonkeyPatch.context() as patch:
             path = [entry for entry in os.environ["PATH"].split(":") if entry != str(ENGINES / "28" / "bin")]
             patch.setenv("PATH", ":".join([str(programs), *path]))
+            patch.setenv("DOCKER_CONFIG", str(directory / "root-config"))
             node.start(
                 *("-H", f"tcp://{node.address}:2376", "--tlsverify", f"--tlscacert={directory}/ca.pem"),
                 *(f"--tlscert={directory}/server.pem", f"--tlskey={directory}/server-key.pem"),
@@ -257,6 +259,36 @@ def test_git_repository_is_a_context(shoal, site):
     finally:
         end(server)
     assert shoal.output_of("app-web") == ["from-git"]
+
+
+def test_running_ssh_agent_is_forwarded(shoal, site):
+    shoal.write({"Dockerfile": "FROM localhost/ssh\nRUN --mount=type=ssh ssh-add -l > /out\n"})
+    path = site.directory / f"agent-{shoal.has_buildx}"
+    agent = site.laptop.start("ssh-agent", "-D", "-a", str(path), log=shoal.directory / "agent.log")
+    try:
+        wait_until(path.exists, what="the agent listens")
+        run(("ssh-add", f"{site.directory}/key"), env={**os.environ, "SSH_AUTH_SOCK": str(path)})
+        image = shoal("build", "-q", "--ssh", "default", ".", SSH_AUTH_SOCK=str(path))
+    finally:
+        end(agent)
+    assert "(ED25519)" in shoal.output_of(image)
+
+
+def test_git_deployment_builds_from_a_private_image_with_a_secret(shoal, site):
+    # The manager builds with its own Docker configuration.
+    shutil.copytree(shoal.directory / "config", site.directory / "root-config", dirs_exist_ok=True)
+    repository = Repository(shoal.directory)
+    repository.push(
+        "First",
+        compose__yaml="services: {web: {build: {secrets: [word]}, command: sleep 1000, stop_grace_period: 0s}}\n"
+        "secrets: {word: {file: word}}",
+        Dockerfile=f"FROM {PRIVATE}\nRUN --mount=type=secret,id=word cat /run/secrets/word > /out\n",
+        word=f"buildx={shoal.has_buildx}",
+    )
+    with served(repository, host=site.laptop):
+        site.node.shoal("up", "--git", f"{repository.url}#main:compose.yaml", "--project-name", "pushed")
+        site.node.shoal("stack", "rm", "pushed")
+    assert shoal.output_of("pushed-web") == [f"buildx={shoal.has_buildx}"]
 
 
 def test_keys_that_need_buildx(shoal, site):
