@@ -99,3 +99,22 @@ def test_power_cuts_do_not_use_up_restart_attempts(manager: Daemon) -> None:
             what="a replacement runs",
         )
         assert statuses(manager, "once")[before["ID"]]["Err"] == "task: its host was shut down"
+
+
+@pytest.mark.usefixtures("tidy")
+def test_a_cleanup_that_keeps_failing_is_a_problem_in_status(manager: Daemon) -> None:
+    skip_without_dockerd()
+    manager.shoal(*CREATE, "--name", "stuck", "--stop-grace-period", "0s", IMAGE, "sleep", "1d")
+    container = manager.wait_running("stuck", 1)[0]["Status"]["ContainerStatus"]["ContainerID"]
+    file = manager.engine("inspect", "--format", "{{.HostnamePath}}", container).strip()
+    if subprocess.run(("chattr", "+i", file), check=False).returncode:
+        pytest.skip("needs a file system with immutable files")
+    try:
+        manager.shoal("service", "rm", "stuck")
+        wait_until(
+            lambda: "task stuck.1" in str(manager.get("/shoal/status")["Troubles"]),
+            what="status reports the error",
+        )
+    finally:
+        subprocess.run(("chattr", "-i", file), check=True)
+    wait_until(lambda: not manager.engine("ps", "-aq").strip(), what="the container is removed")

@@ -410,6 +410,8 @@ def _to_host(here: HostTraffic, table: Firewall, dropped: Sequence[_Passage]) ->
     if not drops_by_policy and all(passage.wanted.hook != "input" for passage in dropped):
         return ()
     rules = ["-i lo -j ACCEPT", "-m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT"]
+    # Only other nodes can send on the link. They ping it to measure the path.
+    rules.append(f"-i {LINK_DEVICE} -p icmp -j ACCEPT")
     for bridge in here.bridges:
         to_gateway = f"-d {bridge.gateway}/32 -i {bridge.name}"
         rules += [f"{to_gateway} -p {name} -m {name} --dport 53 -j ACCEPT" for name in ("udp", "tcp")]

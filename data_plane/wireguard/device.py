@@ -169,15 +169,20 @@ class TunnelInterface:
 
     def remove(self) -> None:
         """Remove everything, as the node leaves the swarm. wireguard-go ends with its interface."""
-        with closing(Netlink()) as kernel:
-            link = links(kernel).get(self._name)
-            if link is not None:
-                kernel.do(delete_link(link.index))
-            for subnet in unreachable_routes(kernel, metric=METRIC):
-                kernel.do(delete_unreachable_route(subnet, metric=METRIC))
+        remove_leftover_interface(self._name)
         self._process.reap()
         with suppress(OSError):
             self._control.unlink(missing_ok=True)
+
+
+def remove_leftover_interface(name: str = TUNNEL_DEVICE) -> None:
+    """Remove the interface and the routes that guard its subnet, on a host that is not in the mesh."""
+    with closing(Netlink()) as kernel:
+        link = links(kernel).get(name)
+        if link is not None:
+            kernel.do(delete_link(link.index))
+        for subnet in unreachable_routes(kernel, metric=METRIC):
+            kernel.do(delete_unreachable_route(subnet, metric=METRIC))
 
 
 def refuse_without_wireguard() -> None:

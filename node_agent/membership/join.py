@@ -84,6 +84,7 @@ async def join_cluster(
             data_path=request.data_path_addr,
             endpoint=request.wireguard_endpoint,
             port=request.wireguard_port,
+            was_member=bool(formers),
         ),
         clock=clock,
         feature_level=feature_level,

@@ -6,6 +6,8 @@ then the address outside.
 """
 
 import logging
+import time
+from contextlib import suppress
 from ipaddress import IPv4Network
 from pathlib import Path
 from typing import NamedTuple
@@ -13,7 +15,7 @@ from typing import NamedTuple
 import msgspec
 
 from cluster.api.addresses import with_port
-from cluster.api.errors import FailedPrecondition, InvalidArgument
+from cluster.api.errors import FailedPrecondition, InvalidArgument, ShoalError
 from cluster.api.membership import InitRequest
 from cluster.api.wireguard import (
     PORT,
@@ -24,7 +26,7 @@ from cluster.api.wireguard import (
     possible_subnets,
 )
 from cluster.kernel.wireguard import split_endpoint
-from data_plane.wireguard.device import own_hosts, refuse_without_wireguard
+from data_plane.wireguard.device import own_hosts, refuse_without_wireguard, remove_leftover_interface
 from data_plane.wireguard.keys import draw_key, public_key
 from data_plane.wireguard.tunnel import Remembered
 from node_agent import machine
@@ -57,11 +59,31 @@ class Prepared(NamedTuple):
         return with_port(settings.address, split_port(self.listen)[1])
 
 
-def prepare(
-    subnet: str, *, listen: str, advertise: str, data_path: str, endpoint: str = "", port: int = 0
-) -> Prepared:
-    """Check whether this host can be in the tunnel, and draw its key. Nothing is changed here.
+def _release_former_interface(port: int) -> None:
+    """Remove the interface of this host's lost membership, which still holds the subnet and the port."""
+    with suppress(OSError):
+        remove_leftover_interface()
+    # wireguard-go closes its socket a moment after its interface is gone.
+    for _ in range(150):
+        with suppress(ShoalError):
+            check_free_udp(port)
+            return
+        time.sleep(0.02)
 
+
+def prepare(
+    subnet: str,
+    *,
+    listen: str,
+    advertise: str,
+    data_path: str,
+    endpoint: str = "",
+    port: int = 0,
+    was_member: bool = False,
+) -> Prepared:
+    """Check whether this host can be in the tunnel, and draw its key.
+
+    `was_member`: it has lost its `swarm` directory. Only then is anything changed here.
     `advertise`, `endpoint`: what the user has given, if anything. Blocks. Raises ShoalError with the cure.
     """
     if data_path:
@@ -72,6 +94,8 @@ def prepare(
     port = port or PORT
     if not 0 < port < 65536:
         raise InvalidArgument(f"invalid WireGuard port {port}: use 1 to 65535")
+    if was_member:
+        _release_former_interface(port)
     for route in routes():
         if IPv4Network(route).overlaps(IPv4Network(subnet)):
             raise FailedPrecondition(

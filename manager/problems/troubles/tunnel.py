@@ -36,7 +36,7 @@ def of_tunnel(now: Snapshot) -> Iterator[Trouble]:
 def _black_holes(snapshot: Snapshot, cluster: Cluster) -> Iterator[Trouble]:
     """Yield one problem for all paths that drop large packets. The far node may be down because of that."""
     paths = [
-        (mtu, *sorted((node.id, other)))
+        (mtu, sorted((node.id, other)))
         for node in snapshot.nodes.values()
         if node.status.state is NodeState.READY
         for other, mtu in node.description.path_mtus.items()
@@ -44,8 +44,8 @@ def _black_holes(snapshot: Snapshot, cluster: Cluster) -> Iterator[Trouble]:
     ]
     if not paths:
         return
-    mtu, *pair = min(paths)
-    ids = sorted({node_id for _, *nodes in paths for node_id in nodes})
+    mtu, pair = min(paths)
+    ids = sorted({node_id for _, nodes in paths for node_id in nodes})
     names = " and ".join(sorted(snapshot.nodes[node_id].called for node_id in pair))
     cure = Cure(
         text=f"Lower the MTU to {mtu} on those hosts. Run this there for the command", command="shoal doctor"
