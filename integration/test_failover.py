@@ -211,6 +211,15 @@ def test_a_hook_a_move_and_a_new_leader_do_not_prevent_a_failover(rig: Rig) -> N
     rig.assert_failed_over()
 
 
+def test_a_volume_fails_over_from_a_host_that_was_shut_down(rig: Rig) -> None:
+    rig.create(*VOLUME, *STOPS)
+    rig.replicate()
+    os.kill(rig.primary.pid, signal.SIGPWR)
+    wait_until(lambda: not rig.primary.is_up, what="the daemon has exited")
+    rig.partition()
+    rig.assert_failed_over()
+
+
 def test_a_new_leader_continues_a_long_delay(rig: Rig) -> None:
     rig.create(*VOLUME, *STOPS)
     rig.replicate("8m")
@@ -243,6 +252,10 @@ def test_the_remedy_for_a_scheduled_job_is_accepted_and_a_sidecar_needs_none(rig
     job = ("--mode", "replicated-job", "--restart-delay", "1s", "--schedule", "* * * * *")
     rig.admin.shoal(*create, "--name", "vacuum", *job, IMAGE, "true")
     rig.run_remedy(rig.problem("tasks of vacuum keep running"))
+    wait_until(
+        lambda: any(task["Status"]["State"] == "complete" for task in rig.admin.get("/tasks")),
+        what="the run without the option is over",
+    )
     assert rig.admin.get("/shoal/status")["Troubles"] == []
     rig.partition()
     rig.assert_failed_over()

@@ -47,7 +47,10 @@ def _confirmed_timeout(snapshot: Snapshot, node: Node, task: Task) -> int:
     # The task was assigned just before the loss. If its service has not changed since, the node can only have
     # received the current options, and it does not start such a task without a lease.
     service, template = snapshot.services.get(task.service_id), snapshot.template_of(task)
-    if service is None or service.updated_at > task.created_at or service.extensions.on_disconnect != STOP:
+    if service is None or service.extensions.on_disconnect != STOP:
+        return 0
+    # A stored outage has this verdict as of the loss. Later changes, such as a job's next run, do not matter.
+    if node.status.outage is None and service.updated_at > task.created_at:
         return 0
     if node.description.feature_level < FENCING.level:
         return 0

@@ -153,6 +153,7 @@ async def test_a_task_assigned_just_before_the_loss_counts_only_if_its_options_a
         if has_changed:
             await cluster.set_options(replace(STOPS, rebalance=1))
         await cluster.partition()
+        await cluster.set_options(replace(STOPS, rebalance=2))  # After the loss, this makes no difference.
         await cluster.clock.advance(60 + LOOK_EVERY)
         assert cluster.volume().home == ("n1" if has_changed else "n2")
 
