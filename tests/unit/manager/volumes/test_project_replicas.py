@@ -29,6 +29,7 @@ from cluster.api.states import Kind, NodeState, TaskState, UpdateState
 from cluster.api.volumes import STICKY
 from manager.dispatcher.assign import assigned_task
 from manager.dispatcher.service_endpoints import endpoint_of
+from manager.store.frames import Restoration, encode
 from manager.store.replicas import adopt_hostnames
 from manager.store.volumes import VolumeUsers
 from manager.volumes.listing import volumes
@@ -192,6 +193,18 @@ def test_scaling_down_removes_the_highest_replica():
     for replicas in (4, 3, 2):
         world.scale(replicas)
         assert world.replicas() == first[:replicas]
+
+
+def test_the_index_of_owners_follows_the_records_and_is_rebuilt_from_a_snapshot():
+    world = Project()
+    world.create(db(replicas=2))
+    world.settle()
+    world.do(Remove(kind=Kind.VOLUME, id="shop_db.1_data"))
+    restoration = Restoration()
+    for frame in encode(world.now):
+        restoration.feed(frame)
+    for snapshot in (world.now, restoration.finish()):
+        assert dict(snapshot.indexes.anonymous_volumes) == {("shop_db", 2): ("shop_db.2_data",)}
 
 
 def test_a_wrong_image_in_between_loses_nothing():
