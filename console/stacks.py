@@ -31,6 +31,7 @@ from cli.stack_files import RefusedStack, StackFiles
 from cli.stack_name import stack_name
 from cli.stack_plan import ExistingStack
 from cli.stack_prepare import DeployOptions, PreparedStack
+from console.unpinned_volumes import warn_about_unpinned
 from stack_specs.by_hand import FileChange, kept
 from stack_specs.document import Text, parse
 from stack_specs.edit import CannotEdit
@@ -144,6 +145,8 @@ class Stacks:
             session: Session, options: DeployOptions, files: StackFiles, variables: Variables
         ) -> Json:
             stack, existing = prepared(session, options, files, variables, order)
+            new = (request for request in stack.plan.services if request.name not in existing.services)
+            warn_about_unpinned(session, (request.body for request in new))
             shared: list[Json] = []
             refusal = stack_prepare.refusal(
                 session, stack, existing, prune=options.prune, is_careful=True, shared=shared

@@ -2,9 +2,11 @@
 deploy` makes of it.
 """
 
+import re
 import time
 from pathlib import Path
 
+import pytest
 from playwright.sync_api import Browser, Page, Route, expect
 
 from integration.console.conftest import sign_in
@@ -213,3 +215,31 @@ def test_a_file_that_the_connection_loses_is_asked_for_again(browser: Browser) -
         page.get_by_role("button", name="Try again").click()  # the fifth request gets an answer
         expect(page.get_by_role("heading", level=1)).to_have_text("mail")
         page.close()
+
+
+@pytest.mark.soak
+def test_previews_warn_about_unpinned_and_shared_volumes(page: Page, first: Daemon) -> None:
+    text = """services:
+  db: {image: shoal-lab, command: sleep 1000, stop_grace_period: 0s, volumes: ["data:/data"], deploy: {replicas: %d}}
+volumes: {data: {}}
+"""
+    warning, filled = "2 tasks can write to volume rows_data", re.compile("main")
+    page.goto("/stacks?deploy=")
+    page.get_by_label("Name of the stack").fill("rows")
+    page.get_by_label("Stack file").fill(text % 2)
+    page.get_by_role("button", name="See what it would do").click()
+    expect(page.get_by_text(warning)).to_be_visible()
+    expect(page.get_by_role("button", name="Deploy rows")).not_to_have_class(filled)
+    page.get_by_label("Stack file").fill(text % 1)
+    page.get_by_role("button", name="See what it would do").click()
+    expect(page.get_by_text(warning)).to_have_count(0)
+    expect(page.get_by_text("rows_data is not pinned")).to_be_visible()
+    page.get_by_role("button", name="Deploy rows").click()
+    first.wait_running("rows_db", 1)
+
+    page.goto("/services/rows_db")
+    page.get_by_role("button", name="Scale", exact=True).click()
+    page.get_by_label("Tasks", exact=True).fill("2")
+    expect(page.get_by_text(warning)).to_be_visible()
+    expect(page.get_by_role("button", name="Run 2 tasks")).not_to_have_class(filled)
+    first.shoal("stack", "rm", "rows")

@@ -11,6 +11,8 @@ import pytest
 from cli import registry
 from cli.session import Session
 from console.stacks import Dropped, Stacks, login_in, missing_in
+from console.unpinned_volumes import unpinned_volumes
+from tests.unit.stack_specs.stack_files import planned
 
 GOOD = "services:\n  web:\n    image: nginx\n    configs: [a]\nconfigs:\n  a:\n    file: %s\n"
 
@@ -121,3 +123,16 @@ def test_a_typed_login_is_for_its_registry_only(named: str, served: str, others:
     session = Session(host=None, tls=None, env=login_in(order), config_dir="/nonexistent")
     assert b"secret" in base64.urlsafe_b64decode(registry.header(session, served))
     assert base64.urlsafe_b64decode(registry.header(session, others)) == b"{}"
+
+
+def test_only_volumes_that_nothing_pins_are_reported() -> None:
+    text = """
+services:
+  db: {image: a, volumes: ["loose:/a", "sticky:/b", "nfs:/c", "known:/d", "seed:/e:ro", "/srv:/f"]}
+  fixed: {image: a, volumes: ["loose:/a"], deploy: {placement: {constraints: [node.hostname == w1]}}}
+  agent: {image: a, volumes: ["loose:/a"], deploy: {mode: global}}
+volumes:
+  {loose: , known: , seed: , sticky: {labels: {io.shoal.sticky: "true"}}, nfs: {driver: local, driver_opts: {type: nfs}}}
+"""
+    found = [name for one in planned(text).services for name in unpinned_volumes(one.body, {"shop_known"})]
+    assert found == ["shop_loose"]

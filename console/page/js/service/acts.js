@@ -141,13 +141,10 @@ function scale(api, id, service, name, sharingOf) {
       const sharing =
         to > from && service() ? sharingOf(service(), { Spec: edited(service(), give(to)) }) : "";
       if (sharing === undefined) return { will };
-      return {
-        will: sharing
-          ? [element("div", {}, will), element("div", { class: "failed" }, plain(sharing))]
-          : will,
-        name: `Run ${count(to, "task")}`,
-        plain: Boolean(sharing),
-      };
+      const button = `Run ${count(to, "task")}`;
+      if (!sharing) return { will, name: button };
+      const warning = element("div", { class: "failed" }, plain(sharing));
+      return { will: [element("div", {}, will), warning], name: button, plain: true };
     },
     act: () => change(api, id, give(wanted()), { inFile }),
   };

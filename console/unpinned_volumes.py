@@ -1,0 +1,49 @@
+"""Warns about volumes of a stack file whose tasks may start on another node, with empty data.
+
+`shoal up` pins every volume. Stack files follow Docker Swarm, which pins none, and users who paste a Compose
+file into the console do not expect that.
+"""
+
+import re
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+
+from cli.client import Json
+from cli.errors import ApiError
+from cli.session import Session
+from cluster.api.cluster_spec import STICKY_VOLUMES
+from cluster.api.volumes import STICKY
+
+_ONE_NODE = re.compile(r"\s*node\.(id|hostname)\s*==")
+
+
+def warn_about_unpinned(session: Session, specs: Iterable[Json]) -> None:
+    """Warn about the unpinned volumes of these new services."""
+    specs = [spec for spec in specs if any(unpinned_volumes(spec, ()))]
+    if not specs:
+        return
+    with suppress(ApiError):  # members of teams may not read the settings
+        if (session.client.get("/swarm")["Spec"].get("Labels") or {}).get(STICKY_VOLUMES) == "true":
+            return
+    pinned = {volume["Name"] for volume in session.client.list("/shoal/volumes") if volume.get("Home")}
+    for name in dict.fromkeys(name for spec in specs for name in unpinned_volumes(spec, pinned)):
+        session.warn(
+            f"volume {name} is not pinned: if its node fails, its service starts on another node with an "
+            f'empty volume. To keep the service with its data, give the volume `labels: {{{STICKY}: "true"}}`'
+        )
+
+
+def unpinned_volumes(spec: Json, pinned: Collection[str]) -> Iterator[str]:
+    """Yield the writable local volumes of a replicated service that nothing keeps it with. Pure."""
+    template = spec["TaskTemplate"]
+    constraints = (template.get("Placement") or {}).get("Constraints") or ()
+    if "Replicated" not in spec["Mode"] or any(map(_ONE_NODE.match, constraints)):
+        return
+    for mount in template["ContainerSpec"].get("Mounts") or ():
+        options = mount.get("VolumeOptions") or {}
+        driver = options.get("DriverConfig") or {}
+        is_local = driver.get("Name") in (None, "", "local") and not driver.get("Options")
+        is_data = mount["Type"] == "volume" and mount.get("Source") and not mount.get("ReadOnly")
+        is_decided = STICKY in (options.get("Labels") or {}) or mount.get("Source") in pinned
+        if is_data and is_local and not is_decided:
+            yield str(mount["Source"])
