@@ -5,8 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from testkit.cluster_rig import Daemon
-from testkit.commands import CommandFailed
+from testkit.cluster_rig import Cluster, Daemon
 from testkit.forked_cli import shoal
 from testkit.waits import wait_until
 
@@ -17,12 +16,12 @@ x-shoal-lab: &lab {image: shoal-lab, init: true}
 services:
   db:
     <<: *lab
-    command: sh -c 'exec nc -lk -p 5432 -e sh -c "cat >> /data/rows"'
+    command: sh -c 'exec httpd -f -vv -p 5432 2>> /data/log'
     volumes: ["data:/data"]
     deploy: {placement: {constraints: [node.hostname == w1]}}
   app:
     <<: *lab
-    command: sh -c 'trap "sleep 2; echo row | nc -w 1 db 5432; exit 5" TERM; echo up; sleep 1000 & wait'
+    command: sh -c 'trap "sleep 2; wget http://db:5432/row; exit 5" TERM; echo up; sleep 1000 & wait'
     depends_on: [db]
     deploy: {placement: {constraints: [node.hostname == w2]}}
 volumes: {data: {}}
@@ -48,14 +47,14 @@ def project(manager: Daemon, tmp_path: Path) -> Iterator[Project]:
 
 
 def test_a_dependent_reaches_its_database_while_it_shuts_down(project: Project) -> None:
-    for number, command in enumerate(("stop", "restart", "down"), start=1):
+    for number, command in enumerate(("stop", "restart", "down", "up -d --force-recreate"), start=1):
         assert project("up", "-d", text=ORDERED).endswith("[0]")
-        assert project(command).endswith("[0]")
+        assert project(*command.split()).endswith("[0]")
         if command == "stop":
             assert "app-1  | up" in project("logs")
             assert project("wait", "app").endswith("exited with status code 5\n[5]")
         project("up", "-d")
-        assert project("exec", "db", "cat", "/data/rows") == "row\n" * number + "[0]"
+        assert project("exec", "db", "cat", "/data/log").count("url:/row") == number
 
 
 @pytest.mark.parametrize("command", ["start", "up -d", "scale once=1"])
@@ -101,17 +100,25 @@ def test_the_advice_for_a_shared_volume_works(project: Project, manager: Daemon)
     assert project("exec", "db-2", "ls", "/data") == "[0]"
     project("restart")
     assert project("exec", "db-1", "ls", "/data") == "first\n[0]"
-    manager.shoal("volume", "move", "docker_data-2", _other_node(manager, "docker_data-2"))
+    # A moved volume has no labels, and `down --volumes` must still find it.
+    target = "w2" if _primary_node(manager, "docker_data-2") == "w1" else "w1"
+    manager.shoal("volume", "move", "docker_data-2", target)
 
 
-def test_down_forgets_a_volume_that_no_engine_has(project: Project, manager: Daemon) -> None:
-    text = f"services: {{db: {QUICK}, volumes: ['data:/data']}}}}\nvolumes: {{data: {{}}}}"
-    with pytest.raises(CommandFailed):
-        manager.shoal("volume", "inspect", "docker_data")
-    project("config", text=text)
-    manager.shoal("volume", "home", "docker_data", "w1")
+def test_down_forgets_a_volume_that_no_engine_has(
+    project: Project, cluster: Cluster, manager: Daemon
+) -> None:
+    project("up", "-d", text=f"services: {{db: {QUICK}, volumes: ['data:/data']}}}}\nvolumes: {{data: {{}}}}")
+    node = cluster.daemons[_primary_node(manager, "docker_data")]
+    project("down")
+    wait_until(
+        lambda: not node.engine("ps", "-aq", "--filter", "volume=docker_data"), what="the volume is free"
+    )
+    node.engine("volume", "rm", "docker_data")
+    assert project("down", "--volumes").endswith("[0]")
+    assert "docker_data" not in [volume["Name"] for volume in manager.get("/shoal/volumes")]
 
 
-def _other_node(manager: Daemon, name: str) -> str:
+def _primary_node(manager: Daemon, name: str) -> str:
     (volume,) = [volume for volume in manager.get("/shoal/volumes") if volume["Name"] == name]
-    return "w2" if volume["Home"]["Node"] == "w1" else "w1"
+    return volume["Home"]["Node"]

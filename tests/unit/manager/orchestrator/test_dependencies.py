@@ -3,10 +3,12 @@ circle.
 """
 
 import pytest
+from msgspec.structs import replace
 
+from cluster.api.changes import Put
 from cluster.api.extensions import Dependency, Extensions
-from cluster.api.objects import JobStatus
-from cluster.api.specs import ReplicatedJobMode, RestartPolicy, ServiceMode
+from cluster.api.objects import JobStatus, Stack
+from cluster.api.specs import STACK_LABEL, ReplicatedJobMode, RestartPolicy, ServiceMode, StackSpec
 from cluster.api.states import Availability, NodeState, TaskState
 from manager.orchestrator.dependencies import unmet
 from tests.unit.manager.orchestrator.conftest import runs
@@ -257,3 +259,26 @@ def test_a_job_whose_next_run_is_due_later_counts_as_completed(world, make_web) 
     world.create(make_web(), extensions=AFTER_MIGRATION)
     world.settle()
     assert len(world.running()) == 1
+
+
+def test_a_project_replaces_a_dependent_after_its_dependency(world, make_web) -> None:
+    def spec(name: str, image: str):
+        return replace(make_web(name=name, image=image), labels={STACK_LABEL: "shop"})
+
+    world.do(Put(object=Stack(id="shop", spec=StackSpec(is_project=True))))
+    world.create(spec("db", "v1"), "s2")
+    world.create(spec("app", "v1"), extensions=after("db"))
+    world.settle()
+    (old,) = world.running()
+
+    world.script = _runs  # the new database is not prepared yet
+    world.update(spec("db", "v2"), "s2")
+    world.update(spec("app", "v2"))
+    world.settle()
+    assert reason(world) == "waiting for service db to finish its update"
+    assert [task.id for task in world.running()] == [old.id]
+
+    world.script = runs
+    world.wait(30)
+    (new,) = world.running()
+    assert new.id != old.id
