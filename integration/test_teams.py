@@ -7,6 +7,8 @@ import json
 import os
 import re
 import shutil
+import subprocess
+import sys
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -391,3 +393,28 @@ def test_the_log_of_a_removed_service_is_left_to_its_team(world: World) -> None:
     assert "shop_gone.1." in manager.shoal("service", "logs", "--since", "yesterday", "shop_gone")
     assert bob.ask("GET", asked).status == 404
     assert "no such" in ann.refused("service", "logs", "shop_gone")
+
+
+@pytest.mark.soak
+def test_a_member_pipes_data_through_project_run_over_tls(world: World, tmp_path: Path) -> None:
+    manager, directory = world.manager, tmp_path / "una"
+    manager.shoal("team", "add", "bank", "una", "--role", "deploy")
+    manager.shoal("user", "cert", "una", "--output", str(directory))
+    (tmp_path / "compose.yaml").write_text("{name: bank, services: {web: {image: shoal-lab}}}")
+    client = manager.host.command(
+        str(Path(sys.executable).with_name("shoal")),
+        "--tlsverify",
+        *(
+            f"--tlscacert={directory}/ca.pem",
+            f"--tlscert={directory}/cert.pem",
+            f"--tlskey={directory}/key.pem",
+        ),
+        *("-H", f"tcp://{manager.address}:{PORT}"),
+    )
+    wait_until(lambda: run((*client, "service", "ls")), what="the manager has its certificate")
+    data = os.urandom(30_000_000)
+    command = (*client, "project", "--file", str(tmp_path / "compose.yaml"), "run", "-T", "web", "cat")
+    done = subprocess.run(command, input=data, capture_output=True, check=False, timeout=120)
+    assert (done.returncode, len(done.stdout)) == (0, len(data)), done.stderr
+    assert done.stdout == data
+    manager.shoal("user", "rm", "una")

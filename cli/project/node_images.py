@@ -43,9 +43,10 @@ def use_node_images(
     unpinned = set()
     for request in prepared.plan.services:
         image = _image(request.body)
+        # 403: members of teams may not use them
         # 409: nodes have different images of this name, and the deploy would not know which one is meant
         is_unknown = "@" not in image
-        if is_unknown and find(questions, f"/shoal/images/{image}/pinned", absent=(404, 409)):
+        if is_unknown and find(questions, f"/shoal/images/{image}/pinned", absent=(403, 404, 409)):
             unpinned.add(request.name)
     if not unpinned:
         return requests
