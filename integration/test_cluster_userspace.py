@@ -81,7 +81,7 @@ def test_it_says_so_in_the_log_in_info_in_node_inspect_and_to_the_doctor(drill: 
     warnings = [
         one["Text"] for one in found if one["Level"] == "warn" and one["About"] not in ABOUT_THE_MACHINE
     ]
-    assert [text for text in warnings if WHY not in text and "live-restore" not in text] == []
+    assert [text for text in warnings if WHY not in text and "restart of the engine" not in text] == []
     (said,) = [one for one in found if one["About"] == "data plane"]
     assert said["Level"] == "warn"
     assert said["Text"].startswith(f"in userspace, since {WHY}")
