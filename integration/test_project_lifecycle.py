@@ -57,6 +57,14 @@ def test_a_dependent_reaches_its_database_while_it_shuts_down(project: Project) 
         assert project("exec", "db", "cat", "/data/log").count("url:/row") == number
 
 
+def test_the_task_of_a_removed_service_keeps_its_network_until_it_exits(
+    project: Project, manager: Daemon
+) -> None:
+    project("up", "-d", text=ORDERED)
+    manager.shoal("service", "rm", "docker_app")
+    wait_until(lambda: "url:/row" in project("exec", "db", "cat", "/data/log"), what="the last request")
+
+
 @pytest.mark.parametrize("command", ["start", "up -d", "scale once=1"])
 def test_a_container_that_had_exited_before_the_stop_starts_again(project: Project, command: str) -> None:
     text = "services: {once: {image: shoal-lab, command: echo ran}}"

@@ -166,7 +166,11 @@ def service_part(service: ServiceEndpoint, nodes: NodeContext, own: tuple[OwnTas
     return ServicePart(
         service=service.name,
         on_networks={
-            network.network_id: _on_network(service, network, nodes, ready) for network in service.networks
+            **_on_former_networks(service, nodes),
+            **{
+                network.network_id: _on_network(service, network, nodes, ready)
+                for network in service.networks
+            },
         },
         # Deaf nodes are only left out here: their firewall drops connections to published ports, not
         # overlays.
@@ -201,6 +205,20 @@ def attachments_part(network: OverlayNetwork, nodes: NodeContext) -> ServicePart
 
 
 # -- on one network ------------------------------------------------------------------------------------------
+def _on_former_networks(service: ServiceEndpoint, nodes: NodeContext) -> dict[Id, ServiceOnNetwork]:
+    """Return the routes to remote tasks on networks that their service has left, or lost with its removal.
+
+    Such tasks have no names any more, but still need replies while they shut down.
+    """
+    current = {network.network_id for network in service.networks}
+    remote: dict[Id, dict[str, str]] = {}
+    for backend in service.backends:
+        for network_id, address in backend.addresses.items():
+            if network_id not in current and (peer := nodes.other_node_of(backend)) is not None:
+                remote.setdefault(network_id, {})[address] = peer.addr
+    return {network_id: ServiceOnNetwork(remote=addresses) for network_id, addresses in remote.items()}
+
+
 def _on_network(
     service: ServiceEndpoint, network: ServiceNetwork, nodes: NodeContext, ready: list[Backend]
 ) -> ServiceOnNetwork:

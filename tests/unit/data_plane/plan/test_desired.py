@@ -474,3 +474,10 @@ def test_the_engines_resolver_is_asked_last_only_where_it_knows_more() -> None:
     assert callers["10.0.1.2"].resolver is None
     assert callers["10.0.2.254"] is callers["10.0.1.254"]
     assert callers["10.0.2.254"].resolver == EngineResolver(pid=7, namespace=7)
+
+
+def test_the_last_tasks_of_a_removed_service_get_replies() -> None:
+    removed = msgspec.structs.replace(service(backend("b", 2, ready=False, net="10.0.1.3")), networks=())
+    contents = ServiceTracker().update(known(removed, tasks=(local("a"),)), PEERS[0]).on(NET.network_id)
+    assert dict(contents.remote.held) == {"10.0.1.3": "192.0.2.2"}
+    assert not contents.translations.held
