@@ -138,42 +138,24 @@ def change(session: Session, service: Json, spec: Mapping[str, Any]) -> None:
     session.pass_warnings_on(answer)
 
 
-def stop_in_order(
-    session: Session,
-    project: DeployedProject,
-    names: Collection[str],
-    stop: Callable[[list[str]], bool],
-    *,
-    patience: float | None = None,
+def stop_services(
+    session: Session, project: DeployedProject, names: Collection[str], *, patience: float | None = None
 ) -> list[ProjectTask]:
-    """Call `stop` for dependents first, and wait for each batch. Return the tasks that were stopped.
+    """Stop services, which stay in the swarm, dependents first. Return the tasks that were stopped.
 
-    A service stays reachable by name until everything that depends on it has exited. A batch for which
-    `stop` returns False is not waited for.
+    A service stays reachable by name until everything that depends on it has exited.
     """
     stopped_tasks = []
     for batch in stop_order(project, names):
         tasks = tasks_of(session, project, [Part(name) for name in batch])
-        if stop(batch):
-            wait_until_ended(session, project, tasks, patience=patience)
-            stopped_tasks += [task for task in tasks if task.state not in ENDED]
-    return stopped_tasks
-
-
-def stop_services(
-    session: Session, project: DeployedProject, names: Collection[str], *, patience: float | None = None
-) -> list[ProjectTask]:
-    """Stop services, which stay in the swarm. Return the tasks that were stopped."""
-
-    def stop(batch: list[str]) -> bool:
         for name in batch:
             # The service may have changed while others stopped.
             service = session.client.get(f"/services/{project.services[name]['ID']}")
             if (spec := stopped(service["Spec"])) != service["Spec"]:
                 change(session, service, spec)
-        return True
-
-    return stop_in_order(session, project, names, stop, patience=patience)
+        wait_until_ended(session, project, tasks, patience=patience)
+        stopped_tasks += [task for task in tasks if task.state not in ENDED]
+    return stopped_tasks
 
 
 def wait_until_ended(

@@ -15,8 +15,8 @@ from cli.confirmation import ask
 from cli.deployment import remove, remove_file, remove_stack
 from cli.each import started
 from cli.errors import ApiError, CliError
-from cli.project.control import stop_in_order
-from cli.project.deployed import DeployedProject, ProjectTask, deployed_project, tasks_of
+from cli.project.control import stop_order, stop_services, wait_until_ended
+from cli.project.deployed import DeployedProject, Part, ProjectTask, deployed_project, tasks_of
 from cli.project.folders import FOLDER_OF, folder_volumes
 from cli.session import Session
 from cli.tasks import NameCache
@@ -139,14 +139,23 @@ def remove_services(
     session: Session, project: DeployedProject, names: Collection[str], *, patience: float | None = None
 ) -> bool:
     """Remove services, dependents first, and wait until their tasks have ended. Return whether all went."""
-    results = []
+    is_complete = True
+    for batch in stop_order(project, names):
+        tasks = tasks_of(session, project, [Part(name) for name in batch])
+        # Stopped first, because a removed service loses its names at once. Jobs cannot be stopped.
+        dependents = [name for name in batch if _has_dependencies_and_can_stop(project.services[name])]
+        with suppress(ApiError):  # a service whose update is rejected is removed all the same
+            stop_services(session, project, dependents, patience=patience)
+        if remove(session, "service", [project.services[name] for name in batch]):
+            wait_until_ended(session, project, tasks, patience=patience)
+        else:
+            is_complete = False
+    return is_complete
 
-    def remove_batch(batch: list[str]) -> bool:
-        results.append(remove(session, "service", [project.services[name] for name in batch]))
-        return results[-1]
 
-    stop_in_order(session, project, names, remove_batch, patience=patience)
-    return all(results)
+def _has_dependencies_and_can_stop(service: Json) -> bool:
+    is_job = service["Spec"]["Mode"].keys() & {"ReplicatedJob", "GlobalJob"}
+    return bool((service.get("Shoal") or {}).get("DependsOn")) and not is_job
 
 
 def wait_without_containers(
