@@ -145,6 +145,8 @@ def test_public_base_image_builds_without_a_login(shoal, tmp_path):
     image = shoal("build", "-q", "--iidfile", str(tmp_path / "id"), ".")
     assert image == (tmp_path / "id").read_text()
     assert shoal.output_of(image) == ["library/base:1"]
+    printed = shoal("build", ".").rpartition("Successfully built ")[2]
+    assert shoal.output_of(printed) == ["library/base:1"]
 
     shoal.write({"dockerfile": f"FROM {PUBLIC}\nRUN echo the $((6 * 7))nd cause; false\n"})
     failed = shoal.run("build", ".")

@@ -14,6 +14,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
 from io import StringIO
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TextIO
 
 from cli import client_plugins, registry
@@ -37,8 +38,16 @@ def _build(session: Session, parsed: ParsedArguments) -> None:
     flags, (source,) = parsed.flags, parsed.args
     if not _should_use_buildx(session, flags, source):
         _build_with_api(session, flags, source)
-    elif code := _run_buildx(session, flags, source, capture=False).returncode:
-        raise SilentExit(code)
+        return
+    # The ID is the only way to refer to an untagged image, so it is printed with either builder.
+    prints_id = not flags.any("tag", "quiet") and not _buildx_feature(flags, source)
+    with TemporaryDirectory() as directory:
+        if prints_id and "iidfile" not in flags:
+            flags = flags.with_value("iidfile", f"{directory}/id")
+        if code := _run_buildx(session, flags, source, capture=False).returncode:
+            raise SilentExit(code)
+        if prints_id:
+            session.say(f"Successfully built {short_id(Path(flags.text('iidfile')).read_text())}")
 
 
 def build_quietly(session: Session, arguments: Iterable[str]) -> None:

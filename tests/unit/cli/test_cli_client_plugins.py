@@ -49,7 +49,7 @@ def typed(config_dir: Path, *words: str) -> tuple[int, str]:
     [
         (("compose", "-f", "a b.yml", "up"), ("compose", "-f", "a b.yml", "up")),
         (("help", "compose"), ("compose", "--help")),
-        (("build", "--secret", "id=x", "."), ("buildx", "build", "--secret", "id=x", ".")),
+        (("build", "--secret", "id=x", "-q", "."), ("buildx", "build", "--secret", "id=x", "--quiet", ".")),
     ],
 )
 def test_a_plugin_gets_what_was_typed_and_our_daemon(
