@@ -18,8 +18,8 @@ import pytest
 
 from integration.faults.rig import IMAGE, QUICK, state_of
 from testkit import own_disk
-from testkit.cluster_rig import Cluster, Daemon
-from testkit.engine_choice import is_containerd
+from testkit.cluster_rig import SHOALD, Cluster, Daemon
+from testkit.engine_choice import is_containerd, skip_without_dockerd
 from testkit.leftovers import processes_of
 from testkit.waits import wait_until
 
@@ -104,9 +104,12 @@ class Rig:
 
 
 @pytest.fixture
-def rig(archive: Path, tmp_path: Path) -> Iterator[Rig]:
+def rig(archive: Path, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Rig]:
     directory = Path(tempfile.mkdtemp(prefix="fo-"))
-    program = own_disk.program(tmp_path / "srv", tmp_path / "disks")
+    program = SHOALD
+    if getattr(request, "param", "") == "own disks":
+        skip_without_dockerd()  # The rig's containerd does not share the daemon's mount namespace.
+        program = own_disk.program(tmp_path / "srv", tmp_path / "disks")
     with Cluster("fover", directory, network="10.63.0", program=program) as cluster:
         cluster.bring_up(managers=3, workers=0, archive=archive, image=IMAGE).set_heartbeat("3s")
         yield Rig(cluster, tmp_path)
@@ -229,6 +232,7 @@ def test_a_new_leader_continues_a_long_delay(rig: Rig) -> None:
     rig.assert_failed_over()
 
 
+@pytest.mark.parametrize("rig", ["own disks"], indirect=True)
 def test_a_migration_runs_where_the_directory_has_moved(rig: Rig) -> None:
     path, disks = f"{rig.directory}/srv/db", rig.directory / "disks"
     (disks / rig.primary.name / "db").mkdir()
