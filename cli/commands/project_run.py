@@ -74,7 +74,12 @@ def _run(session: Session, parsed: ParsedArguments) -> None:
     try:
         interactive = "interactive" not in flags or flags.on("interactive")
         code = run_attached(
-            session, str(service["ID"]), is_held=is_held, tty=has_terminal, interactive=interactive
+            session,
+            str(service["ID"]),
+            is_held=is_held,
+            tty=has_terminal,
+            interactive=interactive,
+            quiet=flags.on("quiet"),
         )
     finally:
         # A job stays in the swarm after its end, until it is removed.

@@ -32,10 +32,12 @@ _SIGNALS = ("SIGINT", "SIGQUIT", "SIGUSR1", "SIGUSR2")
 """Signals that are forwarded. SIGHUP and SIGTERM end the client, which then stops the container."""
 
 
-def run_attached(session: Session, service_id: str, *, is_held: bool, tty: bool, interactive: bool) -> int:
+def run_attached(
+    session: Session, service_id: str, *, is_held: bool, tty: bool, interactive: bool, quiet: bool
+) -> int:
     """Stay attached to the job's container until it exits, and return its exit code.
 
-    `is_held`: the job asks its node to wait for this client.
+    `is_held`: the job asks its node to wait for this client. `quiet`: do not report what it waits for.
     """
     streams = Streams(("stdin", "stdout", "stderr"), tty, signals=_SIGNALS, sends_input=interactive)
     begun, last_reason = time.monotonic(), ""
@@ -53,7 +55,7 @@ def run_attached(session: Session, service_id: str, *, is_held: bool, tty: bool,
                 if not task.container or _container_status(session, task.container) == "created":
                     raise CliError(f"the container did not start: {reason}", code=_NOT_RUN)
                 return _follow_started(session, task.container, streams)
-            elif reason and reason != last_reason and time.monotonic() - begun >= _REPORT_AFTER:
+            elif not quiet and reason not in ("", last_reason) and time.monotonic() - begun >= _REPORT_AFTER:
                 last_reason = reason
                 session.warn(f"Waiting: {reason}")
         time.sleep(_POLL_INTERVAL)
