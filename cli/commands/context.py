@@ -41,8 +41,9 @@ def _contexts(session: Session) -> Contexts:
 def _ls(session: Session, parsed: ParsedArguments) -> None:
     """List the contexts. A star marks the current one, as with Docker's client."""
     current = session.context or DEFAULT
+    star = "" if parsed.flags.on("quiet") else " *"
     columns = (
-        Column("Name", "NAME", lambda context, _: context.name + (" *" if context.name == current else "")),
+        Column("Name", "NAME", lambda context, _: context.name + (star if context.name == current else "")),
         Column("Description", "DESCRIPTION", lambda context, _: context.description),
         Column("DockerEndpoint", "DOCKER ENDPOINT", lambda context, _: context.host),
         Column("Current", None, lambda context, _: context.name == current),
