@@ -1,6 +1,7 @@
 """Checks the volumes of a new container before the engine creates those that are missing."""
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from shlex import quote
 from typing import NamedTuple
 
 from cluster.api.assignment import AssignedTask
@@ -59,7 +60,8 @@ def _refuse_missing(task: AssignedTask, missing: Collection[str], *, node: str) 
         if has_data and name in missing:
             raise UnusableTask(
                 f"volume {name} is missing on {node}, which had its data: restore it there, "
-                f"or let the task start with an empty one: shoal volume rm --force --node {node} {name}"
+                "or let the task start with an empty one: "
+                f"shoal volume rm --force --node {quote(node)} {quote(name)}"
             )
 
 
@@ -72,7 +74,7 @@ def _refuse_host(task: AssignedTask, volumes: Mapping[str, Access], *, node: str
             continue
         how = ""
         if access.path:
-            how = f": shoal swarm update --allow-host-path {access.path}"
+            how = f": shoal swarm update --allow-host-path {quote(access.path)}"
         raise UnusableTask(
             f"volume {name} on {node} is {access.what}, which gives it the host; "
             f"only an administrator can allow that{how}"

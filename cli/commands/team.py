@@ -7,6 +7,7 @@ roles.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from shlex import quote
 from typing import Any
 
 from cli import human
@@ -183,7 +184,10 @@ def _rm(session: Session, parsed: ParsedArguments) -> None:
     if unknown:
         message = f"team {unknown[0]} not found, so no team was removed"
         if first in teams:
-            message += f"; to take {unknown[0]} out of team {first}: shoal team remove {first} {unknown[0]}"
+            message += (
+                f"; to take {unknown[0]} out of team {first}: "
+                f"shoal team remove {quote(first)} {quote(unknown[0])}"
+            )
         raise CliError(message)
     for name in parsed.args:
         session.client.request("DELETE", f"/shoal/teams/{name}")

@@ -11,6 +11,7 @@ import getpass
 import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+from shlex import quote
 from typing import Any
 
 from cli import human
@@ -206,13 +207,12 @@ def _warn_of_others(session: Session, person: str, credential: Json) -> None:
     if others:
         session.warn(f"{person}'s earlier certificates stay valid: {', '.join(others)}")
         session.warn(
-            f"`shoal user revoke ID` ends one, `shoal user cert --replace {person}` ends all of them with "
-            "the "
-            "next one"
+            f"`shoal user revoke ID` ends one, `shoal user cert --replace {quote(person)}` ends all of them "
+            "with the next one"
         )
     elif credential.get("MayHaveMore"):
         session.warn(f"{person}'s earlier certificates stay valid, if there are any")
-        session.warn(f"`shoal user cert --replace {person}` ends all of them with the next one")
+        session.warn(f"`shoal user cert --replace {quote(person)}` ends all of them with the next one")
 
 
 def _new_credential(session: Session, person: str, what: str, flags: Flags, **query: object) -> Json:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
+from shlex import quote
 from typing import Any
 
 from cli import human
@@ -52,7 +53,9 @@ def _backup(session: Session, parsed: ParsedArguments) -> None:
     try:
         ended = _follow(session, path, begun["ID"], saving)
     except KeyboardInterrupt:
-        session.say(f"The backup continues in the background. To end it: shoal volume backup --stop {name}")
+        session.say(
+            f"The backup continues in the background. To end it: shoal volume backup --stop {quote(name)}"
+        )
         return
     if ended["Error"]:
         raise CliError(f"volume {name} was not backed up: {visible(ended['Error'])}")
@@ -61,7 +64,7 @@ def _backup(session: Session, parsed: ParsedArguments) -> None:
     if doubt := ended["Backup"].get("Doubt"):
         raise CliError(
             f"this backup may be of no use: {visible(doubt)}. If it is as it should be, type `shoal "
-            f"volume backup --trust {name}`; "
+            f"volume backup --trust {quote(name)}`; "
             "until then, no older one is removed"
         )
 
@@ -161,7 +164,9 @@ def _restore(session: Session, parsed: ParsedArguments) -> None:
     try:
         ended = _follow(session, path, begun["ID"], restoring)
     except KeyboardInterrupt:
-        session.say(f"The restore continues in the background. To end it: shoal volume restore --stop {name}")
+        session.say(
+            f"The restore continues in the background. To end it: shoal volume restore --stop {quote(name)}"
+        )
         return
     if ended["Error"]:
         raise CliError(
@@ -196,7 +201,7 @@ def _lost_data(name: str, volume: Mapping[str, Any], node: str) -> str:
             warnings.append(
                 f"The old copy on {copy['Node']} will be lost. To go on with that instead, stop the tasks "
                 "and "
-                f"type `shoal volume home {name} {copy['Node']}`."
+                f"type `shoal volume home {quote(name)} {quote(copy['Node'])}`."
             )
     return " ".join(warnings)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 from datetime import timedelta
+from shlex import quote
 from typing import Any
 
 from cli import human
@@ -52,7 +53,10 @@ def _copy(session: Session, parsed: ParsedArguments) -> None:
     try:
         copy = _follow(session, path, begun["ID"])
     except KeyboardInterrupt:
-        session.say(f"The copy continues in the background. To end it: shoal volume copy --rm {name}")
+        session.say(
+            "The copy continues in the background. To disable replication and delete the volume replica: "
+            f"shoal volume copy --rm {quote(name)}"
+        )
         return
     if copy["Error"]:
         raise CliError(f"{volume_called(name)} was not copied: {visible(copy['Error'])}")

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import timedelta
+from shlex import quote
 from typing import Any
 
 from cli import human
@@ -41,7 +42,7 @@ def _move(session: Session, parsed: ParsedArguments) -> None:
         return
     if not node:
         raise CliError(
-            f"name the node that {volume_called(name)} is to move to: shoal volume move {name} NODE"
+            f"name the node that {volume_called(name)} is to move to: shoal volume move {quote(name)} NODE"
         )
     # The swarm does the work, also if this command ends.
     begun = session.client.post(path, {"Node": node[0]})
@@ -50,7 +51,9 @@ def _move(session: Session, parsed: ParsedArguments) -> None:
         try:
             follow(session, name, begun["ID"])
         except KeyboardInterrupt:
-            session.say(f"The move continues in the background. To end it: shoal volume move --stop {name}")
+            session.say(
+                f"The move continues in the background. To end it: shoal volume move --stop {quote(name)}"
+            )
             return
     session.say(name)
 

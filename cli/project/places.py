@@ -15,6 +15,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import cache
 from pathlib import Path
+from shlex import quote
 from typing import Any, NamedTuple
 
 import msgspec
@@ -171,7 +172,7 @@ def _chosen(session: Session, doubt: SeveralPlaces, home: str | None) -> str:
     names = [node.name for node in doubt.nodes]
     if home is None or not session.on_terminal:
         flag = "" if home is None else "add --home NODE, or "
-        raise CliError(f"{fact}; choose one: {flag}type `shoal volume home {doubt.item.name} NODE`")
+        raise CliError(f"{fact}; choose one: {flag}type `shoal volume home {quote(doubt.item.name)} NODE`")
     session.out.write(f"{fact}. Which one do you want to use? [{'/'.join(names)}] ")
     session.out.flush()
     answer = session.stdin.readline().decode(errors="replace").strip()

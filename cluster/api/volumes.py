@@ -25,7 +25,7 @@ Their volumes may have moved to another node since that data.
 
 
 class VolumeOwner(Value, frozen=True, kw_only=True):
-    """The replica that an anonymous volume belongs to. It is identified by name, as `down` removes services."""
+    """The replica that an anonymous volume belongs to. Identified by name, as `down` removes services."""
 
     project: str
     service_name: str
@@ -136,6 +136,8 @@ class JobEnd(Value, frozen=True, kw_only=True):
     """What the user's command wrote to its standard error, though it succeeded."""
 
 
+CANCELED = "a user ended it"
+"""The error of a backup or restore that was stopped on request."""
 FORMER = "former"
 """Names the files before the last restore, in place of a backup."""
 

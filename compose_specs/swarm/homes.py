@@ -26,6 +26,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, S
 from itertools import chain
 from pathlib import PurePosixPath
 from posixpath import normpath
+from shlex import quote
 from typing import Any
 
 import msgspec
@@ -311,7 +312,7 @@ def _holders(item: Data, nodes: Sequence[NodeData], own: str, used: Mapping[str,
             if not node.error and not node.paths[item.name].kind:
                 cure = "mount its disk, or restore it there"
                 if homes:
-                    cure += f"; to begin anew, type: shoal volume forget {item.name}"
+                    cure += f"; to begin anew, type: shoal volume forget {quote(item.name)}"
                 raise item.fault(f"is missing on {node.name}, where it was used", cure)
             return [node]
     holders = [node for node in nodes if _has(node, item)]
@@ -360,7 +361,7 @@ def _how_to_choose(item: Data, nodes: Sequence[NodeData]) -> str:
     name = nodes[0].name
     if item.is_path:
         return f"choose one with `deploy: {{placement: {{constraints: [node.hostname == {name}]}}}}`"
-    return f"choose one: shoal volume home {item.name} {name}"
+    return f"choose one: shoal volume home {quote(item.name)} {quote(name)}"
 
 
 def _check_new(new: Sequence[Data], candidates: Sequence[NodeData]) -> None:
@@ -372,7 +373,7 @@ def _check_new(new: Sequence[Data], candidates: Sequence[NodeData]) -> None:
             raise item.fault("is on no node, and `create_host_path` is false", "create it on a node")
         raise item.fault(
             "is an external volume, and no node has it",
-            f"create it on {candidates[0].name}: shoal volume create {item.name}",
+            f"create it on {candidates[0].name}: shoal volume create {quote(item.name)}",
         )
 
 
@@ -391,7 +392,7 @@ def _beginnings(group: Sequence[Data], candidates: Sequence[NodeData], own: str)
         if not free:
             raise item.fault(
                 f"has only old data, on {node.name}",
-                f"to use that, type: shoal volume home {item.name} {node.name}",
+                f"to use that, type: shoal volume home {quote(item.name)} {quote(node.name)}",
             )
     here = [node for node in free if node.id == own]
     if here and any(item.is_beside for item in group):

@@ -5,6 +5,7 @@ So without this, the first task could start on another node, with an empty volum
 """
 
 from collections.abc import Iterable, Iterator, Sequence
+from shlex import quote
 
 from cluster.api.commands import SetVolumeHome
 from cluster.api.errors import FailedPrecondition
@@ -78,6 +79,6 @@ def holder_of(name: str, nodes: Iterable[NodeData]) -> NodeData | None:
     if len(holders) > 1:
         places = " and ".join(sorted(node.name for node in holders))
         raise FailedPrecondition(
-            f"volume {name} has data on {places}; choose one: type `shoal volume home {name} NODE`"
+            f"volume {name} has data on {places}; choose one: type `shoal volume home {quote(name)} NODE`"
         )
     return holders[0] if holders else None

@@ -129,7 +129,7 @@ class NodeLists:
             raise Conflict(
                 f"cannot remove {path} from {node}: it was changed there after its data moved, and no other "
                 "node has these changes. Save them, then run: "
-                f"shoal volume rm --force --node {node} {shlex.quote(path)}"
+                f"shoal volume rm --force --node {shlex.quote(node)} {shlex.quote(path)}"
             )
 
     async def _remove_volume_here(self, request: ApiRequest) -> Response:
@@ -199,5 +199,5 @@ def _check_removable(now: Snapshot, name: str, node_id: Id) -> None:
     if has_second(now, name, node_id):
         raise Conflict(
             f"node {node_name(now, node_id)} has the second copy of {volume_called(name)}: "
-            f"to keep none any more, type `shoal volume copy --rm {name}`"
+            f"to keep none any more, type `shoal volume copy --rm {shlex.quote(name)}`"
         )

@@ -4,6 +4,7 @@
 """
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from shlex import quote
 
 from msgspec import Struct
 
@@ -142,7 +143,7 @@ def former_of(now: Snapshot, name: str, target: Id) -> VolumeBackup:
     former = volume.formers[-1] if volume.formers else None
     # Only the node of the last restore keeps the files from before.
     if former is None or former.node_id != target:
-        command = f"shoal volume home {name} NODE"
+        command = f"shoal volume home {quote(name)} NODE"
         cure = f"; to go on with another node's old copy, stop the tasks and type `{command}`"
         raise NotFound(
             f"node {there} keeps no former files of volume {name}: it does so for a day "
@@ -151,7 +152,7 @@ def former_of(now: Snapshot, name: str, target: Id) -> VolumeBackup:
     if any(copy.node_id == target and copy.since > former.at for copy in volume.fenced):
         raise FailedPrecondition(
             f"node {there} has an old copy of volume {name} that is newer than its former files: "
-            f"to go on with that, stop the tasks and type `shoal volume home {name} {there}`"
+            f"to go on with that, stop the tasks and type `shoal volume home {quote(name)} {quote(there)}`"
         )
     return VolumeBackup(id=FORMER, at=former.at, node=there)
 
@@ -196,7 +197,7 @@ def chosen(
         if not candidates:
             raise FailedPrecondition(
                 f"volume {other} is used by the same tasks and has no backup: if they can start without "
-                f"its data, type `shoal volume forget {other}` before"
+                f"its data, type `shoal volume forget {quote(other)}` before"
             )
         # Tasks that mount several volumes need them as they were at about the same time.
         backups[other] = min(candidates, key=lambda backup: abs(backup.at - first.backup.at))

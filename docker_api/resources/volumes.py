@@ -7,6 +7,7 @@ The engines have the volumes themselves: `/volumes`, and `/shoal/nodes/ID/volume
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from shlex import quote
 
 import msgspec
 
@@ -91,7 +92,7 @@ class Volumes:
             listed = await link.call("GET", "/volumes")
             if listed.ok and all(volume["Name"] != name for volume in listed.json()["Volumes"] or ()):
                 known = now.volumes.get(name)
-                cure = f"to start its tasks without data: shoal volume forget {name}"
+                cure = f"to start its tasks without data: shoal volume forget {quote(name)}"
                 if known is None or not known.has_data:
                     cure = "`shoal volume ls --long` shows the names and nodes of all volumes"
                 raise FailedPrecondition(

@@ -6,6 +6,7 @@ Pure, except for the host's list of users.
 import pwd
 from collections.abc import Mapping
 from contextlib import suppress
+from shlex import quote
 from typing import NamedTuple
 
 from cluster.api.errors import Unauthorized
@@ -77,7 +78,7 @@ def _by_token(teams: Teams, authorization: str, now: int) -> Proof:
         if not token.is_valid(now):
             raise Unauthorized(
                 f"this token of {token.person} expired on {timestamp(token.expires_at)[:10]}: "
-                f"ask an administrator for another one (shoal user token {token.person})"
+                f"ask an administrator for another one (shoal user token {quote(token.person)})"
             )
         return Proof(token.person, "token", token.expires_at, token)
     raise Unauthorized(
@@ -95,7 +96,7 @@ def _by_certificate(teams: Teams, certificate: bytes, now: int) -> Proof:
             "this certificate is not accepted: ask an administrator for another one (shoal user cert)"
         )
     is_ended = any(issued.id == shown.id and issued.ended_at for issued in teams.issued)
-    cure = f"ask an administrator for another one (shoal user cert {shown.person})"
+    cure = f"ask an administrator for another one (shoal user cert {quote(shown.person)})"
     # `revoked` has when people were removed, which ends all of their earlier certificates.
     if is_ended or shown.issued_at < teams.revoked.get(shown.person, 0):
         raise Unauthorized(f"this certificate is not accepted any more: {cure}")

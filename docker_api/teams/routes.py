@@ -5,6 +5,7 @@ fails for a route that is neither here nor among those for administrators.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
+from shlex import quote
 
 from cluster.api.errors import Forbidden
 from cluster.api.teams import Rights
@@ -101,5 +102,6 @@ class OnlyViews:
     async def __call__(self, _: ApiRequest) -> Response:
         raise Forbidden(
             f"your role in team {self._teams} only lets you view: ask its lead or an administrator for the "
-            f"role deploy (shoal team add {self._teams.partition(' ')[0]} {self._person} --role deploy)"
+            "role deploy "
+            f"(shoal team add {quote(self._teams.partition(' ')[0])} {quote(self._person)} --role deploy)"
         )

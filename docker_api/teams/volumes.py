@@ -9,6 +9,7 @@ here.
 
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
+from shlex import quote
 from typing import NamedTuple
 
 from cluster.api.errors import Conflict, NotFound, ShoalError
@@ -74,7 +75,7 @@ class OwnVolumes:
             nodes = [copy.node.called for copy in copies]
             raise Conflict(
                 f"volume {name} is on {' and '.join(nodes)}, and each may have data of its own: name the "
-                f"node, as in `shoal volume rm --node {nodes[0]} {name}`"
+                f"node, as in `shoal volume rm --node {quote(nodes[0])} {quote(name)}`"
             )
         return await self._remove(name, copies[0].node)
 

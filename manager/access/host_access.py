@@ -9,6 +9,7 @@ known to be harmless counts as access.
 
 import re
 from collections.abc import Iterator
+from shlex import quote
 
 from cluster.api.cluster_spec import ALLOW_PRIVILEGED, HOST_PATHS
 from cluster.api.errors import Forbidden
@@ -201,7 +202,7 @@ def check_host_access(
     access = new[0]
     cure = "shoal swarm update --allow-privileged"
     if access.path:
-        cure += f", or this path alone: shoal swarm update --allow-host-path {access.path}"
+        cure += f", or this path alone: shoal swarm update --allow-host-path {quote(access.path)}"
     raise Forbidden(
         f"service {spec.name}: {access.what} would give it the host, which this swarm forbids; "
         f"who runs the swarm can allow it: {cure}"

@@ -3,6 +3,8 @@
 Whether the repository has the backup, and the target room for it, is found out at the beginning.
 """
 
+from shlex import quote
+
 from msgspec.structs import replace
 
 from cluster.api.changes import Put, Remember
@@ -13,7 +15,7 @@ from cluster.api.host_folders import volume_called
 from cluster.api.ids import Id
 from cluster.api.objects import Node, Volume
 from cluster.api.states import NodeState
-from cluster.api.volumes import BackupRun, JobEnd, RestorePhase, VolumeRestore
+from cluster.api.volumes import CANCELED, BackupRun, JobEnd, RestorePhase, VolumeRestore
 from manager.controlapi.admission import Admission, replacement
 from manager.controlapi.backup_repository import repository_of
 from manager.controlapi.moves import with_home
@@ -28,8 +30,6 @@ from manager.store.volumes import (
     mounts,
     node_called,
 )
-
-ENDED = "a user ended it"
 
 
 def back_up(now: Snapshot, command: BackUpVolume) -> Admission:
@@ -108,9 +108,9 @@ def stop(now: Snapshot, command: StopVolumeJob) -> Admission:
     volume = now.volumes.get(command.name)
     if volume is not None and command.is_restore and volume.restore is not None:
         # If it had failed before, that stays the reason.
-        after = replace(volume, restore=replace(volume.restore, error=volume.restore.error or ENDED))
+        after = replace(volume, restore=replace(volume.restore, error=volume.restore.error or CANCELED))
     elif volume is not None and not command.is_restore and volume.saving is not None:
-        after = replace(volume, saving=None, saved=JobEnd(id=volume.saving.id, error=ENDED))
+        after = replace(volume, saving=None, saved=JobEnd(id=volume.saving.id, error=CANCELED))
     else:
         raise NotFound(
             f"no {'restore' if command.is_restore else 'backup'} of volume {command.name} is in progress"
@@ -132,7 +132,7 @@ def _newer_copy(now: Snapshot, name: str) -> str:
     if volume is None or volume.second is None or not is_second_last(now, volume):
         return ""
     there = node_called(now, volume.second.node_id)
-    return f"; its second copy is usually newer than that: shoal volume home {name} {there}"
+    return f"; its second copy is usually newer than that: shoal volume home {quote(name)} {quote(there)}"
 
 
 def _ready(now: Snapshot, node_id: Id, called: str, *, newer: str = "") -> Node:
@@ -164,10 +164,10 @@ def _check(now: Snapshot, volume: Volume, target: Node) -> None:
         raise Conflict(
             f"the copy on {where} may be all that is left of {volume_called(volume.id)}: restore on another "
             "node, or first go on with the copy, which is then kept for a day: shoal volume home "
-            f"{volume.id} {where}"
+            f"{quote(volume.id)} {quote(where)}"
         )
     if any(copy.node_id == target.id and not copy.until for copy in volume.fenced):
         raise Conflict(
             f"node {where} has an old copy of volume {volume.id}: save what is needed of it, and remove it "
-            f"with `shoal volume rm --node {where} {volume.id}`"
+            f"with `shoal volume rm --node {quote(where)} {quote(volume.id)}`"
         )

@@ -4,6 +4,8 @@ Only what is wrong with the request itself is refused here. Whether the target h
 tasks, is found out at the beginning of the move.
 """
 
+from shlex import quote
+
 from msgspec.structs import replace
 
 from cluster.api.changes import Put, Remember
@@ -71,7 +73,7 @@ def with_home(now: Snapshot, name: str) -> Volume:
                 )
         raise NotFound(
             f"no task of a service has used {volume_called(name)}; if a node has it, name that: "
-            f"shoal volume home {name} NODE"
+            f"shoal volume home {quote(name)} NODE"
         )
     if len(places) > 1:
         where = " and ".join(sorted(node_called(now, node_id) for node_id in places if node_id in now.nodes))
@@ -97,7 +99,7 @@ def check_target(now: Snapshot, volume: Volume, target: Node) -> None:
         there = node_called(now, volume.move.target)
         raise Conflict(
             f"{volume_called(volume.id)} is being moved to {there}: wait, or end that with `shoal volume "
-            f"move --stop {volume.id}`"
+            f"move --stop {quote(volume.id)}`"
         )
     if volume.home == target.id:
         raise Conflict(f"{volume_called(volume.id)} is on {node_called(now, target.id)} already")
@@ -119,7 +121,7 @@ def check_target(now: Snapshot, volume: Volume, target: Node) -> None:
     for other in nested(volume.id, known):
         raise FailedPrecondition(
             f"{volume_called(volume.id)} and {other} are one inside the other, and each has a home of its "
-            f"own; if no service needs that, type: shoal volume forget {other}"
+            f"own; if no service needs that, type: shoal volume forget {quote(other)}"
         )
     _check_other_writers(now, volume)
     for copy in volume.fenced:
@@ -130,7 +132,7 @@ def check_target(now: Snapshot, volume: Volume, target: Node) -> None:
         there = node_called(now, target.id)
         raise FailedPrecondition(
             f"node {there} has an old copy of {volume_called(volume.id)}: remove it with `shoal volume rm "
-            f"--node {there} {volume.id}`"
+            f"--node {quote(there)} {quote(volume.id)}`"
         )
 
 
@@ -147,7 +149,8 @@ def _check_other_writers(now: Snapshot, volume: Volume) -> None:
                 name = now.template_of(task).service_name
                 raise FailedPrecondition(
                     f"service {name} also writes to {mount.source} on {node_called(now, volume.home)}, "
-                    f"and would stay there: shoal service update --sticky-path {volume.id} {name}"
+                    "and would stay there: "
+                    f"shoal service update --sticky-path {quote(volume.id)} {quote(name)}"
                 )
 
 

@@ -4,6 +4,7 @@ The leader chooses the node and has the copies made (`manager.volumes.second_cop
 """
 
 from collections.abc import Sequence
+from shlex import quote
 
 from msgspec.structs import replace
 
@@ -32,7 +33,7 @@ def copy(now: Snapshot, command: CopyVolume) -> Admission:
     if named.second is None and command.every is None:
         raise InvalidArgument(
             f"{volume_called(named.id)} has no second copy: name how often it is renewed, as in "
-            f"`shoal volume copy --every 5m {named.id}`"
+            f"`shoal volume copy --every 5m {quote(named.id)}`"
         )
     # 0 does not set a time for a take-over, but turns it off.
     for length in (command.every, command.take_over or None):
@@ -124,7 +125,8 @@ def end(now: Snapshot, command: EndVolumeCopy) -> Admission:
         there = node_called(now, volume.second.node_id)
         raise FailedPrecondition(
             f"the copy on {there} may be all that is left of {volume_called(volume.id)}: go on with it, by "
-            f"`shoal volume home {volume.id} {there}`, or wait until {volume.hostname or volume.home} is back"
+            f"`shoal volume home {quote(volume.id)} {quote(there)}`, "
+            f"or wait until {volume.hostname or volume.home} is back"
         )
     put = Put(object=ended(now, volume), base=volume.version)
     return Admission(

@@ -9,6 +9,7 @@ use.
 import re
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
+from shlex import quote
 
 from msgspec.structs import replace
 
@@ -213,13 +214,13 @@ def check_free(now: Snapshot, volume: Volume) -> None:
         there = node_called(now, volume.move.target)
         raise FailedPrecondition(
             f"{volume_called(volume.id)} is being moved to {there}: wait, or end that with `shoal volume "
-            f"move --stop {volume.id}`"
+            f"move --stop {quote(volume.id)}`"
         )
     if volume.restore is not None:
         there = node_called(now, volume.restore.target)
         raise FailedPrecondition(
             f"{volume_called(volume.id)} is being restored on {there}: wait, or end that with `shoal volume "
-            f"restore --stop {volume.id}`"
+            f"restore --stop {quote(volume.id)}`"
         )
 
 

@@ -8,6 +8,7 @@ prevents, then what the task waits for itself. `why` collects the reasons for a 
 
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
+from shlex import quote
 from typing import NamedTuple
 
 from cluster.api.objects import Node, Task
@@ -253,7 +254,8 @@ def ways_to_go_on(now: Snapshot, task: Task) -> Iterator[str]:
     # After a recovery, the home in the store may not have the newest copy. Only a user can tell.
     if place.doubted is not None:
         yield (
-            f"to go on, name the node with the newest copy: shoal volume home {place.doubted.id} NODE; "
+            "to go on, name the node with the newest copy: "
+            f"shoal volume home {quote(place.doubted.id)} NODE; "
             "see shoal volume ls --long"
         )
     volume = place.home
@@ -269,7 +271,7 @@ def ways_to_go_on(now: Snapshot, task: Task) -> Iterator[str]:
         if node.spec.availability is not Availability.ACTIVE:
             command = f"shoal node update --availability active {home}"
             yield f"to go on there, let {home} take tasks again: {command}"
-        yield f"to go on elsewhere, move the volume: shoal volume move {name} NODE"
+        yield f"to go on elsewhere, move the volume: shoal volume move {quote(name)} NODE"
         return
 
     # The only node with the data is lost. The ways are in the order of what they preserve.
@@ -277,28 +279,29 @@ def ways_to_go_on(now: Snapshot, task: Task) -> Iterator[str]:
         here = [
             other for other in now.nodes.values() if is_same_host(now, volume.home, volume.hostname, other)
         ]
-        command = f"shoal volume home {name}"
         if any(not other.has_left for other in here):
-            yield f"to go on with the data, as {home} has joined again: {command} {home}"
+            command = f"shoal volume home {quote(name)} {quote(home)}"
+            yield f"to go on with the data, as {home} has joined again: {command}"
         else:
-            yield f"to go on with the data, let that host join again, and name its node: {command} NODE"
+            command = f"shoal volume home {quote(name)} NODE"
+            yield f"to go on with the data, let that host join again, and name its node: {command}"
     else:
         yield f"to go on with the data, bring {home} back: the task starts there by itself"
     second = volume.second
     if second is not None and second.at:
         made = datetime.fromtimestamp(second.at // SECOND, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
         there = node_called(now, second.node_id)
-        yield f"to go on with the copy of {made} on {there}: shoal volume home {name} {there}"
+        yield f"to go on with the copy of {made} on {there}: shoal volume home {quote(name)} {quote(there)}"
     for copy in volume.fenced:
         holder = now.nodes.get(copy.node_id)
         if holder is not None and not is_down(holder) and not copy.name:
-            command = f"shoal volume home {name} {holder.called}"
+            command = f"shoal volume home {quote(name)} {quote(holder.called)}"
             yield f"to go on with an old copy on {holder.called}, which may lack much: {command}"
     if volume.backup is not None:
         made = datetime.fromtimestamp(volume.backup.at // SECOND, UTC).strftime("%Y-%m-%d %H:%M UTC")
-        yield f"to go on with the backup of {made}: shoal volume restore {name} --node NODE"
+        yield f"to go on with the backup of {made}: shoal volume restore {quote(name)} --node NODE"
     yield (
-        f"to go on without the data: shoal volume forget {name}; the volume on {home} is kept, and no "
+        f"to go on without the data: shoal volume forget {quote(name)}; the volume on {home} is kept, and no "
         "task uses it"
     )
 

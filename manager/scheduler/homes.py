@@ -10,6 +10,7 @@ A home binds its tasks as soon as it may have data (`manager.store.volumes.has_h
 """
 
 from collections.abc import Iterator, Sequence
+from shlex import quote
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -188,7 +189,8 @@ def in_doubt(now: Snapshot, volume: Volume) -> str:
     return (
         f"the swarm was recovered, and {volume_called(volume.id)} may have moved from "
         f"{home_name(now, volume)} "
-        f"since its data was saved: name the node with the newest copy, `shoal volume home {volume.id} NODE`"
+        "since its data was saved: name the node with the newest copy, "
+        f"`shoal volume home {quote(volume.id)} NODE`"
     )
 
 

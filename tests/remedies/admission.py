@@ -32,6 +32,7 @@ from docker_api.http.listeners import bind_unix
 from docker_api.http.messages import ApiResponse
 from docker_api.http.routing import Route
 from docker_api.http.server import ApiServer
+from docker_api.resources.networks import Networks
 from docker_api.resources.nodes import Nodes
 from docker_api.resources.orchestration import Orchestration
 from docker_api.resources.repositories import Repositories
@@ -56,7 +57,7 @@ from testkit.certificates import Authority
 from tests.remedies.commands import commands_in, parse
 
 NOT_CONTROL_API = re.compile(
-    r"shoald|shoal (doctor|status|system df|node (ls|ps)|service (why|logs|history|ps)|user|network create"
+    r"shoald|shoal (doctor|status|system df|node (ls|ps)|service (why|logs|history|ps)|user"
     r"|volume (ls|rm)|swarm (unlock|join-token)|.* --notify-test)"
 )
 """Commands that only read, or that a host executes. They are parsed here, and run in the integration tests."""
@@ -98,6 +99,13 @@ class _DryRunSwarm:
         return []
 
 
+class _NoBridges:
+    """The network mapper of a node that runs no task."""
+
+    def engine_name(self, network_id):
+        return None
+
+
 @cache
 def _serve():
     swarm, clock = _DryRunSwarm(), SystemClock()
@@ -110,6 +118,7 @@ def _serve():
         *(resource(swarm) for resource in (Tasks, Nodes, Orchestration, RunsOfJobs, Repositories)),
         *(VolumeMoves(swarm), SecondCopies(swarm), VolumeBackups(swarm, swarm.backups)),
         Volumes(swarm, lambda *_: no_engine),
+        Networks(swarm, no_engine, clock, _NoBridges()),
         Files(swarm, Kind.SECRET),
         SwarmResource(swarm, clock, draw_serial=machine.draw_serial),
     )

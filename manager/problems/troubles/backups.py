@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from datetime import UTC, datetime
+from shlex import quote
 
 from msgspec.structs import replace
 
@@ -10,6 +11,7 @@ from cluster.api.ids import Id
 from cluster.api.objects import Service, Volume
 from cluster.api.specs import SECOND
 from cluster.api.states import Kind
+from cluster.api.volumes import CANCELED
 from manager.controlapi.backup_repository import SET_UP, settings_of
 from manager.controlapi.moves import with_home
 from manager.problems.troubles.trouble import Cure, Trouble, listed
@@ -87,7 +89,8 @@ def _of_schedule(volume: Volume, service: Service, at: int) -> Iterator[Trouble]
     if run is not None:
         reason += f"; the next one waits: {run.waits_for}" if run.waits_for else "; one is in progress"
     cure = Cure(
-        text="See what the leader's log says, or make one now", command=f"shoal volume backup {volume.id}"
+        text="See what the leader's log says, or make one now",
+        command=f"shoal volume backup {quote(volume.id)}",
     )
     yield _about("backup-old", [volume.id], "has no recent backup", reason, cure)
 
@@ -121,8 +124,14 @@ def _of_results(volume: Volume, service: Service | None, at: int) -> Iterator[Tr
     if service is not None and saved is not None and saved.said:
         words = "; ".join(saved.said.splitlines()[-_LAST_LINES:])
         yield replace(_about("backup-said", [volume.id], _COMPLAINED, words, None), is_note=True)
-    if volume.restore is None and restored is not None and restored.error and at - restored.at < DAY:
-        cure = Cure(text="Try again", command=f"shoal volume restore {volume.id}")
+    # A user who canceled a restore chose the current data, which another restore would replace.
+    if restored is None or restored.error in ("", CANCELED):
+        return
+    if volume.restore is None and at - restored.at < DAY:
+        cure = Cure(
+            text="Try again, with the same --backup and --node if you used them",
+            command=f"shoal volume restore {quote(volume.id)}",
+        )
         yield _about("restore-failed", [volume.id], "was not restored", restored.error, cure)
 
 
@@ -137,7 +146,7 @@ def _in_doubt(volume: Volume, doubt: str, service: Service | None) -> Trouble:
         doubt,
         Cure(
             text="If it is as it should be, count it as good",
-            command=f"shoal volume backup --trust {volume.id}",
+            command=f"shoal volume backup --trust {quote(volume.id)}",
         ),
         meanwhile=f"{last}; older ones are not removed",
     )
@@ -147,7 +156,7 @@ def _failed(volume: Volume, reason: str, service: Service | None) -> Trouble:
     last = "there is none before it"
     if volume.backup is not None:
         last = f"the one before is of {_when(volume.backup.at, service)}"
-    cure = Cure(text="When that is mended, try again", command=f"shoal volume backup {volume.id}")
+    cure = Cure(text="When that is mended, try again", command=f"shoal volume backup {quote(volume.id)}")
     return _about("backup-failed", [volume.id], "was not backed up", reason, cure, meanwhile=last)
 
 

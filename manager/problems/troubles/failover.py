@@ -140,7 +140,7 @@ def _manual_failover(snapshot: Snapshot, volume: Volume, primary: str, *, may_wr
     first = f"make sure that {primary} is powered off, and " if may_write else ""
     return Cure(
         text=f"Bring {primary} back. Or {first}switch to the replica, which loses later changes",
-        command=f"shoal volume home {quote(volume.id)} {target.called}",
+        command=f"shoal volume home {quote(volume.id)} {quote(target.called)}",
     )
 
 

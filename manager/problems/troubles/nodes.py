@@ -255,7 +255,7 @@ def _with_data(now: Snapshot, nodes: Sequence[Node]) -> Cure | None:
         for node in nodes:
             if volume.home == node.id and volume.has_data:
                 text = f"To go on with {volume_called(volume.id)}, let {node.called} join again, and name it"
-                return Cure(text=text, command=f"shoal volume home {volume.id} {node.called}")
+                return Cure(text=text, command=f"shoal volume home {quote(volume.id)} {quote(node.called)}")
     return None
 
 

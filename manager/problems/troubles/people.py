@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from itertools import chain
+from shlex import quote
 
 from cluster.api.specs import SECOND
 from cluster.api.states import Kind
@@ -44,5 +45,5 @@ def of_people(now: Snapshot, at: int) -> Iterator[Trouble]:
             ids=(now.cluster.id,),
             title=f"The certificate of {certificate.person} expires on {day(certificate.expires_at)}",
             reason=f"From then on, clients of {certificate.person} that show it are refused",
-            cure=Cure(text="Make another one", command=f"shoal user cert {certificate.person}"),
+            cure=Cure(text="Make another one", command=f"shoal user cert {quote(certificate.person)}"),
         )

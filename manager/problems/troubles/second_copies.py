@@ -5,6 +5,7 @@ Pure.
 
 from collections.abc import Iterator
 from datetime import UTC, datetime
+from shlex import quote
 
 from cluster.api.host_folders import volume_called
 from cluster.api.objects import Volume
@@ -61,7 +62,7 @@ def _late(now: Snapshot, volume: Volume, second: SecondCopy, reason: str) -> Tro
     meanwhile = "there is none so far"
     if second.at:
         meanwhile = f"{node_called(now, second.node_id)} has it as it was at {_when(second.at)}"
-    cure = Cure(text="When that is mended, make one now", command=f"shoal volume copy {volume.id}")
+    cure = Cure(text="When that is mended, make one now", command=f"shoal volume copy {quote(volume.id)}")
     return _about(volume, "copy-old", "has no recent second copy", reason, meanwhile=meanwhile, cure=cure)
 
 

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
+from shlex import quote
 
 from msgspec.structs import replace
 
@@ -118,11 +119,21 @@ def of_networks(now: Snapshot) -> Iterator[Trouble]:
             title=f"Network {network.spec.name} has no addresses",
             reason=network.pending_reason,
             meanwhile=f"{listed(names, more='more services')} cannot start" if names else "",
-            cure=Cure(
-                text="Create it again with a free subnet",
-                command=f"shoal network create -d overlay --subnet SUBNET {network.spec.name}",
-            ),
+            cure=_recreate_network(now, network),
         )
+
+
+def _recreate_network(snapshot: Snapshot, network: Network) -> Cure:
+    """Return the next step in replacing a network, which cannot be removed while services use it."""
+    name, recreate = network.spec.name, "create it again with a free --subnet"
+    if network.spec.ingress and snapshot.ports_taken:
+        return Cure(text=f"Unpublish all ports, remove the network, and {recreate}")
+    if users := [service.spec.name for service in snapshot.users_of(Kind.NETWORK, network.id).values()]:
+        return Cure(
+            text=f"Detach its services, remove it, {recreate}, and attach them again",
+            command=f"shoal service update --detach --network-rm {name} {min(users)}",
+        )
+    return Cure(text=f"Remove it, and {recreate}", command=f"shoal network rm {name}")
 
 
 def _networks(now: Snapshot, service: Service) -> list[Network]:
@@ -253,7 +264,7 @@ def _emptied(now: Snapshot, service: Service, task: Task) -> Iterator[Trouble]:
         cure=Cure(
             text=f"If the new volume is the right one, `shoal service update --force {name}` ends this. To "
             f"have the task on {there} again",
-            command=f"shoal service update --constraint-add node.hostname=={there} {name}",
+            command=f"shoal service update --constraint-add node.hostname=={quote(there)} {quote(name)}",
         ),
     )
 

@@ -9,6 +9,7 @@ nearest comes first.
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from math import inf
+from shlex import quote
 
 from cluster.api.ids import Id
 from cluster.api.objects import Node
@@ -234,5 +235,5 @@ def _old_backups(now: Snapshot, at: int) -> Iterator[Trouble]:
             ids=(volume.id,),
             title=f"The last backup of {volume.id} is {days} days old",
             reason="no schedule makes another one",
-            cure=Cure(text="Make one now", command=f"shoal volume backup {volume.id}"),
+            cure=Cure(text="Make one now", command=f"shoal volume backup {quote(volume.id)}"),
         )

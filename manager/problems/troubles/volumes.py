@@ -4,6 +4,7 @@ Pure.
 """
 
 from collections.abc import Iterator
+from shlex import quote
 
 from cluster.api.host_folders import volume_called
 from cluster.api.objects import Node
@@ -58,9 +59,9 @@ def _missing(now: Snapshot) -> Iterator[Trouble]:
         if not volume.missing or not volume.has_data or volume.restore is not None:
             continue
         there = home_name(now, volume)
-        cure = Cure(text="Get the last backup", command=f"shoal volume restore {volume.id}")
+        cure = Cure(text="Get the last backup", command=f"shoal volume restore {quote(volume.id)}")
         if volume.backup is None:
-            command = f"shoal volume rm --force --node {there} {volume.id}"
+            command = f"shoal volume rm --force --node {quote(there)} {quote(volume.id)}"
             cure = Cure(text="To go on with an empty one", command=command)
         yield Trouble(
             problem="missing",
@@ -107,6 +108,6 @@ def _old_copies(now: Snapshot) -> Iterator[Trouble]:
                 reason=f"{where}; no task starts with the old one",
                 cure=Cure(
                     text="Save what is needed of it, and remove it",
-                    command=f"shoal volume rm --node {there} {volume.id}",
+                    command=f"shoal volume rm --node {quote(there)} {quote(volume.id)}",
                 ),
             )

@@ -18,6 +18,7 @@ as only differences are copied.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from shlex import quote
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -249,13 +250,13 @@ def obstacle_on_disk(volume: Volume, home: VolumeFacts, target: VolumeFacts, *, 
     if target.changed:
         return (
             f"its old copy of {volume.id} was changed since the data moved away ({target.changed}): save "
-            f"what is needed of it, and remove it with `shoal volume rm --node NODE {volume.id}`"
+            f"what is needed of it, and remove it with `shoal volume rm --node NODE {quote(volume.id)}`"
         )
     # Its files may be a user's data. The copy of an earlier move is ours.
     if not target.is_empty and not has_own and is_path(volume.id):
         return (
             f"it has other files in {volume.id}: move them away first, or use them from now on with "
-            f"`shoal volume home {volume.id} NODE`"
+            f"`shoal volume home {quote(volume.id)} NODE`"
         )
     if not target.is_empty and not has_own:
         return f"it has another {volume_called(volume.id)} with files, which has to be removed first"
@@ -271,7 +272,7 @@ def obstacle_on_disk(volume: Volume, home: VolumeFacts, target: VolumeFacts, *, 
         return (
             f"it keeps its second copy of {volume_called(volume.id)} until a newer one is complete, and its "
             f"disk has {size(target.free)} left for {size(home.changed_size)} of changed files: make room "
-            f"there, or give up that copy with `shoal volume copy --rm {volume.id}`"
+            f"there, or give up that copy with `shoal volume copy --rm {quote(volume.id)}`"
         )
     return ""
 

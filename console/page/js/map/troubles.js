@@ -101,7 +101,7 @@ function cureOf(cure, { IDs: ids, Reason: reason = "" }, model) {
       },
     ];
   }
-  const [, job, volume] = cure.Command?.match(/^shoal volume (backup|restore) (\S+)$/) ?? [];
+  const [, job, volume] = cure.Command?.match(/^shoal volume (backup|restore) ([^\s']+)$/) ?? [];
   if (job) return [volumeJob(job, volume)];
   if (cure.Command?.startsWith("shoal system df") && nodes.has(ids[0])) {
     return [

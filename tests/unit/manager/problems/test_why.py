@@ -41,6 +41,7 @@ from manager.problems import task_reasons, why
 from manager.scheduler.explain import size
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from testkit.snapshots import applied
+from tests.remedies.admission import of_service
 
 GIB = 1 << 30
 
@@ -200,7 +201,7 @@ def test_nodes_that_would_do_once_they_are_free_come_before_those_that_never_do(
 
 def test_the_nodes_are_asked_once_for_all_tasks_that_are_alike() -> None:
     now = task(task(after(node("n1"), service(**reserve(memory_bytes=5 * GIB))), "t1"), "t2")
-    first, second = why.of_service(now, now.services["s1"]).tasks
+    first, second = of_service(now, now.services["s1"]).tasks
     assert first.nodes[0].hostname == "n1"
     assert second.nodes[0] is first.nodes[0]
 
@@ -216,19 +217,19 @@ EACH_NODE = ServiceMode(global_=GlobalMode())
 def test_a_service_that_fits_no_node_says_what_they_lack_though_it_has_no_task() -> None:
     picky = service(mode=EACH_NODE, placement=Placement(constraints=("node.labels.zone==b",)))
     now = after(node("n1"), node("n2", availability=Availability.DRAIN, zone="b"), picky)
-    found = why.of_service(now, now.services["s1"])
+    found = of_service(now, now.services["s1"])
     assert found.reasons == (why.NOWHERE,)
     assert [one.texts for one in found.nodes] == [
         ("availability: n2 is set to drain",),
         ("constraint: node.labels.zone==b; n1 has none",),
     ]
     now = after(node("n3", zone="b"), now=now)
-    assert why.of_service(now, now.services["s1"]).reasons == ()
+    assert of_service(now, now.services["s1"]).reasons == ()
 
 
 def test_a_service_that_was_scaled_to_nothing_says_so() -> None:
     now = after(node("n1"), service(mode=ServiceMode(replicated=ReplicatedMode(replicas=0))))
-    assert why.of_service(now, now.services["s1"]).reasons == (
+    assert of_service(now, now.services["s1"]).reasons == (
         "scale: 0 tasks are asked for; to have one: service scale web=1",
     )
 
@@ -237,7 +238,7 @@ def test_of_too_many_tasks_each_reason_is_told_first() -> None:
     now = after(node("n1"), service())
     for number in range(why.TASKS_SHOWN + 5):
         now = task(now, f"t{number:04}", err="no room" if number < why.TASKS_SHOWN + 4 else "no such image")
-    found = why.of_service(now, now.services["s1"])
+    found = of_service(now, now.services["s1"])
     assert {one.task.status.err for one in found.tasks} == {"no room", "no such image"}
     assert (len(found.tasks), found.more_tasks) == (why.TASKS_SHOWN, 5)
 
@@ -274,7 +275,7 @@ def test_pools_updates_and_dependencies_are_part_of_a_services_answer() -> None:
         state=UpdateState.PAUSED, message="update paused due to failure or early termination of task t9"
     )
     now = after(Put(object=replace(present, update_status=paused), base=present.version), now=now)
-    answer = why.of_service(now, now.services["s1"])
+    answer = of_service(now, now.services["s1"])
     assert answer.reasons == (
         "update: paused: update paused due to failure or early termination of task t9",
         "start order: waiting for service db, which does not exist",
@@ -294,7 +295,7 @@ def test_a_port_that_another_program_has_on_a_node_is_part_of_its_services_answe
         )
 
     now = after(troubled("n2"), troubled("n1", NodeState.DOWN), node("n3"), service())
-    answer = why.of_service(now, now.services["s1"])
+    answer = of_service(now, now.services["s1"])
     assert answer.reasons == (
         "node n2: port 80/tcp of service web is not served here: nginx (process 4) has it",
     )
@@ -320,7 +321,7 @@ def test_image_errors_exits_and_tasks_that_are_not_ready_are_told_by_their_own_w
         slot=2,
     )
     now = task(now, "t3", TaskState.RUNNING, ready=False, err="readiness: no", node_id="n1", slot=2)
-    answer = why.of_service(now, now.services["s1"])
+    answer = of_service(now, now.services["s1"])
     assert [(one.name, one.reasons) for one in answer.tasks] == [
         ("web.2", ("failed with exit code 3",)),
         ("web.2", ("running on n1, but not ready for traffic: readiness: no",)),
@@ -337,7 +338,7 @@ def test_a_task_that_runs_without_what_it_asked_for_is_told_of() -> None:
         node_id="n1",
         notice="volume data exists",
     )
-    [odd] = why.of_service(now, now.services["s1"]).tasks
+    [odd] = of_service(now, now.services["s1"]).tasks
     assert (odd.name, odd.reasons) == ("web.2", ("running on n1", "volume data exists"))
     assert task_in_brief(now.tasks["t2"], now)["Status"]["Err"] == "volume data exists"
 
@@ -380,7 +381,7 @@ def test_a_task_that_shall_stop_and_one_on_a_lost_node_are_told_apart() -> None:
 def test_a_slot_that_stays_empty_says_why(policy: RestartPolicy, state: TaskState, reason: str) -> None:
     now = after(node("n1"), service(restart_policy=policy))
     now = task(now, "t1", state, desired_state=TaskState.SHUTDOWN, slot=1, node_id="n1")
-    assert [one.reasons[-1] for one in why.of_service(now, now.services["s1"]).tasks] == [reason]
+    assert [one.reasons[-1] for one in of_service(now, now.services["s1"]).tasks] == [reason]
     now = task(now, "t2", TaskState.READY, desired_state=TaskState.READY, slot=1, node_id="n1")
     assert not why.left_ended(now, now.tasks["t1"])
 
@@ -392,7 +393,7 @@ def test_a_job_is_told_by_what_has_completed() -> None:
     )
     goal = {"desired_state": TaskState.COMPLETE, "node_id": "n1"}
     now = task(task(now, "t1", TaskState.COMPLETE, slot=1, **goal), "t2", TaskState.RUNNING, slot=2, **goal)
-    answer = why.of_service(now, now.services["s1"])
+    answer = of_service(now, now.services["s1"])
     assert (answer.completed, answer.desired, answer.running, answer.tasks) == (1, 3, 1, ())
 
 
@@ -400,11 +401,9 @@ def test_a_dependency_that_is_gone_holds_back_only_what_starts_from_now_on() -> 
     extensions = Extensions(depends_on=(Dependency(service="db"),))
     now = task(after(node("n1"), service(extensions=extensions)), "t1", TaskState.RUNNING, node_id="n1")
     said = "waiting for service db, which does not exist"
-    assert why.of_service(now, now.services["s1"]).reasons == (
-        f"start order: what starts from now on is {said}",
-    )
+    assert of_service(now, now.services["s1"]).reasons == (f"start order: what starts from now on is {said}",)
     now = task(now, "t2", TaskState.READY, desired_state=TaskState.READY, node_id="n1")
-    assert why.of_service(now, now.services["s1"]).reasons == (f"start order: {said}",)
+    assert of_service(now, now.services["s1"]).reasons == (f"start order: {said}",)
 
 
 def test_an_engine_that_does_not_answer_is_named_by_all_that_wait_for_it() -> None:
@@ -519,7 +518,7 @@ def test_an_update_that_starts_first_tells_what_only_the_old_task_could_make_roo
     spec = replace(present.spec, task_template=TaskSpec(container_spec=ContainerSpec(image="newer")))
     now = after(Put(object=replace(present, spec=spec, update_status=status), base=present.version), now=now)
     now = task(now, "t2", slot=1, err="no suitable node (host-mode port already in use on 1 node)")
-    (reason,) = why.of_service(now, now.services["s1"]).reasons
+    (reason,) = of_service(now, now.services["s1"]).reasons
     assert reason == (
         "update: updating: update in progress; 1 new task has no room beside the old, which start-first "
         "keeps until the new one serves "
@@ -532,5 +531,5 @@ def test_an_update_that_starts_first_tells_what_only_the_old_task_could_make_roo
     elsewhere = task(
         now, "t0", TaskState.RUNNING, node_id="n1", slot=2
     )  # has the port too: the old one's end would change nothing
-    (reason,) = why.of_service(elsewhere, elsewhere.services["s1"]).reasons
+    (reason,) = of_service(elsewhere, elsewhere.services["s1"]).reasons
     assert reason == "update: updating: update in progress"

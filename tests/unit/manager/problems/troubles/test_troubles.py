@@ -728,11 +728,13 @@ def test_a_network_without_addresses_is_told() -> None:
     world.network("front")
     row = world.now.networks["front"]
     world.do(Put(object=replace(row, pending_reason="no free subnet"), base=row.version))
+    assert troubles(world)[0].cure.command == "shoal network rm front"
     on_network = (NetworkAttachmentConfig(target="front"),)
     world.create(web(networks=on_network), pending_reason="network front has no subnet: no free subnet")
     assert [(one.title, one.meanwhile) for one in troubles(world)] == [
         ("Network front has no addresses", "web cannot start")
     ]
+    assert troubles(world)[0].cure.command == "shoal service update --detach --network-rm front web"
 
 
 # -- nodes ---------------------------------------------------------------------------------------------------

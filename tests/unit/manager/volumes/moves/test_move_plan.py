@@ -24,11 +24,10 @@ from cluster.api.volume_copies import VolumeFacts
 from cluster.api.volumes import DRAIN_VOLUMES, STICKY, FencedCopy
 from manager.controlapi.control import admit
 from manager.controlapi.volumes import forget_tasks, release_copy
-from manager.problems.troubles.status import status
-from manager.problems.why import of_service
 from manager.store.volumes import sticky_among
 from manager.volumes.moves import plan
 from manager.volumes.moves.plan import Command, Copy, GiveUp, Prepare, Progress, Step, Stop, Switch, Wait
+from tests.remedies.admission import of_service, status
 from tests.unit.manager.orchestrator.conftest import World, web
 
 READY = Progress(is_prepared=True)
