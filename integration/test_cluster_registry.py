@@ -185,6 +185,14 @@ def test_an_image_is_built_pushed_and_served_without_dockers_client(
     assert shoal("logout", REGISTRY) == f"Removing login credentials for {REGISTRY}"
 
 
+@pytest.mark.soak
+def test_project_pull_fetches_a_private_image(manager: Daemon, home: Path, tmp_path: Path) -> None:
+    file = tmp_path / "compose.yaml"
+    file.write_text(f"name: shop\nservices:\n  app:\n    image: {PRIVATE}\n")
+    manager.shoal("--config", str(home), "project", "pull", "-f", str(file))
+    assert f"Untagged: {PRIVATE}" in manager.engine("rmi", PRIVATE)
+
+
 def test_a_stack_is_deployed_with_credentials(manager: Daemon, home: Path, tmp_path: Path) -> None:
     file = tmp_path / "stack.yml"
     placement = "{placement: {constraints: [node.hostname==w1]}}"

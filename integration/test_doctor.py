@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from typing import NamedTuple
 import pytest
 
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
+from testkit.commands import run
 from testkit.doctor import assert_doctor_is_clean
 from testkit.engine_choice import skip_without_dockerd
 from testkit.forked_daemon import run_forked
@@ -177,6 +179,54 @@ def test_a_rule_that_eats_our_traffic_is_named(
         worker.host.run(
             *(("nft", "delete", "table", "inet", "strict") if tool == "nft" else (tool, "-D", *rule))
         )
+
+
+def fixes(daemon: Daemon, about: str) -> list[str]:
+    """Return the recommended shell commands of one check, without the remarks that follow them."""
+    findings = json.loads(shoald(daemon, "doctor", "--format", "json").stdout)
+    return [
+        re.split(r", | \(", one["Cure"])[0] for one in findings if one["About"] == about and "Cure" in one
+    ]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("about", "fault"),
+    [
+        ("firewall", "iptables -A INPUT -p udp -j DROP"),
+        ("firewall", "iptables-legacy -A FORWARD -j REJECT"),
+        *(
+            (
+                "firewall",
+                f"nft 'table inet strict {{ chain c {{ type filter hook {hook} priority 5; drop; }}; }}'",
+            )
+            for hook in ("input", "forward")
+        ),
+        ("sysctl", "sysctl -w net.bridge.bridge-nf-call-iptables=1"),
+        ("sysctl", "sysctl -w net.ipv4.ip_forward=0"),
+        ("sysctl", "sysctl -w net.ipv4.conf.shoal_link.rp_filter=1 net.ipv4.conf.all.rp_filter=0"),
+    ],
+)
+def test_the_recommended_shell_commands_fix_the_problem(pair: Cluster, about: str, fault: str) -> None:
+    worker = pair.daemons["w1"]
+    saved = {
+        tool: worker.host.run(f"{tool}-save", "-t", "filter") for tool in ("iptables", "iptables-legacy")
+    }
+    if about == "sysctl":
+        worker.pause()  # the daemon would correct some of these itself
+    try:
+        worker.host.run("sh", "-c", fault)
+        commands = fixes(worker, about)
+        assert commands
+        for command in commands:
+            worker.host.run("sh", "-c", command)
+        assert fixes(worker, about) == []
+    finally:
+        worker.go_on()
+        worker.host.run("nft", "add table inet strict; delete table inet strict")
+        for tool, rules in saved.items():
+            run(worker.host.command(f"{tool}-restore"), stdin=f"{rules}\n".encode())
+        wait_until(lambda: wrong(worker)[0] == 0, what="the worker is healthy again")
 
 
 def test_a_route_that_came_later_and_a_port_that_another_program_has_are_found(pair: Cluster) -> None:

@@ -22,10 +22,13 @@ PACKAGES = (
 )  # fmt: skip
 COMPUTED = "COMPUTED"
 """Stands for an expression in an f-string."""
+SHELL_WORD = "WORD"
+"""Stands for an expression that is quoted for the shell."""
 _QUOTED = re.compile(r"`(shoald? [^`]+)`?")
 _BARE = re.compile(
     r"(?:^|[:(] ?|\s{2}|\n|\b(?:run|type|see|with|then|or) |&& )(shoald? [a-z-].*?)(?=[;)`\n]|[,.:] | says | \(|  | &&| \||\.?$)"
 )
+_IN_SCRIPT = re.compile(r"[`\"](shoald? [^`\"]+)")
 
 
 class Shape(NamedTuple):
@@ -51,6 +54,15 @@ def _starts_with_command(text):
     return word in commands or word.startswith("--")
 
 
+def _text_of(part):
+    match part:
+        case ast.Constant(value=text):
+            return text
+        case ast.FormattedValue(value=ast.Call(func=ast.Name(id="quote") | ast.Attribute(attr="quote"))):
+            return SHELL_WORD
+    return COMPUTED
+
+
 def _strings(node):
     """Yield the line and text of each string below a node, except docstrings."""
     match node:
@@ -59,10 +71,7 @@ def _strings(node):
         case ast.Constant(value=str(text)):
             yield node.lineno, text
         case ast.JoinedStr(values=parts):
-            yield (
-                node.lineno,
-                "".join(part.value if isinstance(part, ast.Constant) else COMPUTED for part in parts),
-            )
+            yield node.lineno, "".join(map(_text_of, parts))
         case _:
             for child in ast.iter_child_nodes(node):
                 yield from _strings(child)
@@ -70,13 +79,18 @@ def _strings(node):
 
 @cache
 def recommended_in_source():
-    """Return the location and text of each command in a string of the product's source."""
+    """Return the location and text of each command in a string of the product's Python and JavaScript."""
     found = []
     for path in sorted(path for package in PACKAGES for path in (ROOT / package).rglob("*.py")):
         source = path.read_text()
         if re.search(r"shoald? ", source):
             for line, text in _strings(ast.parse(source)):
                 found += [(f"{path.relative_to(ROOT)}:{line}", command) for command in commands_in(text)]
+    for path in sorted((ROOT / "console" / "page").rglob("*.js")):
+        for line, text in enumerate(path.read_text().splitlines(), 1):
+            if not text.lstrip().startswith(("/", "*")):
+                commands = _IN_SCRIPT.findall(re.sub(r"\$\{.*?\}", COMPUTED, text))
+                found += [(f"{path.relative_to(ROOT)}:{line}", command) for command in commands]
     return found
 
 

@@ -1,13 +1,19 @@
-"""Every command that Shoal recommends is valid.
+"""Every command that Shoal recommends is valid, and an integration test runs it against real daemons.
 
 `admission.py` also checks the commands of `status` and `why` in the cluster states that produce them.
 """
 
+import ast
+import re
+from functools import cache
+
 import pytest
 
+from cli import main as cli
+from cli.command import descend
 from cli.errors import Usage
 from tests.remedies.admission import assert_admitted
-from tests.remedies.commands import commands_in, parse, recommended_in_source
+from tests.remedies.commands import COMPUTED, ROOT, commands_in, parse, recommended_in_source
 from tests.unit.manager.orchestrator.conftest import World, web
 
 
@@ -20,6 +26,66 @@ def test_every_recommended_command_parses():
         except Usage as error:
             errors.append(f"{location}: {command}: {error.message}")
     assert errors == []
+
+
+def test_paths_and_user_names_are_quoted_for_the_shell():
+    """A volume can be a host path, and a user name can be an email address with an apostrophe."""
+    unquoted = re.compile(rf"shoal (volume|user|team) (?!update)[a-z]+ .*{COMPUTED}|-path {COMPUTED}")
+    assert [found for found in recommended_in_source() if unquoted.search(found[1])] == []
+
+
+def test_tests_use_the_checked_status_and_why():
+    unchecked = re.compile(r"from manager\.problems\S* import .*\b(status|of_service)\b|why\.of_service")
+    paths = (ROOT / "tests" / "unit").rglob("*.py")
+    assert [path.name for path in paths if unchecked.search(path.read_text())] == []
+
+
+def _literals(node):
+    """Yield the strings below a node, except docstrings and expected messages, which only quote commands."""
+    match node:
+        case ast.Expr(value=ast.Constant()):
+            pass
+        case ast.Constant(value=str(text)) if not re.search(r"shoald? ", text):
+            yield text
+        case _:
+            for child in ast.iter_child_nodes(node):
+                yield from _literals(child)
+
+
+@cache
+def _integration_words():
+    """Return the path and the literal words of each top-level definition of the integration tests and rigs."""
+    paths = (*(ROOT / "integration").rglob("*.py"), *(ROOT / "testkit").glob("*.py"))
+    return [
+        (str(path.relative_to(ROOT)), f" {' '.join(_literals(definition))} ")
+        for path in paths
+        for definition in ast.parse(path.read_text()).body
+    ]
+
+
+def _is_run(shape):
+    program, *words = shape.path.split()
+    flags = getattr(descend(cli.Root(), program, words).command, "flags", ()) if program == "shoal" else ()
+    short = {flag.name: f"|-[a-z]*{flag.short}[a-z]*" for flag in flags if flag.short}
+    patterns = [f" (--{flag}{short.get(flag, '')})[ =]" for flag in shape.flags if flag != "help"]
+    name = f" {' '.join(words)} " if words else " "
+    # In test_adopt_move.py, for example, a helper adds the word `adopt`.
+    group = (
+        words[0].replace("-", "_") if words and words[0] in ("project", "adopt", "docker-socket") else None
+    )
+    return any(
+        (name in text or (group and group in path and f" {words[-1]} " in text))
+        and all(re.search(pattern, text) for pattern in patterns)
+        for path, text in _integration_words()
+    )
+
+
+def test_every_recommended_command_appears_in_an_integration_test():
+    """If this fails, run the new command in integration/test_remedies.py or in the test of its feature."""
+    shapes = {parse(command): location for location, command in recommended_in_source()}
+    missing = {str(shape): location for shape, location in shapes.items() if not _is_run(shape)}
+    del missing["shoal plugin disable"]  # forwarded to the engine, and the tests have no plugin to enable
+    assert missing == {}
 
 
 @pytest.mark.parametrize(
