@@ -301,7 +301,9 @@ def _waiting(now: Snapshot, services: Sequence[Service], survey: Survey) -> Iter
             if len(names) > 1:
                 title = f"{listed(names, more='more services')} lack what they asked for"
         cure = _why("See it whole", *names)
-        if tasks:
+        if tasks and any(ways_to_go_on(now, tasks[0])):  # another node would not have the data
+            cure = _why("See the ways to go on", *names)
+        elif tasks:
             cure = labelled(now, first, "a node") or _room(now, tasks[0], *names)
         yield Trouble(
             problem="unmet" if are_lacking else "waiting",

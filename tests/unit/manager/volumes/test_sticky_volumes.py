@@ -474,6 +474,17 @@ def test_a_host_that_left_and_joined_again_goes_on_with_its_data_by_its_name() -
     assert (task.node_id, world.volume().fenced) == ("n9", ()), "it has no old copy"
 
 
+def test_several_services_that_wait_for_a_lost_volume_are_not_told_to_add_a_node() -> None:
+    world = VolumeWorld()
+    lost = started(world).node_id
+    world.create(replace(database(), name="reports"), "s2")
+    world.settle()
+    world.change_node(lost, state=NodeState.DOWN)
+    world.settle()
+    _, waiting = status(world.now, at=0).troubles
+    assert (len(waiting.ids), waiting.cure.text) == (2, "See the ways to go on")
+
+
 def test_whoever_waits_for_a_lost_home_is_told_the_ways_to_go_on() -> None:
     world = VolumeWorld()
     lost = started(world).node_id
