@@ -24,14 +24,34 @@ from pathlib import Path
 _PREFIX = "shoal-it-"
 _MEMBERS = "processes"
 _NAMESPACES = Path("/run/netns")
+_TMPFS = "SHOAL_TEST_TMPFS"
+_TMPFS_MIN_MEMORY = 12 << 30
 
 
 def begin() -> Path:
     """Return the folder of this run. Processes that the run has started get the same one."""
     home = Path(os.environ.get("SHOAL_IT", "") or Path(tempfile.gettempdir()) / f"{_PREFIX}{os.getpid()}")
+    if os.environ.get(_TMPFS) == "1" and not home.exists():
+        _mount_tmpfs(home)
     (home / _MEMBERS / str(os.getpid())).mkdir(parents=True, exist_ok=True)
     os.environ["SHOAL_IT"] = os.environ["TMPDIR"] = tempfile.tempdir = str(home)
     return home
+
+
+def _mount_tmpfs(home: Path) -> None:
+    """Keep the run's files in memory, which saves about a tenth of the CPU time of engines and daemons.
+
+    The directory stays on the disk without root, with little memory, or if tmpfs lacks user attributes.
+    """
+    if os.geteuid() != 0 or os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") < _TMPFS_MIN_MEMORY:
+        return
+    home.mkdir()
+    mount = ("mount", "-t", "tmpfs", "-o", "mode=755", "shoal-tests", str(home))
+    subprocess.run(mount, capture_output=True, check=False)
+    try:
+        os.setxattr(home, "user.shoal", b"")  # supported since Linux 6.6
+    except OSError:
+        subprocess.run(("umount", home), capture_output=True, check=False)
 
 
 def sweep(beside: Path, user: int | None = None) -> None:
@@ -67,6 +87,8 @@ def clear(home: Path) -> None:
         subprocess.run(("umount", "-l", mount), capture_output=True, check=False)
     for namespace in namespaces:
         subprocess.run(("ip", "netns", "del", namespace.name), capture_output=True, check=False)
+    if home.is_mount():
+        subprocess.run(("umount", "-l", home), capture_output=True, check=False)
     shutil.rmtree(home, ignore_errors=True)
 
 
