@@ -54,7 +54,9 @@ def hunt(make: type[SimMember]) -> None:
         simulate(seed, length=LENGTH, make=make)
 
 
-@pytest.mark.parametrize("first", range(0, 50, 10))
+@pytest.mark.parametrize(
+    "first", [0, 10, *(pytest.param(first, marks=pytest.mark.soak) for first in (20, 30, 40))]
+)
 def test_every_promise_holds_through_ten_storms(first: int) -> None:
     for seed in range(first, first + 10):
         try:

@@ -93,6 +93,7 @@ export async function test_arrows_go_from_hit_to_hit() {
 
 export async function test_older_lines_are_read_page_by_page_to_the_first_one() {
   const { log, told, asked, texts, leave } = view();
+  log.element.style.display = "none"; // laying out 10,000 lines takes seconds
   const button = (name) =>
     [...log.element.querySelectorAll("button")].find((one) => one.textContent === name);
   const wrote = (task, number, text = String(number)) => ({

@@ -26,7 +26,7 @@ from node_agent.membership.renew import LOOK_EVERY, Renewal, due_at, renewed_aft
 from node_agent.state.folder import NodeFacts, StateFolder
 
 HOUR = 3600.0
-LIFETIME = 48 * HOUR
+LIFETIME = 6 * HOUR
 CLUSTER, NODE = from_bytes(b"cluster-id-bytes"), from_bytes(b"the-node-id-byte")
 
 
