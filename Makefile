@@ -58,7 +58,7 @@ other-engines:  # that the tests want beside the installed one
 test-integration: setup-test  ## Real engines, sockets and namespaces (needs root); all on another engine: ENGINE=20, 26, 28, 28-containerd, containerd, containerd-1.7
 ifeq ($(ENGINE),)
 	@$(MAKE) --no-print-directory other-engines
-	$(INTEGRATION) --junitxml=build/integration.xml
+	SHOAL_TEST_TMPFS=1 $(INTEGRATION) --junitxml=build/integration.xml
 else
 	@packaging/engines.sh $(ENGINE)
 	$(ON_ENGINE) $(INTEGRATION) --junitxml=build/engine.xml; \

@@ -366,6 +366,7 @@ def test_secrets_are_in_the_container_with_owner_and_mode_and_nowhere_afterwards
         ).stdout
         == "tmpfs\n"
     )
+    assert (folder / "secrets").is_mount(), "the test's own directory may be on a tmpfs, too"
 
     daemon.kill()
     assert (folder / "secrets" / "t1" / "0").read_bytes() == b"swordfish-4711\n"
