@@ -62,6 +62,7 @@ def test_nodes_and_the_swarm_are_shown_and_changed(cli: Cli, cluster: Cluster) -
     cli("swarm", "update", "--task-history-limit", "5")
 
 
+@pytest.mark.soak
 def test_a_service_lives_from_create_to_rm_with_all_that_it_uses(
     cli: Cli, manager: Daemon, cluster: Cluster
 ) -> None:

@@ -225,6 +225,7 @@ def test_services_and_tasks_are_listed_by_what_they_are(client: docker.DockerCli
         web.tasks({"desired-state": "zig"})
 
 
+@pytest.mark.soak
 def test_scaling_updating_forcing_and_removing(client: docker.DockerClient) -> None:
     service = client.services.create(
         IMAGE,

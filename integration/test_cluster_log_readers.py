@@ -85,6 +85,7 @@ class Reader:
         self._reading.join(WITHIN)
 
 
+@pytest.mark.soak
 def test_each_of_several_readers_gets_every_line(cluster: Cluster, manager: Daemon) -> None:
     create(manager, "many", f"seq {LINES}")
     wait_said(manager, "many", ALL[-1])
@@ -154,7 +155,7 @@ def test_where_a_rotation_was_faster_than_the_reader_a_line_says_so(manager: Dae
 
 
 def test_nodes_send_only_what_is_searched_for(manager: Daemon) -> None:
-    create(manager, "many", f"seq {LINES}; echo oops >&2", "--replicas", "2")
+    create(manager, "many", "seq 13000; echo oops >&2", "--replicas", "2")
 
     def found(*flags: str) -> tuple[list[bytes], list[bytes], int]:
         done = shoal("-H", manager.url, "service", "logs", "--raw", *flags, "many")

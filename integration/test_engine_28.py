@@ -93,6 +93,7 @@ def test_commands_and_logs_reach_the_tasks_of_both_nodes(swarm: Cluster) -> None
     assert {f"{task} begins" for task in tasks(swarm)} <= set(said)
 
 
+@pytest.mark.soak
 def test_a_container_that_joins_a_network_is_reached_from_the_other_node(swarm: Cluster) -> None:
     manager, worker = swarm.daemons["m1"], swarm.daemons["w1"]
     worker.docker("run", "--detach", "--name", "late", "--hostname", "late", IMAGE, *SERVES)
@@ -142,6 +143,7 @@ def test_a_task_gets_its_platforms_image_though_that_of_another_is_there(
     assert theirs.images == (), "what services pulled is nobody's"
 
 
+@pytest.mark.soak
 def test_tasks_outlive_a_killed_engine_and_new_ones_start_on_the_next(swarm: Cluster) -> None:
     worker, before = swarm.daemons["w1"], tasks(swarm)
     killed = worker.kill_engine()

@@ -176,6 +176,7 @@ def test_a_task_that_speaks_at_once_reaches_a_virtual_address(swarm: Swarm) -> N
     )
 
 
+@pytest.mark.soak
 def test_a_volume_is_copied_and_moves_with_its_task(swarm: Swarm) -> None:
     manager, flags = swarm.manager, ("--detach", "--no-resolve-image", "--stop-grace-period", "0s")
     mount = ("--mount", "type=volume,source=data,target=/data,volume-label=io.shoal.sticky=true")
@@ -208,6 +209,7 @@ def test_a_volume_is_copied_and_moves_with_its_task(swarm: Swarm) -> None:
     manager.docker("service", "rm", "db")
 
 
+@pytest.mark.soak
 def test_commands_that_hang_leave_nothing_behind(swarm: Swarm) -> None:
     async def try_them() -> None:
         engine = DockerEngine(engine_address(swarm.engines["m1"].address), clock=SystemClock())
@@ -234,6 +236,7 @@ def test_tasks_outlive_podmans_service_and_the_daemon_and_an_update_replaces_the
     wait_until(lambda: not tasks(swarm) & before, what="new tasks on both nodes")
 
 
+@pytest.mark.soak
 def test_of_a_service_that_is_removed_only_its_log_is_left(swarm: Swarm) -> None:
     manager = swarm.manager
     manager.shoal("swarm", "update", "--keep-logs", "1d")
@@ -249,6 +252,7 @@ def test_of_a_service_that_is_removed_only_its_log_is_left(swarm: Swarm) -> None
     assert "bye" in manager.shoal("service", "logs", "says")
 
 
+@pytest.mark.soak
 def test_an_image_that_one_node_has_runs_on_both(swarm: Swarm, archive: Path) -> None:
     manager, image = swarm.manager, "lab.invalid/only"
     manager.import_image(image, archive, "ENV PATH=/bin")
@@ -272,6 +276,7 @@ def test_an_image_that_one_node_has_runs_on_both(swarm: Swarm, archive: Path) ->
     ]
 
 
+@pytest.mark.soak
 def test_a_service_gets_a_new_version_of_its_image(swarm: Swarm, tmp_path: Path) -> None:
     manager, hosts = swarm.manager, [daemon.host for daemon in swarm.cluster.daemons.values()]
     with serve_registry(hosts, tmp_path / "registry") as registry:

@@ -16,7 +16,7 @@ from testkit.commands import CommandFailed
 from testkit.netlab import Engine, why_no_engine
 from testkit.waits import wait_until
 
-pytestmark = [pytest.mark.root, pytest.mark.engine]
+pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak]
 IMAGE = "shoal-lab"
 ITS_HOST = "10.95.0.1"
 QUICK = ("--detach", "--no-resolve-image", "--stop-grace-period", "1s", "--restart-delay", "100ms")

@@ -128,6 +128,7 @@ def test_no_network_meets_an_underlay_in_the_first_subnet_of_the_pool(
     manager.docker("network", "rm", "left", "right")
 
 
+@pytest.mark.soak
 def test_no_network_meets_an_underlay_that_is_larger_than_any_subnet(archive: Path) -> None:
     """One manager in 10.0.0.0/16, with a route to 10.1.0.0/24 behind a neighbour."""
     with (
@@ -424,7 +425,8 @@ def namespaces_of(daemon: Daemon) -> set[int]:
     return found
 
 
-@pytest.mark.parametrize("cycles", [2, pytest.param(50, marks=[pytest.mark.soak, pytest.mark.timeout(900)])])
+@pytest.mark.parametrize("cycles", [2, pytest.param(50, marks=pytest.mark.timeout(900))])
+@pytest.mark.soak
 def test_a_stack_that_comes_and_goes_leaves_a_host_as_it_was(
     pair: Cluster, manager: Daemon, tmp_path: Path, cycles: int
 ) -> None:

@@ -41,7 +41,7 @@ async def reached(
     return Counter([await ask(host.inside, address, port) for _ in range(times)])
 
 
-@pytest.mark.parametrize("bridge_filter", ["0", "1"])
+@pytest.mark.parametrize("bridge_filter", [pytest.param("0", marks=pytest.mark.soak), "1"])
 async def test_a_published_port_answers_on_every_node_and_the_task_sees_the_clients_own_address(
     cluster: Rig, bridge_filter: str
 ) -> None:

@@ -137,6 +137,7 @@ async def test_nodes_that_a_recovered_swarm_numbers_differently_reach_each_other
     assert (await ask(one.host.inside, one.host.address, PUBLISHED))[0] == task.id
 
 
+@pytest.mark.soak
 @by_notice
 async def test_a_bridge_that_somebody_removed_is_back_with_its_tasks_on_it_and_open_connections_go_on(
     cluster: Rig,
@@ -520,6 +521,7 @@ DOCUMENTED = (
 )
 
 
+@pytest.mark.soak
 async def test_tasks_go_on_after_the_hosts_firewall_was_flushed_or_reloaded(
     cluster: Rig, tmp_path: Path
 ) -> None:

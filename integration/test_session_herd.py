@@ -53,6 +53,7 @@ async def wait_silence(workers: CrowdProcess) -> Seen:
         before = seen
 
 
+@pytest.mark.soak
 async def test_a_herd_of_nodes_comes_back_without_a_node_or_a_task_being_lost(tmp_path: Path) -> None:
     leader = LoneLeader(tmp_path)
     async with leader.leading():

@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import Any
 
+import pytest
 from playwright.sync_api import Page, expect
 
 from testkit.cluster_rig import Daemon
@@ -73,6 +74,7 @@ def test_a_service_comes_back_with_all_that_it_had(page: Page, first: Daemon, sa
     said.clear()
 
 
+@pytest.mark.soak
 def test_a_stack_comes_back_with_its_network(
     page: Page, first: Daemon, tmp_path: Path, said: list[str]
 ) -> None:

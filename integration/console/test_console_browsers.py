@@ -48,6 +48,7 @@ def test_a_phone_signs_in_with_a_code_and_is_signed_out_again(show: Show, phone:
     expect(laptop.locator("#touch")).to_have_text("Live from m1")
 
 
+@pytest.mark.soak
 def test_a_phone_can_sign_the_laptop_out(show: Show, phone: Page, said: list[str]) -> None:
     laptop, served = show(shop(now=time.time(), well=True))
     laptop.get_by_role("link", name="Browsers").click()

@@ -49,6 +49,7 @@ def many(browser: Browser) -> Iterator[Page]:
         process.stdout.close()
 
 
+@pytest.mark.soak
 def test_many_tasks_are_few_rows_and_a_square_for_each_batch(many: Page) -> None:
     update, rows = many.get_by_role("region", name="Update"), many.locator(".tasks > table tr")
     expect(update.get_by_role("heading")).to_have_text("It goes to nginx:1.27")

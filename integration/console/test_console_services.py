@@ -93,6 +93,7 @@ def test_an_update_that_fails_is_gone_back_from(page: Page, first: Daemon, made:
     expect(page.locator(".history li").first).to_contain_text("command: sh -c 'exit 7' → sleep 10000")
 
 
+@pytest.mark.soak
 def test_an_update_is_held_and_goes_on_batch_by_batch(page: Page, first: Daemon, made: list[str]) -> None:
     create(first, "steps", "--replicas", "3", "--update-delay", "1h")
     made.append("steps")
@@ -113,6 +114,7 @@ def test_an_update_is_held_and_goes_on_batch_by_batch(page: Page, first: Daemon,
     expect(update.get_by_role("button", name="Pause")).to_be_visible()
 
 
+@pytest.mark.soak
 def test_an_update_that_was_tried_is_promoted(page: Page, first: Daemon, made: list[str]) -> None:
     create(first, "tries", "--replicas", "2", "--update-canary", "1", "--update-monitor", "1s")
     made.append("tries")
@@ -187,6 +189,7 @@ def test_the_retained_log_of_a_removed_service_opens(page: Page, first: Daemon, 
     said[:] = [line for line in said if "404" not in line]  # requests that the removal overtook
 
 
+@pytest.mark.soak
 def test_a_find_goes_back_to_the_first_line(page: Page, first: Daemon, made: list[str]) -> None:
     create(first, "long", does=("sh", "-c", "echo needle; seq 3000; sleep 10000"))
     made.append("long")

@@ -104,6 +104,7 @@ def test_a_file_is_mended_planned_and_deployed(page: Page, first: Daemon, tmp_pa
     expect(page.locator("img")).to_have_count(0)
 
 
+@pytest.mark.soak
 def test_an_application_from_a_private_repository_runs_after_a_form(
     page: Page, swarm: Cluster, first: Daemon, tmp_path: Path
 ) -> None:

@@ -18,6 +18,7 @@ STACK = (
 )
 
 
+@pytest.mark.soak
 def test_a_commit_is_deployed_once_though_its_leader_dies(cluster: Cluster, tmp_path: Path) -> None:
     repository, host = Repository(tmp_path), cluster.client("git")
     repository.push("First", stack__yml=STACK.format(image=IMAGE, step=1))
