@@ -43,7 +43,8 @@ def _is_retained_anonymous_volume(mismatch: Mismatch) -> bool:
 
 
 def _is_name_of_stopped_service(mismatch: Mismatch) -> bool:
-    aliases = json.loads(mismatch.steps[-1].file)["services"]["app"]["networks"]["default"]["aliases"]
+    services = json.loads(mismatch.steps[-1].file)["services"]
+    aliases = (*services["app"]["networks"]["default"]["aliases"], services["cache"]["container_name"])
     is_service_name = mismatch.subject.partition(".")[0] in (*SERVICES, *aliases)
     return mismatch.aspect == "name" and is_service_name and mismatch.shoal
 
