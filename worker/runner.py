@@ -567,6 +567,8 @@ class Runner:
                 lambda: context.clock.sleep(RELEASE_WITHIN),
             )
             if first == 1:
+                # The client releases only once, so it cannot wait for another attempt.
+                await self._wait_for_lease()
                 await self._start()
             elif first == 2:
                 self._record.end(TaskState.FAILED, NO_CLIENT)
@@ -574,6 +576,14 @@ class Runner:
                 hold.error = self.known.status.err or hold.error
             elif self.known.start_asked:
                 hold.error = ""
+
+    async def _wait_for_lease(self) -> None:
+        """Return when the task has a lease, needs none, or will not start."""
+        context = self._context
+        while not (self._unwanted or context.host_stops(self.task) or context.fencing.acquire(self._record)):
+            if context.fencing.error or context.cut_off():
+                return
+            await context.clock.sleep(LEASE_POLL)
 
     def _make_again(self) -> bool:
         """Create a task that never ran again, beginning with its image.

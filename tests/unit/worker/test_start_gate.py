@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from cluster.api.start_on_attach import START_ON_ATTACH
 from cluster.api.states import TaskState
+from tests.unit.worker.test_fencing import Host
 from tests.unit.worker.worker_stage import Stage
 from tests.unit.worker.worker_values import assigned
 from worker.start_gate import NO_CLIENT, RELEASE_WITHIN
@@ -46,3 +47,19 @@ async def test_a_held_task_can_be_stopped(tmp_path: Path) -> None:
         await daemon.complete(held(desired_state=TaskState.SHUTDOWN))
         assert stage.last("run").state is TaskState.SHUTDOWN
         assert not daemon.worker._context.start_gate.is_holding(stage.last("run").container.container_id)
+
+
+async def test_a_release_waits_for_the_lease_of_a_task_that_stops_on_disconnect(tmp_path: Path) -> None:
+    host = Host(tmp_path)
+    async with host.start() as daemon:
+        await daemon.complete(settle=20)
+        host.is_connected = False
+        await daemon.step(held(on_disconnect="stop"), settle=1)
+        container_id = host.engine.container_of("run").id
+        release = asyncio.ensure_future(daemon.worker._context.start_gate.release(container_id))
+        await host.clock.advance(1)
+        assert not host.runs("run")
+        host.is_connected = True
+        await host.clock.advance(3)
+        assert await release == ""
+        assert host.runs("run")
