@@ -91,8 +91,8 @@ class CopyKeeper:
         self._lately: dict[str, int] = {}
         """The time of `LATELY` that the last copy of each volume needed."""
         self._lost: Mapping[Id, failover.Sighting] = {}
-        self._settled: tuple[object, object] = (None, None)
-        """The templates and the slots of services that have all copies which they ask for."""
+        self._settled: tuple[object, ...] = (None, None, None)
+        """The templates, slots and anonymous volumes for which all requested copies exist."""
 
     @property
     def rounds(self) -> Rounds:
@@ -104,12 +104,12 @@ class CopyKeeper:
     async def _begin_jobs(self, now: Snapshot) -> None:
         if now.feature_level < SECOND_COPIES.level:
             return
-        templates, slots = self._settled
-        # A new slot may have a volume of its own.
-        if now.templates is not templates or now.indexes.by_slot is not slots:
+        # A new slot may have a volume of its own, and a node reports anonymous volumes at any time.
+        inputs = now.templates, now.indexes.by_slot, now.indexes.anonymous_volumes
+        if any(new is not old for new, old in zip(inputs, self._settled, strict=True)):
             by_services, is_complete = plan.by_services(now)
             if await self._jobs.try_to_propose(by_services) and is_complete:
-                self._settled = now.templates, now.indexes.by_slot
+                self._settled = inputs
         self._lost = failover.sightings(now, self._lost, self._clock.monotonic())
         for home in tuple(self._lost):
             if await self._fail_over(home):

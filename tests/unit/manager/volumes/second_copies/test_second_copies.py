@@ -24,9 +24,9 @@ from cluster.api.extensions import Extensions
 from cluster.api.feature_needs import asked_for, needed
 from cluster.api.features import SECOND_COPIES
 from cluster.api.ids import Id
-from cluster.api.objects import Volume
+from cluster.api.objects import Stack, Volume
 from cluster.api.second_copies import COPY_EVERY, SecondCopy, copy_settings_in, span
-from cluster.api.specs import SECOND, Mount, ServiceSpec, VolumeOptions
+from cluster.api.specs import SECOND, STACK_LABEL, Mount, ServiceSpec, StackSpec, VolumeOptions
 from cluster.api.states import Kind, NodeState, TaskState
 from cluster.api.volume_copies import LOOK, PREPARE, USE, CopyProgress, VolumeFacts, VolumeOrder
 from manager.controlapi.control import admit
@@ -36,6 +36,7 @@ from manager.store.volumes import decided_at, has_copy
 from manager.volumes.moves import plan as moves
 from manager.volumes.moves.copies import NodeFailed
 from manager.volumes.moves.mover import Mover
+from manager.volumes.plan import observe
 from manager.volumes.second_copies.keeper import LOOK_EVERY, CopyKeeper
 from testkit.memory_proposer import MemoryProposer
 from tests.remedies.admission import status
@@ -339,6 +340,19 @@ async def test_a_label_also_counts_for_tasks_that_come_later() -> None:
         )
         await swarm.clock.advance(LOOK_EVERY)
         assert swarm.second().every == 10 * MINUTE
+
+
+async def test_an_anonymous_volume_that_is_reported_later_is_replicated_with_the_named_one() -> None:
+    async with Swarm(spec=replace(database(), labels={STACK_LABEL: "shop"})).led() as swarm:
+        await swarm.propose(Put(object=Stack(id="shop", spec=StackSpec(is_project=True))))
+        await swarm.ask(CopyVolume, every=5 * MINUTE)
+        await swarm.clock.advance(LOOK_EVERY)
+        (task,) = swarm.store.snapshot.tasks.values()
+        adopted = replace(task.status, anonymous_volumes={"/data/configdb": "generated"})
+        await swarm.propose(TaskChange(id=task.id, status=adopted))
+        await swarm.propose(*observe(swarm.store.snapshot, [task.id]))
+        await swarm.clock.advance(LOOK_EVERY)
+        assert swarm.second("generated").node_id == swarm.second().node_id
 
 
 async def test_other_commands_know_the_copy() -> None:
