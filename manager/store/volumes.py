@@ -127,6 +127,18 @@ def follows(now: Snapshot, service: Service, slot: int) -> bool:
     return bool(followed_by(now, template, service.id, slot))
 
 
+def global_replica_volumes(snapshot: Snapshot, service: Service, node_id: Id) -> tuple[str, ...]:
+    """Return the anonymous volumes that a global service's next task on a node inherits, except for caches.
+
+    They have no home, but like sticky volumes they must not have two writers.
+    """
+    template, slot = snapshot.templates.get((service.id, service.template_version)), (service.id, 0, node_id)
+    if template is None or not (names := anonymous_volumes(snapshot, template, slot).values()):
+        return ()
+    mounts = replica_mounts(snapshot, template, slot)
+    return tuple(mount.source for mount in mounts if mount.source in names and sticky_label(mount) != "false")
+
+
 def is_bound(now: Snapshot, task: Task) -> bool:
     """True if only the home of its volumes can run the task."""
     for name in followed(now, task):
@@ -368,6 +380,8 @@ class VolumeUsers:
         self._by_name: dict[str, list[TemplateKey]] = {}
         self._by_beginning: dict[str, list[TemplateKey]] = {}
         """Volumes with a template in their name, by the part before it."""
+        self._owners: dict[str, list[tuple[TemplateKey, int]]] = {}
+        """Anonymous volumes, with the template and slot that mount each. A service may have thousands."""
         self._lost: set[Id] | None = None
         """The tasks that had ended before the swarm was recovered. None until they were looked for."""
         for key, template in now.templates.items():
@@ -379,8 +393,8 @@ class VolumeUsers:
                 self._by_name.setdefault(path, []).append(key)
             if project_of(now, template):
                 for slot in {task.slot for task in now.tasks_of(key[0]).values()}:
-                    for name in anonymous_volumes(now, template, (key[0], slot, "")).values():
-                        self._by_name.setdefault(name, []).append(key)
+                    for name in {*anonymous_volumes(now, template, (key[0], slot, "")).values()}:
+                        self._owners.setdefault(name, []).append((key, slot))
 
     def of(self, name: str) -> Iterator[Task]:
         """Return the tasks of slots that mount this volume, including those that ended."""
@@ -390,9 +404,13 @@ class VolumeUsers:
         for beginning, some in self._by_beginning.items():
             if name.startswith(beginning):
                 keys.update(some)
-        for service_id, version in sorted(keys):
+        candidates: dict[TemplateKey, list[Task]] = {}
+        for key, slot in self._owners.get(name, ()):
+            candidates.setdefault(key, []).extend(self._now.tasks_of_slot(key[0], slot))
+        candidates |= {key: [*self._now.tasks_of(key[0]).values()] for key in keys}
+        for service_id, version in sorted(candidates):
             template = self._now.templates[(service_id, version)]
-            for task in self._now.tasks_of(service_id).values():
+            for task in candidates[service_id, version]:
                 if task.template_version != version or not task.slot:
                     continue
                 if name in _moving(self._now, template, service_id, task.slot):

@@ -1,11 +1,13 @@
 """A replica of a project keeps its hostname and its anonymous volumes when its container is replaced."""
 
 import hashlib
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from cluster.api.changes import Put, Remove, TaskChange
+from cluster.api.errors import FailedPrecondition
 from cluster.api.extensions import Extensions, Readiness
 from cluster.api.features import LEVEL
 from cluster.api.objects import Stack
@@ -25,14 +27,16 @@ from cluster.api.specs import (
     UpdateConfig,
     VolumeOptions,
 )
-from cluster.api.states import Kind, NodeState, TaskState, UpdateState
+from cluster.api.states import Availability, Kind, NodeState, TaskState, UpdateState
 from cluster.api.volumes import STICKY
 from manager.dispatcher.assign import assigned_task
 from manager.dispatcher.service_endpoints import endpoint_of
+from manager.orchestrator.canaries import with_trial
 from manager.store.frames import Restoration, encode
-from manager.store.replicas import adopt_hostnames
+from manager.store.replicas import adopt_hostnames, replica_mounts
 from manager.store.volumes import VolumeUsers
 from manager.volumes.listing import volumes
+from manager.volumes.plan import observe
 from tests.unit.manager.orchestrator.conftest import runs
 from tests.unit.manager.volumes.volume_world import VolumeWorld
 from tests.unit.worker.worker_values import HOST
@@ -245,6 +249,61 @@ def test_a_global_service_has_a_hostname_and_a_volume_on_each_node():
     assert world.replicas() == expected
     world.crash()
     assert world.replicas() == expected
+
+
+def check_one_writer(world):
+    """Settle with containers that are slow to stop, and check that no volume has two writers meanwhile."""
+    for script in (lambda task: runs(task) if task.is_wanted else None, runs):
+        world.script = script
+        world.settle()
+        running = [task for task in world.now.tasks.values() if task.state is TaskState.RUNNING]
+        mounted = [name for task in running for name in task.status.anonymous_volumes.values()]
+        assert mounted
+        assert len(mounted) == len(set(mounted))
+
+
+@pytest.mark.parametrize("mode", [{}, {"mode": ServiceMode(global_=GlobalMode())}])
+def test_a_start_first_update_gives_no_volume_two_writers(mode):
+    world = Project()
+    world.create(db(**mode))
+    first = world.replicas()
+    world.update(db("postgres:2", update_config=UpdateConfig(order="start-first"), **mode))
+    check_one_writer(world)
+    assert world.replicas() == first
+    assert set(world.images()) == {"postgres:2"}
+
+
+@pytest.mark.parametrize("mode", [{}, {"mode": ServiceMode(global_=GlobalMode())}])
+def test_canaries_are_rejected_if_they_would_share_an_anonymous_volume(mode):
+    world = Project()
+    world.create(db(**mode))
+    world.settle()
+    before = world.now.services["s1"]
+    after = replace(before, spec=db("postgres:2", **mode), extensions=Extensions(update_canary="1"))
+    with pytest.raises(FailedPrecondition, match=r"would write to volume shop_db\.n?1_data"):
+        with_trial(world.now, before, after)
+
+
+def test_a_global_replica_waits_for_its_predecessor_after_a_short_drain():
+    world = Project()
+    world.create(db(mode=ServiceMode(global_=GlobalMode())))
+    first = world.replicas()
+    world.change_node("n1", availability=Availability.DRAIN)
+    world.orchestrate()
+    world.change_node("n1", availability=Availability.ACTIVE)
+    check_one_writer(world)
+    assert sorted(world.replicas()) == first
+
+
+def test_recording_the_volumes_of_many_replicas_takes_linear_work(monkeypatch):
+    world = Project()
+    world.keep = lambda: False
+    world.create(db(replicas=40))
+    world.settle()
+    lookups = Mock(wraps=replica_mounts)
+    monkeypatch.setattr("manager.store.volumes.replica_mounts", lookups)
+    assert len([*observe(world.now, world.now.tasks)]) == 40
+    assert lookups.call_count <= 3 * 40
 
 
 @pytest.mark.parametrize(("is_project", "labels"), [(False, {}), (True, {RUN_OF: "db"})])
