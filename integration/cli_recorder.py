@@ -83,7 +83,9 @@ class FakeManager(http.server.BaseHTTPRequestHandler):
                 self.headers.get("X-Registry-Auth"),
             )
         )
-        if self.command == "POST":
+        if parts[0] == "shoal":  # Docker has none of Shoal's own routes
+            self._send(404, {"message": "page not found"})
+        elif self.command == "POST":
             self.posted.append(body)
             self._send(
                 201 if parts[-1] == "create" else 200,
