@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from cluster.api.changes import Put, Remember
 from cluster.api.commands import MoveVolume, StayVolume
 from cluster.api.errors import Conflict, FailedPrecondition, NotFound
-from cluster.api.features import STICKY_PATHS, VOLUME_HOMES
+from cluster.api.features import REPLICA_IDENTITY, STICKY_PATHS, VOLUME_HOMES
 from cluster.api.host_folders import is_inside, is_path, nested, refusal, volume_called
 from cluster.api.objects import Node, Volume
 from cluster.api.volumes import VolumeMove
@@ -116,6 +116,11 @@ def check_target(now: Snapshot, volume: Volume, target: Node) -> None:
                 f"node {node_called(now, node.id)} runs an older version, which cannot copy {kind}: "
                 "upgrade it"
             )
+    if volume.owner is not None and target.description.feature_level < REPLICA_IDENTITY.level:
+        raise FailedPrecondition(
+            f"cannot copy anonymous volume {volume.id}: node {node_called(now, target.id)} runs an older "
+            "version, which would start the replica with an empty volume. Upgrade it, or choose another node"
+        )
     # A copy of one would not have what tasks write to the other meanwhile.
     known = [other.id for other in now.volumes.values() if other.home]
     for other in nested(volume.id, known):

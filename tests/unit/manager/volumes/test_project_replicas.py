@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.api.changes import Put, Remove, TaskChange
+from cluster.api.commands import MoveVolume
 from cluster.api.errors import FailedPrecondition
 from cluster.api.extensions import Extensions, Readiness
 from cluster.api.features import LEVEL
@@ -293,6 +294,20 @@ def test_a_global_replica_waits_for_its_predecessor_after_a_short_drain():
     world.change_node("n1", availability=Availability.ACTIVE)
     check_one_writer(world)
     assert sorted(world.replicas()) == first
+
+
+def test_an_anonymous_volume_does_not_move_to_a_node_that_would_not_mount_it():
+    world = Project()
+    world.create(db())
+    ((_, home, name),) = world.replicas()
+    old, new = sorted(set(world.now.nodes) - {home})
+    for node in world.now.nodes.values():
+        description = replace(node.description, feature_level=12 if node.id == old else LEVEL)
+        world.do(Put(object=replace(node, description=description), base=node.version))
+    with pytest.raises(FailedPrecondition, match=f"node {old} runs an older version"):
+        world.ask(MoveVolume(request_id="r1", name=name, target=old))
+    world.ask(MoveVolume(request_id="r2", name=name, target=new))
+    assert world.volume(name).move.target == new
 
 
 def test_recording_the_volumes_of_many_replicas_takes_linear_work(monkeypatch):
