@@ -36,6 +36,8 @@ format: setup  ## Format Python, and the modules of the console
 	$(PY) packaging/page_format.py
 
 FAST := $(PY) -m pytest -q tests -m "not soak"
+# Not in build/: the tests of install.sh remove that directory, possibly after the fast tests have ended.
+FAST_REPORT := .pytest_cache/fast.xml
 
 test-fast: setup  ## Unit tests, scripts, properties, short simulations (about a minute)
 	$(FAST) -n $$(($$(nproc) * 2))  # some of them wait
@@ -81,11 +83,11 @@ test: export WITH_NEWEST_PYTHON = 1
 test:  ## Everything
 	@$(MAKE) --no-print-directory --jobs=2 setup-test other-engines  # what cannot be had yet is tried again later
 	@$(MAKE) --no-print-directory --jobs=2 test-beside test-integration
-	@$(PY) -m testkit.skip_report build/fast.xml build/integration.xml
+	@$(PY) -m testkit.skip_report $(FAST_REPORT) build/integration.xml
 
 test-beside:  # in the time that the integration tests wait; each more process reads all tests once more
 	@$(call BESIDE, $(MAKE) --no-print-directory --old-file=setup lint test-newest)
-	@$(call BESIDE, $(FAST) -n 1 --junitxml=build/fast.xml)
+	@$(call BESIDE, $(FAST) -n 1 --junitxml=$(FAST_REPORT))
 
 # Only the last line is shown if all is well.
 BESIDE = said=$$(mktemp); nice -n 19 $(1) > $$said 2>&1; failed=$$?; \
