@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from cluster.aio.clock import SystemClock
+from cluster.api.assignment import LogRange
 from cluster.api.specs import (
     SECOND,
     ContainerSpec,
@@ -330,10 +331,17 @@ async def test_options_of_memory_reach_an_engine_of_any_age(rig: DockerRig) -> N
 
 
 async def test_a_hundred_open_streams_do_not_block_a_call(rig: DockerRig) -> None:
-    container_id, _ = await run(rig, "sleep 60", wait=False)
+    container_id, _ = await run(rig, "echo ready; sleep 600", wait=False)
+    connected = [asyncio.Event() for _ in range(120)]
+
+    async def follow(event: asyncio.Event) -> None:
+        async for _ in rig.engine.logs(container_id, LogRange(follow=True, tail=-1, since=0)):
+            event.set()
+
     async with asyncio.timeout(WITHIN), asyncio.TaskGroup() as group:
-        readers = [group.create_task(read(rig, container_id, follow=True)) for _ in range(120)]
-        await asyncio.sleep(1)
+        readers = [group.create_task(follow(event)) for event in connected]
+        for event in connected:
+            await event.wait()
         async with asyncio.timeout(WITHIN):
             assert (await rig.engine.info()).cpus > 0
         await rig.engine.remove(container_id)
