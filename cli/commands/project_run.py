@@ -165,6 +165,8 @@ def as_run(
         if is_held:
             template["ContainerSpec"]["Labels"][START_ON_ATTACH] = "true"
         extensions = {key: value for key, value in request.extensions.items() if key not in _OF_THE_SERVICE}
+        if flags.on("no-deps"):
+            extensions.pop("depends_on", None)
         return replace(request, name=body["Name"], body=body, extensions=extensions)
 
     return change
@@ -219,7 +221,7 @@ run = Command(
         Flag("env-from-file", LIST, "Files of environment variables", complete="file"),
         Flag("interactive", SWITCH, "Connect standard input", short="i", default="true"),
         Flag("label", LABELS, "Labels of the container", short="l"),
-        Flag("no-deps", SWITCH, "Do not start the services that this one depends on"),
+        Flag("no-deps", SWITCH, "Do not start or wait for the services that this one depends on"),
         Flag("no-tty", SWITCH, "Give the command no terminal", short="T"),
         Flag("quiet", SWITCH, "Print only what the command prints", short="q"),
         Flag("quiet-build", SWITCH, _ACCEPTED, hidden=True),

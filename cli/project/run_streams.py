@@ -15,6 +15,7 @@ from contextlib import suppress
 from functools import partial
 
 from cli import main_process, terminal
+from cli.client import find
 from cli.commands.run import start_code
 from cli.errors import ApiError, CliError
 from cli.main_process import Streams
@@ -40,8 +41,9 @@ def run_attached(
     `is_held`: the job asks its node to wait for this client. `quiet`: do not report what it waits for.
     """
     streams = Streams(("stdin", "stdout", "stderr"), tty, signals=_SIGNALS, sends_input=interactive)
-    begun, last_reason = time.monotonic(), ""
+    report_at, last_reason = time.monotonic() + _REPORT_AFTER, ""
     while True:
+        reason = ""
         for found in session.client.list("/tasks", {"service": [service_id]}):
             task, reason = ProjectTask("", "", found), visible(str(found["Status"].get("Err") or ""))
             if is_held and task.container and task.state == "starting":
@@ -55,10 +57,19 @@ def run_attached(
                 if not task.container or _container_status(session, task.container) == "created":
                     raise CliError(f"the container did not start: {reason}", code=_NOT_RUN)
                 return _follow_started(session, task.container, streams)
-            elif not quiet and reason not in ("", last_reason) and time.monotonic() - begun >= _REPORT_AFTER:
+        if not quiet and time.monotonic() >= report_at:
+            report_at = time.monotonic() + _REPORT_AFTER
+            reason = reason or _service_reason(session, service_id)
+            if reason not in ("", last_reason):
                 last_reason = reason
                 session.warn(f"Waiting: {reason}")
         time.sleep(_POLL_INTERVAL)
+
+
+def _service_reason(session: Session, service_id: str) -> str:
+    """Return what the job as a whole waits for, such as a dependency. It may have no task until then."""
+    explanation = find(session.client, f"/shoal/services/{service_id}/why") or {}
+    return visible("; ".join(explanation.get("Reasons") or ()))
 
 
 def _release(session: Session, container: str) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from typing import Any
 
+from msgspec.structs import replace
+
 from cli.commands.project_run import as_run
 from cli.flags.grammar import Flags
 from cli.project.control import deployed_followers_of
@@ -151,3 +153,9 @@ def test_a_pipe_that_nothing_has_read_is_noticed() -> None:
         pipe.write(b"select")
         assert has_unread_input(reading)
     assert not has_unread_input(reading)
+
+
+def test_a_run_without_dependencies_does_not_wait_for_them() -> None:
+    dependent = replace(request(), extensions={"depends_on": {"db": {"condition": "service_healthy"}}})
+    assert "depends_on" in as_run(Flags({}), [], has_terminal=False)(dependent).extensions
+    assert not as_run(Flags({"no-deps": True}), [], has_terminal=False)(dependent).extensions
