@@ -205,3 +205,25 @@ def test_a_service_reaches_itself_before_it_is_healthy_and_all_names_resolve(nod
     )
     assert project.sh("app", "wget -qO- http://peer-2/hostname") == "peer-2"
     nodes[0].shoal("service", "rm", "peer")
+
+
+@pytest.mark.soak
+def test_removing_one_service_deletes_only_its_anonymous_volumes(nodes, project):
+    restart_daemons(nodes)
+    text = SHOP.replace("[/cache]", "[/cache, cache.dumps:/dumps]") + "volumes: {cache.dumps: {}}"
+    project.up(text)
+    project.sh("cache-1", "touch /dumps/kept")
+
+    def check_after(*words):
+        output = project(*words, "cache")
+        project.up(text)
+        assert project.sh("cache-1", "find /data /cache /dumps -type f") == "/dumps/kept"
+        assert project.sh("db-1", "cat /data/marker") == "db-1"
+        return output
+
+    project.write_markers()
+    assert "Kept volume shop_cache.dumps" in check_after("down", "--volumes", "--yes")
+    project.write_markers()
+    project("kill", "cache")
+    wait_until(lambda: "not started again" in nodes[0].shoal("service", "why", "shop_cache"), what="it exits")
+    check_after("rm", "--force", "--volumes")

@@ -18,7 +18,7 @@ from cli.flags import values
 from cli.flags.grammar import SWITCH, TEXT, UINT, Flag, Flags, ParsedArguments
 from cli.project import control, deploying, identity
 from cli.project.deployed import ENDED, DeployedProject, Part, deployed_project, tasks_of
-from cli.project.ended import ended_among
+from cli.project.ended import ended_among, has_exited
 from cli.project.failures import wait_until_running
 from cli.session import Session
 from cli.stack_file_change import write_change
@@ -321,20 +321,24 @@ def _wait(session: Session, parsed: ParsedArguments) -> None:
 
 
 def _rm(session: Session, parsed: ParsedArguments) -> None:
-    """Remove services that `stop` has stopped. With --stop, they are stopped before."""
+    """Remove services that are stopped or have exited. With --stop, running ones are stopped first."""
     flags = parsed.flags
     confirm_project(session, flags)
     project = deployed(session, flags)
     services = _chosen(project, parsed.args)
     if not flags.on("stop"):
-        services = {name: service for name, service in services.items() if control.is_stopped(service)}
+        latest = tasks_of(session, project, project.parts(parsed.args))
+        services = {
+            name: service
+            for name, service in services.items()
+            if control.is_stopped(service) or has_exited(service, [t for t in latest if t.service == name])
+        }
     if not services:
         session.warn("No stopped containers")
         return
     from cli.project import removal  # noqa: PLC0415 - the other commands do not need it
 
     volumes = removal.anonymous_volumes_of(session, project.name, services) if flags.on("volumes") else []
-    tasks = tasks_of(session, project, project.parts([*services])) if volumes else []
     if not flags.on("force"):
         doomed = dict.fromkeys((*services, *(f"volume {volume.name}" for volume in volumes)))
         session.out.write(f"Going to remove {', '.join(doomed)}\nAre you sure? [yN] ")
@@ -345,12 +349,7 @@ def _rm(session: Session, parsed: ParsedArguments) -> None:
         _stop_services(session, project, services, None)
     if not remove(session, "service", list(services.values())):
         raise CliError("some services could not be removed")
-    if volumes:
-        nodes = {str(task.task["NodeID"]) for task in tasks if task.container}
-        for name in services:
-            removal.wait_without_containers(session, project.name, nodes, service=name)
-        if not removal.remove_volumes(session, volumes):
-            raise CliError("some volumes could not be removed")
+    removal.remove_service_volumes(session, project.name, services, volumes)
 
 
 # -- the table of commands -----------------------------------------------------------------------------------

@@ -27,7 +27,7 @@ from cli.flags.grammar import LIST, SWITCH, TEXT, UINT, Flag, Flags, ParsedArgum
 from cli.flags.timestamps import timestamp
 from cli.project import building, control, deploying, failures, places, removal
 from cli.project.attached import End, Until, stay_attached
-from cli.project.deployed import Part, check_manager, deployed_project, tasks_of
+from cli.project.deployed import DeployedProject, Part, check_manager, deployed_project, tasks_of
 from cli.project.external_networks import provide_networks
 from cli.project.identity import confirm_same_project
 from cli.project.planning import Choices, Plan, lost_variables, plan_project
@@ -341,9 +341,7 @@ def _down(session: Session, parsed: ParsedArguments) -> None:
             "--rmi only removes images that were built: use --rmi local. For others: shoal image prune -a"
         )
     if parsed.args:
-        names = dict.fromkeys(part.service for part in project.parts(parsed.args))
-        if not removal.remove_services(session, project, names, patience=patience):
-            raise CliError("some services could not be removed")
+        _down_services(session, project, parsed)
         return
 
     volumes = []
@@ -364,6 +362,20 @@ def _down(session: Session, parsed: ParsedArguments) -> None:
         session.warn(f"Nothing of {name} runs")
     if False in results:
         raise CliError(f"some parts of {name} could not be removed")
+
+
+def _down_services(session: Session, project: DeployedProject, parsed: ParsedArguments) -> None:
+    """Remove the named services, and with -v their anonymous volumes. Named volumes may be shared."""
+    flags = parsed.flags
+    names = dict.fromkeys(part.service for part in project.parts(parsed.args))
+    volumes = removal.anonymous_volumes_of(session, project.name, names) if flags.on("volumes") else []
+    removal.confirm_loss(session, volumes, is_sure=flags.on("yes"))
+    if not removal.remove_services(session, project, names, patience=flags.number("timeout")):
+        raise CliError("some services could not be removed")
+    removal.remove_service_volumes(session, project.name, names, volumes)
+    if flags.on("volumes"):
+        for kept in sorted(removal.named_volumes_of(project, names) - {volume.name for volume in volumes}):
+            session.say(f"Kept volume {kept}: with a service name, -v deletes only anonymous volumes")
 
 
 # -- the commands --------------------------------------------------------------------------------------------

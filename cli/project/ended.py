@@ -13,6 +13,8 @@ from cli.project.control import is_stopped
 from cli.project.deployed import DeployedProject, Part, ProjectTask, tasks_of
 from cli.session import Session
 
+_EXITED = ("complete", "failed", "rejected")
+
 
 def ended_services(session: Session, project: DeployedProject) -> set[str]:
     """Return the services that have to be started again."""
@@ -45,11 +47,25 @@ def has_ended(service: Json, tasks: Sequence[ProjectTask]) -> bool:
         return False
     # Its replicas return with the start, except for those that had exited before the stop.
     if is_stopped(service):
-        return any(task.state in ("complete", "failed", "rejected") for task in tasks)
+        return any(task.state in _EXITED for task in tasks)
     update = str((service.get("UpdateStatus") or {}).get("State") or "")
     if update.endswith("paused") and not shoal.get("Canaries"):
         return True
-    return any(task.is_over for task in _unfinished(service, tasks))
+    # A task that the cluster stopped, as in a drain, is replaced as soon as its dependencies allow it.
+    return any(task.is_over and task.state in _EXITED for task in _unfinished(service, tasks))
+
+
+def has_exited(service: Json, tasks: Sequence[ProjectTask]) -> bool:
+    """True if all containers have exited and none will be restarted. Pure.
+
+    Jobs do not count, because the services that depend on one cannot start without it.
+    """
+    spec = service["Spec"]
+    if spec["Mode"].keys() & {"ReplicatedJob", "GlobalJob"}:
+        return False
+    condition = (spec["TaskTemplate"].get("RestartPolicy") or {}).get("Condition", "any")
+    final = {"none": ("complete", "failed"), "on-failure": ("complete",)}.get(condition, ())
+    return bool(tasks) and all(task.is_over and task.state in final for task in tasks)
 
 
 def _unfinished(service: Json, tasks: Iterable[ProjectTask]) -> list[ProjectTask]:

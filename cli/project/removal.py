@@ -31,6 +31,8 @@ from stack_specs.names import NAMESPACE
 
 _OF_COMPOSE = "com.docker.compose.project"
 """The label that `docker compose` gives the volumes of a project."""
+_ANONYMOUS = re.compile(r"(?P<service>[^.]+)\.(\d+|[a-z0-9]{25})_")
+"""The start of `anonymous_volume_name`, with a slot number or a node ID."""
 _PATIENCE = 15.0
 _PAUSE = 0.2
 
@@ -79,15 +81,25 @@ def volumes_of(session: Session, project: str, names: Collection[str]) -> list[V
 def anonymous_volumes_of(session: Session, project: str, services: Collection[str]) -> list[VolumeCopy]:
     """Return the anonymous volumes of these services, on all nodes."""
     owners = {f"{project}_{service}" for service in services}
-    known = session.client.list("/shoal/volumes")
-    names = {item["Name"] for item in known if (item.get("Owner") or {}).get("ServiceName") in owners}
-    # The volumes of a global service have no record.
-    prefixes = tuple(f"{owner}." for owner in owners)
-    return [
-        copy
-        for copy in volumes_of(session, project, ())
-        if copy.name in names or copy.name.startswith(prefixes)
-    ]
+    copies = volumes_of(session, project, ())
+    names = anonymous_names([copy.name for copy in copies], session.client.list("/shoal/volumes"), owners)
+    return [copy for copy in copies if copy.name in names]
+
+
+def anonymous_names(names: Iterable[str], records: Sequence[Json], owners: Collection[str]) -> set[str]:
+    """Return those of the volumes that are anonymous ones of these services. Pure.
+
+    Volumes without a home, such as those of a global service, have no owner and are recognized by name.
+    A named volume may look similar: `db.backups` in the file is `shop_db.backups`.
+    """
+    owned = {item["Name"] for item in records if (item.get("Owner") or {}).get("ServiceName") in owners}
+    with_home = {item["Name"] for item in records if item.get("Home")}
+
+    def looks_anonymous(name: str) -> bool:
+        match = _ANONYMOUS.match(name)
+        return match is not None and match["service"] in owners
+
+    return {name for name in names if name in owned or (name not in with_home and looks_anonymous(name))}
 
 
 def confirm_loss(session: Session, volumes: Sequence[VolumeCopy], *, is_sure: bool) -> None:
@@ -128,7 +140,7 @@ def take_down(
     if volumes or images or has_carried:
         nodes = {str(task.task["NodeID"]) for task in tasks if task.container}
         # A volume or image stays in use until the engine has removed the ended container as well.
-        wait_without_containers(session, project.name, nodes)
+        wait_without_containers(session, project.name, nodes | _nodes_with(session, volumes))
         results.append(remove_volumes(session, volumes))
         if has_carried:
             remove_carried_folders(session, project.name, nodes)
@@ -151,6 +163,39 @@ def remove_services(
         else:
             is_complete = False
     return is_complete
+
+
+def remove_service_volumes(
+    session: Session, project: str, services: Iterable[str], volumes: Sequence[VolumeCopy]
+) -> None:
+    """Remove the volumes of removed services, once their containers are gone. Raises CliError."""
+    if not volumes:
+        return
+    nodes = _nodes_with(session, volumes)
+    for service in services:
+        wait_without_containers(session, project, nodes, service=service)
+    if not remove_volumes(session, volumes):
+        raise CliError("some volumes could not be removed")
+
+
+def _nodes_with(session: Session, volumes: Sequence[VolumeCopy]) -> set[str]:
+    """Return the IDs of the nodes that have these volumes.
+
+    The newest tasks do not tell: one that is pending has no node, but its predecessor's container remains.
+    """
+    names = {volume.node for volume in volumes}
+    return {
+        node["ID"]
+        for node in session.client.list("/nodes")
+        if ((node.get("Description") or {}).get("Hostname") or node["ID"]) in names
+    }
+
+
+def named_volumes_of(project: DeployedProject, services: Iterable[str]) -> set[str]:
+    """Return the volumes that the specs of these services mount."""
+    templates = (project.services[name]["Spec"]["TaskTemplate"] for name in services)
+    mounts = (mount for template in templates for mount in _mounts(template) if mount["Type"] == "volume")
+    return {mount["Source"] for mount in mounts if mount.get("Source") and not tag_of_folder(mount["Source"])}
 
 
 def _has_dependencies_and_can_stop(service: Json) -> bool:

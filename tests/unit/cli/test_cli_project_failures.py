@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from cli.project.deployed import ProjectTask
-from cli.project.ended import has_ended
+from cli.project.ended import has_ended, has_exited
 from cli.project.failures import Failure, failure_in, troubles_of
 
 
@@ -90,7 +90,23 @@ def test_what_has_ended_for_good_starts_again() -> None:
 def test_what_goes_on_by_itself_is_left_alone() -> None:
     assert not has_ended(WEB, [task("failed", "running")]), "the managers are about to replace it"
     assert not has_ended(WEB, [task("pending", "running")])
+    assert not has_ended(WEB, [task("shutdown", "shutdown")]), "drained; its successor waits for a dependency"
     assert not has_ended(JOB, [task("complete", "complete")])
     assert not has_ended({**JOB, "Shoal": {"Runs": {}}}, [task("failed", "shutdown")])
     canaries = {"UpdateStatus": {"State": "paused"}, "Shoal": {"Canaries": {"Tried": True}}}
     assert not has_ended({**WEB, **canaries}, [])
+
+
+def test_rm_takes_services_whose_containers_have_all_exited_for_good() -> None:
+    def service(condition: str, mode: str = "Replicated") -> dict[str, Any]:
+        return {"Spec": {"Mode": {mode: {}}, "TaskTemplate": {"RestartPolicy": {"Condition": condition}}}}
+
+    failed, complete = task("failed", "shutdown"), task("complete", "shutdown")
+    assert has_exited(service("none"), [failed, complete])
+    assert has_exited(service("on-failure"), [complete])
+    assert not has_exited(service("on-failure"), [failed])
+    assert not has_exited(service("any"), [failed])
+    assert not has_exited(service("none"), [failed, task("running", "running")])
+    assert not has_exited(service("none"), [task("shutdown", "shutdown")])
+    assert not has_exited(service("none"), [])
+    assert not has_exited(service("none", "ReplicatedJob"), [complete])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, cast
 
-from cli.project.removal import VolumeCopy, remove_volumes
+from cli.project.removal import VolumeCopy, anonymous_names, remove_volumes
 from cli.session import Session
 from cluster.api.states import LEFT
 
@@ -49,3 +49,17 @@ def test_a_volume_goes_before_its_second_copy_which_cannot_go_alone() -> None:
         cast("Session", swarm), [VolumeCopy("cache", node, 1) for node in ("backup", "nas")]
     )
     assert swarm.removed == ["/shoal/nodes/n3/volumes/cache", "/shoal/nodes/n4/volumes/cache"]
+
+
+def test_a_named_volume_is_never_taken_for_an_anonymous_one() -> None:
+    home = {"Node": "w1"}
+    records = [
+        {"Name": "shop_db.1_data", "Home": home, "Owner": {"ServiceName": "shop_db"}},
+        {"Name": "adopted", "Home": home, "Owner": {"ServiceName": "shop_db"}},
+        {"Name": "shop_db2.1_data", "Home": home, "Owner": {"ServiceName": "shop_db2"}},
+        {"Name": "shop_db.backups", "Home": home},
+        {"Name": "shop_db.2024_dumps", "Home": home},
+    ]
+    of_global = f"shop_db.{'n' * 25}_data"
+    names = [*(str(record["Name"]) for record in records), of_global, "shop_db.not_sticky"]
+    assert anonymous_names(names, records, {"shop_db"}) == {"shop_db.1_data", "adopted", of_global}
