@@ -127,6 +127,26 @@ def test_down_forgets_a_volume_that_no_engine_has(
     assert "docker_data" not in [volume["Name"] for volume in manager.get("/shoal/volumes")]
 
 
+def test_down_keeps_the_volumes_of_inactive_profiles(project: Project, manager: Daemon) -> None:
+    def volumes():
+        return {item["Name"] for item in manager.get("/shoal/volumes") if item["Name"].startswith("docker_")}
+
+    text = (
+        "services:\n"
+        f"  db: {QUICK}, volumes: ['data:/data', /anonymous]}}\n"
+        f"  tools: {QUICK}, profiles: [extra], volumes: ['notes:/data', /anonymous]}}\n"
+        "volumes: {data: {}, notes: {}}"
+    )
+    assert project("--profile", "extra", "up", "-d", text=text).endswith("[0]")
+    project("exec", "tools", "sh", "-c", "echo kept > /data/file; echo too > /anonymous/file")
+    assert "Keeping volume docker_notes" in project("down", "-v", "-y")
+    assert {name for name in volumes() if "tools" not in name} == {"docker_notes"}
+    project("--profile", "extra", "up", "-d")
+    assert project("exec", "tools", "cat", "/data/file", "/anonymous/file").split()[:2] == ["kept", "too"]
+    assert project("--profile", "*", "down", "-v", "-y").endswith("[0]")
+    assert not volumes()
+
+
 def _primary_node(manager: Daemon, name: str) -> str:
     (volume,) = [volume for volume in manager.get("/shoal/volumes") if volume["Name"] == name]
     return volume["Home"]["Node"]

@@ -348,6 +348,13 @@ def _down(session: Session, parsed: ParsedArguments) -> None:
     if flags.on("volumes"):
         in_files = set() if files is None else removal.volume_names(files)
         volumes = removal.volumes_of(session, name, in_files)
+        if files is not None and files.disabled:
+            active = removal.used_by_active_services(session, files, volumes)
+            for kept in sorted({volume.name for volume in volumes} - active):
+                session.say(
+                    f"Keeping volume {kept}: no active profile uses it. To delete it, add --profile '*'"
+                )
+            volumes = [volume for volume in volumes if volume.name in active]
         # This comes before anything stops, so that a "no" changes nothing.
         removal.confirm_loss(session, volumes, is_sure=flags.on("yes"))
 

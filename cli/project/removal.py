@@ -61,8 +61,7 @@ def volumes_of(session: Session, project: str, names: Collection[str]) -> list[V
     # An anonymous volume has no label either if it was adopted, moved or restored.
     known = session.client.list("/shoal/volumes")
     names = {*names, *(item["Name"] for item in known if (item.get("Owner") or {}).get("Project") == project)}
-    slots = [re.escape(name).replace(re.escape(SLOT), r"\d+") for name in names if SLOT in name]
-    names |= {item["Name"] for item in known if any(re.fullmatch(slot, item["Name"]) for slot in slots)}
+    names |= _expand_slots(names, [item["Name"] for item in known])
     copies = []
     for node, usage in ask_every_node(session, "/system/df", {"type": "volume"}):
         # The swarm may have a record of a volume that the engine never created, or has lost.
@@ -76,6 +75,20 @@ def volumes_of(session: Session, project: str, names: Collection[str]) -> list[V
                 size = int((volume.get("UsageData") or {}).get("Size") or 0)
                 copies.append(VolumeCopy(str(volume["Name"]), node, size))
     return copies
+
+
+def _expand_slots(names: Iterable[str], candidates: Iterable[str]) -> set[str]:
+    """Return the candidates that match a name with a slot template."""
+    patterns = [re.escape(name).replace(re.escape(SLOT), r"\d+") for name in names if SLOT in name]
+    return {name for name in candidates if any(re.fullmatch(pattern, name) for pattern in patterns)}
+
+
+def used_by_active_services(session: Session, project: Project, volumes: Sequence[VolumeCopy]) -> set[str]:
+    """Return the names of the volumes that belong to services of the active profiles."""
+    present, names = [volume.name for volume in volumes], volume_names(project)
+    owners = {f"{project.model.name}_{service}" for service in project.model.services}
+    anonymous = anonymous_names(present, session.client.list("/shoal/volumes"), owners)
+    return names | _expand_slots(names, present) | anonymous
 
 
 def anonymous_volumes_of(session: Session, project: str, services: Collection[str]) -> list[VolumeCopy]:
