@@ -130,6 +130,7 @@ def _run_mmdebstrap(target: Path, packages: Sequence[str], prepare: str, setup: 
             "apt-config", "dump", "--no-empty", "Acquire::http::Proxy", "Acquire::https::Proxy"
         )
         command = (
+            *("unshare", "--mount"),  # an interrupted build must not leave /proc and /sys mounted
             *("mmdebstrap", "--variant=essential", "--skip=cleanup/run", "--dpkgopt=force-unsafe-io", *hooks),
             *(f"--include={package}" for package in packages),
             *(f"--aptopt={proxy}" for proxy in proxies),
