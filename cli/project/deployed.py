@@ -16,8 +16,8 @@ from cli.render import natural
 from cli.session import Session
 from cli.target import is_running
 from cli.tasks import NameCache
-from cluster.visible import visible
 from cluster.api import replicas
+from cluster.visible import visible
 from stack_specs.names import CONTAINER_NAME, NAMESPACE
 
 ENDED = frozenset(("complete", "shutdown", "failed", "rejected", "remove", "orphaned"))

@@ -62,7 +62,7 @@ def expand_for_task(snapshot: Snapshot, task: Task, text: str) -> str:
 
 
 def _predecessor(snapshot: Snapshot, slot: Slot) -> Task | None:
-    """Return the task that the slot's next task inherits from: the running one, or the last with a container."""
+    """Return the task that the next one inherits from: the running one, or the last with a container."""
     tasks = [task for task in snapshot.tasks_of_slot(*slot) if task.status.container is not None]
     return max(tasks, key=lambda task: (task.state is TaskState.RUNNING, task.created_at), default=None)
 
