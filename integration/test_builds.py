@@ -28,7 +28,7 @@ from testkit.netlab import Host, end, why_no_engine
 from testkit.registry import REGISTRY, log_in, push, serve_registry
 from testkit.waits import wait_until
 
-pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 ENGINES = REPOSITORY / ".engines"
 PUBLIC, PRIVATE = f"{REGISTRY}/library/base:1", f"{REGISTRY}/private/base:1"
 MOUNTS = """FROM localhost/ssh
@@ -46,7 +46,11 @@ class Site:
     directory: Path
 
 
-@pytest.fixture(scope="module", params=["installed", "26", "28", "28-containerd"])
+def _soak(*values, **options):
+    return pytest.param(*values, marks=pytest.mark.soak, **options)
+
+
+@pytest.fixture(scope="module", params=[_soak("installed"), _soak("26"), "28", _soak("28-containerd")])
 def site(request) -> Iterator[Site]:
     skip_without_dockerd()
     if reason := why_no_engine():
@@ -129,7 +133,7 @@ class Client:
         ).split()
 
 
-@pytest.fixture(params=[False, True], ids=["api", "buildx"])
+@pytest.fixture(params=[pytest.param(False, id="api"), _soak(True, id="buildx")])
 def shoal(request, site, tmp_path) -> Client:
     if request.param and not (ENGINES / "buildx").exists():
         pytest.skip("needs packaging/engines.sh buildx")

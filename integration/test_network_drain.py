@@ -14,7 +14,6 @@ pytestmark = [
     pytest.mark.root,
     pytest.mark.engine,
     pytest.mark.skipif(bool(why_no_engine()), reason=why_no_engine()),
-    pytest.mark.soak,
 ]
 
 

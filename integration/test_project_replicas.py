@@ -15,7 +15,7 @@ from testkit.git_server import Repository, served
 from testkit.netlab import why_no_engine
 from testkit.waits import wait_until
 
-pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 PREVIOUS_RELEASE = "8244fef"
 SHOP = """
 name: shop
@@ -157,6 +157,7 @@ def test_data_and_hostnames_survive_everything_but_down_with_volumes(nodes, proj
     assert project.state() == [state[:1] for state in expected]
 
 
+@pytest.mark.soak
 def test_data_survives_a_commit_in_the_repository_of_a_project(cluster, nodes, project, tmp_path):
     if level(nodes[0]) < LEVEL:
         restart_daemons(nodes)
@@ -207,6 +208,7 @@ def test_a_service_reaches_itself_before_it_is_healthy_and_all_names_resolve(nod
     nodes[0].shoal("service", "rm", "peer")
 
 
+@pytest.mark.soak
 @pytest.mark.soak
 def test_removing_one_service_deletes_only_its_anonymous_volumes(nodes, project):
     restart_daemons(nodes)
