@@ -235,7 +235,17 @@ def _towards_running(
     task: AssignedTask, known: TaskRecord, container: ContainerState, facts: Observations
 ) -> Action:
     """Run the post-start commands of a started container, and wait for its first health status."""
-    if task.post_start and not known.has_post_started:
+    needs_post_start = task.post_start and not known.has_post_started
+    # STARTING is first reported before the start. Dependent services wait for the report with the PID.
+    reported = known.status.container
+    if (
+        (needs_post_start or container.health == "starting")
+        and container.pid
+        and reported
+        and not reported.pid
+    ):
+        return Report(state=TaskState.STARTING, message="starting")
+    if needs_post_start:
         return PostStart()
     # As in Docker, a task with a health check is RUNNING only after the first success.
     if container.health == "starting" and not facts.passed_early_probes:

@@ -113,3 +113,11 @@ async def test_a_failing_health_check_never_leaves_a_project_without_its_service
             stage.engine.health(container_id, "healthy")
             await stage.clock.advance(1)
             assert (stage.last("t1").ready, stage.last("t1").err) == (True, "")
+
+
+async def test_the_start_of_a_container_is_reported_before_it_is_healthy(stage):
+    stage.engine.behave = lambda _: Behaviour(has_health=True, answers=1)
+    async with stage.daemon() as daemon:
+        await daemon.complete(replica(healthcheck=CHECK), settle=1.5)
+        assert stage.last("t1").state is TaskState.STARTING
+        assert stage.last("t1").container.pid != 0

@@ -7,7 +7,9 @@ from msgspec.structs import replace
 
 from cluster.api.changes import Put
 from cluster.api.extensions import Dependency, Extensions
+from cluster.api.features import LEVEL
 from cluster.api.objects import JobStatus, Stack
+from cluster.api.reports import ContainerStatus
 from cluster.api.specs import STACK_LABEL, ReplicatedJobMode, RestartPolicy, ServiceMode, StackSpec
 from cluster.api.states import Availability, NodeState, TaskState
 from manager.orchestrator.dependencies import unmet
@@ -54,6 +56,21 @@ def test_started_is_less_than_healthy(world, make_web) -> None:
     world.report(database.id, TaskState.RUNNING)
     world.settle()
     assert len(world.running("s3")) == 1
+
+
+def test_a_dependency_has_not_started_until_its_container_has_a_process(world, make_web) -> None:
+    for node in world.now.nodes.values():
+        description = replace(node.description, feature_level=LEVEL)
+        world.do(Put(object=replace(node, description=description), base=node.version))
+    world.script = _runs
+    world.create(make_web(name="db"), "s2")
+    world.create(make_web(), extensions=after("db"))
+    world.settle()
+    (database,) = world.tasks("s2")
+    for pid, running in ((0, 0), (42, 1)):
+        world.report(database.id, TaskState.STARTING, container=ContainerStatus(container_id="c", pid=pid))
+        world.settle()
+        assert len(world.running("s1")) == running
 
 
 def _runs(task) -> TaskState | None:
