@@ -18,6 +18,7 @@ from testkit.certificates import self_signed
 from testkit.console_rig import MadeUp, made_up_console
 from testkit.forked_cli import shoal
 from testkit.git_server import Repository, served
+from testkit.waits import wait_until
 
 DROP = """([place, files]) => {
     const dropped = new DataTransfer();
@@ -374,8 +375,8 @@ def test_a_stack_whose_first_commit_is_refused_says_so_and_can_be_removed(
         expect(page.locator(".asked:visible")).to_contain_text("It follows its repository no more.")
         page.get_by_label("Its name, to remove it").fill("hats")
         page.get_by_role("button", name="Remove hats").click()
+        wait_until(lambda: "hats" not in made_up.shoal("stack", "ls"), what="the stack is removed")
         expect(row).to_have_count(0)
-    assert "hats" not in made_up.shoal("stack", "ls")
 
 
 def test_an_application_returns_with_the_password_of_its_data(page: Page, made_up: MadeUp) -> None:
