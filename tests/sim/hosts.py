@@ -84,6 +84,8 @@ class Host:
 
         self.id = world.generate_id()
         self.incarnation = 0
+        self.inherited_volumes = ()
+        """The volumes that were on the disk when the host last got a new node ID and hostname."""
         self.role = Role.WORKER
         """The role in the node's certificate."""
         self.join_role = None
@@ -162,6 +164,7 @@ class Host:
         self.is_expired = self.is_removed = False
         self.id, self.join_role, self.role = self.world.generate_id(), role, Role.WORKER
         self.incarnation += 1
+        self.inherited_volumes = self.volumes.list_names()
 
 
 class LeaderContactFile:

@@ -66,6 +66,9 @@ class Volumes:
     def exists(self, name):
         return os.path.exists(self.get_path(name))
 
+    def list_names(self):
+        return [unquote(entry) for entry in sorted(os.listdir(self._root)) if not entry.startswith(".")]
+
     def read(self, name):
         return read_contents(self.get_path(name)).write
 
@@ -88,7 +91,7 @@ class Volumes:
 
     async def list_local(self):
         await self._host.engine.ping()
-        names = [unquote(entry) for entry in sorted(os.listdir(self._root)) if not entry.startswith(".")]
+        names = self.list_names()
         return [LocalVolume(name=name, path=self.get_path(name)) for name in names if not is_host_path(name)]
 
     async def create(self, name):

@@ -25,8 +25,12 @@ def _is_advisory(world, problem):
         # Drained nodes and stale copies can leave no node for a replica. Only a user can change that.
         nodes = world.snapshot.nodes.values()
         active = {node.id for node in nodes if node.spec.availability is Availability.ACTIVE}
-        primary = world.snapshot.volumes[problem.ids[0]].primary_node
-        return active <= {primary} or problem.reason.startswith("no eligible node")
+        volume = world.snapshot.volumes[problem.ids[0]]
+        # Files that a new node brings along may be a user's, and are never overwritten.
+        occupied = {host.id for host in world.hosts if volume.id in host.inherited_volumes}
+        if volume.replica.size:  # its node has passed the preflight check
+            occupied.discard(volume.replica.node_id)
+        return active <= {volume.primary_node, *occupied} or problem.reason.startswith("no eligible node")
     return problem.code in ADVISORY_PROBLEMS
 
 
