@@ -9,6 +9,7 @@ from cluster.api.deployments import Deployment, DeploymentSource, DeploymentStat
 from cluster.api.extensions import Extensions
 from cluster.api.objects import Service
 from cluster.api.specs import ServiceMode, ServiceSpec
+from manager.store.image_versions import omit_image_copy_hint
 from manager.store.revisions import is_revisioned, unpack_content
 from manager.store.secret_versions import get_file_references, with_data_versions
 from manager.store.snapshot import Snapshot
@@ -44,7 +45,7 @@ def mark_commit_rejected(snapshot: Snapshot, failed: Deployment) -> list[Change]
     stack, commit = snapshot.stacks[failed.stack], snapshot.revisions[failed.id].options.commit
     if stack.gitops is None or not commit.id or stack.gitops.rejected.id:
         return []
-    sync = replace(stack.gitops, rejected=stack.gitops.deployed, problem=failed.message)
+    sync = replace(stack.gitops, rejected=stack.gitops.deployed, problem=omit_image_copy_hint(failed.message))
     return [Put(object=replace(stack, gitops=sync), base=stack.version)]
 
 

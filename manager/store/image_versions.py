@@ -4,6 +4,7 @@ With automatic updates enabled, a service may run a newer image than its stack f
 same image reference preserves the newer image, just as it preserves an autoscaled replica count.
 """
 
+import re
 from collections.abc import Iterator
 
 from msgspec.structs import replace
@@ -152,3 +153,8 @@ def omit_unusable_hint(snapshot: Snapshot, task: Task, error: str) -> str:
         if isinstance(service, Service) and parse_update_policy(service.extensions.auto_update) is not None:
             return cause
     return error
+
+
+def omit_image_copy_hint(message: str) -> str:
+    """Return the message of a past failure without the hint, whose service may no longer exist."""
+    return re.sub(rf"{IMAGE_COPY_HINT}shoal service update --image-from nodes \S*\w", "", message)

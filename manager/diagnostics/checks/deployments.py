@@ -11,6 +11,7 @@ from manager.deployments.auto_rollback import ROLLBACK_FAILED
 from manager.deployments.progress import ProgressState, get_service_progress
 from manager.diagnostics.admission import is_admitted
 from manager.diagnostics.checks.problem import Problem, Remediation
+from manager.store.image_versions import omit_image_copy_hint
 from manager.store.snapshot import Snapshot
 
 
@@ -33,7 +34,7 @@ def check_deployments(snapshot: Snapshot, service_problems: Iterable[Problem]) -
                 kind=Kind.STACK,
                 ids=(name,),
                 title=f"{name} failed to deploy revision {deployment.number}",
-                reason=deployment.message,
+                reason=omit_image_copy_hint(deployment.message),
                 remediation=_suggest_remediation(snapshot, deployment, unhealthy[0]),
                 details={"stack": name, "revision": deployment.number, "reason": deployment.code},
             )

@@ -18,6 +18,7 @@ from cluster.api.commands import (
     UpdateConfigObject,
 )
 from cluster.api.errors import Unavailable
+from cluster.api.exit_reasons import IMAGE_COPY_HINT
 from cluster.api.gitops import Commit, GitOpsState
 from cluster.api.notifications import parse_receivers
 from cluster.api.replicas import RUN_OF
@@ -204,6 +205,16 @@ async def test_a_dependent_restart_does_not_cancel_the_rollback(rig):
     await rig.deploy(service("db", "v2"), service("app", "pulling"), rollback_on_failure=True)
     await sleep(700)
     assert (rig.states, rig.restarts("api")) == (["successful", "failed", "successful"], 2)
+
+
+@with_rig
+async def test_a_failed_deployment_recommends_no_update_of_a_removed_service(rig):
+    await rig.deploy(service("app", "crash"))
+    await sleep(60)
+    hint = f"{IMAGE_COPY_HINT}shoal service update --image-from nodes shop_removed"
+    failed = replace(rig.deployment, message=f"No such image: i{hint}. Not rolled back")
+    await rig.proposer.propose([Put(object=failed, base=failed.version)])
+    assert [problem.reason for problem in find_problems(rig)] == ["No such image: i. Not rolled back"]
 
 
 async def set_members(rig, members):
