@@ -162,17 +162,16 @@ def _suggest_manual_failover(
     """Return the remediation for the next step of a manual failover."""
     replica = require_replica(volume)
     target = snapshot.nodes.get(replica.node_id)
-    bring_back = Remediation(
-        code="start_node", text=f"Bring {primary} back online", details={"node": primary}
-    )
+    is_removed = volume.primary_node not in snapshot.nodes
+    recover = f"Bring {primary} back online"
+    if is_removed:
+        recover = f"Rejoin {primary} to the swarm and make it the primary node"
+    bring_back = Remediation(code="start_node", text=recover, details={"node": primary})
     if not replica.at or target is None:
         return bring_back
     if target.status.state is not NodeState.READY:
-        return Remediation(
-            code="start_node",
-            text=f"Bring {primary} or {target.called} back online",
-            details={"node": primary},
-        )
+        names = target.called if is_removed else f"{primary} or {target.called}"
+        return Remediation(code="start_node", text=f"Bring {names} back online", details={"node": primary})
     for member in failover.get_failover_group(snapshot, volume):
         for verb, job in (("restore", member.restore), ("move", member.move)):
             if job is not None:
@@ -188,10 +187,7 @@ def _suggest_manual_failover(
     precaution = "make sure it is powered off and " if may_write else ""
     return Remediation(
         code="fail_over_volume",
-        text=(
-            f"Bring {primary} back online, or {precaution}fail over to the replica (writes since the last "
-            "sync will be lost)"
-        ),
+        text=f"{recover}, or {precaution}fail over to the replica (writes since the last sync will be lost)",
         command=f"shoal volume set-primary {quote(volume.id)} {quote(target.called)}",
         details={"volume": volume.id, "node": target.called, "primary_may_write": may_write},
     )

@@ -9,7 +9,8 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from cluster.api.objects import Service
+from cluster.api.constraints import matches_constraints
+from cluster.api.objects import Service, Task
 from cluster.api.sidecars import parse_main_service
 from cluster.api.specs import Mode, replica_count, service_mode
 from cluster.api.states import Kind, TaskState
@@ -17,7 +18,14 @@ from manager.diagnostics.checks.nodes import suggest_removal
 from manager.diagnostics.checks.problem import Problem, Remediation, format_name_list
 from manager.diagnostics.checks.slot_scan import SLOW_START_THRESHOLD
 from manager.jobs.states import get_active_run
-from manager.orchestrator.dependencies import Blocker, find_blocker, get_failed_pre_start_job
+from manager.orchestrator.dependencies import (
+    Blocker,
+    count_completions,
+    find_blocker,
+    get_failed_pre_start_job,
+    should_release_resources,
+)
+from manager.orchestrator.drift import get_placement_constraints, is_node_schedulable
 from manager.orchestrator.policies import is_updating
 from manager.orchestrator.sidecars import explain_missing_sidecar_tasks, get_sidecar_template
 from manager.store.sidecars import find_main_service
@@ -120,7 +128,23 @@ def _has_pending_work(snapshot: Snapshot, service: Service) -> bool:
     if is_updating(service):
         return True
     desired = [task for task in snapshot.tasks_of(service.id).values() if task.is_desired]
-    return not desired or any(task.desired_state is TaskState.READY for task in desired)
+    if not desired or any(task.desired_state is TaskState.READY for task in desired):
+        return True
+    # While a dependency is unschedulable, vacant slots get no prepared task.
+    return should_release_resources(snapshot, service) and _has_vacant_slot(snapshot, service, desired)
+
+
+def _has_vacant_slot(snapshot: Snapshot, service: Service, desired: Sequence[Task]) -> bool:
+    if service_mode(service.spec) not in (Mode.GLOBAL, Mode.GLOBAL_JOB):
+        job = service.spec.mode.replicated_job
+        total = replica_count(service.spec) if job is None else count_completions(snapshot, service)[1]
+        return len({task.slot for task in desired}) < total
+    constraints = get_placement_constraints(service.spec.task_template.placement)
+    occupied = {task.node_id for task in desired}
+    return any(
+        node.id not in occupied and is_node_schedulable(node) and matches_constraints(constraints, node)
+        for node in snapshot.nodes.values()
+    )
 
 
 def _get_wait_start(service: Service) -> int:

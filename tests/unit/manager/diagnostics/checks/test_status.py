@@ -36,7 +36,7 @@ from cluster.api.specs import (
     VolumeOptions,
 )
 from cluster.api.states import Availability, NodeState, Role, TaskState, UpdateState
-from cluster.api.volume_replicas import VolumeFailover
+from cluster.api.volume_replicas import VolumeFailover, VolumeReplica
 from cluster.api.volumes import RestorePhase, VolumeBackup, VolumeRestore
 from manager.diagnostics.checks.managers import UNREACHABLE_MANAGERS_PREFIX, list_unreachable_managers
 from manager.diagnostics.checks.placement import has_node_local_data
@@ -991,3 +991,29 @@ def test_a_down_manager_is_not_demoted_without_a_quorum_of_the_others() -> None:
     assert only(world).remediation.command == "shoal node demote n1"
     world.change_node("n2", state=NodeState.DOWN)
     assert only(world).remediation.code == "start_node"
+
+
+@pytest.mark.parametrize("is_global", [False, True])
+def test_a_replica_that_waits_for_an_unschedulable_dependency_is_reported(is_global):
+    world = World()
+    world.create(web(name="db", placement=Placement(constraints=("node.id==n1",))), "s2")
+    spec = replace(web(), mode=EVERYWHERE) if is_global else web(replicas=3)
+    world.create(spec, extensions=Extensions(depends_on=(Dependency(service="db"),)))
+    world.settle()
+    world.change_node("n1", availability=Availability.PAUSE)
+    world.report(world.tasks("s2")[0].id, TaskState.FAILED)
+    world.wait(60)
+    assert not only(world).context
+
+    world.report(next(task.id for task in world.tasks("s1") if task.node_id != "n1"), TaskState.FAILED)
+    world.wait(60)
+    assert sum(task.is_desired for task in world.tasks("s1")) == 2
+    assert "web" in only(world).context
+
+
+def test_a_removed_primary_node_has_to_rejoin():
+    world = World()
+    replica = VolumeReplica(every=60 * SECOND)
+    world.do(Put(object=Volume(id="data", primary_node="gone", hostname="old", replica=replica)))
+    (note,) = status(world.now, at=world.at.wall).notes
+    assert_wording("problems", "removed primary node", note.remediation.text)
