@@ -32,12 +32,15 @@ from manager.controlapi.backup_repository import BACKUP_SETUP_COMMAND, get_backu
 from manager.controlapi.shared_volumes import find_shared_volumes
 from manager.controlapi.stateful_volumes import warn_replica_storage
 from manager.store.identity import is_on_down_node
+from manager.store.sidecars import can_host_sidecars
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
 from manager.store.volumes import (
     VolumeUsers,
     find_canary_conflict,
     format_node_name,
+    get_pinned_volumes,
+    get_pinned_volumes_with_sidecars,
     get_slot_pinned_volumes,
     get_sticky_label,
     has_fixed_primary,
@@ -228,6 +231,8 @@ def set_primary_node(snapshot: Snapshot, command: SetVolumePrimary) -> Admission
         # Record the time of the decision, so that newer files on other nodes are ignored.
         return admit_update(volume, replace(volume, primary_set_at=-1), command.request_id)
     check_volume_idle(snapshot, volume)
+    if node is not None and node.id != volume.primary_node:
+        _check_no_main_task_left_behind(snapshot, volume)
     if node is not None and has_replica_on(snapshot, name, node.id):
         changes = fail_over_to_replicas(snapshot, name, node)
         return Admission(
@@ -238,6 +243,31 @@ def set_primary_node(snapshot: Snapshot, command: SetVolumePrimary) -> Admission
     after, task_changes = reassign_primary_node(snapshot, replace(volume, project_path=beside), node)
     warnings = () if node is None else _warn_stale_copy(snapshot, volume, node)
     return admit_update(volume, after, command.request_id, preconditions=task_changes, warnings=warnings)
+
+
+def _check_no_main_task_left_behind(snapshot: Snapshot, volume: Volume) -> None:
+    """Reject taking a volume from the node of a running main task, whose sidecar could never start again."""
+    primary = snapshot.nodes.get(volume.primary_node)
+    if primary is None or primary.status.state is NodeState.DOWN:
+        return
+    for task in snapshot.tasks_on(primary.id).values():
+        if (
+            can_host_sidecars(snapshot, task)
+            and volume.id in get_pinned_volumes_with_sidecars(snapshot, task)
+            and volume.id not in get_pinned_volumes(snapshot, task)
+        ):
+            raise _build_in_use_error(snapshot, volume, task, "the sidecar of task")
+
+
+def _build_in_use_error(snapshot: Snapshot, volume: Volume, task: Task, user: str) -> FailedPrecondition:
+    node_name = format_node_name(snapshot, task.node_id)
+    return FailedPrecondition(
+        f"{describe_volume(volume.id)} is in use by {user} {snapshot.template_of(task).service_name}."
+        f"{task.slot} on {node_name}. Stop the task first",
+        code="volume_in_use",
+        volume=volume.id,
+        node=node_name,
+    )
 
 
 def _warn_stale_copy(snapshot: Snapshot, volume: Volume, node: Node) -> Iterator[str]:
@@ -323,14 +353,7 @@ def reassign_primary_node(
             continue
         task_node = snapshot.nodes.get(task.node_id)
         if task_node is not None and task_node.status.state is not NodeState.DOWN:
-            task_name = f"{snapshot.template_of(task).service_name}.{task.slot}"
-            raise FailedPrecondition(
-                f"{describe_volume(volume.id)} is in use by task {task_name} on "
-                f"{format_node_name(snapshot, task.node_id)}. Stop the task first",
-                code="volume_in_use",
-                volume=volume.id,
-                node=format_node_name(snapshot, task.node_id),
-            )
+            raise _build_in_use_error(snapshot, volume, task, "task")
         task_changes.append(retire_task(snapshot, task))
     volume = _update_replica_for_primary(snapshot, volume, node)
     stale_copies = volume.stale_copies

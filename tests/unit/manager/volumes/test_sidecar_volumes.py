@@ -2,11 +2,13 @@
 
 import pytest
 
-from cluster.api.commands import MoveVolume
+from cluster.api.commands import MoveVolume, SetVolumePrimary
+from cluster.api.errors import FailedPrecondition
 from cluster.api.extensions import Extensions
 from cluster.api.states import TaskState
 from manager.store.volume_stops import plan_stop_tasks
 from manager.volumes.moves.plan import plan_switch
+from testkit.assertions import raises_code
 from tests.unit.manager.orchestrator.conftest import web
 from tests.unit.manager.volumes.volume_world import VolumeWorld, database
 
@@ -41,6 +43,26 @@ def test_main_task_follows_a_volume_that_only_its_sidecar_mounts(sidecars):
     world.do(*plan_stop_tasks(world.now, [world.volume()]))
     world.settle()
     world.do(*plan_switch(world.now, [world.volume()], at=1))
+    world.scale(1, "s2")
+    world.wait(10)
+    assert [task.node_id for task in (*world.running(), *world.running("s2"))] == [target, target]
+
+
+def test_volume_of_a_stopped_sidecar_gets_another_primary_only_after_its_main_task_stops():
+    world = VolumeWorld()
+    world.create(web())
+    world.create(database(), "s2", extensions=Extensions(companion_of="web"))
+    world.settle()
+    world.scale(0, "s2")
+    world.wait(10)
+    target = "n1" if world.home() != "n1" else "n2"
+    command = SetVolumePrimary(request_id="p", name="data", node_id=target)
+    with raises_code(FailedPrecondition, "volume_in_use"):
+        world.ask(command)
+    world.scale(0)
+    world.wait(10)
+    world.ask(command)
+    world.scale(1)
     world.scale(1, "s2")
     world.wait(10)
     assert [task.node_id for task in (*world.running(), *world.running("s2"))] == [target, target]
