@@ -5,7 +5,8 @@ they would be frozen at the same time. Neither job waits for an unavailable repl
 remaining data most needs a copy.
 
 Jobs of one kind take turns. A job of the other kind waits only for `FREEZE_WINDOW`, so that a backup that
-takes hours does not let the other replicas' syncs fall behind.
+takes hours does not let the other replicas' syncs fall behind. A retry takes a new snapshot, so it waits
+for the other kind again, and opens a new window.
 """
 
 from collections.abc import Iterable
@@ -14,8 +15,9 @@ from functools import cached_property
 from cluster.aio.clock import Clock
 from manager.store.disruption import find_budgets, get_main_service
 from manager.store.snapshot import Snapshot
+from manager.store.store import Store
 from manager.store.volumes import VolumeUsers
-from manager.volumes.jobs import VolumeJobRunner
+from manager.volumes.jobs import STEP_RETRY_DELAY, VolumeJobRunner
 
 FREEZE_WINDOW = 30.0
 """Seconds after its start within which a job is expected to have taken its snapshot."""
@@ -30,6 +32,12 @@ class RecentFreezes:
 
     def record(self, jobs: VolumeJobRunner, name: str) -> None:
         self._deadlines[jobs, name] = self._clock.monotonic() + FREEZE_WINDOW
+
+    async def wait_turn(self, jobs: VolumeJobRunner, name: str, store: Store) -> None:
+        """Wait until a running job may take another snapshot, and restart its window."""
+        while not FreezeLimit(store.snapshot).allows(name, self.list_volumes()):
+            await self._clock.sleep(STEP_RETRY_DELAY)
+        self.record(jobs, name)
 
     def list_volumes(self) -> list[str]:
         """Return the volumes whose tasks may be frozen, or are about to be."""

@@ -236,6 +236,7 @@ class BackupController:
         )
 
     async def _attempt_backup(self, name: str, run: BackupRun) -> None:
+        await self._recent_freezes.wait_turn(self._jobs, name, self._store)
         snapshot = self._store.snapshot
         volume = _get_volume_if_running(snapshot, name, run)
         if volume is None:

@@ -9,11 +9,12 @@ from cluster.aio.clock import ManualClock
 from cluster.aio.supervise import background
 from cluster.api.changes import Put
 from cluster.api.commands import BackUpVolume, ReplicateVolume
+from cluster.api.errors import Unavailable
 from cluster.api.extensions import Extensions
 from cluster.api.specs import SECOND
 from manager.controlapi.control import admit
 from manager.store.store import Store
-from manager.volumes.backups.controller import POLL_INTERVAL, BackupController
+from manager.volumes.backups.controller import BACKUP_RETRY_DELAY, POLL_INTERVAL, BackupController
 from manager.volumes.freezes import FREEZE_WINDOW, RecentFreezes
 from manager.volumes.replication.controller import ReplicationController
 from testkit.memory_proposer import MemoryProposer
@@ -22,14 +23,17 @@ from tests.unit.manager.volumes.volume_world import database
 
 
 class SlowNodes:
-    """Records the volumes whose jobs have started, and never finishes one."""
+    """Records the volumes whose jobs have started, and never completes one."""
 
     def __init__(self):
         self.started = []
+        self.failures = {}
 
     async def inspect(self, node_id, request, on_progress=None):
         self.started.append(request.name)
-        await asyncio.Event().wait()
+        self.failures[request.name] = asyncio.Event()
+        await self.failures[request.name].wait()
+        raise Unavailable("connection lost")
 
     execute_with_progress = inspect
 
@@ -66,3 +70,23 @@ async def test_job_waits_for_the_snapshot_of_another_replica_but_not_for_its_tra
         assert nodes.started == [commands[0].name]
         await clock.advance(FREEZE_WINDOW)
         assert nodes.started == [command.name for command in commands]
+
+
+async def test_retried_backup_waits_for_the_snapshot_of_a_sync_that_started_meanwhile():
+    clock, store, nodes = ManualClock(), Store(), SlowNodes()
+    proposer, shared = MemoryProposer(store, clock), {"term": 1, "recent_freezes": RecentFreezes(clock)}
+    await copy_cluster(store, proposer)
+    async with background(
+        BackupController(store, proposer, nodes, clock, generate_id=str, **shared).run,
+        ReplicationController(store, proposer, nodes, clock, **shared).run,
+    ):
+        await proposer.propose(admit(store.snapshot, BackUpVolume(request_id="b", name="data.2")).changes)
+        await clock.advance(FREEZE_WINDOW + POLL_INTERVAL)
+        sync = ReplicateVolume(request_id="r", name="data.3", every=60 * SECOND)
+        await proposer.propose(admit(store.snapshot, sync).changes)
+        await clock.advance(POLL_INTERVAL)
+        nodes.failures["data.2"].set()
+        await clock.advance(2 * BACKUP_RETRY_DELAY)
+        assert nodes.started == ["data.2", "data.3"]
+        await clock.advance(FREEZE_WINDOW)
+        assert nodes.started == ["data.2", "data.3", "data.2"]
