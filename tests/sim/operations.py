@@ -14,7 +14,7 @@ from cluster.api.log_retention import KEEP_LOGS
 from cluster.api.specs import SECOND, NetworkSpec, SecretSpec, StackSpec
 from cluster.api.states import Availability, Kind, NodeState, Role
 from cluster.api.sticky_paths import is_host_path
-from cluster.api.teams import PutTeam, Team, TeamRole
+from cluster.api.teams import PutMember, PutTeam, Team, TeamRole
 from manager.controlapi.backups import find_colocated_volumes
 from manager.diagnostics.checks.status import build_cluster_status
 from tests.remedies.admission import translate
@@ -185,8 +185,8 @@ async def remove_stack(world):
 
 @step(api.ChangeTeams, weight=0.5)
 async def create_team(world):
-    team = Team(name="shop", stacks=(STACK,), members={TEAM_MEMBER: TeamRole.DEPLOY})
-    await _send(world, api.ChangeTeams, change=PutTeam(team=team, is_new=True))
+    await _send(world, api.ChangeTeams, change=PutTeam(team=Team(name="shop", stacks=(STACK,)), is_new=True))
+    await _send(world, api.ChangeTeams, change=PutMember(team="shop", user=TEAM_MEMBER, role=TeamRole.DEPLOY))
 
 
 # -- secrets, configs and networks ---------------------------------------------------------------------------

@@ -70,7 +70,8 @@ def test_every_generated_command_is_accepted_and_every_rare_event_occurs():
         "Raft snapshots installed",
     }
     expected |= {"automatic rollbacks", "dependent restarts", "remedies checked", "remedies followed"}
-    events = {line.split(maxsplit=1)[1] for line in run("--seeds=300").splitlines()}
+    output = run("--replay=tests/sim/scripts/rare-commands.txt", "--seeds=2") + run("--seeds=300")
+    events = {line.split(maxsplit=1)[1] for line in output.splitlines()}
     assert expected - events == set()
 
 
