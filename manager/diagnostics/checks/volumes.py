@@ -124,7 +124,8 @@ def _check_stale_copies(snapshot: Snapshot) -> Iterator[Problem]:
     """Yield problems for stale copies of volumes on nodes other than the primary.
 
     Skips copies that are scheduled for automatic deletion, and down nodes, where the user cannot act. Also
-    skips the copies of a missing volume, which may be all that is left of it.
+    skips the copies of a missing volume, which may be all that is left of it, and a copy on the replica's
+    node, which cannot be removed. The first sync either replaces that copy or selects another node.
     """
     for volume in sorted(snapshot.volumes.values(), key=lambda volume: volume.id):
         # These copies are deleted automatically when they expire.
@@ -151,6 +152,7 @@ def _check_stale_copies(snapshot: Snapshot) -> Iterator[Problem]:
                 or node.id in expiring_node_ids
                 or is_node_down(node)
                 or not has_stale_copy(snapshot, volume, node)
+                or has_replica_on(snapshot, volume.id, node.id)
             ):
                 continue
             node_name = node.called

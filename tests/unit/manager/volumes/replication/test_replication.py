@@ -25,7 +25,7 @@ from cluster.api.extensions import Extensions
 from cluster.api.feature_gates import feature_for_changes, feature_for_command
 from cluster.api.features import VOLUME_REPLICATION
 from cluster.api.ids import Id
-from cluster.api.objects import Stack, Volume
+from cluster.api.objects import Stack, StaleCopy, Volume
 from cluster.api.specs import SECOND, STACK_LABEL, Mount, ServiceSpec, StackSpec, VolumeOptions
 from cluster.api.states import Availability, Kind, NodeState, TaskState
 from cluster.api.volume_replicas import (
@@ -648,3 +648,27 @@ async def test_disabling_replication_deletes_nothing_on_a_node_that_was_not_chec
         await swarm.ask(DisableVolumeReplication)
         expired = moves.find_expired_copies(swarm.store.snapshot, swarm.clock.wall())
         assert [node for _, node in expired] == ([node_id] if is_checked else [])
+
+
+async def test_status_does_not_recommend_removing_a_stale_copy_from_the_replica_node():
+    """`volume rm --node` is rejected there. The stale copy of a host path is reused for the replica."""
+    path = "/srv/data"
+    spec = database()
+    container = replace(
+        spec.task_template.container_spec, mounts=(Mount(type="bind", source=path, target="/d"),)
+    )
+    spec = replace(spec, task_template=replace(spec.task_template, container_spec=container))
+    async with Swarm(extensions=Extensions(sticky_paths=(path,)), spec=spec).led() as swarm:
+        volume = swarm.volume(path)
+        node_id = min({"n1", "n2", "n3"} - {volume.primary_node})
+        stale_copies = (StaleCopy(node_id=node_id, hostname=node_id),)
+        await swarm.propose(Put(object=replace(volume, stale_copies=stale_copies), base=volume.version))
+        assert swarm.problems() == ["volume_stale_copy"]
+
+        swarm.takes = 10
+        await swarm.ask(ReplicateVolume, path, every=MINUTE)
+        assert (swarm.second(path).node_id, swarm.second(path).at) == (node_id, 0)
+        assert swarm.problems() == []
+
+        await swarm.ask(DisableVolumeReplication, path)
+        assert swarm.problems() == ["volume_stale_copy"]
