@@ -38,7 +38,13 @@ def set_yaml_key(text: str, path: KeyPath, value: Value, *, before: Value = None
     `before` is the current value in the file. For a list, only the differing items are added and removed.
     """
     # Parse again, because `document` nodes have line numbers but no columns.
-    root = yaml.compose(text, Loader=yaml.CSafeLoader)
+    try:
+        root, *others = [*yaml.compose_all(text, Loader=yaml.CSafeLoader)] or [None]
+    except yaml.YAMLError as error:  # `document.parse` reads only the first document, and is more lenient
+        raise CannotEdit("the file contains YAML that cannot be edited") from error
+    if others:
+        # A Compose project is stored as one document per file, and a later file could override the edit.
+        raise CannotEdit("the stack was deployed from several files or YAML documents")
     if not isinstance(root, yaml.MappingNode):
         raise CannotEdit("the file is not a YAML mapping")
     # Apply back to front so that the remaining offsets stay valid.

@@ -123,3 +123,9 @@ def test_what_is_written_elsewhere_is_not_changed() -> None:
     with pytest.raises(CannotEdit):
         set_yaml_key(text, (*WEB, "environment", "LOG"), "debug", before="info")
     assert set_yaml_key(text, (*WEB, "image"), "a") == f"{text}    image: a\n"
+
+
+@pytest.mark.parametrize("rest", ["---\nservices: {web: {image: b}}\n", "---\n[", "x-a: &a 1\nx-b: &a 2\n"])
+def test_several_documents_and_redefined_anchors_are_rejected_without_a_yaml_error(rest):
+    with pytest.raises(CannotEdit):
+        set_yaml_key(FILE + rest, (*WEB, "image"), "a")
