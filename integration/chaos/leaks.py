@@ -54,6 +54,10 @@ def find_leaks(
     states = {task["ID"]: task["Status"]["State"] for task in tasks}
     containers = get(machine.daemon.engine_socket, "/containers/json?all=1")
     for container in containers:
+        if container["State"] == "running":
+            # If a container exits while the disk is full, dockerd lists it as running until it is removed.
+            details = get(machine.daemon.engine_socket, f"/containers/{container['Id']}/json")
+            container["State"] = details["State"]["Status"]
         name, state = container["Names"][0], states.get(container["Labels"].get(TASK_LABEL), "gone")
         if state == "gone" or (state == "running") != (container["State"] == "running"):
             yield f"container {name} is {container['State']}, but its task is {state}"
