@@ -13,7 +13,7 @@ from manager.diagnostics.checks.problem import Problem, Remediation
 from manager.diagnostics.explain_service import find_global_service_rejections
 from manager.jobs.cron import next_run_time
 from manager.jobs.messages import format_run_failure, format_schedule_time, get_schedule_error
-from manager.jobs.states import get_active_run
+from manager.jobs.states import get_active_run, would_run_overlap
 from manager.store.snapshot import Snapshot
 
 STUCK_RUN_THRESHOLD = 3600 * SECOND
@@ -116,7 +116,7 @@ def _check_last_run(snapshot: Snapshot, service: Service, recent: Sequence[JobRu
     run_now = Remediation(
         code="run_job", text="Run the job now", command=f"shoal service run {name}", details={"service": name}
     )
-    fix = run_now if get_active_run(service) is None else None
+    fix = None if would_run_overlap(snapshot, service) else run_now
     yield _make_problem(service, "run-missed", f"{name} missed a run", reason, fix, context=context)
 
 

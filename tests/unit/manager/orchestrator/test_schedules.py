@@ -13,6 +13,7 @@ from cluster.api.schedules import JobRun, JobRuns, RunState, Schedule
 from cluster.api.specs import SECOND, GlobalJobMode, ReplicatedJobMode, RestartPolicy, ServiceMode
 from cluster.api.states import Availability, NodeState, TaskState
 from manager.jobs.states import sync_schedule
+from manager.orchestrator.dependencies import count_completions
 from manager.orchestrator.schedules import collect_exit_codes
 from tests.unit.manager.assertions import assert_wording
 
@@ -316,3 +317,18 @@ def test_of_the_kept_runs_the_tasks_are_kept(make_world, world, job) -> None:
     world.wait(60 * 10, step=5)
     assert [run.iteration for run in recent(world)] == [10, 9, 8, 7, 6, 5, 4]
     assert [task.job_iteration for task in world.tasks()] == [4, 5, 6, 7, 8, 9, 10]
+
+
+def test_a_retry_belongs_to_its_run_although_the_clock_went_back(world, make_web):
+    world.script = stays
+    schedule(world, make_web(mode=ONCE, restart_policy=RestartPolicy(condition="on-failure", delay=0)))
+    world.wait(31)
+    world.time -= 20
+    world.report(world.tasks()[0].id, TaskState.FAILED)
+    world.wait(5)
+    assert told(world) == ["12:01 running"]
+
+    world.script = completes
+    world.wait(5)
+    assert told(world) == ["12:01 complete"]
+    assert count_completions(world.now, service_of(world)) == (1, 1)
