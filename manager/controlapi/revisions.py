@@ -122,13 +122,12 @@ def record_revisions(before: Snapshot, after: Snapshot, command: DeployStack, au
 
     changes: list[Change] = [] if previous is None else [*_supersede(previous, number)]
     changes += [Put(object=item) for entry in added for item in entry]
-    if options.rollback_to:
-        # A concurrent update to a service that needed no change would escape the rollback.
-        changes += [
-            Expect(kind=Kind.SERVICE, id=service.id, base=service.version)
-            for service in list_stack_services(before, stack)
-            if after.services.get(service.id) == service
-        ]
+    # The revision also records the services that needed no change, so a concurrent update must not escape it.
+    changes += [
+        Expect(kind=Kind.SERVICE, id=service.id, base=service.version)
+        for service in list_stack_services(before, stack)
+        if after.services.get(service.id) == service
+    ]
     # Removing a revision also removes its deployment.
     return changes + [Remove(kind=Kind.REVISION, id=key) for key in _find_expired(after, [*history, *added])]
 

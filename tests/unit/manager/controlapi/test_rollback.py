@@ -8,6 +8,7 @@ from cluster.api.changes import ChangeSet, Put, Scale
 from cluster.api.commands import (
     CreateNetwork,
     CreateSecret,
+    DeployStack,
     RemoveNetwork,
     RemoveSecret,
     RemoveService,
@@ -39,7 +40,7 @@ from manager.controlapi.control import admit
 from manager.orchestrator.secret_versions.plan import plan_version_rollout
 from manager.store.apply import apply_change_set
 from testkit.assertions import mentions, raises_code
-from tests.unit.manager.controlapi.stack_rig import LABELS, StackRig, spec
+from tests.unit.manager.controlapi.stack_rig import LABELS, OPTIONS, StackRig, spec
 
 KEY = CreateSecret(id="shop_key", spec=SecretSpec(name="shop_key", labels=LABELS, data=b"one"))
 NETWORK = CreateNetwork(id="net1", spec=NetworkSpec(name="shop_default", driver="overlay", labels=LABELS))
@@ -332,10 +333,13 @@ def test_rollback_is_subject_to_the_current_quota():
         rig.roll_back(user="ann")
 
 
-def test_rollback_conflicts_with_a_concurrent_update_of_a_service_that_it_would_not_change(rig):
+@pytest.mark.parametrize("is_rollback", [True, False])
+def test_revision_conflicts_with_a_concurrent_update_of_a_service_that_it_would_not_change(rig, is_rollback):
     rig.deploy(spec("web"), spec("db"))
     rig.deploy(spec("web", "app:2"), spec("db"))
-    planned = admit(rig.now, RollbackStack(request_id="late", name="shop"))
+    parts = (rig.put(spec("web")), rig.put(spec("db")))
+    deploy = DeployStack(request_id="late", spec=rig.now.stacks["shop"].spec, parts=parts, deployment=OPTIONS)
+    planned = admit(rig.now, RollbackStack(request_id="late", name="shop") if is_rollback else deploy)
     rig.run(rig.put(spec("db", "app:3")))
     _, result = apply_change_set(rig.now, rig.now.version + 1, ChangeSet(at=0, changes=planned.changes))
     assert mentions(str(result), rig.service("db").id)
