@@ -1,10 +1,13 @@
 """Fencing guarantees of a lost node: whether it stops the tasks that use a volume, and how soon. Pure."""
 
+from collections.abc import Iterator
+
+from cluster.api.changes import Expect
 from cluster.api.features import FENCING
 from cluster.api.fencing import ON_DISCONNECT_STOP, NodeOutage, fence_timeout
-from cluster.api.objects import Node, Task
+from cluster.api.objects import Node, Task, Volume
 from cluster.api.specs import SECOND
-from cluster.api.states import TaskState
+from cluster.api.states import Kind, TaskState
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import get_movable_volumes
 
@@ -37,11 +40,28 @@ def build_outage_record(snapshot: Snapshot, node: Node, *, at: int) -> NodeOutag
     """Return the outage to store when marking a node down, or None if it has no replicated volumes."""
     if snapshot.feature_level < FENCING.level:
         return None
-    if not any(
-        volume.primary_node == node.id and volume.replica is not None for volume in snapshot.volumes.values()
-    ):
+    if not any(_iter_replicated_volumes(snapshot, node)):
         return None
     return compute_node_outage(snapshot, node, at=at)
+
+
+def list_outage_preconditions(snapshot: Snapshot, node: Node) -> list[Expect]:
+    """Return preconditions on the tasks that an outage record describes.
+
+    The node's last report may be committed first, and may have removed a lease or ended a task.
+    """
+    replicated = {volume.id for volume in _iter_replicated_volumes(snapshot, node)}
+    return [
+        Expect(kind=Kind.TASK, id=task.id, base=task.version)
+        for _, task in sorted(snapshot.tasks_on(node.id).items())
+        if not task.state.is_terminal and replicated.intersection(get_movable_volumes(snapshot, task))
+    ]
+
+
+def _iter_replicated_volumes(snapshot: Snapshot, node: Node) -> Iterator[Volume]:
+    return (
+        one for one in snapshot.volumes.values() if one.primary_node == node.id and one.replica is not None
+    )
 
 
 def _get_fence_timeout(snapshot: Snapshot, node: Node, task: Task) -> int:

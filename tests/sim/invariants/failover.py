@@ -39,9 +39,10 @@ class FailoverChecker:
                 raise Violation("timely-failover", f"{volume.id} did not fail over from {node.called}")
 
     def _get_due_time(self, volume, node):
-        snapshot = self._world.snapshot
+        """As documented, the stored evidence is that from when the node was marked down."""
         tasks = [
             task
+            for snapshot in (self._world.store_checker.outage_snapshots[node.id], self._world.snapshot)
             for task in snapshot.tasks_on(node.id).values()
             if snapshot.template_of(task).spec.container.mounts
         ]

@@ -15,6 +15,10 @@ class StoreChecker:
         self.assigned_at = {}
         """The index at which each task was assigned to its node."""
         self.stateful_tasks = set()
+        self.outage_snapshots = {}
+        """For each node, the snapshot in which its latest outage was recorded."""
+        self.became_sidecar = {}
+        """For each sidecar, the snapshot before it was bound to its main service."""
         self._seen = set()
         self._runs = {}
 
@@ -29,7 +33,12 @@ class StoreChecker:
         for old, new in tasks:
             if new is not None:
                 self._check_task(entry.after, old or new, new)
-        for _, service in services:
+        for old, new in entry.get_changed(Kind.NODE):
+            if old and new and new.status.outage and not old.status.outage:
+                self.outage_snapshots[new.id] = entry.after
+        for old, service in services:
+            if service and service.extensions.companion_of != (old.extensions.companion_of if old else ""):
+                self.became_sidecar[service.id] = entry.before
             if service is not None and service.runs is not None:
                 self._check_runs(service)
         if tasks or services:

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from cluster.api.changes import Put, Remove, TaskChange
 from cluster.api.commands import CancelVolumeMove, MoveVolume, ReplicateVolume, SetVolumePrimary
+from cluster.api.errors import StaleSnapshot
 from cluster.api.extensions import Extensions
 from cluster.api.features import FENCING
 from cluster.api.hooks import HookRun
@@ -15,7 +16,7 @@ from cluster.api.maintenance import Maintenance, NodeReboot, Reboot, RebootPhase
 from cluster.api.objects import JobStatus
 from cluster.api.specs import SECOND
 from cluster.api.states import Availability, Kind, TaskState
-from manager.dispatcher.nodes import plan_node_updates
+from manager.dispatcher.nodes import plan_absence, plan_node_updates
 from manager.maintenance.rolling import store_operation
 from manager.volumes.moves.transfer import NodeOperationError
 from manager.volumes.replication.controller import POLL_INTERVAL
@@ -105,6 +106,22 @@ async def test_no_leader_fails_over_without_the_confirmation_of_the_node(then: s
         GOLDEN.check("unconfirmed fence", problem.reason)
         GOLDEN.check("unconfirmed fence: remediation", problem.remediation.text)
         await cluster.follow_remedies()
+
+
+@pytest.mark.parametrize("is_shutdown", [False, True])
+async def test_outage_is_not_recorded_with_a_lease_that_a_concurrent_report_removed(is_shutdown) -> None:
+    cluster = Cluster()
+    async with cluster.replicated():
+        before = cluster.store.snapshot
+        planned = (
+            plan_absence(before, "n1", seconds=0.001)
+            if is_shutdown
+            else plan_node_updates(before, {}, ["n1"])
+        )
+        assert planned[0].object.status.outage.fence_timeouts
+        await cluster.confirm_fence(0)
+        with pytest.raises(StaleSnapshot):
+            await cluster.propose(*planned)
 
 
 async def test_a_new_leader_continues_the_delay_but_waits_for_the_whole_fence_timeout() -> None:
