@@ -124,7 +124,8 @@ def _is_stopped_voluntarily(before: Snapshot, after: Snapshot, task: Task) -> bo
         if changed is None or changed.status != before.tasks[task_id].status:
             return False
         if changed.desired_state is TaskState.SHUTDOWN:
-            return True
+            # A task from when the service was a sidecar stops under the budget of its main task.
+            return task_id == task.id
     return any(not (volume.move and volume.move.force) for volume in _list_held_volumes(after, task))
 
 

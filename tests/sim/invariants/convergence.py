@@ -167,6 +167,8 @@ def find_obstacle(world, service, seen=()):
         return "no active node has its data"
     if any(_is_apart_from_shared_volume(snapshot, task, tasks) for task in tasks):
         return "its replicas share a volume, but their main tasks are on different nodes"
+    if any(_was_apart_from_the_start(world, task) for task in tasks):
+        return "it became a sidecar although its data and its main task were on different nodes"
     if job := snapshot.get_by_name(Kind.SERVICE, pre_start_job_name(service.spec.name)):
         tasks += snapshot.tasks_of(job.id).values()
     templates += [build_task_template(item.spec, item.extensions) for item in sidecars]
@@ -192,6 +194,19 @@ def _is_apart_from_shared_volume(snapshot, task, siblings):
     return main is not None and any(
         other.node_id not in ("", main.node_id) and names.intersection(get_pinned_volumes(snapshot, other))
         for other in siblings
+    )
+
+
+def _was_apart_from_the_start(world, task):
+    """As documented, a main task that already runs, or has its own volume, is not moved to a sidecar's data."""
+    snapshot, main = world.snapshot, world.snapshot.tasks.get(task.main_task_id)
+    if main is None:
+        return False
+    before = world.store_checker.became_sidecar[task.service_id]
+    return (main.id in before.tasks or get_pinned_volumes(snapshot, main)) and any(
+        main.node_id != before.volumes[name].primary_node == snapshot.volumes[name].primary_node != ""
+        for name in get_pinned_volumes(snapshot, task)
+        if name in before.volumes and name in snapshot.volumes
     )
 
 

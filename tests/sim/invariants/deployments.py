@@ -148,7 +148,13 @@ class DeploymentChecker:
                     "atomic-deployment",
                     f"deployment {key} succeeded without restarting {self._required_restarts}",
                 )
-            if new.state is DeploymentState.FAILED and self._should_roll_back(before, old):
+            # As documented, a member's rollback needs the permissions for the earlier revision.
+            is_forbidden = new.code == "rollback_failed" and before.revisions[key].team_member
+            if (
+                new.state is DeploymentState.FAILED
+                and self._should_roll_back(before, old)
+                and not is_forbidden
+            ):
                 expected.append(old.number)
         is_withheld = (
             self._has_rotation
