@@ -10,7 +10,9 @@
     etcd          the etcd example, and its client
     world, user   the state of a run, and its access to the CLI and API
     healing       checks convergence and `status`
-    leaks         checks containers, addresses, mounts, processes, memory and file descriptors
+    leaks         checks containers, addresses, mounts and processes
+    checkpoints   measures the daemons at rest, with the help of measured_daemon
+    growth        checks those measurements (pure)
     history       the record of a run
 
 docs/design/testing.md lists the invariants.

@@ -11,19 +11,20 @@ from pathlib import Path
 from random import SystemRandom
 
 from integration.chaos import workloads
+from integration.chaos.growth import UNITS, find_growth
 from integration.chaos.healing import NotConverged
 from integration.chaos.history import History, Invariant
-from integration.chaos.leaks import find_growth
 from integration.chaos.ledger import count_exercised
 from integration.chaos.machines import MachineCluster
 from integration.chaos.operations import OPERATIONS
 from integration.chaos.plan import draw_features
 from integration.chaos.run import Run
 from integration.chaos.world import World
-from testkit.cluster_rig import REPOSITORY
+from testkit.cluster_rig import REPOSITORY, SHOALD
 from testkit.engine_choice import is_containerd
 from testkit.netlab import engine_skip_reason
 
+_MEASURED_SHOALD = ("-P", "-m", "integration.chaos.measured_daemon")
 _UNITS = {"s": 1, "m": 60, "h": 3600}
 
 
@@ -72,12 +73,10 @@ def print_summary(run: Run, world: World) -> None:
 
 
 def check_growth(run: Run, history: History) -> None:
-    for name, samples in run.usage.items():
-        history.record(f"{name} MiB: {' '.join(f'{sample.memory:.1f}' for sample in samples)}", show=True)
-        history.record(f"{name} files: {' '.join(str(sample.files) for sample in samples)}", show=True)
-        history.record(f"{name} tasks: {' '.join(str(sample.tasks) for sample in samples)}", show=True)
-        history.record(f"{name} roles: {' '.join('wm'[sample.is_manager] for sample in samples)}", show=True)
-        for growth in find_growth(samples):
+    for name, checkpoints in run.usage.items():
+        for unit, values in zip(UNITS, zip(*checkpoints, strict=True), strict=True):
+            history.record(f"{name}, {unit}: {' '.join(f'{value:g}' for value in values)}", show=True)
+        for growth in find_growth(checkpoints):
             history.report(Invariant.NO_GROWTH, f"{name}: {growth}")
 
 
@@ -97,14 +96,14 @@ def main() -> int:
         show=True,
     )
     directory = Path(tempfile.mkdtemp(prefix="chaos-"))
-    cluster = MachineCluster(directory)
+    cluster = MachineCluster(directory, program=_MEASURED_SHOALD if arguments.no_restarts else SHOALD)
     with cluster:
         archive = workloads.build_image(directory)
         cluster.bring_up(managers=3, workers=arguments.workers, archive=archive, image=workloads.IMAGE)
         world = World(cluster, history)
         run, is_complete = Run(world, arguments.seed, features), False
         try:
-            run.run(arguments.duration, warm_up=arguments.no_restarts)
+            run.run(arguments.duration, measure=arguments.no_restarts)
             is_complete = True
         except NotConverged:
             history.record("the run cannot continue", show=True)

@@ -1,4 +1,4 @@
-"""Finds leaked containers, addresses, mounts and processes, and growth of the daemons' memory and files."""
+"""Finds leaked containers, addresses, mounts and processes."""
 
 import json
 import os
@@ -8,13 +8,11 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import ip_address, ip_network
 from pathlib import Path
-from statistics import median
-from typing import Any, NamedTuple
+from typing import Any
 
 from integration.chaos import workloads
 from integration.chaos.machines import Machine, read_command_name
 from testkit.api_client import get
-from testkit.cluster_rig import Daemon
 from worker.interfaces import TASK_LABEL
 
 _CONTAINER_ID = re.compile(r"\b[0-9a-f]{64}\b")
@@ -28,12 +26,6 @@ _UNSTARTED_CONTAINER = "runc:[2:INIT]"
 """The process of a container that was created, but has not executed its command."""
 _PROBE_SECONDS = 10
 """How long runc may take to start a readiness probe. On a busy machine, one is nearly always starting."""
-MAX_MEMORY_GROWTH = 0.05
-MAX_FILE_GROWTH = 8
-TASK_MEMORY = 13 * 128 / 1024
-"""MiB that libnftables allocates for each running task's namespace: 13 hash tables of 128 KiB."""
-MANAGER_MEMORY = 4
-"""MiB that an idle daemon allocates when it is promoted, and frees when it is demoted."""
 
 
 def find_duplicate_addresses(tasks: Sequence[Mapping[str, Any]]) -> Iterator[str]:
@@ -122,43 +114,3 @@ def _find_leaked_addresses(
     for address in set(_ADDRESS.findall(rules)) - owned:
         if ip_address(address) in subnet:
             yield f"address {address} is in the nftables rules"
-
-
-class Usage(NamedTuple):
-    memory: float
-    """Anonymous resident memory, in MiB."""
-    files: int
-    tasks: int = 0
-    is_manager: bool = False
-
-    @property
-    def base_memory(self) -> float:
-        return self.memory - TASK_MEMORY * self.tasks - MANAGER_MEMORY * self.is_manager
-
-
-def measure_usage(daemon: Daemon) -> Usage:
-    pid = daemon.pid
-    match = re.search(r"RssAnon:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
-    assert match is not None
-    return Usage(
-        int(match[1]) / 1024,
-        len(os.listdir(f"/proc/{pid}/fd")),
-        len(get(daemon.engine_socket, "/containers/json")),
-        daemon.get("/info")["Swarm"]["ControlAvailable"],
-    )
-
-
-def find_growth(samples: Sequence[Usage]) -> Iterator[str]:
-    """Compare the last third of a daemon's samples with the middle third. The first third is the warm-up."""
-    third = len(samples) // 3
-    if third < 2:
-        yield f"{len(samples)} rounds are too few to rule out growth; use a longer duration"
-        return
-    before, after = samples[-2 * third : -third], samples[-third:]
-    memory = [median(sample.base_memory for sample in part) for part in (before, after)]
-    if memory[1] > memory[0] * (1 + MAX_MEMORY_GROWTH):
-        yield f"memory grew from {memory[0]:.1f} to {memory[1]:.1f} MiB, excluding tasks and role"
-    # The number of open files follows the node's tasks and role, so compare the ranges.
-    files = max(sample.files for sample in before), min(sample.files for sample in after)
-    if files[1] > files[0] + MAX_FILE_GROWTH:
-        yield f"open files grew from at most {files[0]} to at least {files[1]}"

@@ -8,11 +8,12 @@ host's processes, discards its namespaces and empties the runtime directory. Onl
 import os
 import shutil
 import signal
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from testkit import leftovers
-from testkit.cluster_rig import Cluster, Daemon
+from testkit.cluster_rig import SHOALD, Cluster, Daemon
 from testkit.commands import run
 from testkit.netlab import Host, Lab
 from testkit.waits import wait_until
@@ -126,8 +127,8 @@ def read_command_name(pid: int) -> str:
 class MachineCluster(Cluster):
     """A cluster whose daemons each run on a `Machine`."""
 
-    def __init__(self, directory: Path) -> None:
-        super().__init__("chaos", directory, network="10.93.0")
+    def __init__(self, directory: Path, *, program: Sequence[str] = SHOALD) -> None:
+        super().__init__("chaos", directory, network="10.93.0", program=program)
         self.machines: dict[str, Machine] = {}
         self.host_path = directory / "srv"
         """A directory that has different contents on each machine."""

@@ -14,13 +14,12 @@ from math import inf
 from pathlib import Path
 from random import Random
 
-from integration.chaos import etcd, leaks, workloads
+from integration.chaos import checkpoints, etcd, growth, leaks, workloads
 from integration.chaos.healing import Healing, wait_for_none
 from integration.chaos.history import Invariant, format_time
 from integration.chaos.ledger import check_budget, check_ledgers
 from integration.chaos.operations import OPERATIONS, Operations
 from integration.chaos.plan import Features, Round, RoundKind, Target, draw_rounds
-from integration.chaos.warm_up import fill_event_buffers
 from integration.chaos.world import HEARTBEAT, World
 from testkit.api_client import send_request
 from testkit.histories import NamedObjectModel
@@ -39,12 +38,15 @@ class Run:
         self._world, self._history, self._user = world, world.history, world.user
         self._seed, self._features = seed, features
         self._has_etcd = "change-etcd" in features.operations
-        self.usage: dict[str, list[leaks.Usage]] = defaultdict(list)
-        """Each daemon's usage after each round."""
+        self.usage: dict[str, list[growth.Usage]] = defaultdict(list)
+        """Each daemon's usage at each checkpoint."""
         self.healing_times: list[float] = []
 
-    def run(self, seconds: float, *, warm_up: bool = False) -> None:
-        """Start rounds for this many seconds, then remove the services."""
+    def run(self, seconds: float, *, measure: bool = False) -> None:
+        """Start rounds for this many seconds, then remove the services.
+
+        With `measure`, take checkpoints between rounds. Their time does not count.
+        """
         self._world.set_up()
         with self._world.traffic, self._world.observing(), ExitStack() as stack:
             if self._has_etcd:
@@ -52,19 +54,31 @@ class Run:
                 self._user.require(*self._world.etcd.prepare_deployment(0))
                 stack.enter_context(self._world.etcd.writing())
             Healing(self._world).run()
-            if warm_up:
-                fill_event_buffers(self._world)
+            if measure:
+                checkpoints.warm_up(self._world)
+                self._take_checkpoint()
             self._enable_failover()
-            deadline = time.monotonic() + seconds
+            elapsed, measured = 0.0, 0
             for number, planned in enumerate(draw_rounds(self._seed, self._features), 1):
-                if time.monotonic() > deadline:
-                    break
+                start = time.monotonic()
                 self._history.record(f"round {number}: {planned.kind}, {planned.seconds:.0f} s", show=True)
                 known = len(self._history.violations)
                 self._run_round(planned)
                 if len(self._history.violations) > known:
                     self.save_state(f"round-{number}")
+                elapsed += time.monotonic() - start
+                if measure and elapsed >= seconds * (measured + 1) / growth.INTERVALS:
+                    self._take_checkpoint()
+                    measured += 1
+                if elapsed >= seconds:
+                    break
             self._finish()
+
+    def _take_checkpoint(self) -> None:
+        for name, usage in checkpoints.measure_at_rest(self._world).items():
+            self.usage[name].append(usage)
+            values = ", ".join(f"{value:g} {unit}" for value, unit in zip(usage, growth.UNITS, strict=True))
+            self._history.record(f"checkpoint of {name}: {values}", show=True)
 
     def _enable_failover(self) -> None:
         """Turn replication and fencing on. Operations rarely enable both, and often disable one."""
@@ -100,14 +114,8 @@ class Run:
         self._check_etcd()
         self._check_leaks()
         self.check_history()
-        for daemon in daemons:
-            self.usage[daemon.name].append(leaks.measure_usage(daemon))
         self._history.record(
-            f"healed in {self.healing_times[-1]:.0f} s; load average {os.getloadavg()[0]:.1f}; "
-            + ", ".join(
-                f"{name} {one[-1].memory:.0f} MiB {one[-1].files} files" for name, one in self.usage.items()
-            ),
-            show=True,
+            f"healed in {self.healing_times[-1]:.0f} s; load average {os.getloadavg()[0]:.1f}", show=True
         )
 
     def _disturb(self, planned: Round) -> None:

@@ -4,8 +4,8 @@ from itertools import islice
 
 import pytest
 
+from integration.chaos.growth import Usage, find_growth
 from integration.chaos.history import Invariant
-from integration.chaos.leaks import Usage, find_growth
 from integration.chaos.ledger import Event, Rewind, check_budget, check_ledgers, count_exercised
 from integration.chaos.operations import OPERATIONS
 from integration.chaos.plan import Fault, draw_features, draw_rounds
@@ -88,12 +88,12 @@ def test_a_stack_must_have_the_services_of_one_deployment(numbers, is_partial):
 
 
 def test_steady_growth_is_reported_but_a_warm_up_is_not():
-    assert not list(find_growth([Usage(60 + 5 * min(n, 4), 40 + n % 3) for n in range(15)]))
-    assert len(list(find_growth([Usage(60 + n, 40 + 10 * n) for n in range(15)]))) == 2
+    assert not list(find_growth([Usage(60, 20, 400_000, 50), *[Usage(70, 25, 500_000, 60)] * 6]))
+    assert len(list(find_growth([Usage(60 + 2 * n, 20 + n, 2000 * n, n) for n in range(7)]))) == 4
 
 
 def test_a_run_that_is_too_short_does_not_pass_the_growth_check():
-    assert list(find_growth([Usage(60, 40)] * 5))
+    assert list(find_growth([Usage(60, 20, 400_000, 50)] * 6))
 
 
 def test_a_seed_determines_its_rounds_and_the_seeds_cover_every_feature():
