@@ -91,7 +91,9 @@ def schedule_tasks(
     pending = []
     for task_id in tasks:
         task = snapshot.tasks.get(task_id)
-        if task is not None and task.state is TaskState.PENDING and task.is_desired:
+        if task is None or task.service_id not in snapshot.services:
+            continue  # a removed service's task could start alongside its successor on the same volume
+        if task.state is TaskState.PENDING and task.is_desired:
             pending.append(task)
 
     # Schedule replacement tasks first, so that they get their predecessors' capacity.

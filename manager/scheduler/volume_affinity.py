@@ -196,7 +196,8 @@ class VolumeAffinityResolver:
             if other.service_id == task.service_id:
                 must_stop_first = other.slot == task.slot and task.desired_state >= TaskState.RUNNING
             else:
-                must_stop_first = not other.is_desired
+                # The tasks of a removed service are marked for removal only after a short delay.
+                must_stop_first = not other.is_desired or other.service_id not in self._snapshot.services
             if must_stop_first and not needed.isdisjoint(get_pinned_volumes(self._snapshot, other)):
                 return other
         return None

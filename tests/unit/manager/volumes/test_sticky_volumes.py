@@ -126,6 +126,25 @@ def test_a_new_service_waits_until_the_task_of_a_removed_one_has_stopped() -> No
     assert len(world.running("s2")) == 1
 
 
+@pytest.mark.parametrize("is_assigned", [False, True])
+def test_removed_service_and_its_successor_never_share_a_volume_before_its_tasks_are_marked(is_assigned):
+    """The orchestrator delays the cleanup of a removed service, in case the rest of a stack follows."""
+    world = VolumeWorld()
+    if is_assigned:
+        started(world)
+    else:
+        world.create(database())
+        world.orchestrate()
+        world.equip()
+    world.remove()
+    world.create(database(), "s2")
+    world.do(*world.want(["s2"]).changes)
+    world.equip()
+    world.place()
+    assigned = [task.service_id for task in world.now.tasks.values() if task.node_id]
+    assert assigned == ["s1" if is_assigned else "s2"]
+
+
 def test_each_slot_has_its_own_volume_and_they_are_spread() -> None:
     world = VolumeWorld()
     world.create(database("data-{{.Task.Slot}}", replicas=3))
