@@ -56,18 +56,17 @@ async def release_periodically(clock: Clock) -> None:
 
 
 def collect_before_rebuilding(build: Callable[[A], R]) -> Callable[[A], R]:
-    """Wrap a factory, so that each call after the first frees what the previous one built.
+    """Wrap a factory, so that discarded results do not accumulate on a heap too large for `collect_if_cheap`.
 
-    A full collection is cheap at that moment, because no store is loaded.
+    A full collection is safe at that moment, because no manager is running. The latest result usually
+    survives it, because its watchers have yet to wake up, and is left to the next collection.
     """
     is_first = True
 
     def collect_and_build(argument: A) -> R:
         nonlocal is_first
         if not is_first:
-            gc.unfreeze()
             gc.collect()
-            gc.freeze()
         is_first = False
         return build(argument)
 

@@ -57,12 +57,12 @@ def new_rng() -> Random:
 def tune_gc() -> None:
     """Tune the garbage collector to avoid event loop pauses.
 
-    Objects loaded so far are frozen. Full collections are left to the `memory` module, because they are slow
-    with a large store. A younger collection scans at most 40,000 objects, which takes about 20 ms while a
-    large state is loading.
+    Full collections are left to the `memory` module, because they are slow with a large store. A younger
+    collection scans at most 40,000 objects, which takes about 20 ms while a large state is loading.
+
+    Only the imported modules are frozen (in `main`). Freezing a node would keep it after a role change.
     """
     gc.collect()
-    gc.freeze()
     gc.set_threshold(10_000, 4, 1_000_000)
 
 

@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 REBUILD = """
-import gc, weakref
-from node_agent.process.memory import collect_before_rebuilding
+import weakref
+from node_agent.process.memory import collect_before_rebuilding, collect_if_cheap
+from node_agent.process.system import tune_gc
 
 class Node:
     def __init__(self, _):
@@ -17,9 +18,15 @@ class Node:
 
 build = collect_before_rebuilding(Node)
 first = weakref.ref(build(None))
-gc.freeze()
-build(None)
+watched = build(None)
 assert first() is None
+
+second = weakref.ref(watched)
+tune_gc()
+build(None)
+del watched  # a watcher notices the new node only after it was built
+collect_if_cheap()
+assert second() is None
 """
 OLD_CYCLE = """
 import asyncio, gc, weakref
@@ -76,7 +83,7 @@ def run_script(script):
     subprocess.run((sys.executable, "-c", script), cwd=Path(__file__).parents[4], check=True)
 
 
-def test_a_frozen_node_is_freed_before_the_next_one_is_built():
+def test_discarded_nodes_are_freed_even_if_still_referenced_when_the_next_is_built():
     run_script(REBUILD)
 
 
