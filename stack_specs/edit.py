@@ -39,12 +39,13 @@ def set_yaml_key(text: str, path: KeyPath, value: Value, *, before: Value = None
     """
     # Parse again, because `document` nodes have line numbers but no columns.
     try:
-        root, *others = [*yaml.compose_all(text, Loader=yaml.CSafeLoader)] or [None]
+        roots = list(yaml.compose_all(text, Loader=yaml.CSafeLoader))
     except yaml.YAMLError as error:  # `document.parse` reads only the first document, and is more lenient
         raise CannotEdit("the file contains YAML that cannot be edited") from error
-    if others:
+    if len(roots) > 1:
         # A Compose project is stored as one document per file, and a later file could override the edit.
         raise CannotEdit("the stack was deployed from several files or YAML documents")
+    root = roots[0] if roots else None
     if not isinstance(root, yaml.MappingNode):
         raise CannotEdit("the file is not a YAML mapping")
     # Apply back to front so that the remaining offsets stay valid.
