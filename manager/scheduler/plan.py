@@ -10,12 +10,12 @@ from collections.abc import Iterable, Mapping
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, TaskChange
+from cluster.api.changes import Change, Expect, TaskChange
 from cluster.api.ids import Id
 from cluster.api.objects import Node, Task, Template
 from cluster.api.reports import TaskStatus
 from cluster.api.specs import NamedResource
-from cluster.api.states import TaskState
+from cluster.api.states import Kind, TaskState
 from cluster.api.sticky_paths import describe_volume
 from manager.scheduler.feasibility_cache import FeasibilityCache, is_schedulable
 from manager.scheduler.filters import Filter, check_node_filters, format_scheduling_error
@@ -327,6 +327,9 @@ class _SchedulingPass:
             blocked_reason = f"{describe_volume(volume.id)} is in use until task {blocking_task.id} stops"
             self._mark_unschedulable(task, f"no suitable node ({blocked_reason})")
             return
+        if task.desired_state < TaskState.RUNNING:
+            # It did not wait for its slot, which is safe only if it is not started in the meantime.
+            self.changes.append(Expect(kind=Kind.TASK, id=task.id, base=task.version))
         self._assign(task, affinity, node_id, self._node_set.add_task(task.service_id, node_id, requirements))
 
     def _assign_sidecar(self, task: Task, requirements: Requirements, affinity: VolumeAffinity) -> None:
