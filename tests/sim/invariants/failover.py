@@ -1,7 +1,7 @@
 """Checks that an automatic failover is not withheld once its documented conditions hold."""
 
 from cluster.api.features import FENCING
-from cluster.api.specs import SECOND
+from cluster.api.specs import SECOND, replica_count
 from cluster.api.states import NodeState, TaskState
 from manager.store.maintenance import is_rebooting
 from tests.sim.invariants.convergence import list_services
@@ -89,5 +89,6 @@ class FailoverChecker:
             and any(
                 volume.id in list_volumes(item.spec.name, get_definition(item))[:1]
                 for item in list_services(snapshot)
+                if item.spec.mode.replicated is None or replica_count(item.spec)
             )
         )
