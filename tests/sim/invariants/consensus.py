@@ -28,6 +28,8 @@ TABLES = (
 )
 FULL_COMPARISON_INTERVAL = 32
 """In entries. The objects that an entry changed are compared every time."""
+MAX_ENTRIES = 10_000
+"""A run needs a few hundred. A controller that writes in a loop would keep it from ever ending."""
 MAX_DEPOSED_TIME = 1.5
 """Seconds for which a deposed leader's controllers may keep running."""
 MAX_TICKS_WITHOUT_QUORUM = 20
@@ -64,6 +66,8 @@ class ConsensusChecker:
 
     def check_applied(self, name, payload, rejection, before, after):
         index = after.version
+        if index > MAX_ENTRIES:
+            raise Violation("convergence", f"the log keeps growing: {_get_changed_ids(after)}")
         if index not in self._applied:
             self._applied[index] = (payload, rejection, after)
             self.latest = after
