@@ -308,24 +308,29 @@ def reconcile_replication_labels(snapshot: Snapshot) -> tuple[Sequence[Change], 
     must retry.
     """
     labeled, used = _collect_label_settings(snapshot)
-    changes: dict[str, Put] = {}
+    wanted: dict[str, tuple[Volume, ReplicationSettings]] = {}
     is_complete = True
-    for name, settings in labeled.items():
+    for name, settings in sorted(labeled.items()):
         try:
             volumes = resolve_volume_group(snapshot, name)
         except ShoalError:
             is_complete = False  # not used by any task yet, or has data on several nodes
             continue
+        # The labels of volumes that share a task may differ. A volume's own label takes precedence.
         for volume in volumes:
-            replica = volume.replica or VolumeReplica()
-            updated = replace(
-                replica, every=settings.every, failover_after=settings.failover_after, by_label=True
-            )
-            is_complete = is_complete and volume.has_data
-            if volume.has_data and updated != replica:
-                changes[volume.id] = Put(object=replace(volume, replica=updated), base=volume.version)
-            # Volumes left in `used` no longer have the label.
-            used.discard(volume.id)
+            wanted.setdefault(volume.id, (volume, labeled.get(volume.id, settings)))
+
+    changes: dict[str, Put] = {}
+    for name, (volume, settings) in wanted.items():
+        replica = volume.replica or VolumeReplica()
+        updated = replace(
+            replica, every=settings.every, failover_after=settings.failover_after, by_label=True
+        )
+        is_complete = is_complete and volume.has_data
+        if volume.has_data and updated != replica:
+            changes[name] = Put(object=replace(volume, replica=updated), base=volume.version)
+        # Volumes left in `used` no longer have the label.
+        used.discard(name)
 
     for name, volume in sorted(snapshot.volumes.items()):
         if volume.replica is None or name in changes:

@@ -52,6 +52,7 @@ from manager.volumes.moves.controller import MoveController
 from manager.volumes.moves.transfer import NodeOperationError
 from manager.volumes.plan import reconcile_volumes
 from manager.volumes.replication.controller import POLL_INTERVAL, ReplicationController
+from manager.volumes.replication.plan import reconcile_replication_labels
 from testkit.assertions import GoldenTable, mentions, raises_code
 from testkit.memory_proposer import MemoryProposer
 from tests.remedies.admission import status
@@ -365,6 +366,22 @@ async def test_a_label_of_the_volume_begins_changes_and_ends_its_copies() -> Non
         assert [(copy.node_id, copy.until) for copy in swarm.volume().stale_copies] == [(there, 1)], (
             "the copy goes"
         )
+
+
+async def test_volumes_of_one_task_keep_their_own_labels():
+    spec = database("data", "wal", "logs")
+    labels = {"data": {SYNC_INTERVAL_LABEL: "10m"}, "wal": {SYNC_INTERVAL_LABEL: "5m"}, "logs": {}}
+    container = spec.task_template.container
+    mounts = tuple(
+        replace(mount, volume_options=VolumeOptions(labels=labels[mount.source]))
+        for mount in container.mounts
+    )
+    template = replace(spec.task_template, container_spec=replace(container, mounts=mounts))
+    swarm = Swarm(spec=replace(spec, task_template=template))
+    await swarm.begin()
+    await swarm.propose(*reconcile_replication_labels(swarm.store.snapshot)[0])
+    assert [swarm.second(name).every // MINUTE for name in labels] == [10, 5, 10]
+    assert reconcile_replication_labels(swarm.store.snapshot) == ([], True)
 
 
 async def test_a_label_also_counts_for_tasks_that_come_later() -> None:
