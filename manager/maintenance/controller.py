@@ -67,6 +67,7 @@ class MaintenanceController:
                     if step != (operation.id, operation.step):
                         step, started_at = (operation.id, operation.step), now
                     await self._reconcile(snapshot, operation, elapsed=now - started_at)
+            del snapshot  # the wait can last for months, and would keep this version of the store in memory
             await self._clock.sleep(PASS_INTERVAL)
             await self._store.latest.wait_until(lambda snapshot: _get_active_operation(snapshot) is not None)
 

@@ -1,0 +1,26 @@
+"""An idle maintenance controller keeps no old version of the store in memory."""
+
+import sys
+
+from cluster.aio.clock import ManualClock
+from cluster.aio.supervise import background
+from cluster.api.changes import Put
+from cluster.api.objects import Node
+from manager.maintenance.controller import PASS_INTERVAL, MaintenanceController
+from manager.store.store import Store
+from testkit.memory_proposer import MemoryProposer
+
+
+async def test_snapshot_from_the_start_of_the_term_is_released():
+    clock, store = ManualClock(), Store()
+    proposer = MemoryProposer(store, clock)
+    await proposer.propose([Put(object=Node(id="n1"))])
+    first = store.snapshot
+    controller = MaintenanceController(
+        store, proposer, clock, get_view=None, transfer_leadership=None, send_order=None
+    )
+    async with background(controller.run):
+        await clock.advance(PASS_INTERVAL)
+        await proposer.propose([Put(object=Node(id="n2"))])
+        await clock.advance(PASS_INTERVAL)
+        assert sys.getrefcount(first) == 2  # `first` and the argument
