@@ -161,10 +161,22 @@ class Healing:
                 else:
                     self._world.is_stack_edited = True
                 yield f"{name} has a bad spec"
+        yield from self._make_room_for_rebuilds()
         if self._world.is_stack_edited:
             self._world.drifts.add(workloads.find_partial_deployment(self._user.list_services()))
             self._world.is_stack_edited = self._world.deploy_stack().code != 0
             yield "the stack needs a deployment"
+
+    def _make_room_for_rebuilds(self) -> Iterator[str]:
+        """Each rebuild leaves a stale copy. A replica with one on every node waits for the user to remove one."""
+        nodes = len(self._world.cluster.machines)
+        for volume in self._user.get("/shoal/volumes"):
+            holders = {copy["Node"] for copy in volume.get("OldCopies", ())}
+            if volume["Name"] in etcd.VOLUMES and len(holders) == nodes:
+                problems = (one for one in self._list_problems() if one["Code"] == "volume_stale_copy")
+                if problem := next((one for one in problems if volume["Name"] in one["IDs"]), None):
+                    self._run_remedy(problem)
+                    yield f"every node has a stale copy of {volume['Name']}"
 
     # -- status ----------------------------------------------------------------------------------------------
     def _find_unreported_outages(self) -> Sequence[str]:
