@@ -8,18 +8,14 @@ import re
 import signal
 import time
 from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from pathlib import Path
 
-from docker_api.resources.event_log import MAX_TASK_EVENTS
 from integration.chaos import workloads
 from integration.chaos.growth import Usage
 from integration.chaos.healing import Healing, NotConverged, wait_for_none
 from integration.chaos.history import Invariant
-from integration.chaos.measured_daemon import get_report_path
+from integration.chaos.measured_daemon import MAX_TRACKED_REQUESTS, get_report_path
 from integration.chaos.world import World
-from manager.store.snapshot import MAX_TRACKED_REQUESTS
 from node_agent.process.memory import RELEASE_INTERVAL
 from testkit.api_client import get, send_request
 from testkit.cluster_rig import Daemon
@@ -27,11 +23,6 @@ from testkit.waits import wait_until
 
 _MANAGERS = ("m1", "m2", "m3")
 _LEADER = "m1"
-_SNAPSHOT_INTERVAL = 200
-"""By default, a manager keeps 10,000 log entries in memory, which take a run about an hour to write."""
-_TASKS = 100
-_EVENTS_PER_TASK = 4
-"""A lower bound for a task that is created, stays pending and is removed."""
 
 
 def warm_up(world: World) -> None:
@@ -40,33 +31,17 @@ def warm_up(world: World) -> None:
     Workers take part as managers, because they may be promoted later and keep both afterward.
     """
     user = world.user
-    user.require("swarm", "update", "--snapshot-interval", str(_SNAPSHOT_INTERVAL))
     _set_managers(world, list(world.cluster.daemons))
     for name in world.cluster.daemons:
         world.deploy_stack(node=name)
         user.run("service", "scale", "--detach", f"{workloads.STACK}_api=2", node=name)
     world.is_stack_edited = True
-    user.require(
-        *("service", "create", "--detach", "--no-resolve-image", "--name", "warm-up", "--replicas", "0"),
-        *("--constraint", "node.hostname==nowhere", workloads.IMAGE),
-    )
-    for _ in range(MAX_TASK_EVENTS // (_TASKS * _EVENTS_PER_TASK)):
-        for replicas in (_TASKS, 0):
-            user.require("service", "scale", "--detach", f"warm-up={replicas}")
-    user.require("service", "rm", "warm-up")
-    # The store remembers more requests than audit records or events.
-    leader = world.cluster.daemons[world.leader]
-    with ThreadPoolExecutor(16) as pool:
-        list(pool.map(partial(_create_and_remove_config, leader), range(MAX_TRACKED_REQUESTS // 2)))
-
-
-def _create_and_remove_config(manager: Daemon, number: int) -> None:
-    for method, path, body in (
-        ("POST", "/configs/create", {"Name": f"warm-up-{number}", "Data": "eA=="}),
-        ("DELETE", f"/configs/warm-up-{number}", None),
-    ):
-        if (response := send_request(manager, method, path, body)).status >= 300:
-            raise RuntimeError(f"{method} {path} failed: {response.body}")
+    manager = world.cluster.daemons[user.managers[0]]
+    for _ in range(MAX_TRACKED_REQUESTS // 2):
+        send_request(manager, "POST", "/configs/create", {"Name": "warm-up", "Data": "eA=="})
+        response = send_request(manager, "DELETE", "/configs/warm-up")
+        if response.status != 204:
+            raise RuntimeError(f"cannot remove the config warm-up: {response.body}")
 
 
 def measure_at_rest(world: World) -> Mapping[str, Usage]:
