@@ -215,4 +215,6 @@ async def _abort_call(context: Any, error: ShoalError) -> None:
         metadata.append((LEADER_KEY, leader))
     if isinstance(error, NodeRemoved):
         metadata.append((RECOVERY_KEY, str(error.recovery)))
+    # gRPC keeps its latest call with this error. The frames would keep a former leader's state in memory.
+    error.__traceback__ = error.__context__ = error.__cause__ = None
     await context.abort(_GRPC_STATUS[code], truncate_message(str(error)), tuple(metadata))

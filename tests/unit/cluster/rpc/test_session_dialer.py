@@ -1,7 +1,9 @@
 """A node's session is the same by a lane and by gRPC: what is said, what is refused, and what is noticed."""
 
 import asyncio
+import gc
 import socket
+import weakref
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import ExitStack, aclosing, asynccontextmanager
 
@@ -351,3 +353,26 @@ async def test_a_port_that_cuts_all_connections_leaves_grpc(is_polite: bool) -> 
     assert leader.ways == {"gRPC"}
     # It may only have been busy, and a session on gRPC would cost it more for days.
     assert len(cuts) >= MAX_CONSECUTIVE_RESETS
+
+
+async def test_server_does_not_keep_the_state_of_a_session_that_ended_with_an_error():
+    """gRPC keeps its latest call. On a former leader, that may be the last one for a long time."""
+    references = []
+
+    async def step_down(requests):
+        leader_state = asyncio.Event()
+        references.append(weakref.ref(leader_state))
+        await anext(aiter(requests))
+        yield WELCOME
+        await anext(aiter(requests))
+        raise NoLeader("this manager is no longer the leader")
+
+    leader = Leader(way="gRPC")
+    leader.play = step_down
+    async with leader.serving(), leader.remote() as remote:
+        node = await greeted(remote)
+        node.say(NodeHeartbeat())
+        with pytest.raises(NoLeader):
+            await node.hear()
+        gc.collect()
+        assert references[-1]() is None
