@@ -649,12 +649,13 @@ def _pending_promotion_problem(snapshot: Snapshot, service: Service) -> Problem:
         if task.is_desired and is_canary(task, service)
     ]
     ready = {slot_of(task) for task in canaries if task.is_ready}
+    serving = "the old tasks are still serving traffic; " if canaries else ""
     return _make_problem(
         service,
         "update-tried",
         f"The canary update of {name} is awaiting promotion",
         format_canary_status(len(ready), len(set(map(slot_of, canaries)))),
-        context=f"the old tasks are still serving traffic; to roll back, run `shoal service rollback {name}`",
+        context=f"{serving}to roll back, run `shoal service rollback {name}`",
         remediation=Remediation(
             code="promote_canaries",
             text="Promote the update to all tasks",
