@@ -54,23 +54,15 @@ class DockerVolumes:
 
     async def list_users(self, name: str) -> Sequence[VolumeUser]:
         users = []
-        for container in await self._list_containers_using(name):
+        for container, _ in await self._list_containers_using(name):
             is_task = TASK_LABEL in (container.get("Labels") or {})
             users.append(VolumeUser(name=str(container["Names"][0]).removeprefix("/"), is_task=is_task))
         return users
 
     async def find_freezers(self, name: str) -> Mapping[str, str] | None:
         freezers = {}
-        for container in await self._list_containers_using(name):
-            try:
-                details = (
-                    await self._client.request_checked("GET", f"/containers/{container['Id']}/json")
-                ).json()
-            except EngineApiError as error:
-                if error.status == 404:
-                    continue  # removed concurrently
-                raise
-            pid = int(details["State"].get("Pid") or 0)
+        for container, state in await self._list_containers_using(name):
+            pid = int(state.get("Pid") or 0)
             if not pid:
                 continue
             freezer = find_freezer_file(pid, container["Id"])
@@ -79,11 +71,25 @@ class DockerVolumes:
             freezers[container["Id"]] = freezer
         return freezers
 
-    async def _list_containers_using(self, name: str) -> Sequence[Any]:
-        """Return the running containers that mount the volume or can write to the host path `name`."""
+    async def _list_containers_using(self, name: str) -> Sequence[tuple[Any, Any]]:
+        """Return the running containers that mount the volume or can write to the host path `name`.
+
+        Each comes with its inspected state, because the list can be outdated: if a container exits while the
+        disk is full, dockerd lists it as running until it is removed.
+        """
         query = {} if is_host_path(name) else {"filters": json.dumps({"volume": [name]})}
         containers = (await self._client.request_checked("GET", "/containers/json", query=query)).json()
-        return [container for container in containers or () if _uses_volume(container, name)]
+        running = []
+        for container in (one for one in containers or () if _uses_volume(one, name)):
+            try:
+                reply = await self._client.request_checked("GET", f"/containers/{container['Id']}/json")
+            except EngineApiError as error:
+                if error.status == 404:
+                    continue  # removed concurrently
+                raise
+            if (state := reply.json()["State"]).get("Status") not in ("exited", "dead"):
+                running.append((container, state))
+        return running
 
 
 def _uses_volume(container: Any, name: str) -> bool:
