@@ -29,12 +29,12 @@ from cluster.api.states import Kind, UpdateState
 from manager.deployments.progress import ProgressState, get_service_progress
 from manager.deployments.rollout import plan_rollout
 from manager.orchestrator.autoscaled_replicas import resolve_replica_count
-from manager.orchestrator.policies import is_rolling_back
 from manager.store.image_versions import get_spec_image
 from manager.store.revisions import RevisionContent, has_failed, is_revisioned, pack_content, unpack_content
 from manager.store.secret_versions import get_file_references, with_latest_versions
 from manager.store.snapshot import DataKey, Snapshot
 from manager.store.stack_compression import decompress_services
+from manager.store.update_order import is_rolling_back
 
 MAX_REVISIONS = 10
 MAX_HISTORY_BYTES = 4 * 1024 * 1024

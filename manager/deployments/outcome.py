@@ -20,10 +20,11 @@ from cluster.text.humanize import humanize_duration
 from manager.deployments.progress import ProgressState, ServiceProgress, get_service_progress
 from manager.deployments.rollout import can_restart, with_sidecars
 from manager.orchestrator.dependencies import count_completions, get_pre_start_job
-from manager.orchestrator.policies import get_canary_period, get_monitor_period, get_update_config
+from manager.orchestrator.policies import get_canary_period, get_monitor_period
 from manager.orchestrator.update_deadline import HOOK_DEADLINE
 from manager.orchestrator.volatile_state import ClockReading
 from manager.store.snapshot import Snapshot
+from manager.store.update_order import get_update_config
 
 STABILITY_PERIOD = 0.5
 """Seconds that a project's service must stay healthy. This catches a bad command or a missing variable."""

@@ -35,7 +35,6 @@ from manager.orchestrator.policies import (
     allows_clean_exit,
     get_restart_policy,
     is_paused,
-    is_rolling_back,
     is_updating,
 )
 from manager.orchestrator.sidecars import explain_missing_sidecar_tasks, get_sidecar_template
@@ -44,6 +43,7 @@ from manager.store.indexes import Slot, slot_of
 from manager.store.secret_versions import with_latest_versions
 from manager.store.sidecars import find_main_service, is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
+from manager.store.update_order import is_rolling_back
 
 _JOB_MODES = (Mode.REPLICATED_JOB, Mode.GLOBAL_JOB)
 _GLOBAL_MODES = (Mode.GLOBAL, Mode.GLOBAL_JOB)

@@ -45,7 +45,7 @@ from manager.jobs.states import get_effective_mode
 from manager.orchestrator.budget_waits import find_update_wait
 from manager.orchestrator.dependencies import count_completions, get_wait_reason
 from manager.orchestrator.drift import get_placement_constraints, is_node_schedulable
-from manager.orchestrator.policies import is_updating, should_start_first
+from manager.orchestrator.policies import is_updating
 from manager.orchestrator.secret_versions.usage import explain_version_status
 from manager.orchestrator.sidecars import explain_missing_sidecar_tasks
 from manager.scheduler.explain import (
@@ -60,6 +60,7 @@ from manager.secrets.secret_consumers import get_current_secret_error, iter_serv
 from manager.store.disruption import describe_decision, find_budget
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
+from manager.store.update_order import should_start_first
 from manager.store.volume_stops import find_stop_requests
 from manager.web import auth_checks
 from manager.web.certificates.messages import describe_issuance_status

@@ -8,7 +8,7 @@ from cluster.api.objects import Service, Task
 from manager.orchestrator.budget import is_budgeted_eviction, is_irreplaceable
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.drift import should_drain_start_first
-from manager.orchestrator.policies import is_updating, should_start_first
+from manager.orchestrator.policies import is_updating
 from manager.orchestrator.primary_order import find_primary_slots
 from manager.orchestrator.volatile_state import ClockReading, VolatileState
 from manager.store.disruption import (
@@ -20,6 +20,7 @@ from manager.store.disruption import (
 )
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
+from manager.store.update_order import should_start_first
 from manager.store.volume_stops import is_forced_drain
 
 

@@ -36,10 +36,11 @@ from manager.orchestrator.dependencies import (
     get_pre_start_job,
     has_pending_hooks,
 )
-from manager.orchestrator.policies import UNSTARTED, is_paused, is_rolling_back
+from manager.orchestrator.policies import UNSTARTED, is_paused
 from manager.orchestrator.slots import is_task_final
 from manager.orchestrator.update import fail_update
 from manager.store.templates import NO_EXTENSIONS, build_task_template
+from manager.store.update_order import is_rolling_back
 from manager.store.volumes import resolve_volume_name
 
 _HOOK_RESTART_POLICY = RestartPolicy(condition=UNSTARTED, max_attempts=5)

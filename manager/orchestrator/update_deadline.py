@@ -15,9 +15,10 @@ from cluster.api.update_codes import UpdateCode, UpdateFailure
 from manager.orchestrator.budget_waits import find_update_wait
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.dependencies import get_pre_start_job
-from manager.orchestrator.policies import get_canary_period, get_update_config
+from manager.orchestrator.policies import get_canary_period
 from manager.orchestrator.update import fail_update, with_update_failure
 from manager.store.image_versions import is_automatic_update
+from manager.store.update_order import get_update_config
 
 PROGRESS_DEADLINE = 30 * 60.0
 """Seconds allowed without progress, in addition to the service's configured delays."""

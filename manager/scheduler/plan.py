@@ -43,6 +43,7 @@ from manager.store.unconfirmed_tasks import (
     has_writable_mounts,
     may_have_unconfirmed_task,
 )
+from manager.store.update_order import should_start_first
 from manager.store.usage import holds_resources
 from manager.store.volumes import get_pinned_volumes_with_sidecars, has_local_volumes, may_be_pinned
 
@@ -124,12 +125,19 @@ def schedule_tasks(
 def _find_predecessors(snapshot: Snapshot, task: Task) -> list[Task]:
     """Return the running tasks in the same slot that will stop before this task starts.
 
-    A rolling update stops them only after the new task is prepared.
+    A rolling update stops them only after the new task is prepared. A canary or a start-first replacement
+    may also be prepared, while it waits for a hook or a dependency, but will run beside the old task.
     """
     if task.desired_state is not TaskState.READY:
         return []
+    service = snapshot.services.get(task.service_id)
+    if service is None or task.replaces or should_start_first(snapshot, service, task.slot, task.node_id):
+        return []
+    canary_of = None if service.canaries is None else service.canaries.base_version
     predecessors = []
     for other in snapshot.tasks_of_slot(task.service_id, task.slot, task.node_id):
+        if (task.canary_of == canary_of) != (other.canary_of == canary_of):
+            continue
         if holds_resources(other) and TaskState.READY < other.desired_state <= TaskState.COMPLETE:
             predecessors.append(other)
     return predecessors
