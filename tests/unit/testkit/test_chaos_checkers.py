@@ -87,13 +87,39 @@ def test_a_stack_must_have_the_services_of_one_deployment(numbers, is_partial):
     assert bool(find_partial_deployment(services)) == is_partial
 
 
-def test_steady_growth_is_reported_but_a_warm_up_is_not():
-    assert not list(find_growth([Usage(60, 20, 400_000, 50), *[Usage(70, 25, 500_000, 60)] * 6]))
-    assert len(list(find_growth([Usage(60 + 2 * n, 20 + n, 2000 * n, n) for n in range(7)]))) == 4
+RECORDED = [
+    Usage(64.2, 24.0, 407_208, 73),
+    Usage(68.5, 24.9, 412_718, 76),
+    Usage(70.2, 25.4, 413_702, 77),
+    Usage(71.2, 24.9, 410_026, 72),
+    Usage(71.8, 25.8, 415_933, 75),
+    Usage(71.0, 25.9, 414_497, 78),
+    Usage(71.4, 26.6, 413_958, 76),
+]
+"""The checkpoints of one manager in a 30-minute run."""
+
+
+def test_warm_up_and_noise_are_not_growth():
+    assert not list(find_growth(RECORDED))
+
+
+@pytest.mark.parametrize(
+    ("field", "leak", "unit"),
+    [
+        ("resident", 1, "resident"),
+        ("malloc", 0.4, "malloc"),
+        ("blocks", 1500, "blocks"),
+        ("files", 1, "files"),
+    ],
+)
+def test_small_leak_in_each_interval_is_reported(field, leak, unit):
+    leaking = [one._replace(**{field: getattr(one, field) + n * leak}) for n, one in enumerate(RECORDED)]
+    (growth,) = find_growth(leaking)
+    assert unit in growth
 
 
 def test_a_run_that_is_too_short_does_not_pass_the_growth_check():
-    assert list(find_growth([Usage(60, 20, 400_000, 50)] * 6))
+    assert list(find_growth(RECORDED[:-1]))
 
 
 def test_a_seed_determines_its_rounds_and_the_seeds_cover_every_feature():
