@@ -35,11 +35,12 @@ from manager.store.disruption import (
     assess_budget,
     decide_disruption,
     find_budgets,
+    is_forced_drain,
     is_running,
     is_serving,
 )
 from manager.store.indexes import Slot, slot_of
-from manager.store.volume_stops import find_stop_requests, is_forced_drain, plan_stop_tasks
+from manager.store.volume_stops import find_stop_requests, plan_stop_tasks
 from manager.store.volumes import get_pinned_volumes_with_sidecars, is_draining_volumes, is_slot_pinned
 
 CONFIRMATION_POLL_INTERVAL = 0.2

@@ -16,12 +16,12 @@ from manager.store.disruption import (
     assess_budget,
     decide_disruption,
     find_budget,
+    is_forced_drain,
     is_serving,
 )
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
 from manager.store.update_order import should_start_first
-from manager.store.volume_stops import is_forced_drain
 
 
 def find_update_wait(snapshot: Snapshot, service: Service) -> Decision | None:

@@ -15,6 +15,7 @@ from itertools import count, islice
 from msgspec import Struct
 
 from cluster.api.ids import Id
+from cluster.api.labels import DRAIN_FORCE
 from cluster.api.objects import Node, Service, Task, Volume
 from cluster.api.specs import replica_count
 from cluster.api.stateful import get_max_unavailable
@@ -24,7 +25,7 @@ from cluster.api.volumes import RestorePhase
 from cluster.text.humanize import format_count
 from manager.store.sidecars import find_main_service, find_sidecars, is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import get_pinned_volumes_with_sidecars, is_volume_blocked
+from manager.store.volumes import get_pinned_volumes_with_sidecars, is_draining_volumes, is_volume_blocked
 
 MAX_LISTED_REPLICAS = 3
 
@@ -288,7 +289,7 @@ def _assess_replica(
         if any(task.is_desired or not task.state.is_terminal for task in tasks):
             reason = f"{member.spec.name}.{slot} is not ready"
             degraded = UnavailableReplica(slot=slot, reason=reason, condition=Condition.DEGRADED)
-    doubts = [_describe_doubt(snapshot.nodes[task.node_id]) for task in serving]
+    doubts = [_describe_doubt(snapshot, snapshot.nodes[task.node_id]) for task in serving]
     if all(doubts):
         return UnavailableReplica(
             slot=slot, reason=doubts[0], condition=Condition.UNCONFIRMED, is_external=True
@@ -296,12 +297,24 @@ def _assess_replica(
     return degraded
 
 
-def _describe_doubt(node: Node) -> str:
-    """Return why the statuses of the node's tasks may be stale, or an empty string."""
+def is_forced_drain(snapshot: Snapshot, node_id: Id) -> bool:
+    """Return True if the node is being drained regardless of disruption budgets."""
+    node = snapshot.nodes.get(node_id)
+    return (
+        node is not None
+        and node.spec.availability is Availability.DRAIN
+        and node.spec.labels.get(DRAIN_FORCE) == "true"
+    )
+
+
+def _describe_doubt(snapshot: Snapshot, node: Node) -> str:
+    """Return why the statuses of the node's tasks may be stale, or are about to be, or an empty string."""
     if node.status.state is not NodeState.READY or node.status.restart_window:
         return f"node {node.called} is disconnected"
     if node.description.engine_unavailable:
         return f"the engine on node {node.called} is not responding"
+    if is_forced_drain(snapshot, node.id) and not is_draining_volumes(node):
+        return f"node {node.called} is being drained by force"
     return ""
 
 

@@ -13,11 +13,10 @@ from msgspec.structs import replace
 from cluster.api.changes import Change, Put
 from cluster.api.features import BACKUP_MAINTENANCE
 from cluster.api.ids import Id
-from cluster.api.labels import DRAIN_FORCE
 from cluster.api.objects import Task, Volume
-from cluster.api.states import Availability, NodeState
+from cluster.api.states import NodeState
 from cluster.api.volumes import MovePhase, RestorePhase
-from manager.store.disruption import Decision, assess_budget, decide_disruption, find_budgets
+from manager.store.disruption import Decision, assess_budget, decide_disruption, find_budgets, is_forced_drain
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import VolumeUsers, is_draining_volumes
 
@@ -31,16 +30,6 @@ class StopRequest(Struct, frozen=True, kw_only=True, gc=False):
     @property
     def is_move(self) -> bool:
         return self.volumes[0].restore is None
-
-
-def is_forced_drain(snapshot: Snapshot, node_id: Id) -> bool:
-    """Return True if the node is being drained regardless of disruption budgets."""
-    node = snapshot.nodes.get(node_id)
-    return (
-        node is not None
-        and node.spec.availability is Availability.DRAIN
-        and node.spec.labels.get(DRAIN_FORCE) == "true"
-    )
 
 
 def is_forced_move(snapshot: Snapshot, volume: Volume) -> bool:

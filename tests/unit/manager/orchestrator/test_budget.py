@@ -17,7 +17,7 @@ from manager.diagnostics.explain_budget import iter_budget_waits, list_pending_e
 from manager.orchestrator.budget_waits import find_eviction_waits, find_update_wait
 from manager.orchestrator.primary_order import ELECTION_TIMEOUT
 from manager.store.apply import apply_change_set
-from manager.store.disruption import describe_decision
+from manager.store.disruption import assess_budget, decide_disruption, describe_decision, find_budget
 from manager.store.roles import get_primary
 from manager.store.volume_stops import find_stop_requests
 from tests.unit.manager.orchestrator.budget_world import STATEFUL, BudgetWorld
@@ -249,6 +249,17 @@ def test_forced_drain_ignores_the_budget_and_ends_with_the_drain():
     spec = replace(node.spec, availability=Availability.ACTIVE)
     world.ask(UpdateNode(request_id="r", id=node_id, version=node.version, spec=spec))
     assert DRAIN_FORCE not in world.now.nodes[node_id].spec.labels
+
+
+@pytest.mark.parametrize(("drained", "forced"), [(1, 2), (2, 1)])
+def test_forced_drain_uses_up_the_budget_of_a_stop_in_the_same_pass(drained, forced):
+    world = BudgetWorld().deploy(volumes=True)
+    world.drain(world.node(drained))
+    world.drain(world.node(forced), **{DRAIN_FORCE: "true"})
+    state = assess_budget(world.now, find_budget(world.now, world.now.services["s1"]))
+    assert not decide_disruption(state, [world.task(drained)]).is_allowed
+    world.wait(5)
+    assert world.stopped == [forced]
 
 
 def test_service_without_a_budget_is_drained_at_once():
