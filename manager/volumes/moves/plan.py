@@ -618,6 +618,9 @@ def plan_evacuation(
     """Start moving a volume to the eligible node with the fewest tasks, or record why none is eligible."""
     if _explain_unmovable(snapshot, name):
         return ()
+    # A move or restore ends by itself, and the recorded reason would outlive it.
+    if any(volume.move or volume.restore for volume in moves_admission.resolve_volume_group(snapshot, name)):
+        return ()
     reasons = []
     # Two replicas of a stateful service share a node only if there is no other.
     siblings = find_sibling_nodes(snapshot, name)

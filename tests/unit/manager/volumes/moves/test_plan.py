@@ -21,7 +21,7 @@ from cluster.api.specs import (
 )
 from cluster.api.states import Availability, NodeState, TaskState
 from cluster.api.volume_transfer import VolumeInfo
-from cluster.api.volumes import DRAIN_VOLUMES, STICKY_LABEL, StaleCopy
+from cluster.api.volumes import DRAIN_VOLUMES, STICKY_LABEL, StaleCopy, VolumeBackup, VolumeRestore
 from manager.controlapi.control import admit
 from manager.controlapi.volumes import release_volume_copy, remove_terminated_tasks
 from manager.store.volume_stops import plan_stop_tasks
@@ -459,3 +459,11 @@ def test_move_is_aborted_if_its_tasks_gain_a_volume_on_the_source(is_switching):
     step = world.step(replace(COPIED, is_copied=True))
     assert isinstance(step, Abort)
     assert mentions(step.reason, "wal", "move")
+
+
+def test_a_restore_is_not_recorded_as_the_reason_for_a_blocked_drain():
+    world = Moving(database())
+    volume = world.now.volumes["data"]
+    restore = VolumeRestore(id="r", backup=VolumeBackup(id="b"), target=volume.primary_node)
+    world.do(Put(object=replace(volume, restore=restore), base=volume.version))
+    assert not plan.plan_evacuation(world.now, "data", "m", avoid=(), at=world.at.wall)
