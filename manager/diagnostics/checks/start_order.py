@@ -53,7 +53,8 @@ def annotate_blocked_services(snapshot: Snapshot, problems: Iterable[Problem], n
         exists = snapshot.get_by_name(Kind.SERVICE, dependency.name) is not None
         # A missing dependency or a lost node does not resolve without operator action.
         is_stuck = not exists or dependency.lost_node
-        if not is_stuck and now - min(map(_get_wait_start, services)) < SLOW_START_THRESHOLD:
+        # A start in the future was recorded by a clock that has since been corrected.
+        if not is_stuck and abs(now - min(map(_get_wait_start, services))) < SLOW_START_THRESHOLD:
             continue
         names = [service.spec.name for service in services]
         reason = dependency.reason

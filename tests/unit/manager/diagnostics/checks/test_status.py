@@ -1017,3 +1017,14 @@ def test_a_removed_primary_node_has_to_rejoin():
     world.do(Put(object=Volume(id="data", primary_node="gone", hostname="old", replica=replica)))
     (note,) = status(world.now, at=world.at.wall).notes
     assert_wording("problems", "removed primary node", note.remediation.text)
+
+
+def test_a_wait_that_began_while_the_clock_was_ahead_is_reported():
+    world = World()
+    world.script = lambda _: None
+    world.create(web(name="db"), "s2")
+    world.create(web(), extensions=Extensions(depends_on=(Dependency(service="db"),)))
+    world.settle()
+    for skew, codes in ((5, []), (3600, ["dependency_not_ready"])):
+        problems = status(world.now, at=world.at.wall - skew * SECOND).problems
+        assert [problem.code for problem in problems] == codes
