@@ -100,6 +100,7 @@ def test_each_of_several_readers_gets_every_line(cluster: Cluster, manager: Daem
         assert [reader.end() for reader in readers] == [(ALL, 0)] * 4
 
 
+@pytest.mark.soak
 def test_a_reader_goes_on_after_its_node_s_daemon_was_killed(cluster: Cluster, manager: Daemon) -> None:
     worker = cluster.daemons["w1"]
     create(manager, "many", f"seq {LINES * 5}", "--constraint", "node.hostname==w1")

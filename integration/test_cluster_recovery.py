@@ -331,6 +331,7 @@ def on(daemon: Daemon, service: str) -> list[str]:
     return daemon.engine("ps", "-q", "--filter", f"name={service}.").split()
 
 
+@pytest.mark.soak
 def test_hosts_that_were_off_for_longer_than_their_certificates_lived_come_back(cluster: Cluster) -> None:
     """All of them at once; then a worker alone, which managers let in that were there all the time."""
     m1, worker, everybody = cluster.daemons["m1"], cluster.daemons["w1"], tuple(cluster.daemons.values())
@@ -350,6 +351,7 @@ def test_hosts_that_were_off_for_longer_than_their_certificates_lived_come_back(
     m1.set_heartbeat(PATIENT)
 
 
+@pytest.mark.soak
 def test_a_manager_that_was_demoted_while_its_log_and_certificate_were_lost_comes_back(
     cluster: Cluster,
 ) -> None:

@@ -21,7 +21,7 @@ from testkit.commands import CommandFailed
 from testkit.netlab import engine_skip_reason
 from testkit.waits import wait_until
 
-pytestmark = [pytest.mark.root, pytest.mark.engine]
+pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak]
 STICKY = ("--mount", "type=volume,src=data,dst=/data,volume-label=io.shoal.sticky=true")
 
 
@@ -92,7 +92,7 @@ VERSIONS = (
 
 @pytest.fixture(
     scope="module",
-    params=[VERSIONS[0], pytest.param(VERSIONS[1], marks=pytest.mark.soak)],
+    params=VERSIONS,
     ids=lambda one: one.commit,
 )
 def old(request: pytest.FixtureRequest) -> Old:
@@ -210,7 +210,6 @@ def test_nothing_is_dropped_while_the_old_version_leads_and_the_new_one_leads_af
         assert "stepping down" not in daemon.log.read_text(), f"{daemon.name} could not go on as the leader"
 
 
-@pytest.mark.soak
 def test_the_old_version_comes_back_as_the_page_on_upgrades_says(cluster: Cluster, old_source: Path) -> None:
     """docs/guides/upgrade.md, "Downgrade"."""
     managers = [cluster.daemons[name] for name in MANAGERS]

@@ -173,6 +173,7 @@ def test_a_push_during_a_check_is_deployed_by_its_own_webhook(repository: Reposi
     assert mentions(told, "URL", "not set"), "nobody sits at a terminal"
 
 
+@pytest.mark.soak
 def test_a_commit_of_a_compose_project_is_planned_by_its_rules(tmp_path: Path, ask: Shoal) -> None:
     repository = Repository(tmp_path)
     web = "{image: 'nginx:${TAG-1}', container_name: front, volumes: ['./conf:/conf:ro']}"

@@ -77,6 +77,7 @@ async def test_a_published_port_answers_on_every_node_and_the_task_sees_the_clie
         )
 
 
+@pytest.mark.soak
 async def test_tasks_on_two_networks_on_an_internal_one_or_on_none_are_published_all_the_same(
     cluster: Rig,
 ) -> None:

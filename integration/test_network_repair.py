@@ -443,6 +443,7 @@ def rules_of(node: Node, task: Task) -> list[str]:
     return [node.host.run(*listing, name) for name in ("shoal", "shoal_anchor")]
 
 
+@pytest.mark.soak
 async def test_a_restarted_engine_has_its_bridges_and_tasks_again_and_those_elsewhere_go_on(
     cluster: Rig,
 ) -> None:

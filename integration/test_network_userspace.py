@@ -200,6 +200,7 @@ async def datagram(host: Host, address: str, port: int) -> str:
         return await said(client)
 
 
+@pytest.mark.soak
 async def test_clients_stay_with_their_task_whichever_node_they_ask(cluster: Rig) -> None:
     cluster.service("web", ports=[WEB], affinity=CLIENT_IP)
     for node in cluster.nodes[:2]:

@@ -44,6 +44,7 @@ def nodes(tmp_path: Path) -> Iterator[tuple[Daemon, Daemon]]:
         yield manager, cluster.daemons["w1"]
 
 
+@pytest.mark.soak
 def test_a_folder_moves_with_its_service_and_is_found_from_another_folder(
     nodes: tuple[Daemon, Daemon], tmp_path: Path
 ) -> None:

@@ -215,6 +215,7 @@ services:
 """
 
 
+@pytest.mark.soak
 def test_a_service_reaches_itself_before_it_is_healthy_and_all_names_resolve(nodes, project):
     project.up(HEALTH)
     for name in ("shop-db-1", "shop-db-2"):

@@ -130,6 +130,7 @@ def test_the_old_version_serves_during_a_migration_and_after_one_that_failed(
     assert shoal("exec", "web", "cat", "/data/migrations").split() == ["hello", "broken"]
 
 
+@pytest.mark.soak
 def test_a_service_that_starts_again_has_the_edited_files_beside_it(shop: Path, shoal: Shoal) -> None:
     mounts = '"data:/data", "./conf:/etc/shop:ro", "./file:/etc/file:ro"'
     shop.write_text(SHOP.replace('"data:/data"', mounts))
@@ -177,6 +178,7 @@ def test_a_saved_file_reaches_the_running_container(shop: Path, shoal: Shoal, ma
         watching.wait()
 
 
+@pytest.mark.soak
 def test_data_that_was_written_on_another_node_is_found_and_chosen(
     shoal: Shoal, manager: Daemon, cluster: Cluster
 ) -> None:

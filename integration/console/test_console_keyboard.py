@@ -2,6 +2,7 @@
 
 import time
 
+import pytest
 from playwright.sync_api import Locator, Page, expect
 
 from integration.console.conftest import Show, follow
@@ -58,6 +59,7 @@ def test_enter_in_a_field_that_nobody_changed_does_nothing(show: Show) -> None:
     assert changes(served) == []
 
 
+@pytest.mark.soak
 def test_a_line_that_enter_is_held_in_is_changed_once_and_only_if_something_was_typed(show: Show) -> None:
     page, served = show(shop(now=time.time(), well=True), at="/services/mail?tab=configuration")
     hold(page, page.locator(".made-of").get_by_title("Edit replicas"))
@@ -72,6 +74,7 @@ def test_a_line_that_enter_is_held_in_is_changed_once_and_only_if_something_was_
     assert len(changes(served)) == 1
 
 
+@pytest.mark.soak
 def test_a_held_key_types_nothing_into_what_it_opened(show: Show) -> None:
     page, served = show(shop(now=time.time(), well=True))
     origin = served.origin
@@ -99,6 +102,7 @@ def test_a_held_key_types_nothing_into_what_it_opened(show: Show) -> None:
     assert changes(served) == []
 
 
+@pytest.mark.soak
 def test_a_line_that_is_typed_stays_above_what_it_would_do(show: Show) -> None:
     page, served = show(shop(now=time.time(), well=True))
     page.set_viewport_size({"width": 1280, "height": 600})

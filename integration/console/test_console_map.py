@@ -91,6 +91,7 @@ def test_one_stop_for_tab_and_arrows_from_there(show: Show) -> None:
     expect(page).to_have_url(re.compile(rf"/services/{name.rpartition('.')[0]}\?task="))
 
 
+@pytest.mark.soak
 def test_a_key_that_comes_before_the_map_leads_into_it(show: Show) -> None:
     page, served = show(shop(now=time.time(), well=True))
     served.script(lambda daemon: daemon.task_list_gate.clear())
@@ -106,6 +107,7 @@ def test_a_key_that_comes_before_the_map_leads_into_it(show: Show) -> None:
     ("made", "key", "first"),
     [(shop, "ArrowRight", "m1"), (partial(large, nodes=30, tasks=900), "ArrowDown", "m01")],
 )
+@pytest.mark.soak
 def test_the_keyboard_keeps_its_place_when_what_was_there_goes(
     show: Show, made: Callable[..., FakeApiData], key: str, first: str
 ) -> None:
@@ -132,6 +134,7 @@ def test_a_task_is_found_by_its_words(show: Show) -> None:
     expect(page).to_have_url(re.compile(r"/services/pay\?task="))
 
 
+@pytest.mark.soak
 def test_five_thousand_tasks_each_have_their_tile(show: Show) -> None:
     page, served = show(large(now=time.time(), well=True))
     shapes = (

@@ -3,6 +3,7 @@
 import re
 import time
 
+import pytest
 from playwright.sync_api import Page, expect
 
 from integration.console.conftest import Show
@@ -33,6 +34,7 @@ def test_what_there_is_is_found_by_its_words_from_every_page(show: Show) -> None
         expect(page.get_by_role("dialog")).to_have_count(0)
 
 
+@pytest.mark.soak
 def test_an_action_opens_its_question_and_does_nothing(show: Show) -> None:
     page, served = show(shop(now=time.time(), well=True))
     for words, name in (("drain w1", "Drain w1"), ("mail rm", "Remove mail"), ("remove shop", "Remove shop")):

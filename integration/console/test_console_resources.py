@@ -116,6 +116,7 @@ def test_a_kept_file_is_made_and_removed_when_nobody_uses_it(
 
 
 @pytest.mark.parametrize(("kind", "name"), [("Secret", "password"), ("Config", "routes")])
+@pytest.mark.soak
 def test_new_content_says_who_restarts_and_can_be_taken_back(
     page: Page, made_up: FakeSwarmConsole, kind: str, name: str
 ) -> None:
@@ -257,6 +258,7 @@ def test_a_host_name_says_what_its_certificate_waits_for(page: Page, made_up: Fa
     expect(page.locator(".path")).to_contain_text(re.compile(r"Certificate for site\.example: .*\baccount\b"))
 
 
+@pytest.mark.soak
 def test_changes_by_hand_and_of_another_person_are_joined_with_the_typed_ones(
     page: Page, made_up: FakeSwarmConsole
 ) -> None:
@@ -295,6 +297,7 @@ def test_changes_by_hand_and_of_another_person_are_joined_with_the_typed_ones(
     made_up.shoal("stack", "rm", "notes")
 
 
+@pytest.mark.soak
 def test_what_was_removed_is_offered_after_a_reload_and_on_other_pages(
     page: Page, made_up: FakeSwarmConsole
 ) -> None:

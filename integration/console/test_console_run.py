@@ -229,6 +229,7 @@ def test_wordpress_runs_on_one_node_with_backups(form: Page, fake: FakeSwarmCons
     assert web["Placement"]["Constraints"] == [constraint]
 
 
+@pytest.mark.soak
 def test_a_database_reuses_its_password_and_accepts_other_stacks(form: Page, fake: FakeSwarmConsole) -> None:
     fake.shoal("secret", "create", "notes_password", "-", stdin=b"from the previous stack")
     form.get_by_role("button", name="Database", exact=True).click()

@@ -62,6 +62,7 @@ def test_scaling_says_what_it_will_do_and_does_it(page: Page, first: Daemon, mad
     expect(page.locator(".tasks td.uses").first).to_contain_text("CPU")  # the curve has begun
 
 
+@pytest.mark.soak
 def test_the_daemons_no_is_said_where_it_was_pressed(
     page: Page, first: Daemon, made: list[str], said: list[str]
 ) -> None:
@@ -77,6 +78,7 @@ def test_the_daemons_no_is_said_where_it_was_pressed(
     said.clear()
 
 
+@pytest.mark.soak
 def test_an_update_that_fails_is_gone_back_from(page: Page, first: Daemon, made: list[str]) -> None:
     # A busy machine may tell of a task's end later than in the 5 s for which an update watches it by default.
     create(first, "fails", "--replicas", "2", "--restart-delay", "1s", "--update-monitor", "1h")

@@ -42,6 +42,7 @@ def scale(page: Page, tasks: int) -> None:
     page.get_by_label("Replicas", exact=True).fill(str(tasks))
 
 
+@pytest.mark.soak
 def test_a_change_is_in_the_file_or_in_a_patch(made_up: FakeSwarmConsole, page: Page, tmp_path: Path) -> None:
     made_up.shoal("stack", "deploy", "-c", "-", "shop", stdin=STACK.encode())
     page.goto("/services/shop_web")

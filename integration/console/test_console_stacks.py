@@ -154,6 +154,7 @@ def test_an_application_from_a_private_repository_runs_after_a_form(
     assert "hats" not in first.shoal("volume", "ls", "--all-nodes")
 
 
+@pytest.mark.soak
 def test_what_could_not_be_removed_is_said_though_the_stack_is_gone(browser: Browser) -> None:
     with scripted_console(shop(now=time.time(), well=True)) as served:
         page, held = browser.new_page(), list[Route]()
@@ -200,6 +201,7 @@ def test_a_plan_that_is_asked_for_right_after_typing_stays(browser: Browser) -> 
         page.close()
 
 
+@pytest.mark.soak
 def test_a_file_that_the_connection_loses_is_asked_for_again(browser: Browser) -> None:
     with scripted_console(shop(now=time.time(), well=True)) as served:
         page, lost = browser.new_page(), list[Route]()

@@ -53,6 +53,7 @@ def test_sorting_by_status_puts_failures_first(show: Show) -> None:
     expect(badges.last).to_have_class("badge success")
 
 
+@pytest.mark.soak
 def test_service_tabs_follow_the_keyboard_and_the_url(show: Show) -> None:
     """Tabs keep unsaved input, and links from before there were tabs select the right one."""
     page, _ = show(shop(now=time.time(), well=True), at="/services/mail")
@@ -90,6 +91,7 @@ def test_service_tabs_follow_the_keyboard_and_the_url(show: Show) -> None:
     expect(page.get_by_role("heading", name="Diagnostics")).to_be_visible()
 
 
+@pytest.mark.soak
 def test_removals_and_their_confirmations_look_destructive(show: Show) -> None:
     page, _ = show(shop(now=time.time(), well=True))
     for address in ("/services/mail", "/stacks/shop", "/nodes/w1", "/secrets", "/networks", "/browsers"):

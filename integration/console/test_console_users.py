@@ -80,6 +80,7 @@ def open_page(browser: Browser, origin: str) -> Iterator[Callable[[], Page]]:
         yield opened
 
 
+@pytest.mark.soak
 def test_an_administrator_invites_somebody_and_signs_them_out(open_page: Callable[[], Page]) -> None:
     eve = open_page()
     eve.goto("/people")

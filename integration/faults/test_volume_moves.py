@@ -86,6 +86,7 @@ def counter(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("counter")
+@pytest.mark.soak
 def test_the_next_leader_completes_a_move(cluster: Cluster) -> None:
     check_move_with(cluster, "leader", kill, "switching")
 
