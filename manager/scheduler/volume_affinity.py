@@ -102,7 +102,7 @@ class VolumeAffinityResolver:
         if len(by_primary_node) > 1:
             # A sidecar whose volume is elsewhere stays pending, but does not keep its main task down.
             own = {one.primary_node: one for one in volumes if one.id in own_names and self._is_bound(one)}
-            by_primary_node = own or by_primary_node
+            by_primary_node = own or self._select_sidecar_volume(task, by_primary_node)
         if len(by_primary_node) > 1:
             bound = sorted(by_primary_node.values(), key=lambda volume: volume.id)
             locations = ", ".join(
@@ -128,6 +128,15 @@ class VolumeAffinityResolver:
             fenced=self._find_fenced_nodes(volumes),
             avoided=self._find_sibling_nodes(task),
         )
+
+    def _select_sidecar_volume(self, task: Task, by_primary_node: Mapping[Id, Volume]) -> dict[Id, Volume]:
+        """Choose among sidecar volumes on different nodes, preferring the node where the slot last ran."""
+        earlier = self._snapshot.tasks_of_slot(task.service_id, task.slot)
+        candidates = [
+            (other.created_at, other.node_id) for other in earlier if other.node_id in by_primary_node
+        ]
+        _, node_id = max(candidates, default=(0, min(by_primary_node)))
+        return {node_id: by_primary_node[node_id]}
 
     def _find_sidecar_volume_node(self, task: Task, names: Sequence[str]) -> Id:
         """Return the node of another replica whose sidecar will create one of the volumes, or "".

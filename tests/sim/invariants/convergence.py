@@ -9,7 +9,7 @@ from cluster.api.specs import Mode, replica_count, service_mode
 from cluster.api.states import Availability, Kind, NodeState, Role, TaskState, UpdateState
 from manager.orchestrator.budget_waits import find_update_wait
 from manager.store.templates import build_task_template
-from manager.store.volumes import get_pinned_volumes
+from manager.store.volumes import get_pinned_volumes, get_pinned_volumes_with_sidecars
 from tests.sim.engine import BROKEN_IMAGES, FAILING_COMMAND, get_image_kind, runs
 from tests.sim.services import get_definition, list_volumes
 
@@ -198,12 +198,16 @@ def _is_apart_from_shared_volume(snapshot, task, siblings):
 
 
 def _was_apart_from_the_start(world, task):
-    """As documented, a main task that already runs, or has its own volume, is not moved to a sidecar's data."""
+    """As documented, a main task that runs or has another volume is not moved to a sidecar's data."""
     snapshot, main = world.snapshot, world.snapshot.tasks.get(task.main_task_id)
     if main is None:
         return False
     before = world.store_checker.became_sidecar[task.service_id]
-    return (main.id in before.tasks or get_pinned_volumes(snapshot, main)) and any(
+    is_tied = any(
+        name in snapshot.volumes and snapshot.volumes[name].primary_node == main.node_id
+        for name in get_pinned_volumes_with_sidecars(snapshot, main)
+    )
+    return (main.id in before.tasks or is_tied) and any(
         main.node_id != before.volumes[name].primary_node == snapshot.volumes[name].primary_node != ""
         for name in get_pinned_volumes(snapshot, task)
         if name in before.volumes and name in snapshot.volumes

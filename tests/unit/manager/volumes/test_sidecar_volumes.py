@@ -66,3 +66,17 @@ def test_volume_of_a_stopped_sidecar_gets_another_primary_only_after_its_main_ta
     world.scale(1, "s2")
     world.wait(10)
     assert [task.node_id for task in (*world.running(), *world.running("s2"))] == [target, target]
+
+
+def test_main_task_restarts_on_its_node_if_its_sidecars_have_volumes_on_different_nodes():
+    world = VolumeWorld()
+    world.create(web())
+    world.create(database(), "s2", extensions=Extensions(companion_of="web"))
+    world.settle()
+    world.create(database("logs", name="shipper"), "s3")
+    world.settle()
+    assert world.home("logs") != world.home()
+    world.update(database("logs", name="shipper"), "s3", extensions=Extensions(companion_of="web"))
+    world.report(world.running()[0].id, TaskState.FAILED)
+    world.wait(20)
+    assert [task.node_id for task in (*world.running(), *world.running("s2"))] == [world.home()] * 2
