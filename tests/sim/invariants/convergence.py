@@ -60,7 +60,7 @@ def _check_workloads(world, snapshot):
     for service in list_services(snapshot):
         reason = (
             explain_outage(world, service)
-            or _explain_pending_update(snapshot, service)
+            or (not _is_budget_used_by_sidecar(world, service) and _explain_pending_update(snapshot, service))
             or _explain_outdated_secret(world, service)
         )
         if reason and not find_obstacle(world, service):
@@ -244,7 +244,18 @@ def _is_unreachable(world, volume, active):
 def _is_volume_user_blocked(world, volume):
     services = list_services(world.snapshot)
     return any(
-        find_obstacle(world, item) for item in services if volume in _get_volumes(world.snapshot, item)
+        find_obstacle(world, item) or _is_budget_used_by_sidecar(world, item)
+        for item in services
+        if volume in _get_volumes(world.snapshot, item)
+    )
+
+
+def _is_budget_used_by_sidecar(world, service):
+    """As documented, a replica is unavailable while its sidecar is, here because of a user's choice."""
+    return bool(service.extensions.stateful or service.extensions.max_unavailable) and any(
+        explain_outage(world, item) and find_obstacle(world, item)
+        for item in list_services(world.snapshot)
+        if item.extensions.companion_of == service.spec.name
     )
 
 
