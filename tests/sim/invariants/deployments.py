@@ -24,6 +24,11 @@ def get_definitions(snapshot):
     return {name: get_definition(service) for name, service in get_services(snapshot).items()}
 
 
+def _get_settings(snapshot):
+    """A remedy changes a service's options, but not the definition in its label."""
+    return {name: (get_definition(item), item.extensions) for name, item in get_services(snapshot).items()}
+
+
 def get_pending_restarts(snapshot):
     return {restart.service for item in snapshot.deployments.values() for restart in item.pending_restarts}
 
@@ -54,7 +59,7 @@ class DeploymentChecker:
         self._check_outcomes(before, after, [] if RollbackStack in commands else added)
         is_rotated = UpdateSecret in commands or UpdateConfigObject in commands
         self._has_rotation = is_rotated or (self._has_rotation and not added)
-        is_changed = is_outside and get_definitions(before) != get_definitions(after)
+        is_changed = is_outside and _get_settings(before) != _get_settings(after)
         self._has_outside_change = is_changed or (self._has_outside_change and not added)
 
     def _check_atomicity(self, before, after, added, deploy, *, is_outside):
