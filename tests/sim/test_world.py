@@ -96,3 +96,7 @@ def test_shrinking_keeps_only_the_steps_and_settings_that_matter():
     assert [step.name for step in shrunk.steps] == ["create_service", original.steps[-1].name]
     assert shrunk.steps[0].arguments == {"definition": {"image": "app:1", "replicas": 1, "grace": 1}}
     assert sum(step.delay for step in shrunk.steps) == pytest.approx(sum(step.delay for step in steps))
+
+
+def test_a_canary_that_the_budget_protects_is_not_replaced_endlessly():
+    assert run("--replay=tests/sim/scripts/canary-beyond-budget.txt", "--trace").count(" entry ") < 400
