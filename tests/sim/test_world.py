@@ -100,3 +100,7 @@ def test_shrinking_keeps_only_the_steps_and_settings_that_matter():
 
 def test_a_canary_that_the_budget_protects_is_not_replaced_endlessly():
     assert run("--replay=tests/sim/scripts/canary-beyond-budget.txt", "--trace").count(" entry ") < 400
+
+
+def test_a_completed_update_is_not_completed_again():
+    assert run("--replay=tests/sim/scripts/completed-update-loop.txt", "--trace").count(" entry ") < 1000
