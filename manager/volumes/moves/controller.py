@@ -81,7 +81,7 @@ class MoveExecutor(Protocol):
 
     async def copy(
         self, request: VolumeRequest, source: Id, target: Id, on_progress: Callable[[CopyProgress], None]
-    ) -> None:
+    ) -> CopyProgress:
         """Sync the target's copy with the source volume and flush it to disk."""
 
     async def copy_snapshot(
@@ -110,6 +110,8 @@ class MoveController:
         self._generate_id = generate_id
         self._jobs = VolumeJobRunner("volume move controller", store, proposer, clock, job_kind=plan.JOB_KIND)
         self._active_moves: set[Id] = set()
+        self._final_pass_times: dict[Id, int] = {}
+        """When each move's final pass started, by the source node's clock."""
         self._failed_targets: dict[str, set[Id]] = {}
         """Nodes to which a move has failed, by volume. A drain tries other nodes first."""
 
@@ -150,6 +152,7 @@ class MoveController:
         finally:
             # Also on error, because the move is then restarted.
             self._active_moves.discard(move_id)
+            self._final_pass_times.pop(move_id, None)
 
     async def _execute_step(self, step: plan.Action, snapshot: Snapshot, volumes: Sequence[Volume]) -> None:
         match step:
@@ -170,7 +173,10 @@ class MoveController:
             case StopTasks():
                 await self._jobs.propose(plan_stop_tasks(snapshot, volumes))
             case Switch():
-                await self._jobs.propose(plan.plan_switch(snapshot, volumes, at=self._clock.wall()))
+                source_time = self._final_pass_times.get(require_move(volumes[0]).id, 0)
+                await self._jobs.propose(
+                    plan.plan_switch(snapshot, volumes, at=self._clock.wall(), source_time=source_time)
+                )
                 _log.info("volume %s moved to node %s", volumes[0].id, require_move(volumes[0]).target)
             case Abort(reason=reason):
                 for volume in volumes:
@@ -246,13 +252,15 @@ class MoveController:
             copied.set_silently(progress.done)
 
         if plan.is_moving_to_replica(volume):
-            await self._copy_over_replica(volume, request, on_progress)
+            result = await self._copy_over_replica(volume, request, on_progress)
         else:
-            await self._executor.copy(request, volume.primary_node, move.target, on_progress)
+            result = await self._executor.copy(request, volume.primary_node, move.target, on_progress)
+        if is_final_pass:
+            self._final_pass_times[move.id] = result.since
 
     async def _copy_over_replica(
         self, volume: Volume, request: VolumeRequest, on_progress: Callable[[CopyProgress], None]
-    ) -> None:
+    ) -> CopyProgress:
         """Copy to the replica's node, keeping the replica intact until the new copy replaces it."""
         target = require_move(volume).target
         snapshot_request = replace(request, since=self._clock.wall() - HOT_FILE_WINDOW)
@@ -266,13 +274,14 @@ class MoveController:
                     f"node {format_node_name(self._store.snapshot, volume.primary_node)}: "
                     f"{progress.suspect_reason}"
                 )
-            return
+            return progress
         await self._executor.execute(
             target, replace(request, operation=OP_COMMIT_STAGED, since=progress.since)
         )
         await self._jobs.try_propose(
             plan.record_replica_sync(self._store.snapshot.volumes.get(volume.id), progress.at)
         )
+        return progress
 
     def _plan_progress(self, name: str, copied: WatchedValue[int]) -> Sequence[Change]:
         volume = self._store.snapshot.volumes.get(name)

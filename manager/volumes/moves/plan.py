@@ -496,9 +496,15 @@ def update_progress(
     return changes
 
 
-def plan_switch(snapshot: Snapshot, volumes: Sequence[Volume], *, at: int) -> Sequence[Change]:
-    """Make the target the primary node, and schedule the tasks waiting for the volumes."""
-    moved = [_complete_move(snapshot, volume, at=at) for volume in volumes]
+def plan_switch(
+    snapshot: Snapshot, volumes: Sequence[Volume], *, at: int, source_time: int = 0
+) -> Sequence[Change]:
+    """Make the target the primary node, and schedule the tasks waiting for the volumes.
+
+    `source_time` is the source node's clock after the tasks stopped. If it is ahead of `at`, the tasks' last
+    writes must still not count as modifications of the stale copy.
+    """
+    moved = [_complete_move(snapshot, volume, at=at, source_time=source_time) for volume in volumes]
     waiting = [task.id for task in find_mounting_tasks(snapshot, volumes) if task.state is TaskState.PENDING]
     # Use the same change set, or a pending task could start on the previous primary.
     placed = scheduler.schedule_tasks(
@@ -511,11 +517,12 @@ def abort_move(volumes: Sequence[Volume], reason: str, *, at: int) -> Sequence[C
     return [Put(object=abort_volume_move(volume, reason, at=at), base=volume.version) for volume in volumes]
 
 
-def _complete_move(snapshot: Snapshot, volume: Volume, *, at: int) -> Put:
+def _complete_move(snapshot: Snapshot, volume: Volume, *, at: int, source_time: int = 0) -> Put:
     move = require_move(volume)
+    stale_since = max(at, source_time)
     target = snapshot.nodes[move.target]
     # Other processes on the host may use a host path, so it is only removed manually.
-    until = 0 if is_host_path(volume.id) else at + STALE_COPY_RETENTION
+    until = 0 if is_host_path(volume.id) else stale_since + STALE_COPY_RETENTION
     # A replica on the target becomes the primary copy. The next replica goes elsewhere.
     volume = without_replica_on(volume, target.id)
     updated = replace(
@@ -525,7 +532,7 @@ def _complete_move(snapshot: Snapshot, volume: Volume, *, at: int) -> Put:
         has_data=True,
         stale_copies=(
             *_copies_except_target(volume),
-            make_fenced_copy(snapshot, volume.primary_node, at=at, until=until),
+            make_fenced_copy(snapshot, volume.primary_node, at=stale_since, until=until),
         ),
         move=None,
         last_move=MoveResult(id=move.id, at=at),

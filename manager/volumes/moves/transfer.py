@@ -124,8 +124,8 @@ class VolumeTransferClient:
 
     async def copy(
         self, request: VolumeRequest, source: Id, target: Id, on_progress: Callable[[CopyProgress], None]
-    ) -> None:
-        """Sync the target's copy with the source volume.
+    ) -> CopyProgress:
+        """Sync the target's copy with the source volume, and return the source's final report.
 
         Raises FailedPrecondition if the target is out of space, NodeOperationError or Unavailable.
         """
@@ -143,6 +143,7 @@ class VolumeTransferClient:
             OperationResult,
         )
         self._raise_on_error(pair, source_result, target_result)
+        return source_result
 
     async def copy_snapshot(
         self, request: VolumeRequest, source: Id, target: Id, on_progress: Callable[[CopyProgress], None]

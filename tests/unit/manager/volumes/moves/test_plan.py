@@ -467,3 +467,16 @@ def test_a_restore_is_not_recorded_as_the_reason_for_a_blocked_drain():
     restore = VolumeRestore(id="r", backup=VolumeBackup(id="b"), target=volume.primary_node)
     world.do(Put(object=replace(volume, restore=restore), base=volume.version))
     assert not plan.plan_evacuation(world.now, "data", "m", avoid=(), at=world.at.wall)
+
+
+def test_a_stale_copy_counts_as_modified_only_after_the_time_on_its_own_node():
+    world = Moving()
+    world.move()
+    world.fence()
+    world.stop()
+    world.settle()
+    source_time = 3600 * 10**9
+    world.do(*plan.plan_switch(world.now, world.volumes, at=7, source_time=source_time))
+    volume = world.now.volumes["data"]
+    assert plan.get_stale_since(volume, world.home) >= source_time
+    assert volume.last_move.at == 7

@@ -171,7 +171,7 @@ class Swarm:
 
     async def copy(
         self, request: VolumeRequest, source: Id, target: Id, on_progress: Callable[[CopyProgress], None]
-    ) -> None:
+    ) -> CopyProgress:
         raise AssertionError(f"the copy on {target} was written in place")
 
     async def copy_snapshot(
