@@ -1,4 +1,4 @@
-"""The README's first command never removes or replaces a container engine.
+"""The README's manual installation never removes or replaces a container engine.
 
 The real apt resolves each request, in simulation mode, against a package database and a repository that the
 test writes. Their conflicts are those of Debian's and Docker's packages.
