@@ -11,7 +11,7 @@ from cluster.api.ids import Id
 from cluster.api.objects import Service, Volume
 from cluster.api.specs import SECOND
 from cluster.api.states import Kind
-from cluster.api.volumes import CANCELED_BY_USER
+from cluster.api.volumes import CANCELED_BY_USER, RestorePhase
 from manager.controlapi.backup_repository import BACKUP_SETUP_COMMAND, get_backup_settings
 from manager.controlapi.volume_moves import resolve_pinned_volume
 from manager.diagnostics.checks.problem import Problem, Remediation, format_name_list
@@ -51,6 +51,18 @@ def check_backups(snapshot: Snapshot, now: int) -> Iterator[Problem]:
         yield from _check_schedule(volume, service, now)
     for volume in sorted(snapshot.volumes.values(), key=lambda volume: volume.id):
         yield from _check_last_results(volume, scheduled_volumes.get(volume.id), now)
+        if volume.restore is not None and volume.restore.phase is RestorePhase.UNDOING:
+            # A rollback has no timeout, so it must not be silent.
+            node = format_node_name(snapshot, volume.restore.target)
+            context = f"its tasks stay stopped until node {node} has rolled the volume back"
+            yield _make_problem(
+                "restore-failed",
+                [volume.id],
+                "could not be restored",
+                volume.restore.error,
+                None,
+                context=context,
+            )
 
 
 def _check_retention(snapshot: Snapshot) -> Iterator[Problem]:

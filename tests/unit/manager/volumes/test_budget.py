@@ -6,6 +6,7 @@ from cluster.api.changes import Put
 from cluster.api.extensions import Extensions
 from cluster.api.labels import DRAIN_FORCE
 from cluster.api.volumes import DRAIN_VOLUMES, MovePhase, RestorePhase, VolumeBackup, VolumeRestore
+from manager.diagnostics.checks.backups import check_backups
 from manager.store.volume_stops import plan_stop_request
 from manager.volumes.backups import restores
 from manager.volumes.freezes import FreezeLimit
@@ -129,3 +130,13 @@ def test_replicas_are_frozen_in_turn_even_while_one_is_down():
     assert not FreezeLimit(world.now).allows("data", ["data.2"])
     world.set_options(max_unavailable=2)
     assert FreezeLimit(world.now).allows("data", ["data.2"])
+
+
+def test_status_reports_a_restore_while_its_rollback_keeps_the_tasks_stopped():
+    world = deploy()
+    volume = world.volume()
+    restore = VolumeRestore(id="r", backup=VolumeBackup(id="b"), target=world.node(1))
+    for phase, expected in ((RestorePhase.HOLDING, []), (RestorePhase.UNDOING, ["restore_failed"])):
+        failed = replace(volume, restore=replace(restore, phase=phase, error="no space left"))
+        world.do(Put(object=failed, base=world.volume().version))
+        assert [problem.code for problem in check_backups(world.now, world.time)] == expected
