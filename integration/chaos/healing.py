@@ -161,11 +161,30 @@ class Healing:
                 else:
                     self._world.is_stack_edited = True
                 yield f"{name} has a bad spec"
+            elif self._is_paused_by_engine_crash(service):
+                problems = (one for one in self._list_problems() if one["Code"] == "update_paused")
+                if problem := next((one for one in problems if service["ID"] in one["IDs"]), None):
+                    self._run_remedy(problem)
+                yield f"an engine crash paused the update of {name}"
         yield from self._make_room_for_rebuilds()
         if self._world.is_stack_edited:
             self._world.drifts.add(workloads.find_partial_deployment(self._user.list_services()))
             self._world.is_stack_edited = self._world.deploy_stack().code != 0
             yield "the stack needs a deployment"
+
+    def _is_paused_by_engine_crash(self, service: Mapping[str, Any]) -> bool:
+        """A task that dies with its engine has failed, so the default failure action pauses the update."""
+        update = service.get("UpdateStatus", {})
+        if update.get("State") not in ("paused", "rollback_paused"):
+            return False
+        machines = self._world.cluster.machines
+        crashed = {
+            node["ID"] for name, node in self._user.list_nodes().items() if machines[name].has_engine_crashed
+        }
+        return any(
+            task["ID"] in update["Message"] and task.get("NodeID") in crashed
+            for task in self._user.get("/tasks")
+        )
 
     def _make_room_for_rebuilds(self) -> Iterator[str]:
         """Each rebuild leaves a stale copy. A replica with one on every node waits for the user to remove one."""
