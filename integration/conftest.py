@@ -9,6 +9,7 @@ import signal
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ import pytest
 from testkit import leftovers
 from testkit.certificates import trusted_authority
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
+from testkit.containerd_wrapper import path_with_containerd_wrapper
 from testkit.engine_choice import VARIABLE, skip_if_dockerd_only
 from testkit.images import busybox_archive
 from testkit.netlab import engine_skip_reason
@@ -101,7 +103,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_setup(item: pytest.Item) -> Iterator[None]:
     is_newer = VARIABLE not in os.environ and not ON_INSTALLED_ENGINE.match(_group_of(item))
-    os.environ["PATH"] = f"{_NEWER}:{_PATH}" if is_newer else _PATH
+    os.environ["PATH"] = f"{_NEWER}:{_base_path()}" if is_newer else _base_path()
     with skip_if_dockerd_only():
         return (yield)
 
@@ -133,6 +135,11 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
     finally:
         if nextitem is None or _group_of(nextitem) != _group_of(item):
             _SHARED.close()
+
+
+@cache
+def _base_path() -> str:
+    return path_with_containerd_wrapper(_PATH)
 
 
 def _group_of(item: pytest.Item) -> str:
