@@ -19,7 +19,7 @@ fail() {
 apt_in() {
     folder=$1
     shift
-    apt-get -q -oDir::Etc::sourcelist="$folder/sources.list" -oDir::Etc::sourceparts=- -oDir::State::Lists="$folder/lists" \
+    apt-get -q -c "$folder/apt.conf" -oDir::Etc::sourcelist="$folder/sources.list" -oDir::Etc::sourceparts=- -oDir::State::Lists="$folder/lists" \
         -oDir::Cache="$folder/cache" -oAcquire::Languages=none "$@"
 }
 
@@ -34,9 +34,11 @@ unpack() {
     new=$PWD/.engines/$engine.new
     rm -rf "$new"
     mkdir -p "$new/lists/partial" "$new/cache/archives/partial" "$new/root" "$new/bin"
-    echo "deb [signed-by=$keyring] $mirror $suite main" > "$new/sources.list"
+    echo "deb [signed-by=$keyring target=Packages] $mirror $suite main" > "$new/sources.list"
+    # The machine's hooks refresh its own catalogs, such as AppStream's.
+    printf '#clear APT::Update::%s;\n' Pre-Invoke Post-Invoke Post-Invoke-Success > "$new/apt.conf"
     # shellcheck disable=SC2086
-    (cd "$new/cache" && apt_in "$new" update && apt_in "$new" download $packages) > "$new/log" 2>&1 || fail "$(grep ^E: "$new/log" || tail -n 3 "$new/log")"
+    (cd "$new/cache" && apt_in "$new" -opkgCacheFile::Generate=false update && apt_in "$new" download $packages) > "$new/log" 2>&1 || fail "$(grep ^E: "$new/log" || tail -n 3 "$new/log")"
     for package in "$new"/cache/*.deb; do
         dpkg -x "$package" "$new/root"
     done
