@@ -5,6 +5,7 @@ see integration/test_cli_startup.py.
 """
 
 import atexit
+import gc
 import importlib
 import json
 import os
@@ -23,6 +24,8 @@ from pathlib import Path
 
 import cli
 import client
+import cluster.template
+import compose_specs
 import deploy
 import stack_specs
 from cli.main import main
@@ -123,9 +126,10 @@ class _Server(socketserver.ForkingMixIn, socketserver.UnixStreamServer):
 
 
 def _serve(address: str, parent_pid: int) -> None:
-    for package in (cli, client, deploy, stack_specs):
+    for package in (cli, client, cluster.template, compose_specs, deploy, stack_specs):
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             importlib.import_module(module.name)
+    gc.freeze()  # a collection in a child would copy the pages of all preloaded objects
     with _Server(address, _CommandHandler) as server:
         while os.getppid() == parent_pid:
             server.handle_request()
