@@ -5,14 +5,14 @@ ALONE := $(PY) -m testkit.leftovers
 SEEDS ?= 2000
 FIRST ?= 0
 DURATION ?= 10m
-SIDE_BY_SIDE ?= 4
+SIDE_BY_SIDE ?= 5
 ENGINE ?=
 SITE ?= build/docs
 PYTHONS ?= 3.13 3.14
 ON_ENGINE = $(if $(ENGINE),export PATH="$(CURDIR)/.engines/$(ENGINE)/bin:$$PATH" SHOAL_TEST_ENGINE=$(ENGINE);)
 unexport PYTHONDONTWRITEBYTECODE  # see conftest.py
 
-.PHONY: help setup engines other-engines lint format docs test test-beside test-fast test-newest test-pythons test-integration test-apps test-vm safety-lists sim chaos soak test-upgrade release-check demo console-demo console-picture console-pages bench clients deb dist clean
+.PHONY: help setup engines other-engines lint format docs test js-tools beside-lint beside-fast test-fast test-newest test-pythons test-integration test-apps test-vm safety-lists sim chaos soak test-upgrade release-check demo console-demo console-picture console-pages bench clients deb dist clean
 
 help:  ## This list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 20
@@ -89,11 +89,17 @@ test-vm: setup-demo  ## Shoal on a stock Debian with systemd, in a virtual machi
 
 test: export WITH_NEWEST_PYTHON = 1
 test:  ## Everything
-	@$(MAKE) --no-print-directory --jobs=2 test-beside test-integration
+	@$(MAKE) --no-print-directory --jobs=3 beside-lint beside-fast test-integration
 	@$(PY) -m testkit.skip_report $(FAST_REPORT) build/integration.xml
 
-test-beside: setup-test  # in the time that the integration tests wait; each more process reads all tests once more
+js-tools: setup-test  # for lint and for the linter's tests; lint reports a failure
+	@$(PY) packaging/lint_js.py --install 2>/dev/null || true
+
+# These two use the time that the integration tests spend waiting. See pytest_configure in conftest.py.
+beside-lint: js-tools
 	@$(call BESIDE, $(MAKE) --no-print-directory --old-file=setup lint docs test-newest SITE=$(TEST_SITE))
+
+beside-fast: js-tools  # each additional worker collects all tests again
 	@$(call BESIDE, $(FAST) -n 2 --junitxml=$(FAST_REPORT))
 
 # Only the last line is shown if all is well.

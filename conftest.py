@@ -34,12 +34,13 @@ def pytest_configure(config: pytest.Config) -> None:
     """Let processes that were started with `nice` give way to other tests, whose daemons have sessions of
     their own.
 
-    The kernel shares processors between sessions first. Within one, niceness counts.
+    The kernel shares processors between sessions first. Within one, niceness counts. With a session
+    niceness of 10, the fast tests of `make test` would finish long after the integration tests.
     """
     if hasattr(config, "workerinput") and os.nice(0) > 0:
         with suppress(OSError):  # not every kernel does so
             os.setsid()
-            Path("/proc/self/autogroup").write_text("10")
+            Path("/proc/self/autogroup").write_text("5")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -72,4 +73,5 @@ def _first_worker_first(directory: Path) -> Iterator[None]:
 @pytest.hookimpl(trylast=True)
 def pytest_collection_finish() -> None:
     gc.freeze()  # they stay until the end
+    gc.set_threshold(10_000)  # with the default of 700, collections take 8% of the CPU time
     gc.enable()

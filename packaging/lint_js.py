@@ -1,6 +1,7 @@
 """Runs ESLint and TypeScript's `checkJs` on every JavaScript file that is not in `jslint/exempt.txt`.
 
     .venv/bin/python packaging/lint_js.py [DIRECTORY]
+    .venv/bin/python packaging/lint_js.py --install    only install the tools
 
 The tools are installed from `jslint/package-lock.json` into `.venv/jslint` on first use, and run on the
 Node.js that Playwright bundles. They only check files: the console has no build step.
@@ -118,12 +119,14 @@ def run_tsc(root: Path, files: Sequence[str], exempt: Collection[str], *, is_bro
 
 def main() -> int:
     """Return 1 if a check fails or cannot run."""
-    root = Path(sys.argv[1]).resolve() if sys.argv[1:] else ROOT
     try:
         install_tools()
     except (OSError, ValueError, subprocess.SubprocessError) as error:
         sys.stderr.write(f"cannot install ESLint and TypeScript: {error}\n")
         return 1
+    if sys.argv[1:] == ["--install"]:
+        return 0
+    root = Path(sys.argv[1]).resolve() if sys.argv[1:] else ROOT
     lines = (CONFIG / "exempt.txt").read_text().splitlines()
     exempt = {line for line in lines if line and not line.startswith("#")}
     files = sorted(find_files(root) - exempt)
