@@ -11,7 +11,7 @@ import socket
 import subprocess
 from collections import Counter
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from cluster.api.addresses import derive_ipv6
 from cluster.kernel.netns import enter_new_netns
 from containerd_node.engine.network_plan import HostPort, render_nft_rules
+from data_plane.kernel.nft import open_ruleset
 from data_plane.kernel.probes import build_sample_node_table, build_sample_sandbox_table
 from data_plane.plan.ipv6_table import build_ipv6_table
 from data_plane.plan.isolation import (
@@ -37,6 +38,7 @@ from data_plane.plan.published_ports import (
 )
 from data_plane.plan.tables import Table, render_hitless_replacement, render_replacement, render_update
 from data_plane.plan.vip import VipBackends, build_vip_table, build_vip_translation
+from node_agent.process.memory import trim_heap
 from testkit.netlab import lab_skip_reason
 from worker.interfaces import BridgeNetwork
 
@@ -267,3 +269,20 @@ def test_what_a_relay_has_counted_is_saved_and_loaded_with_its_rules(nft: str) -
         run(nft, "-f", "-", told=f"flush ruleset\n{saved}")
         listing = run(nft, "list", "set", "ip", TABLE, RELAY_COUNTERS)
     assert parse_relayed_bytes(listing) == {("10.9.0.1", "10.9.0.2"): 180}
+
+
+def test_an_open_ruleset_keeps_no_cache_between_commands() -> None:
+    """Each task has a ruleset, and the library's cache would cost more than 1 MiB for each."""
+
+    def read_anonymous_kib() -> int:
+        trim_heap()
+        return int(Path("/proc/self/status").read_text().partition("RssAnon:")[2].split()[0])
+
+    count, script = 20, render_replacement(build_sample_sandbox_table())
+    with enter_new_netns(), ExitStack() as stack:
+        before = read_anonymous_kib()
+        for _ in range(count):
+            ruleset = stack.enter_context(closing(open_ruleset(None)))
+            ruleset.run(script)
+            assert TABLE in ruleset.run("list tables")
+        assert read_anonymous_kib() - before < count * 200

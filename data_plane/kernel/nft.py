@@ -55,6 +55,9 @@ class LibraryRuleset:
         if self._lib.nft_run_cmd_from_buffer(self._context, text.encode()):
             raise NftError(self._lib.nft_ctx_get_error_buffer(self._context).decode(errors="replace").strip())
         output: bytes = self._lib.nft_ctx_get_output_buffer(self._context)
+        # The context caches up to 512 KiB for each table in the namespace, which is out of date after any
+        # commit. An empty script releases the cache, as a failed one does.
+        self._lib.nft_run_cmd_from_buffer(self._context, b"")
         return output.decode(errors="replace")  # Third-party rule comments may use any encoding.
 
     def read_generation(self) -> int:
