@@ -21,7 +21,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
 
-from cluster.aio.clock import Clock
+from cluster.aio.clock import Clock, align_interval
 from cluster.aio.supervise import wait_first
 from cluster.aio.watched_value import WatchedValue
 from cluster.api.assignment import ManagerAddr
@@ -175,7 +175,7 @@ class PeerMonitor:
             if unreachable != self._reported:
                 self._reported = unreachable
                 self._report(unreachable)
-            await self._clock.sleep(PROBE_PASS_INTERVAL)
+            await self._clock.sleep(align_interval(self._clock.monotonic(), PROBE_PASS_INTERVAL))
 
     async def _probe_all(self) -> frozenset[Id]:
         """Probe each node once and return those that did not respond."""

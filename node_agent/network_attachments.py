@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
+from cluster.aio.clock import Clock, align_interval
 from cluster.aio.supervise import background, wait_first
 from cluster.aio.watched_value import WatchedValue
 from cluster.api.contracts import Attachments, AttachRequest, AttachResponse, DetachRequest
@@ -113,7 +113,7 @@ class NetworkAttachments:
                 revision = self._wakeups.revision
                 await self.reconcile()
                 await wait_first(
-                    lambda: self._clock.sleep(RECONCILE_INTERVAL),
+                    lambda: self._clock.sleep(align_interval(self._clock.monotonic(), RECONCILE_INTERVAL)),
                     lambda: self._wakeups.wait_change(revision),  # noqa: B023 - called within this iteration
                 )
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from msgspec.structs import asdict
 
 from cluster.aio.backoff import Backoff
+from cluster.aio.clock import align_interval
 from cluster.aio.supervise import wait_first
 from cluster.aio.watched_value import WatchedValue
 from cluster.api.assignment import AssignedTask, Assignments
@@ -367,7 +368,7 @@ class Worker:
 
     async def _port_check_loop(self) -> None:
         while True:
-            await self._deps.clock.sleep(PORT_CHECK_INTERVAL)
+            await self._deps.clock.sleep(align_interval(self._deps.clock.monotonic(), PORT_CHECK_INTERVAL))
             for runner in tuple(self._runners.values()):
                 try:
                     await runner.check_ports()

@@ -6,6 +6,9 @@ from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Protocol
 
+_EARLY_WAKEUP_TOLERANCE = 0.01
+"""Fraction of a step by which a timer may fire early without being scheduled for the same step again."""
+
 
 class Clock(Protocol):
     def monotonic(self) -> float:
@@ -24,6 +27,17 @@ class Clock(Protocol):
         Unlike racing against `sleep`, this needs no extra task and timer.
         """
         ...
+
+
+def align_interval(now: float, interval: float) -> float:
+    """Return a poll interval, shortened so that it ends on a whole second of the monotonic time `now`.
+
+    Waking an idle process costs more than most polls do, so they share their wakeups. An interval below one
+    second is aligned to its own multiples. Not for minimum delays, or for heartbeats, which many nodes must
+    not send at once.
+    """
+    step = min(interval, 1.0)
+    return (now + interval + step * _EARLY_WAKEUP_TOLERANCE) // step * step - now
 
 
 class SystemClock:

@@ -8,7 +8,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 
-from cluster.aio.clock import Clock
+from cluster.aio.clock import Clock, align_interval
 from cluster.aio.stall_detector import StallDetector
 from cluster.api.changes import Change
 from cluster.api.errors import ShoalError, Unavailable
@@ -74,7 +74,7 @@ class ImageUpdater:
             while True:
                 with self.stall_detector.track_pass():
                     self._start_due_work(group)
-                await self._clock.sleep(POLL_INTERVAL)
+                await self._clock.sleep(align_interval(self._clock.monotonic(), POLL_INTERVAL))
 
     def _start_due_work(self, group: asyncio.TaskGroup) -> None:
         """Spawn an asyncio task for each service that is due for an update or a check."""

@@ -13,7 +13,7 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
-from cluster.aio.clock import Clock
+from cluster.aio.clock import Clock, align_interval
 from cluster.api.assignment import NodeUsage
 from cluster.api.contracts import Caller, LoadHistory, UsageBucket, UsageBuckets, UsageHistoryRequest
 from cluster.api.errors import ShoalError
@@ -154,7 +154,7 @@ class LoadCollector:
         # Restore the forecasts from the saved history after a restart.
         await self._update_forecasts()
         while True:
-            await self._clock.sleep(SAMPLE_INTERVAL)
+            await self._clock.sleep(align_interval(self._clock.monotonic(), SAMPLE_INTERVAL))
             self._sample_usage()
             bucket = self._now() // BUCKET_SECONDS
             if needs_sync:  # one interval later, so the leader has closed the previous bucket

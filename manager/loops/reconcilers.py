@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 
 from msgspec import Struct
 
-from cluster.aio.clock import Clock
+from cluster.aio.clock import Clock, align_interval
 from cluster.aio.stall_detector import StallDetector
 from cluster.api.changes import Change
 from cluster.api.errors import FeatureLevelTooLow
@@ -55,7 +55,7 @@ class ReconcilerLoop:
                 for reconciler in self._reconcilers:
                     await self._reconcile(reconciler)
             finished_at = self._clock.monotonic()
-            timeout = self._clock.timeout(DEBOUNCE_DELAY + POLL_INTERVAL)
+            timeout = self._clock.timeout(align_interval(self._clock.monotonic(), POLL_INTERVAL))
             await self._store.latest.wait_change_within(timeout, revision)
             # Coalesce bursts of changes, such as a large deployment, into one pass.
             await self._clock.sleep(finished_at + DEBOUNCE_DELAY - self._clock.monotonic())

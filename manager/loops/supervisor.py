@@ -20,7 +20,7 @@ from typing import Any, Protocol
 from msgspec import Struct
 
 from cluster.aio.backoff import Backoff
-from cluster.aio.clock import Clock
+from cluster.aio.clock import Clock, align_interval
 from cluster.aio.stall_detector import StallDetector
 from cluster.aio.supervise import LoopReturned, wait_first
 from cluster.api.reports import LOOP_FAILURE
@@ -148,7 +148,7 @@ class Supervisor:
     async def _poll_stall_detectors(self) -> None:
         """Poll all loops on one timer, so that an idle leader does not wake once for each of them."""
         while True:
-            await self._clock.sleep(STALL_POLL_INTERVAL)
+            await self._clock.sleep(align_interval(self._clock.monotonic(), STALL_POLL_INTERVAL))
             for stalled, stall_detector in self._watched.items():
                 if stall_detector.poll() >= STALL_THRESHOLD:
                     stalled.set()

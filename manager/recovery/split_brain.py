@@ -15,7 +15,7 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
+from cluster.aio.clock import Clock, align_interval
 from cluster.api.changes import Put
 from cluster.api.contracts import SplitBrainClaim
 from cluster.api.features import RECOVERIES
@@ -146,7 +146,9 @@ class OutageTracker:
             revision = self._raft.leadership.revision
             if self.observe_leader():
                 await self._contact_store.write(self._last_contact)
-            await self._raft.leadership.wait_change_within(self._clock.timeout(_PERSIST_INTERVAL), revision)
+            await self._raft.leadership.wait_change_within(
+                self._clock.timeout(align_interval(self._clock.monotonic(), _PERSIST_INTERVAL)), revision
+            )
 
     def observe_leader(self) -> bool:
         """Update the outage state, and return True if there is a leader."""

@@ -11,7 +11,7 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
-from cluster.aio.clock import Clock
+from cluster.aio.clock import Clock, align_interval
 from cluster.aio.stall_detector import StallDetector
 from cluster.aio.supervise import scoped_task, wait_first
 from cluster.api.changes import Change
@@ -108,7 +108,7 @@ class VolumeJobRunner:
                 await wait_first(
                     partial(self._wait_change, snapshot, tables),
                     self._job_finished.wait,
-                    partial(self._clock.sleep, poll_interval),
+                    partial(self._clock.sleep, align_interval(self._clock.monotonic(), poll_interval)),
                 )
 
     async def _wait_change(self, previous: Snapshot, tables: Collection[str]) -> None:

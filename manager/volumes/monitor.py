@@ -12,7 +12,7 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
+from cluster.aio.clock import Clock, align_interval
 from cluster.aio.stall_detector import StallDetector
 from cluster.api.changes import Change, Put, Remove
 from cluster.api.errors import ShoalError
@@ -59,7 +59,7 @@ class VolumeMonitor:
                 with self.stall_detector.track_pass():
                     # One pass per node: polling a thousand nodes could exceed the stall timeout.
                     await self._check_node(node_id, names)
-            await self._clock.sleep(POLL_INTERVAL)
+            await self._clock.sleep(align_interval(self._clock.monotonic(), POLL_INTERVAL))
 
     async def _check_node(self, node_id: Id, names: Sequence[str]) -> None:
         """Query a node and record which of its volumes are missing.

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from cluster.aio.clock import Clock
+from cluster.aio.clock import Clock, align_interval
 from node_agent.config import Config
 from node_agent.docker_socket.symlink import SocketSymlink
 from node_agent.docker_socket.systemd import SystemdDropIn
@@ -125,7 +125,8 @@ class DockerSocketController:
                 previous, current = current, _stat_identity(takeover.path)
                 if current == previous != installed and self._try_enforce(takeover.path):
                     current = installed = _stat_identity(takeover.path)
-            await self._clock.sleep(_IDLE_POLL_INTERVAL if takeover is None else _POLL_INTERVAL)
+            idle_interval = align_interval(self._clock.monotonic(), _IDLE_POLL_INTERVAL)
+            await self._clock.sleep(idle_interval if takeover is None else _POLL_INTERVAL)
 
     def _try_enforce(self, path: str) -> bool:
         try:

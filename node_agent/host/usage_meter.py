@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from cluster.aio.clock import Clock
+from cluster.aio.clock import Clock, align_interval
 from cluster.api.assignment import NodeUsage, RelayedTraffic, TaskUsage
 from cluster.api.ids import Id
 from engine.cgroups import CgroupMount, CgroupUsageReader, open_usage_reader, parse_cgroup_mounts
@@ -87,7 +87,7 @@ class UsageMeter:
                 except (OSError, ValueError, LookupError) as error:
                     # Usage reporting is best effort.
                     log.debug("failed to measure node resource usage: %r", error)
-                await self._clock.sleep(SAMPLE_INTERVAL)
+                await self._clock.sleep(align_interval(self._clock.monotonic(), SAMPLE_INTERVAL))
         finally:
             for cgroup in self._cgroups.values():
                 _close(cgroup)

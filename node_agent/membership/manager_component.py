@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 
+from cluster.aio.clock import align_interval
 from cluster.aio.supervise import background
 from cluster.aio.watched_value import WatchedValue
 from cluster.api.assignment import ManagerAddr
@@ -312,7 +313,7 @@ async def _report_problems(deps: NodeDependencies, manager: Manager, local_addr:
             # An empty message clears the report for a controller that has recovered.
             for name in loops:
                 deps.inventory.report_cluster_problem(name, failing.get(name, ""))
-            await deps.clock.sleep(_REPORT_INTERVAL)
+            await deps.clock.sleep(align_interval(deps.clock.monotonic(), _REPORT_INTERVAL))
     finally:
         for subject in ("log", "lacked", "missed", *loops):
             deps.inventory.report_cluster_problem(subject, "")

@@ -18,7 +18,7 @@ from random import Random
 from msgspec.structs import replace
 
 from cluster.aio.backoff import Backoff
-from cluster.aio.clock import Clock
+from cluster.aio.clock import Clock, align_interval
 from cluster.aio.supervise import wait_first
 from cluster.aio.watched_value import WatchedValue
 from cluster.api.assignment import ManagerAddr
@@ -234,7 +234,9 @@ class CertificateRenewer:
         """Wait until renewal is due, polling the wall clock in case it is adjusted."""
         due = compute_renewal_time(parse_certificate(self._identity.value.certificate), self._rng.random())
         while (remaining := due - self._clock.wall() / SECOND) > 0 and not self.is_outside_validity:
-            await self._clock.sleep(min(remaining, CLOCK_POLL_INTERVAL))
+            await self._clock.sleep(
+                min(remaining, align_interval(self._clock.monotonic(), CLOCK_POLL_INTERVAL))
+            )
 
     @property
     def is_outside_validity(self) -> bool:

@@ -17,7 +17,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Protocol
 
-from cluster.aio.clock import Clock
+from cluster.aio.clock import Clock, align_interval
 from cluster.api.contracts import ManagerReport, ManagerReportRequest, RivalCluster
 from cluster.api.errors import ShoalError
 from cluster.api.ids import Id
@@ -159,7 +159,7 @@ class SplitBrainDetector:
         try:
             while True:
                 await self.poll()
-                await self._clock.sleep(POLL_INTERVAL)
+                await self._clock.sleep(align_interval(self._clock.monotonic(), POLL_INTERVAL))
         finally:
             self._report(None)
 

@@ -16,6 +16,7 @@ import traceback
 from collections.abc import Callable
 from contextlib import suppress
 
+from cluster.aio.clock import align_interval
 from node_agent.process.log_setup import log_before_exit
 
 PING_INTERVAL = 0.5
@@ -111,7 +112,7 @@ class Watchdog:
     def _watch(self, loop: asyncio.AbstractEventLoop) -> None:
         """Ping the event loop periodically, and poll until it replies."""
         heartbeats = 0
-        while not self._stop.wait(PING_INTERVAL):
+        while not self._stop.wait(align_interval(time.monotonic(), PING_INTERVAL)):
             # Use a new event for each ping, so that a late reply is not mistaken for the next one.
             pong = threading.Event()
             with suppress(RuntimeError):  # the loop has been closed

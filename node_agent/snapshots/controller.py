@@ -12,7 +12,7 @@ from functools import partial
 from math import inf
 from typing import Protocol, TypeVar
 
-from cluster.aio.clock import Clock
+from cluster.aio.clock import Clock, align_interval
 from cluster.api.errors import ShoalError
 from cluster.api.ids import Id
 from cluster.api.root_ca import RootCA, RootRotation
@@ -165,7 +165,7 @@ class SnapshotController:
                     is_saved = await self._save_snapshot(settings)
                     delay = settings.every if is_saved else min(RETRY_INTERVAL, settings.every)
                     due = self._clock.monotonic() + delay
-                await self._clock.sleep(POLL_INTERVAL)
+                await self._clock.sleep(align_interval(self._clock.monotonic(), POLL_INTERVAL))
         finally:
             # Clear the reported problem and the age metric.
             await self._apply_settings(None)

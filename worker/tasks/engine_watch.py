@@ -6,7 +6,7 @@ from contextlib import aclosing
 from random import Random
 
 from cluster.aio.backoff import Backoff
-from cluster.aio.clock import Clock
+from cluster.aio.clock import Clock, align_interval
 from cluster.aio.supervise import wait_first
 from cluster.aio.watched_value import WatchedValue
 from worker.interfaces import SUBSCRIBED_EVENT, Engine, EngineError, EngineEvent, EngineUnavailable
@@ -76,7 +76,7 @@ class EngineWatcher:
         This detects a hung engine, which keeps its connections open but sends nothing.
         """
         while True:
-            await self._clock.sleep(PING_INTERVAL)
+            await self._clock.sleep(align_interval(self._clock.monotonic(), PING_INTERVAL))
             if await wait_first(self._engine.ping, lambda: self._clock.sleep(PING_TIMEOUT)) == 1:
                 raise EngineUnavailable(f"the engine did not respond within {PING_TIMEOUT:g} s")
 

@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable, Collection, Sequence
 from typing import TypeVar
 
-from cluster.aio.clock import Clock
+from cluster.aio.clock import Clock, align_interval
 from cluster.api.assignment import AssignedTask, TaskLoad
 from cluster.api.autoscale import MetricsRequest
 from cluster.api.ids import Id
@@ -70,7 +70,7 @@ class LoadMeter:
         """Sample periodically until cancelled."""
         while True:
             await self.measure()
-            await self._clock.sleep(SAMPLE_INTERVAL)
+            await self._clock.sleep(align_interval(self._clock.monotonic(), SAMPLE_INTERVAL))
 
     async def measure(self) -> None:
         """Sample each target once, and drop the results of tasks that are no longer targets."""

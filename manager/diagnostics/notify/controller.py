@@ -20,7 +20,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.aio.backoff import Backoff
-from cluster.aio.clock import Clock
+from cluster.aio.clock import Clock, align_interval
 from cluster.aio.stall_detector import StallDetector
 from cluster.api.changes import Put
 from cluster.api.contracts import AutoscaleReport
@@ -144,7 +144,7 @@ class Notifier:
                 with self.stall_detector.track_pass():
                     await self._reconcile(group)
                 with suppress(TimeoutError):
-                    async with self._clock.timeout(POLL_INTERVAL):
+                    async with self._clock.timeout(align_interval(self._clock.monotonic(), POLL_INTERVAL)):
                         await self._delivery_finished.wait()
 
     async def _reconcile(self, group: asyncio.TaskGroup) -> None:

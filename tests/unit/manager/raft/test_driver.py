@@ -20,6 +20,7 @@ from manager.raft.errors import (
     TooBusy,
 )
 from manager.raft.proposals import MAX_BATCH_POLLS
+from manager.raft.ticks import TickCounter
 from testkit.assertions import GoldenTable, raises_code
 from tests.sim.raft_cluster import CONFIG, Ledger, Node, cluster
 from tests.sim.virtual_time import run
@@ -404,7 +405,8 @@ def test_an_idle_single_member_rarely_wakes_but_still_serves_at_once() -> None:
         async with cluster("a") as group:
             raft = (await group.leader()).raft
             await asyncio.sleep(10)
-            assert raft._max_idle_ticks == raft.config.core.election_ticks
+            ticks = TickCounter(interval=raft.config.tick_seconds, start=100.1)
+            assert raft._schedule_wakeup(ticks, 100.1) == pytest.approx(100.5)
             began = now()
             await raft.propose(b"x")
             assert now() - began < raft.config.tick_seconds
