@@ -81,9 +81,7 @@ def test_nodes_report_the_transport_of_their_session(cluster: Cluster) -> None:
         what="the worker has one framed session",
     )
     (leader,) = (daemon for daemon in cluster.daemons.values() if scraped(daemon).get("shoal_raft_is_leader"))
-    wait_until(
-        lambda: session_transports(leader) == {"grpc_unix": 1}, what="the leader has one local session"
-    )
+    wait_until(lambda: session_transports(leader) == {"framed": 1}, what="the leader has one local session")
 
 
 def test_every_manager_tells_what_is_in_use_on_all_nodes(cluster: Cluster) -> None:

@@ -11,6 +11,8 @@ Only then does it send the token's secret, over a connection verified with that 
 definitions shared by `bootstrap_server` and `bootstrap_client`.
 """
 
+from pathlib import Path
+
 from msgspec import Struct, field
 
 from cluster.api.errors import Details, NodeRemoved, ShoalError, Unavailable, error_from_wire, wire_class_name
@@ -59,3 +61,8 @@ def get_bootstrap_address(address: str) -> tuple[str, int]:
     """Return the (host, port) of a manager's bootstrap server, given its RPC address (`host:port`)."""
     host, _, port = address.rpartition(":")
     return host.strip("[]"), int(port) + BOOTSTRAP_PORT_OFFSET
+
+
+def get_bootstrap_socket(address: str) -> Path:
+    """Return the Unix socket of the local bootstrap server, given the RPC address (`unix:PATH`)."""
+    return Path(address.removeprefix("unix:")).with_name("session.sock")

@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from email.utils import formatdate
 from functools import partial
+from pathlib import Path
 from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
@@ -78,7 +79,7 @@ class _Request(NamedTuple):
     path: str
     body: bytes
     source: str
-    """Client IP address."""
+    """Client IP address, or "" on the Unix socket."""
     upgrade: str = ""
     """Value of the `Upgrade` header."""
 
@@ -142,7 +143,7 @@ class BootstrapServer:
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self._loaded_identity: Identity | None = None
         self._handshake_executor = ThreadPoolExecutor(_HANDSHAKE_THREADS, thread_name_prefix="handshake")
-        self._listener: socket.socket | None = None
+        self._listeners: list[socket.socket] = []
         self._wireguard = wireguard
         self._routes: Mapping[str, Mapping[str, _Handler]] = {
             "/ca": {"GET": self._handle_ca},
@@ -162,7 +163,7 @@ class BootstrapServer:
         """Bind the listener for `run` and return its port. Raises OSError if the port is in use."""
         self.reload()
         try:
-            self._listener = _create_listener(host, port)
+            listener = _create_listener(host, port)
         except OSError as error:
             hint = (
                 f"This is the join port (the --listen-addr port plus {BOOTSTRAP_PORT_OFFSET}). Stop the "
@@ -171,22 +172,33 @@ class BootstrapServer:
             raise OSError(
                 f"cannot listen on {host}:{port}: {os.strerror(error.errno or 0)}. {hint}"
             ) from error
-        self._listener.setblocking(False)
-        return int(self._listener.getsockname()[1])
+        self._listeners.append(listener)
+        return int(listener.getsockname()[1])
+
+    def listen_locally(self, path: Path) -> None:
+        """Also bind a Unix socket, for the local node's session. On failure, that session uses gRPC."""
+        try:
+            path.unlink(missing_ok=True)
+            self._listeners.append(socket.create_server(str(path), family=socket.AF_UNIX))
+        except OSError as error:
+            log.warning("cannot listen on %s: %s", path, error)
 
     async def run(self) -> None:
         """Serve requests until cancelled."""
-        assert self._listener is not None, "start() must be called first"
+        assert self._listeners, "start() must be called first"
         async with asyncio.TaskGroup() as task_group:
-            await PendingConnections(
-                partial(self._handle_connection, task_group),
-                request_timeout=self._request_timeout,
-                max_per_address=self._max_pending_per_address,
-            ).run(self._listener)
+            for listener in self._listeners:
+                listener.setblocking(False)
+                pending = PendingConnections(
+                    partial(self._handle_connection, task_group),
+                    request_timeout=self._request_timeout,
+                    max_per_address=self._max_pending_per_address,
+                )
+                task_group.create_task(pending.run(listener))
 
     async def stop(self) -> None:
-        if self._listener is not None:
-            self._listener.close()
+        for listener in self._listeners:
+            listener.close()
         self._handshake_executor.shutdown(wait=False, cancel_futures=True)
 
     def reload(self) -> None:
@@ -376,7 +388,8 @@ async def _read_request(connection: AsyncConnection) -> _Request | None:
     body = await read_full_body(
         partial(read_body_chunk, connection, framing), max_bytes=MAX_BODY, description="request body"
     )
-    source = str(connection.sock.getpeername()[0]).removeprefix("::ffff:")  # IPv4-mapped address
+    # A dual-stack listener reports IPv4-mapped addresses.
+    source = "" if connection.is_unix else str(connection.sock.getpeername()[0]).removeprefix("::ffff:")
     return _Request(
         head.method, head.target.partition("?")[0], body, source, head.headers.get("upgrade") or ""
     )

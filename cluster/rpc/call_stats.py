@@ -8,7 +8,7 @@ from typing import Literal
 from cluster.rpc.methods import Method
 
 Transport = Literal["framed", "grpc", "grpc_unix"]
-"""`grpc_unix` is gRPC to the manager in the same daemon, which never uses the framed transport."""
+"""`grpc_unix` is gRPC to the manager in the same daemon, where only the session uses the framed transport."""
 
 
 class CallStats:

@@ -103,7 +103,7 @@ class FramedClient:
 
     async def open(self, method: Callable[..., object]) -> FramedStream | None:
         """Open a new stream, or return None if the framed transport is unavailable."""
-        # The local manager's Unix socket serves only gRPC and has no bootstrap port.
+        # Only sessions use the framed transport to the local manager.
         if self._timed_out or self._address.startswith("unix:"):
             return None
         return await self._try_open(method)

@@ -54,11 +54,13 @@ class FramedStream:
         # Treat EOF from the peer as a full close.
         connection.allow_half_close = False
         connection.on_peer_close(_ignore_disconnect)  # disconnects are only detected if a callback is set
-        _enable_tcp_keepalive(connection.sock, tcp_timeout)
+        if not connection.is_unix:
+            _enable_tcp_keepalive(connection.sock, tcp_timeout)
 
     @property
     def is_open(self) -> bool:
-        return not self._connection.disconnected
+        # On a Unix socket, EOF alone does not count as a disconnect.
+        return not (self._connection.disconnected or self._connection.eof)
 
     def poll_activity(self) -> bool:
         """Return True if any data arrived since the previous poll."""

@@ -49,7 +49,7 @@ class PendingConnections:
                     self._slots.release()
                     await asyncio.sleep(_ACCEPT_RETRY_DELAY)
                     continue
-                self._start_handler(group, connection, str(address[0]))
+                self._start_handler(group, connection, address[0] if isinstance(address, tuple) else "")
 
     def _start_handler(self, group: asyncio.TaskGroup, connection: socket.socket, source: str) -> None:
         pending = self._pending.setdefault(source, [])

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from cluster.http.connection import AsyncConnection
 from cluster.http.dial import CONNECTION_ATTEMPT_DELAY, connect, resolve_host
 from cluster.http.tls import TlsCodec
-from cluster.rpc.bootstrap import BOOTSTRAP_PORT_OFFSET, get_bootstrap_address
+from cluster.rpc.bootstrap import BOOTSTRAP_PORT_OFFSET, get_bootstrap_address, get_bootstrap_socket
 from cluster.rpc.framed_client import (
     FRAMED_RETRY_INTERVAL,
     STREAM_IDLE_TIMEOUT,
@@ -35,6 +35,7 @@ class SessionDialer:
     def __init__(self, address: str, identity: Identity, *, server_name: str) -> None:
         """`address` is the manager's gRPC address."""
         self._address = address
+        self._is_local = address.startswith("unix:")
         self._identity = identity
         self._server_name = server_name
         self._dial_task: asyncio.Future[None] | None = None
@@ -55,8 +56,7 @@ class SessionDialer:
         stream = self._pop_idle()
         if stream is not None:
             return stream
-        # The local manager's Unix socket serves only gRPC.
-        if self._address.startswith("unix:") or asyncio.get_running_loop().time() < self._retry_at:
+        if asyncio.get_running_loop().time() < self._retry_at:
             return None
         if self._dial_task is None:
             self._dial_task = asyncio.ensure_future(self._open())
@@ -87,7 +87,7 @@ class SessionDialer:
         connection = None
         try:
             async with asyncio.timeout(DIAL_TIMEOUT):
-                connection = await self._connect_tcp()
+                connection = await (self._connect_unix() if self._is_local else self._connect_tcp())
                 if connection is None:
                     self._retry_at = asyncio.get_running_loop().time() + FRAMED_RETRY_INTERVAL
                     return
@@ -113,6 +113,11 @@ class SessionDialer:
             if connection is not None:
                 connection.abort()
 
+    async def _connect_unix(self) -> AsyncConnection:
+        path = str(get_bootstrap_socket(self._address))
+        _, connection = await asyncio.get_running_loop().create_unix_connection(AsyncConnection, path)
+        return connection
+
     async def _connect_tcp(self) -> AsyncConnection | None:
         """Open a TCP connection to the bootstrap port, or return None if a firewall drops its packets.
 
@@ -136,7 +141,9 @@ class SessionDialer:
 
     def start_call(self, stream: FramedStream, keepalive_timeout: Callable[[], float]) -> BidiCall:
         """Start a session call. `keepalive_timeout` returns the current timeout in seconds."""
-        return BidiCall(stream, self._release, keepalive=Keepalive(stream, keepalive_timeout))
+        # The local manager shares this event loop, so it cannot hang alone.
+        keepalive = None if self._is_local else Keepalive(stream, keepalive_timeout)
+        return BidiCall(stream, self._release, keepalive=keepalive)
 
     def close(self) -> None:
         if self._dial_task is not None:

@@ -20,7 +20,7 @@ from cluster.api.contracts import (
 )
 from cluster.api.errors import Conflict, DuplicateNode, Fenced, Forbidden, NodeRemoved, ShoalError
 from cluster.api.ids import Id
-from cluster.rpc.bootstrap import get_bootstrap_address
+from cluster.rpc.bootstrap import get_bootstrap_address, get_bootstrap_socket
 from cluster.rpc.bootstrap_client import fetch_cluster_id
 from cluster.rpc.bootstrap_server import BootstrapServer
 from cluster.rpc.client import unreachable_reason
@@ -255,6 +255,7 @@ async def _serve_rpc(
         wireguard=manager.wireguard_handler,
     )
     socket_path = deps.runtime / "manager.sock"
+    local_address = f"unix:{socket_path}"
     try:
         try:
             # Remove a stale socket left by a killed daemon.
@@ -262,7 +263,8 @@ async def _serve_rpc(
             # Start the bootstrap server first, so that waiting nodes can use the framed transport for their
             # sessions.
             await bootstrap.start(*get_bootstrap_address(node.listen_addr))
-            await server.start(node.listen_addr, local_address=f"unix:{socket_path}")
+            bootstrap.listen_locally(get_bootstrap_socket(local_address))
+            await server.start(node.listen_addr, local_address=local_address)
             # Only use the socket if the advertise address is local, so that an address change is still
             # detected.
             if socket_path.is_socket() and is_local_address(split_port(node.advertise_addr)[0]):

@@ -17,7 +17,7 @@ from cluster.api.contracts import Caller, Dispatcher
 from cluster.api.errors import InvalidArgument, NodeRemoved, NoLeader, ShoalError
 from cluster.api.reports import NodeDescription
 from cluster.api.states import Role
-from cluster.rpc.bootstrap import get_bootstrap_address
+from cluster.rpc.bootstrap import get_bootstrap_address, get_bootstrap_socket
 from cluster.rpc.bootstrap_server import BootstrapServer
 from cluster.rpc.client import RpcClient, RpcError
 from cluster.rpc.framed_server import FramedServer
@@ -49,7 +49,8 @@ async def count(requests: Requests) -> AsyncIterator[ToNode]:
 class Leader:
     """Serves sessions. What it says in them can be replaced."""
 
-    def __init__(self, *, way: str = "lane") -> None:
+    def __init__(self, *, way: str = "lane", local_address: str = "") -> None:
+        self._local_address = local_address
         self.authority = root()
         self.address = free_manager_address()
         self.play: Play = count
@@ -58,7 +59,7 @@ class Leader:
 
     @property
     def ways(self) -> set[str]:
-        return {"gRPC" if caller.peer.startswith("ipv4") else "lane" for caller in self.callers}
+        return {"gRPC" if caller.peer.startswith(("ipv4", "unix")) else "lane" for caller in self.callers}
 
     async def session(self, caller: Caller, requests: Requests) -> AsyncIterator[ToNode]:
         self.callers.append(caller)
@@ -80,7 +81,7 @@ class Leader:
         me = identity(self.authority)
         server = RpcServer(identity=lambda: me, cluster_id="c", authorize=lambda _: None)
         server.register(Dispatcher, self)
-        await server.start(self.address)
+        await server.start(self.address, local_address=self._local_address)
         try:
             yield
         finally:
@@ -95,10 +96,12 @@ class Leader:
             identity=lambda: me, join=_nobody, renew=_nobody, clock=SystemClock(), framed_server=lanes
         )
         await bootstrap.start(*get_bootstrap_address(self.address))
+        if self._local_address:
+            bootstrap.listen_locally(get_bootstrap_socket(self._local_address))
         return bootstrap
 
     def remote(self) -> RpcClient:
-        return RpcClient(self.address, identity(self.authority, "w1", Role.WORKER))
+        return RpcClient(self._local_address or self.address, identity(self.authority, "w1", Role.WORKER))
 
 
 async def _nobody(_: object) -> None:
@@ -269,6 +272,54 @@ async def test_a_node_returns_by_a_lane_after_its_manager_has_restarted() -> Non
             with raises_code(RpcError, "manager_unreachable", reason="connection_closed"):
                 await node.hear()
     assert leader.ways == {"lane"}
+
+
+async def test_the_local_session_is_framed_and_reconnects_after_a_manager_restart(tmp_path):
+    leader = Leader(local_address=f"unix:{tmp_path}/manager.sock")
+    async with leader.remote() as remote:
+        for _ in range(2):
+            async with leader.serving():
+                node = await greeted(remote)
+                node.say(NodeHeartbeat())
+                assert await node.hear() == StatusesAck(sequence=1)
+            with raises_code(RpcError, "manager_unreachable", reason="connection_closed"):
+                await node.hear()
+    assert {caller.peer for caller in leader.callers} == {""}
+
+
+async def test_the_manager_notices_when_the_local_session_ends(tmp_path):
+    ended = asyncio.Event()
+
+    async def count_until_ended(requests):
+        try:
+            async for message in count(requests):
+                yield message
+        finally:
+            ended.set()
+
+    leader = Leader(local_address=f"unix:{tmp_path}/manager.sock")
+    leader.play = count_until_ended
+    async with leader.serving(), leader.remote() as remote, asyncio.timeout(WAIT_TIMEOUT):
+        await (await greeted(remote)).leave()
+        await ended.wait()
+
+
+async def test_the_local_session_uses_grpc_if_its_socket_was_deleted(tmp_path):
+    address = f"unix:{tmp_path}/manager.sock"
+    leader = Leader(local_address=address)
+    async with leader.serving(), leader.remote() as remote:
+        get_bootstrap_socket(address).unlink()
+        await (await greeted(remote)).leave()
+    assert leader.ways == {"gRPC"}
+
+
+async def test_the_local_socket_requires_a_certificate_of_the_cluster(tmp_path):
+    address = f"unix:{tmp_path}/manager.sock"
+    leader = Leader(local_address=address)
+    async with leader.serving(), RpcClient(address, identity(root(), trust=leader.authority)) as remote:
+        with pytest.raises(RpcError):
+            await Node(remote).hear()
+    assert not leader.callers
 
 
 async def test_a_renewed_certificate_counts_from_the_next_session_on() -> None:
