@@ -18,8 +18,8 @@ from tests.sim.shrink import shrink
 from tests.sim.steps import STEP_TYPES
 
 
-def run(*arguments, hash_seed="random"):
-    """Return the output of the runner, which makes runs repeatable by fixing the string hash."""
+def run(*arguments, hash_seed="0"):
+    """Return the output of the runner. With any other `hash_seed`, it starts again to fix the string hash."""
     result = subprocess.run(
         [sys.executable, "-m", "tests.sim.run", "--jobs=1", "--no-shrink", *arguments],
         env={**os.environ, "PYTHONHASHSEED": hash_seed},
