@@ -279,6 +279,7 @@ def _first_lines(text: str) -> list[str]:
     return sorted(line.strip().replace("docker", "shoal") for line in told.splitlines() if line.strip())
 
 
+@pytest.mark.soak
 def test_a_service_lives_from_create_to_rm(clis: Clis) -> None:
     made = clis.shoal(
         "service",
@@ -413,6 +414,7 @@ def test_events_tell_of_services_with_their_names(clis: Clis) -> None:
     )
 
 
+@pytest.mark.soak
 def test_a_stack_is_deployed_changed_pruned_and_removed(clis: Clis, tmp_path: Path) -> None:
     first, second = tmp_path / "a.yml", tmp_path / "b.yml"
     service = (
