@@ -671,6 +671,25 @@ async def test_it_starts_again_with_all_that_it_held(host: Host, proxy: WebProxy
     assert await asyncio.to_thread(status, host, "https://app.example.org/") == "200"
 
 
+async def test_a_process_that_starts_too_slowly_is_killed_and_the_certificates_are_kept(
+    host, tmp_path, monkeypatch
+):
+    slow = tmp_path / "bin/haproxy"
+    slow.parent.mkdir()
+    slow.write_text('#!/bin/sh\n[ "$1" = -v ] || exec sleep 100\n')
+    slow.chmod(0o755)
+    certificates = tmp_path / "web/certificates"
+    certificates.parent.mkdir()
+    certificates.write_text("a.pem app.example.org\n")
+    monkeypatch.setenv("PATH", f"{slow.parent}:{os.environ['PATH']}")
+    monkeypatch.setattr("data_plane.web.driver._START_TIMEOUT", 0.2)
+    proxy = proxy_on(host, tmp_path)
+    with pytest.raises(ProxyUnavailable):
+        await proxy.ensure_running()
+    wait_until(proxy._process.reap, what="the process has exited")
+    assert certificates.read_text() == "a.pem app.example.org\n"
+
+
 async def test_the_next_daemon_takes_it_over_as_it_is(host: Host, proxy: WebProxy, tmp_path: Path) -> None:
     answers = WebProxyConfig(
         certificates=(WebCertificate(names=("app.example.org",), pem=self_signed("kept")),)

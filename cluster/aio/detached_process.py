@@ -5,6 +5,7 @@ After a restart, the daemon rediscovers the process and watches it by PID.
 
 import asyncio
 import os
+import signal
 import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -74,6 +75,11 @@ class DetachedProcess:
             self._child_pid = 0
             return True
         return False
+
+    def kill(self) -> None:
+        """Kill the current child, unless it has been reaped."""
+        if self._child_pid:
+            os.kill(self._child_pid, signal.SIGKILL)
 
     @property
     def has_child(self) -> bool:

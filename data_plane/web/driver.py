@@ -53,7 +53,7 @@ HAPROXY_MISSING_MESSAGE = f"HAProxy is not installed. Install it with `{HAPROXY_
 MINIMUM_VERSION = (2, 4)
 """The version shipped with Ubuntu 22.04."""
 _NOBODY = 65534
-_START_TIMEOUT = 10.0
+_START_TIMEOUT = 30.0
 _COMMAND_TIMEOUT = 5.0
 _MAX_COMMAND_BYTES = 36_000
 """A command must fit in one HAProxy buffer."""
@@ -62,6 +62,10 @@ _CONFIG_FILE = "haproxy.cfg"
 
 class ProxyUnavailable(Exception):
     """HAProxy is not running or not responding."""
+
+
+class _ExitedDuringStart(ProxyUnavailable):
+    """HAProxy rejected its configuration or could not bind its ports."""
 
 
 class ProxyCommandError(Exception):
@@ -251,7 +255,7 @@ class WebProxy:
             self._write_atomic(_CONFIG_FILE, config_text.encode())
             try:
                 return await self._launch(executable, previous_pid)
-            except ProxyUnavailable:
+            except _ExitedDuringStart:
                 # After an upgrade, HAProxy may reject a certificate that it used to accept. Retry without
                 # certificates; `configure` adds them again.
                 self._write_atomic(CRT_LIST_FILE, b"")
@@ -274,19 +278,23 @@ class WebProxy:
             # -x takes over the listening sockets. -sf makes the old process drain and exit.
             command += ["-x", str(self._control_socket), "-sf", str(previous_pid)]
         self._process.start(tuple(command), log=log)
-        with suppress(TimeoutError):
+        try:
             async with asyncio.timeout(_START_TIMEOUT):
                 while not self._process.reap():
                     pid = await self._query_pid()
                     if pid not in (0, previous_pid):
                         return pid
                     await asyncio.sleep(0.02)
-        reason = "no response on the control socket"
+        except TimeoutError:
+            # Otherwise it could later share the ports with the next process, but never get a route.
+            self._process.kill()
+            raise ProxyUnavailable(f"HAProxy failed to start within {_START_TIMEOUT:g} seconds") from None
+        reason = "it exited without an error message"
         for line in log.read_text(errors="replace").splitlines():
             if "[ALERT]" in line:
                 reason = line.partition(" : ")[2]
                 break
-        raise ProxyUnavailable(f"HAProxy failed to start: {reason}")
+        raise _ExitedDuringStart(f"HAProxy failed to start: {reason}")
 
     # -- runtime configuration -------------------------------------------------------------------------------
     async def configure(
