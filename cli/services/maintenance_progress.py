@@ -30,7 +30,9 @@ class OperationKind(NamedTuple):
 
 
 class _PollingClient(Client):
-    """Applies the timeout to SSH connections as well."""
+    """Applies the timeout to SSH connections as well, and expects them to fail while a host reboots."""
+
+    hides_ssh_errors = True
 
     def dial(self, *, timeout: float | None = None) -> socket.socket:
         sock = super().dial(timeout=timeout)

@@ -46,6 +46,8 @@ class Client:
     user-facing messages.
     """
 
+    hides_ssh_errors = False
+
     def __init__(self, endpoint: Endpoint, *, timeout: float | None = None) -> None:
         """Create a client that connects lazily.
 
@@ -164,7 +166,7 @@ class Client:
         if endpoint.address.startswith("ssh://"):
             from client.connection.ssh import dial  # noqa: PLC0415 - lazy import
 
-            return dial(endpoint)
+            return dial(endpoint, quiet=self.hides_ssh_errors)
         try:
             if not endpoint.path:
                 return socket.create_connection((endpoint.host, endpoint.port), timeout)

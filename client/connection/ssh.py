@@ -17,15 +17,15 @@ from client.connection.endpoint import Endpoint
 from client.errors import CliError
 
 
-def dial(endpoint: Endpoint) -> socket.socket:
+def dial(endpoint: Endpoint, *, quiet: bool = False) -> socket.socket:
     """Return a socket connected to the remote daemon through an `ssh` process.
 
     The process holds the other end of a socket pair, so the connection closes when it exits. SSH errors go
-    directly to stderr.
+    directly to stderr, unless `quiet` is set.
     """
     client_socket, ssh_socket = socket.socketpair()
     try:
-        _spawn_ssh(endpoint, ssh_socket)
+        _spawn_ssh(endpoint, ssh_socket, quiet=quiet)
     except CliError:
         client_socket.close()
         raise
@@ -59,7 +59,7 @@ def forward_local_socket(endpoint: Endpoint) -> Iterator[Endpoint]:
                 listener.shutdown(socket.SHUT_RDWR)
 
 
-def _spawn_ssh(endpoint: Endpoint, sock: socket.socket) -> None:
+def _spawn_ssh(endpoint: Endpoint, sock: socket.socket, *, quiet: bool = False) -> None:
     """Start an `ssh` process that proxies `sock` to the daemon. Takes ownership of the socket."""
     host_args = ("-H", f"unix://{endpoint.path}") if endpoint.path else ()
     port_args = ("-p", str(endpoint.port)) if endpoint.port else ()
@@ -83,7 +83,11 @@ def _spawn_ssh(endpoint: Endpoint, sock: socket.socket) -> None:
         try:
             # Use a new session so that Ctrl-C reaches this process but not `ssh`.
             process = subprocess.Popen(
-                command, stdin=sock.fileno(), stdout=sock.fileno(), start_new_session=True
+                command,
+                stdin=sock.fileno(),
+                stdout=sock.fileno(),
+                stderr=subprocess.DEVNULL if quiet else None,
+                start_new_session=True,
             )
         except OSError as error:
             raise CliError(f"cannot run ssh for {endpoint.address}: {error.strerror}") from error
