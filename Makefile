@@ -84,8 +84,11 @@ safety-lists: setup-demo  ## Compare the containers that we make on containerd w
 	@packaging/engines.sh newest
 	$(PY) -m pytest -q integration/test_containerd_bundle.py
 
-test-vm: setup-demo  ## Shoal on a stock Debian with systemd, in a virtual machine: SUITE=bookworm or trixie (needs root, qemu and mmdebstrap)
-	unshare --mount $(ALONE) integration.stock_host  # programs that start meanwhile would hold its disk's mount
+VM_TESTS ?= cluster host
+
+# Without a mount namespace, programs that start meanwhile would hold the mounts of the disks.
+test-vm: setup-vm  ## Stock Debian hosts with systemd, in virtual machines (needs root): SUITE=bookworm or trixie, VM_TESTS=cluster or host
+	for part in $(VM_TESTS); do unshare --mount $(ALONE) integration.stock_$$part || exit 1; done
 
 test: export WITH_NEWEST_PYTHON = 1
 test:  ## Everything

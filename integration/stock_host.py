@@ -1,20 +1,16 @@
-"""`make test-vm`: Shoal on a stock Debian with systemd, from its installation to its removal. Exit 0 only if
-every step did its work.
+"""`make test-vm`: the life of one stock Debian host with systemd, from an older version to removal.
 
-It follows README.md, docs/guides/install.md and docs/reference/daemon.md. Tests in network namespaces have no
-systemd and no AppArmor, and they run on the Python of this machine.
+It follows docs/guides/install.md, docs/guides/upgrade.md and docs/reference/daemon.md. Tests in network
+namespaces have no systemd and no AppArmor, and they run on the Python of this machine.
 """
 
-import os
 import subprocess
 import sys
-import tempfile
-import time
 import urllib.request
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
+from cluster.version import VERSION
 from integration.stock_speeds import (
     ENCRYPTED,
     PLAIN,
@@ -24,13 +20,15 @@ from integration.stock_speeds import (
     remove_second_node,
     speeds,
 )
+from integration.stock_steps import RUNNING, claim, run_on_debian, step
 from testkit.cluster_rig import REPOSITORY
-from testkit.commands import CommandFailed, run
+from testkit.commands import run
 from testkit.images import busybox_archive
-from testkit.stock_debian import SUITES, StockDebian, vm_skip_reason
+from testkit.stock_debian import StockDebian
 from testkit.waits import wait_until
 
 PORT = 8080
+OLD_COMMIT = "8244fef"
 BUILD = REPOSITORY / "packaging/deb/build.py"
 RELEASES = {"bookworm": "debian12", "trixie": "debian13"}
 SETTINGS = '{"live-restore": true}'
@@ -40,6 +38,34 @@ WEB = """
 docker import --change 'ENV PATH=/bin' /root/image.tar stock >/dev/null
 shoal service create --quiet --no-resolve-image --name web --replicas 2 --publish 8080:80 stock \
     sh -c 'mkdir -p /www && echo served >/www/index.html && exec httpd -f -h /www'
+"""
+STACK = """
+set -e
+printf 's3cret' | shoal secret create key -
+shoal node update --label-add disk=fast stock
+echo level=info >settings
+cat >stack.yml <<'END'
+services:
+  store:
+    image: stock
+    command: sleep 100000
+    secrets: [key]
+    configs: [settings]
+    volumes: ["data:/data"]
+    deploy: {placement: {constraints: [node.labels.disk == fast]}}
+volumes: {data: {labels: {io.shoal.sticky: "true"}}}
+secrets: {key: {external: true}}
+configs: {settings: {file: settings}}
+END
+shoal stack deploy --detach=false --resolve-image never -c stack.yml shop
+shoal exec shop_store.1 sh -c 'echo saved >/data/record'
+"""
+UPGRADE = """
+set -e
+shoal cluster snapshot save before.snap
+cd /root/shoal
+packaging/install.sh && systemctl restart shoald
+until shoal node ls | grep Ready; do sleep 1; done
 """
 DATABASE = """
 mkdir -p /srv/db
@@ -54,7 +80,6 @@ ufw --force enable
 ufw reload
 shoal service ls
 """
-RUNNING = "docker ps --no-trunc --quiet --filter label=com.docker.swarm.task.id | sort"
 PACKAGE = """
 set -e
 apt-get install -y --no-install-recommends /root/shoal.deb
@@ -77,25 +102,10 @@ true
 """
 
 
-@contextmanager
-def step(text: str) -> Iterator[None]:
-    """Says what is done, and how long it took."""
-    print(f"{text} ... ", end="", flush=True)
-    begun = time.monotonic()
-    yield
-    print(f"{time.monotonic() - begun:.0f} s", flush=True)
-
-
-def claim(what: str, *, held: bool, shown: str = "") -> None:
-    """Raises AssertionError for what does not hold."""
-    if not held:
-        raise AssertionError(f"{what}{f': {shown}' if shown else ''}")
-
-
 def install(debian: StockDebian, scratch: Path) -> None:
-    """The working tree to /root/shoal, and install.sh there.
+    """Install OLD_COMMIT, and copy the working tree to /root/shoal.
 
-    Before the first boot, as an emulated processor needs ten minutes for it.
+    This happens before the first boot, because it takes ten minutes on an emulated CPU.
     """
     archive = busybox_archive(scratch)
     with debian.files() as root:
@@ -134,7 +144,11 @@ def install(debian: StockDebian, scratch: Path) -> None:
         )  # a link in /etc leads there; the folder is empty again after the boot
         names.parent.mkdir(parents=True, exist_ok=True)
         names.write_text(Path("/etc/resolv.conf").read_text())
-        run(("chroot", str(root), "/root/shoal/packaging/install.sh"), timeout=1800)
+        run(
+            ("git", "-C", str(REPOSITORY), "archive", "--prefix=old/", "-o", f"{scratch}/old.tar", OLD_COMMIT)
+        )
+        run(("tar", "-C", str(root / "root"), "-xf", f"{scratch}/old.tar"))
+        run(("chroot", str(root), "/root/old/packaging/install.sh"), timeout=1800)
 
 
 def served(debian: StockDebian) -> bool:
@@ -185,6 +199,28 @@ def into_tunnel_and_out(debian: StockDebian, tasks: str) -> None:
         )
 
 
+def read_specs(debian: StockDebian) -> dict[str, Any]:
+    paths = ("/nodes", "/services", "/secrets", "/configs")
+    specs = {item["ID"]: item["Spec"] for path in paths for item in ask(debian, "GET", path)}
+    return specs | {"tokens": ask(debian, "GET", "/swarm")["JoinTokens"]}
+
+
+def upgrade(debian: StockDebian) -> None:
+    debian.run(STACK)
+    tasks, specs = debian.run(RUNNING), read_specs(debian)
+    debian.run(UPGRADE, timeout=3600)
+    wait_served(debian)
+    version = ask(debian, "GET", "/version")["Components"][-1]["Version"]
+    claim("the new version runs", held=version == VERSION, shown=version)
+    claim("the same tasks run", held=debian.run(RUNNING) == tasks)
+    after = read_specs(debian)
+    claim("every object is unchanged", held=after == specs, shown=f"{specs} became {after}")
+    debian.run("shoal service update --quiet --force --no-resolve-image shop_store")
+    files = debian.run("shoal exec shop_store.1 cat /data/record /settings /run/secrets/key")
+    claim("a new task has the old data", held=files.split() == ["saved", "level=info", "s3cret"], shown=files)
+    debian.run("shoal stack rm --detach=false shop")
+
+
 def live(debian: StockDebian) -> None:
     """The steps, each on what the one before left."""
     with step("boot"):
@@ -200,15 +236,10 @@ def live(debian: StockDebian) -> None:
         wait_served(debian)
     tasks = debian.run(RUNNING)
     claim("two tasks run", held=len(tasks.split()) == 2, shown=tasks)
+    with step(f"upgrade from {OLD_COMMIT} with install.sh"):
+        upgrade(debian)
     with step("`systemctl restart shoald`: the API and the port answer, no task ends"):
         debian.run("systemctl restart shoald && shoal service ls && shoal ps")
-        wait_served(debian)
-        claim("the same tasks run", held=debian.run(RUNNING) == tasks)
-    with step("upgrade with install.sh: the same"):
-        debian.run(
-            "cd /root/shoal && packaging/install.sh && systemctl restart shoald && shoal service ls",
-            timeout=3600,
-        )
         wait_served(debian)
         claim("the same tasks run", held=debian.run(RUNNING) == tasks)
     with step("ufw on and reloaded: the same, and `shoal doctor` and `shoal status` are content"):
@@ -254,39 +285,19 @@ def live(debian: StockDebian) -> None:
         debian.power_off()
 
 
-def main() -> int:
-    suite = os.environ.get("SUITE") or SUITES[-1]
-    if suite not in SUITES:
-        print(f"SUITE={suite} is not supported; use {' or '.join(SUITES)}", file=sys.stderr)
-        return 2
-    if reason := vm_skip_reason():
-        print(f"make test-vm {reason}", file=sys.stderr)
-        return 2
-    scratch = Path(tempfile.mkdtemp(prefix="stock-"))
-    begun = time.monotonic()
-    with step(f"a disk with Debian {suite}"):
-        debian = StockDebian(suite, scratch, ports=(PORT,))
+def run_steps(suite: str, directory: Path) -> None:
+    with step(f"create a disk with Debian {suite}"):
+        debian = StockDebian(suite, directory, ports=(PORT,))
     try:
         with step("install.sh"):
-            install(debian, scratch)
+            install(debian, directory)
         live(debian)
-    except (AssertionError, CommandFailed, TimeoutError, subprocess.SubprocessError) as failed:
-        print(f"FAILED\n\n{failed}\n", flush=True)
-        try:
-            print(
-                debian.run(
-                    "journalctl --no-pager --lines 200 --unit shoald --unit docker | grep -v module=grpc",
-                    timeout=60,
-                )
-            )
-        except (CommandFailed, subprocess.SubprocessError):
-            print(debian.console()[-3000:])
-        return 1
+    except BaseException:
+        print(debian.read_journal())
+        raise
     finally:
         debian.kill()
-    print(f"All steps on Debian {suite} did their work, in {(time.monotonic() - begun) / 60:.0f} minutes.")
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(run_on_debian(run_steps))

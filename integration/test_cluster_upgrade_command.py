@@ -19,9 +19,10 @@ from packaging.requirements import Requirement
 
 from client.provision.wheel import build_wheel
 from cluster.api.features import FEATURE_LEVEL
-from integration.test_provision import Laptop, pytestmark, says
+from integration.test_provision import pytestmark, says
 from testkit.commands import run
 from testkit.images import busybox_archive
+from testkit.laptop import Laptop
 from testkit.netlab import Lab
 from testkit.ssh_host import SshHost
 from testkit.waits import wait_until
@@ -118,10 +119,10 @@ def site(tmp_path_factory):
     (directory / wheel.filename).write_bytes(wheel.content)
     create_venv(venv, directory / wheel.filename)
     run(("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(key)))
-    (directory / "app").mkdir()
     archive = Path(busybox_archive(directory)).read_bytes()
     with Lab("upgrade") as lab:
         shoal, servers = Laptop(lab.host("laptop", "10.99.0.9/24"), directory, venv, key), {}
+        shoal.trust(*ADDRESSES.values(), host_key=Path(f"{key}.pub").read_text())
         try:
             for name, address in ADDRESSES.items():
                 host = lab.host(name, f"{address}/24")

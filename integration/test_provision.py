@@ -7,20 +7,16 @@ The servers get a real installation and a real daemon. The tests run in order, e
 import os
 import shutil
 import signal
-import subprocess
-import tomllib
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from packaging.requirements import Requirement
 
-from testkit import without_linux
 from testkit.assertions import mentions
-from testkit.cluster_rig import REPOSITORY
 from testkit.commands import run
 from testkit.images import busybox_archive
+from testkit.laptop import Laptop, install_client
 from testkit.netlab import Lab, engine_skip_reason, terminate_process
 from testkit.pebble import pebble
 from testkit.ssh_host import PASSWORD_USER, SUDO_USER, SshHost
@@ -45,91 +41,16 @@ def says(output, *terms):
     return mentions(output.replace("\n", " "), *terms)
 
 
-def install_client(directory):
-    """Install the client as pip would on macOS. Return its venv and the wheels that the servers need."""
-    source, wheels, venv = directory / "source", directory / "wheels", directory / "venv"
-    names = run(("git", "-C", str(REPOSITORY), "ls-files", "-z", "-co", "--exclude-standard")).split("\0")
-    for name in (
-        *names,
-        *(str(path.relative_to(REPOSITORY)) for path in REPOSITORY.glob("console/vendor/*")),
-    ):
-        if (REPOSITORY / name).is_file():
-            (source / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(REPOSITORY / name, source / name)
-    run(("/usr/bin/python3", "-m", "venv", str(venv)), timeout=600)
-    pip = (str(venv / "bin/pip"), "--quiet")
-    run((*pip, "wheel", "-c", str(source / "constraints.txt"), "-w", str(wheels), str(source)), timeout=900)
-    wheel = shutil.move(next(wheels.glob("shoal-*.whl")), directory)
-    requirements = map(
-        Requirement, tomllib.loads((source / "pyproject.toml").read_text())["project"]["dependencies"]
-    )
-    on_macos = [
-        item.name
-        for item in requirements
-        if not item.marker or item.marker.evaluate({"sys_platform": "darwin"})
-    ]
-    run((*pip, "install", "--no-index", "-f", str(wheels), *on_macos), timeout=900)
-    run((*pip, "install", "--no-deps", wheel), timeout=900)
-    # Everything that the servers get must come from the installed files.
-    shutil.rmtree(source)
-    os.remove(wheel)
-    (directory / "macos").mkdir()
-    shutil.copy(without_linux.__file__, directory / "macos/sitecustomize.py")
-    return venv, wheels
-
-
-class Laptop:
-    def __init__(self, host, directory, venv, key):
-        self.host, self.directory, self.venv = host, directory, venv
-        (directory / "bin").mkdir()
-        (directory / "known_hosts").write_text(f"{ONE},{TWO} {Path(f'{key}.pub').read_text()}")
-        (directory / "ssh_config").write_text(
-            f"Host second\n HostName {TWO}\n User root\n"
-            f"Host *\n IdentityFile {key}\n UserKnownHostsFile {directory}/known_hosts\n StrictHostKeyChecking yes\n"
-        )
-        # ssh does not look for its configuration in $HOME.
-        ssh = f'#!/bin/sh\necho "$@" >>{directory}/ssh.log\nexec {shutil.which("ssh")} -F {directory}/ssh_config "$@"\n'
-        (directory / "bin/ssh").write_text(ssh)
-        (directory / "bin/ssh").chmod(0o755)
-
-    def start(self, *args, program="shoal", config="docker"):
-        environment = {
-            "PATH": f"{self.directory}/bin:/usr/bin:/bin",
-            "HOME": str(self.directory),
-            "DOCKER_CONFIG": str(self.directory / config),
-            "PYTHONPATH": str(self.directory / "macos"),
-        }
-        return subprocess.Popen(
-            self.host.command(str(self.venv / "bin" / program), *args),
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            env=environment,
-            cwd=self.directory / "app",
-            start_new_session=True,
-        )
-
-    def __call__(self, *args, status=0, **options):
-        with self.start(*args, **options) as process:
-            output = process.communicate()[0]
-        print(f"$ shoal {' '.join(args)}\n{output}")
-        assert process.returncode == status, output
-        return output
-
-    def fetch(self, *args):
-        return self.host.run("curl", "-sSf", "-m", "5", *args)
-
-
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
     directory = tmp_path_factory.mktemp("provision")
     venv, wheels = install_client(directory)
     key = directory / "key"
     run(("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(key)))
-    (directory / "app").mkdir()
     with Lab("provision") as lab:
         laptop = Laptop(lab.host("laptop", f"{LAPTOP}/24"), directory, venv, key)
+        laptop.trust(ONE, TWO, host_key=Path(f"{key}.pub").read_text())
+        laptop.add_alias("second", TWO)
         servers = []
         try:
             for number, (name, address) in enumerate((("one", ONE), ("two", TWO))):

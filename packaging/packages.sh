@@ -2,7 +2,7 @@
 # Install missing Debian or Ubuntu packages. Never removes a package, and never replaces a container engine.
 #
 #     packaging/packages.sh             what a node needs, with Docker if the host has no engine
-#     packaging/packages.sh GROUP...    what a make target needs: python, demo, browser, test or apps
+#     packaging/packages.sh GROUP...    what a make target needs: python, demo, browser, test, apps or vm
 set -eu
 PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin:/snap/bin
 export DEBIAN_FRONTEND=noninteractive
@@ -126,6 +126,7 @@ for group in ${groups:-node}; do
             TEST_SERVERS=docker-registry
             install_test_servers
             ;;
-        *) fail "unknown group $group: use python, demo, browser, test or apps" ;;
+        vm) install iproute2 busybox-static pebble mmdebstrap qemu-system-x86 e2fsprogs openssh-client ;;
+        *) fail "unknown group $group: use python, demo, browser, test, apps or vm" ;;
     esac
 done

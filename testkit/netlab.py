@@ -24,6 +24,7 @@ from types import TracebackType
 from typing import Any, TypeVar
 
 from cluster.kernel.netns import enter_netns
+from data_plane.kernel import tap
 from testkit.api_client import get, import_image, send_request
 from testkit.certificates import trusted_authority
 from testkit.engine_choice import is_containerd, skip_without_dockerd
@@ -143,6 +144,13 @@ class Lab:
         _run("ip", "-n", host.name, "link", "set", "eth0", "up")
         self.hosts[name] = host
         return host
+
+    def open_tap(self, name: str) -> int:
+        """Add a switch port for a virtual machine. It exists until the returned descriptor is closed."""
+        with self.on_the_wire():
+            fd = tap.attach(self.port(name))
+        _run("ip", "-n", self._switch, "link", "set", self.port(name), "master", "switch", "up")
+        return fd
 
     def on_the_wire(self) -> AbstractContextManager[None]:
         """Enter the switch's network namespace, where a packet socket sees all traffic between hosts."""

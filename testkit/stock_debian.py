@@ -1,7 +1,7 @@
 """Stock Debian VM that mimics a user's host, with a separate kernel, systemd, AppArmor and Docker.
 
-`ensure_base_image` builds one disk image per release and caches it in .machines/. `StockDebian` runs a copy,
-on which Shoal is installed before the first boot. Commands run over SSH. Without KVM the CPU is emulated,
+`ensure_base_image` builds one disk image per release and caches it in .machines/. `StockDebian` runs a copy.
+Commands run over SSH. Without KVM the CPU is emulated,
 which is about nine times slower.
 """
 
@@ -11,10 +11,12 @@ import subprocess
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from ipaddress import ip_interface
 from pathlib import Path
 
 from testkit.cluster_rig import REPOSITORY
-from testkit.commands import output, run
+from testkit.commands import CommandFailed, output, run
+from testkit.netlab import Lab
 from testkit.ports import free_port
 from testkit.waits import wait_until
 
@@ -33,6 +35,8 @@ _PACKAGES = (
     "apparmor netbase procps less ufw "
     "docker.io nftables libnftables1 iproute2 conntrack python3-venv curl"  # same as packaging/packages.sh
 )
+_EMULATED_CPU = ("-cpu", "qemu64,+rdrand", "-smp", "1")
+"""Newer instructions are slow to emulate, and a second CPU mostly waits for locks on a busy host."""
 _HOST_ADDRESS = "127.0.0.1"
 _BOOT_TIMEOUT = 900.0
 _KERNEL_OUTPUT_TIMEOUT = 20.0
@@ -111,6 +115,10 @@ class StockDebian:
         self._console = directory / "console"
         self._ports = {port: free_port(_HOST_ADDRESS) for port in (22, *ports)}
         self._process: subprocess.Popen[bytes] | None = None
+        self._tap: int | None = None
+        self._mac = ""
+        self.key = self._base / "key"
+        """Private SSH key of the user root."""
         self.accelerator = os.environ.get("ACCEL", "")
         """QEMU accelerator: kvm, or tcg for emulation. Detected on first boot unless already set."""
         run(("cp", "--sparse=always", "--reflink=auto", str(self._base / "disk"), str(self._disk)))
@@ -129,6 +137,15 @@ class StockDebian:
             yield root
         finally:
             run(("umount", "--recursive", str(root)))
+
+    def connect(self, lab: Lab, hostname: str, address: str) -> None:
+        """Add a second interface, on the lab's switch, before the boot. `address` is in CIDR notation."""
+        self._tap = lab.open_tap(hostname)
+        self._mac = "52:54:" + ":".join(f"{byte:02x}" for byte in ip_interface(address).packed)
+        with self.files() as root:
+            (root / "etc/hostname").write_text(f"{hostname}\n")
+            network = f"[Match]\nName=eth1\n[Network]\nAddress={address}\n"
+            (root / "etc/systemd/network/30-lan.network").write_text(network)
 
     def boot(self) -> None:
         """Start the VM and wait for systemd to finish booting.
@@ -164,21 +181,27 @@ class StockDebian:
             for guest_port, host_port in self._ports.items()
         )
         command = (
-            *(
-                "qemu-system-x86_64",
-                "-accel",
-                "tcg,thread=multi" if self.accelerator == "tcg" else self.accelerator,
-                "-cpu",
-                "max",
-            ),
-            *("-smp", "2", "-m", "2048", "-display", "none", "-serial", f"file:{self._console}"),
+            *("qemu-system-x86_64", "-accel", self.accelerator),
+            *(_EMULATED_CPU if self.accelerator == "tcg" else ("-cpu", "max", "-smp", "2")),
+            *("-m", "2048", "-display", "none", "-serial", f"file:{self._console}"),
             *("-kernel", str(self._base / "vmlinuz"), "-initrd", str(self._base / "initrd.img")),
             *("-append", "root=/dev/vda rw console=ttyS0 net.ifnames=0"),
             *("-drive", f"file={self._disk},format=raw,if=virtio,cache=unsafe"),
             *("-netdev", f"user,id=wan,{port_forwards}", "-device", "virtio-net-pci,netdev=wan"),
         )
+        taps = () if self._tap is None else (self._tap,)
+        lan = (
+            "-netdev",
+            f"tap,id=lan,fd={self._tap}",
+            "-device",
+            f"virtio-net-pci,netdev=lan,mac={self._mac}",
+        )
         return subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+            (*command, *(lan if taps else ())),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            pass_fds=taps,
         )
 
     def _wait_for_kernel_output(self) -> bool:
@@ -211,7 +234,7 @@ class StockDebian:
             arg for option in (*options, f"ControlPath={self._directory}/ssh") for arg in ("-o", option)
         ]
         address, port = self.address(22)
-        return ("ssh", "-i", str(self._base / "key"), "-p", str(port), *option_args, f"root@{address}")
+        return ("ssh", "-i", str(self.key), "-p", str(port), *option_args, f"root@{address}")
 
     def power_off(self, *, within: float = 600) -> float:
         """Shut down the VM cleanly and return the elapsed seconds."""
@@ -230,6 +253,14 @@ class StockDebian:
     def console(self) -> str:
         """Return the serial console output since the last boot."""
         return self._console.read_text(errors="replace")
+
+    def read_journal(self) -> str:
+        """Return the latest messages of Shoal and Docker, or of the console if the VM does not respond."""
+        units = "--unit shoald --unit shoal-upgrade --unit docker"
+        try:
+            return self.run(f"journalctl --no-pager --lines 200 {units} | grep -v module=grpc", timeout=60)
+        except (CommandFailed, subprocess.SubprocessError):
+            return self.console()[-3000:] if self._console.exists() else ""
 
     def kill(self) -> None:
         """Kill the VM, simulating a power failure."""

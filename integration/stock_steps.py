@@ -1,0 +1,48 @@
+"""What the two parts of `make test-vm` share: steps, checks and the command line."""
+
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from testkit.commands import CommandFailed
+from testkit.stock_debian import SUITES, vm_skip_reason
+
+RUNNING = "docker ps --no-trunc --quiet --filter label=com.docker.swarm.task.id | sort"
+
+
+@contextmanager
+def step(text: str) -> Iterator[None]:
+    """Print the step's title and duration."""
+    print(f"== {text}", flush=True)
+    start = time.monotonic()
+    yield
+    print(f"    {time.monotonic() - start:.0f} s", flush=True)
+
+
+def claim(what: str, *, held: bool, shown: str = "") -> None:
+    if not held:
+        raise AssertionError(f"expected that {what}{f': {shown}' if shown else ''}")
+
+
+def run_on_debian(run_steps: Callable[[str, Path], None]) -> int:
+    """Call `run_steps` with the Debian suite and a temporary directory, and return the exit status."""
+    suite = os.environ.get("SUITE") or SUITES[-1]
+    if suite not in SUITES:
+        print(f"SUITE={suite} is not supported; use {' or '.join(SUITES)}", file=sys.stderr)
+        return 2
+    if reason := vm_skip_reason():
+        print(f"make test-vm {reason}", file=sys.stderr)
+        return 2
+    start = time.monotonic()
+    try:
+        run_steps(suite, Path(tempfile.mkdtemp(prefix="stock-")))
+    except (AssertionError, CommandFailed, TimeoutError, subprocess.SubprocessError) as error:
+        print(f"FAILED: {error}")
+        return 1
+    print(f"All steps passed on Debian {suite} in {(time.monotonic() - start) / 60:.0f} minutes.")
+    return 0
