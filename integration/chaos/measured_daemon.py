@@ -52,6 +52,12 @@ def _clear_bounded_caches() -> None:
                 value.cache_clear()
 
 
+def _cycle_interned_strings() -> None:
+    """Python's table of interned strings doubles once, when enough of them have come and gone."""
+    for number in range(100_000):
+        sys.intern(f"chaos-{number}")
+
+
 def main() -> None:
     from node_agent import main as shoald  # noqa: PLC0415 - the run itself needs none of the daemon's modules
 
@@ -65,6 +71,7 @@ def main() -> None:
 
     def report(*_: object) -> None:
         _clear_bounded_caches()
+        _cycle_interned_strings()
         info, partial = mallinfo(), path.with_suffix(".new")
         partial.write_text(f"{info.uordblks + info.hblkhd} {sys.getallocatedblocks()}")
         partial.replace(path)
