@@ -152,10 +152,10 @@ console-pages: setup-test  ## Pictures of each page of the console over a real s
 clients: setup-demo  ## Ansible describes a swarm twice, and finds nothing to change the second time (installs Ansible in a scratch folder)
 	$(ALONE) integration.third_party
 
-bench: setup-test  ## Every benchmark
-	@for file in bench/*.py; do name=$$(basename $$file .py); echo "== $$name"; $(ALONE) bench.$$name || exit 1; done
+bench: setup-test setup-bench  ## Every benchmark (needs root, takes hours)
+	@for file in $$(grep -l __main__ bench/*.py); do name=$$(basename $$file .py); echo "== $$name"; $(ALONE) bench.$$name || exit 1; done
 
-bench-%: setup-test  # ENGINE=28: on another Docker, and beside it, where Docker is compared with
+bench-%: setup-test setup-bench  # ENGINE=28: on another Docker, and beside it, where Docker is compared with
 	$(ALONE) bench.$* $(if $(ENGINE),--engine $(ENGINE))
 
 deb: setup  ## Debian packages for Debian 12 and 13 and Ubuntu 24.04, in dist/: make deb RELEASE=debian13 ARCH=arm64

@@ -2,7 +2,7 @@
 # Install missing Debian or Ubuntu packages. Never removes a package, and never replaces a container engine.
 #
 #     packaging/packages.sh             what a node needs, with Docker if the host has no engine
-#     packaging/packages.sh GROUP...    what a make target needs: python, demo, browser, test, apps or vm
+#     packaging/packages.sh GROUP...    what a make target needs: python, demo, browser, test, apps, bench or vm
 set -eu
 PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin:/snap/bin
 export DEBIAN_FRONTEND=noninteractive
@@ -94,7 +94,7 @@ install_test_servers() {
     is_root || return 0
     for package in $servers; do
         service=$package
-        if [ "$package" = openssh-server ]; then service=ssh; fi
+        case $package in openssh-server) service=ssh ;; nginx-light) service=nginx ;; esac
         for unit in "$service.socket" "$service.service"; do systemctl disable "$unit" >/dev/null 2>&1 || true; done
         update-rc.d "$service" disable >/dev/null 2>&1 || true
         echo "The tests need $package. Its service is disabled; to use it: systemctl enable --now $service"
@@ -126,7 +126,12 @@ for group in ${groups:-node}; do
             TEST_SERVERS=docker-registry
             install_test_servers
             ;;
+        bench)
+            install wrk
+            TEST_SERVERS="iperf3 nginx-light"
+            install_test_servers
+            ;;
         vm) install iproute2 busybox-static pebble mmdebstrap qemu-system-x86 e2fsprogs openssh-client ;;
-        *) fail "unknown group $group: use python, demo, browser, test, apps or vm" ;;
+        *) fail "unknown group $group: use python, demo, browser, test, apps, bench or vm" ;;
     esac
 done
