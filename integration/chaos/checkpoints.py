@@ -68,6 +68,10 @@ def measure_at_rest(world: World) -> Mapping[str, Usage]:
         for name, daemon in daemons.items():
             samples[name].append(_measure(daemon))
     user.require("service", "scale", "--detach", *(f"{name}={count}" for name, count in replicas.items()))
+    for name in workloads.REPLICAS:  # or a rollback would return to zero replicas
+        user.require(
+            "service", "update", "--detach", "--label-add", f"checkpoint={next(world.versions)}", name
+        )
     Healing(world).run()
     return {name: Usage(*map(min, zip(*rows, strict=True))) for name, rows in samples.items()}
 

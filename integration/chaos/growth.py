@@ -18,7 +18,8 @@ class Usage(NamedTuple):
     files: float
 
 
-LIMITS = Usage(resident=3, malloc=1, blocks=5_000, files=2)
+LIMITS = Usage(resident=3, malloc=1, blocks=5_000, files=6)
+"""Pooled connections to and from three peers make the open files of a daemon at rest vary by six."""
 UNITS = ("MiB resident", "MiB from malloc", "Python blocks", "open files")
 
 
