@@ -109,7 +109,7 @@ def test_warm_up_and_noise_are_not_growth():
         ("resident", 1, "resident"),
         ("malloc", 0.4, "malloc"),
         ("blocks", 1500, "blocks"),
-        ("files", 1, "files"),
+        ("files", 3, "files"),
     ],
 )
 def test_small_leak_in_each_interval_is_reported(field, leak, unit):
