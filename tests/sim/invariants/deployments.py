@@ -154,7 +154,10 @@ class DeploymentChecker:
                     f"deployment {key} succeeded without restarting {self._required_restarts}",
                 )
             # As documented, a member's rollback needs the permissions for the earlier revision.
-            is_forbidden = new.code == "rollback_failed" and before.revisions[key].team_member
+            # Nor may a rollback abandon the volumes of a service that has become stateful.
+            is_forbidden = new.code == "rollback_failed" and (
+                before.revisions[key].team_member or "without `stateful`" in new.message
+            )
             if (
                 new.state is DeploymentState.FAILED
                 and self._should_roll_back(before, old)
