@@ -31,11 +31,10 @@ settings.load_profile("quick")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Let processes that were started with `nice` give way to other tests, whose daemons have sessions of
-    their own.
+    """Lower the CPU priority of workers that were started with `nice`.
 
-    The kernel shares processors between sessions first. Within one, niceness counts. With a session
-    niceness of 10, the fast tests of `make test` would finish long after the integration tests.
+    With autogroups, a nice value applies only within a session, and each test daemon has its own session.
+    At an autogroup nice value of 10, the fast tests would finish long after the integration tests.
     """
     if hasattr(config, "workerinput") and os.nice(0) > 0:
         with suppress(OSError):  # not every kernel does so
