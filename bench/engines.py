@@ -36,7 +36,7 @@ def use_engine(name: str | None) -> None:
 
 
 def fetch_version_label(daemon: HasSocket | Path) -> str:
-    """Return a label such as `Shoal 0.1.0 on Docker 28.5.2` or `Docker 28.5.2 in swarm mode`."""
+    """Return a label such as `Shoal 1.0.0 on Docker 28.5.2` or `Docker 28.5.2 in swarm mode`."""
     version = get(daemon, "/version")
     docker = f"Docker {version['Version'].partition('+')[0]}"
     ours = [
