@@ -130,7 +130,7 @@ release-check:  ## All long tests, with a summary; continues after a failure (ne
 		summary="$$summary$$(printf '%-14s %s in %d min' $$target $$result $$((($$(date +%s) - start + 30) / 60)))\n"; \
 	done; printf "\n$$summary"; exit $$failed
 
-soak: setup-test  ## The long forms
+soak: setup-test setup-postgres  ## The long forms
 	@packaging/engines.sh 26 28-containerd buildx || echo "Some tests of builds will be skipped."
 	$(PY) -m pytest -q tests integration -m "soak or hypothesis" --hypothesis-profile=seeded
 
@@ -152,8 +152,10 @@ console-pages: setup-test  ## Pictures of each page of the console over a real s
 clients: setup-demo  ## Ansible describes a swarm twice, and finds nothing to change the second time (installs Ansible in a scratch folder)
 	$(ALONE) integration.third_party
 
-bench: setup-test setup-bench  ## Every benchmark (needs root, takes hours)
+bench: setup-test setup-bench setup-postgres  ## Every benchmark (needs root, takes hours)
 	@for file in $$(grep -l __main__ bench/*.py); do name=$$(basename $$file .py); echo "== $$name"; $(ALONE) bench.$$name || exit 1; done
+
+bench-volumes: setup-postgres
 
 bench-%: setup-test setup-bench  # ENGINE=28: on another Docker, and beside it, where Docker is compared with
 	$(ALONE) bench.$* $(if $(ENGINE),--engine $(ENGINE))

@@ -65,7 +65,7 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=3)
     args = parser.parse_args()
     if not postgres.is_installed():
-        print(f"bench.volumes needs PostgreSQL 15: {postgres.INSTALL}", file=sys.stderr)
+        print(f"bench.volumes needs PostgreSQL: {postgres.INSTALL}", file=sys.stderr)
         return 1
     for part in PARTS if args.part == "all" else [args.part]:
         with (

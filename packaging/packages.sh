@@ -2,7 +2,7 @@
 # Install missing Debian or Ubuntu packages. Never removes a package, and never replaces a container engine.
 #
 #     packaging/packages.sh             what a node needs, with Docker if the host has no engine
-#     packaging/packages.sh GROUP...    what a make target needs: python, demo, browser, test, apps, bench or vm
+#     packaging/packages.sh GROUP...    what a make target needs: python, demo, browser, test, apps, bench, postgres or vm
 set -eu
 PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin:/snap/bin
 export DEBIAN_FRONTEND=noninteractive
@@ -131,7 +131,8 @@ for group in ${groups:-node}; do
             TEST_SERVERS="iperf3 nginx-light"
             install_test_servers
             ;;
+        postgres) TEST_SERVERS=postgresql; install_test_servers ;;
         vm) install iproute2 busybox-static pebble mmdebstrap qemu-system-x86 e2fsprogs openssh-client ;;
-        *) fail "unknown group $group: use python, demo, browser, test, apps, bench or vm" ;;
+        *) fail "unknown group $group: use python, demo, browser, test, apps, bench, postgres or vm" ;;
     esac
 done

@@ -15,8 +15,8 @@ from testkit.cluster_rig import Daemon
 from testkit.images import busybox_archive, shared_libraries
 from testkit.waits import wait_until
 
-HOME = Path("/usr/lib/postgresql/15")
-INSTALL = "apt-get install -y --no-install-recommends postgresql-15"
+HOME = max(Path("/usr/lib/postgresql").glob("[1-9][0-9]"), default=Path("/usr/lib/postgresql"))
+INSTALL = "apt-get install -y --no-install-recommends postgresql"
 START = f"""#!/bin/sh
 chown app /data
 [ -f /data/PG_VERSION ] || su app -c "{HOME}/bin/initdb -D /data -U postgres -A trust --locale=C"

@@ -100,7 +100,7 @@ def test_a_task_goes_on_elsewhere_and_its_old_data_never_comes_back(
 
 
 @pytest.mark.soak
-@pytest.mark.skipif(not postgres.is_installed(), reason=f"needs PostgreSQL 15: {postgres.INSTALL}")
+@pytest.mark.skipif(not postgres.is_installed(), reason=f"needs PostgreSQL: {postgres.INSTALL}")
 def test_postgresql_goes_on_with_all_that_was_committed_before_the_copy(
     cluster: Cluster, manager: Daemon, tmp_path: Path
 ) -> None:

@@ -153,7 +153,7 @@ def test_a_client_that_dies_changes_nothing(cluster: Cluster) -> None:
 
 
 @pytest.mark.soak
-@pytest.mark.skipif(not postgres.is_installed(), reason=f"needs PostgreSQL 15: {postgres.INSTALL}")
+@pytest.mark.skipif(not postgres.is_installed(), reason=f"needs PostgreSQL: {postgres.INSTALL}")
 def test_no_acknowledged_transaction_is_lost_in_ten_moves_and_by_a_killed_leader(
     cluster: Cluster, tmp_path: Path
 ) -> None:
