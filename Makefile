@@ -132,7 +132,8 @@ release-check:  ## All long tests, with a summary; continues after a failure (ne
 
 soak: setup-test setup-postgres  ## The long forms
 	@packaging/engines.sh 26 28-containerd buildx || echo "Some tests of builds will be skipped."
-	$(PY) -m pytest -q tests integration -m "soak or hypothesis" --hypothesis-profile=seeded
+	$(PY) -m pytest -q -n 3 --dist loadgroup --no-loadscope-reorder tests integration -m "soak or hypothesis" \
+		--hypothesis-profile=seeded
 
 demo: setup-demo  ## A real five-node cluster on this machine, a stack on it, and two nodes killed; without dockerd: ENGINE=containerd
 	@[ -z "$(ENGINE)" ] || packaging/engines.sh $(ENGINE)

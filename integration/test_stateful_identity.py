@@ -30,7 +30,7 @@ def test_replicas_know_their_names_and_scaling_restarts_none(manager):
 
 
 @pytest.mark.soak
-def test_a_partitioned_replica_is_replaced_only_after_its_node_has_stopped_it(archive, tmp_path_factory):
+def test_a_partitioned_replica_is_replaced_only_after_its_node_reports_it_stopped(archive, tmp_path_factory):
     with Cluster("ident", tmp_path_factory.mktemp("id"), network="10.97.52") as cluster:
         manager = cluster.bring_up(managers=1, workers=1, archive=archive)
         worker = cluster.daemons["w1"]
@@ -49,15 +49,15 @@ def test_a_partitioned_replica_is_replaced_only_after_its_node_has_stopped_it(ar
         assert is_running(fenced)
         cluster.lab.unplug("w1")
         wait_until(lambda: len(manager.problems("replica_node_down")) == 2, what="both replicas wait")
-        wait_until(
-            lambda: [task["NodeID"] != node for task in manager.tasks("fenced")] == [True, True],
-            what="the fenced replica is replaced",
-            seconds=90,
-        )
-        assert not is_running(fenced)
+        wait_until(lambda: not is_running(fenced), what="the node stops the fenced replica", seconds=90)
+        assert len(manager.problems("replica_node_down")) == 2
         assert f"service rebuild kept {kept['Slot']}" in manager.shoal("service", "why", "kept")
 
         cluster.lab.plug("w1")
         wait_until(lambda: not manager.problems("replica_node_down"), what="the node is back")
         assert is_running(kept)
         assert kept["ID"] in {task["ID"] for task in replicas(manager, "kept", 2)}
+        wait_until(
+            lambda: fenced["ID"] not in {task["ID"] for task in replicas(manager, "fenced", 2)},
+            what="the fenced replica is replaced",
+        )

@@ -52,14 +52,15 @@ def postgres_archive(directory: Path) -> Path:
 
 
 class Postgres:
-    """A `postgres` service with a sticky volume of the same name.
+    """A PostgreSQL service with a sticky volume of the same name.
 
     Clients connect to its published port, rotating through the nodes in `through`.
     """
 
-    name = "postgres"
-
-    def __init__(self, manager: Daemon, image: str, *flags: str, through: Sequence[Daemon] = ()) -> None:
+    def __init__(
+        self, manager: Daemon, image: str, *flags: str, name: str = "postgres", through: Sequence[Daemon] = ()
+    ) -> None:
+        self.name = name
         self._host = manager.host
         self._addresses = cycle([daemon.address for daemon in through or [manager]])
         self._numbers = count()

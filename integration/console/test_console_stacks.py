@@ -245,4 +245,5 @@ volumes: {data: {}}
     page.get_by_label("Replicas", exact=True).fill("2")
     expect(page.get_by_text(warning)).to_be_visible()
     expect(page.get_by_role("button", name="Scale to 2 replicas")).not_to_have_class(filled)
+    page.goto("about:blank")  # a pending preview would get a 404
     first.shoal("stack", "rm", "rows")

@@ -107,20 +107,20 @@ def test_postgresql_goes_on_with_all_that_was_committed_before_the_copy(
     archive = postgres.postgres_archive(tmp_path)
     for name in ("w1", "w2"):
         cluster.daemons[name].import_image("postgres", archive, "ENV PATH=/bin")
-    database = postgres.Postgres(manager, "postgres", *ON_WORKERS)
+    database = postgres.Postgres(manager, "postgres", *ON_WORKERS, name="bank")
     database.run("pgbench", "-i", "-q", "-s", "10", "postgres")
-    home, other = home_of(cluster, manager, "postgres")
-    manager.shoal("volume", "replicate", "--every", "5m", "postgres", timeout=900)
+    home, other = home_of(cluster, manager, "bank")
+    manager.shoal("volume", "replicate", "--every", "5m", "bank", timeout=900)
     offset = time.time() - time.monotonic()
     load = ("pgbench", "-c", "4", "-R", "100", "-T", "900", "postgres")
     with database.client(*load) as busy, database.writers(2):
         for _ in range(10):
-            print(manager.shoal("volume", "replicate", "postgres", timeout=900))
+            print(manager.shoal("volume", "replicate", "bank", timeout=900))
         cluster.lab.unplug(home.name)
         wait_until(lambda: state_of(manager, home.name) == "down", what="the node is lost")
-        at = copy_of(manager, "postgres") - offset
-        manager.shoal("volume", "set-primary", "postgres", other.name)
-        assert home_of(cluster, manager, "postgres")[0] is other
+        at = copy_of(manager, "bank") - offset
+        manager.shoal("volume", "set-primary", "bank", other.name)
+        assert home_of(cluster, manager, "bank")[0] is other
         busy.kill()
 
     committed = {
