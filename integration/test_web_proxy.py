@@ -25,6 +25,7 @@ import grpc
 import pytest
 from msgspec.structs import replace
 
+from cluster.api.endpoint import ServiceEndpoint
 from cluster.api.web import (
     FORWARD_AUTH_COOKIE,
     WebCertificate,
@@ -35,6 +36,7 @@ from cluster.api.web import (
     WebSite,
     encode_route_fail_closed,
 )
+from data_plane.web.controller import IngressController
 from data_plane.web.driver import PROXY_SOCKET, ProxyUnavailable, WebProxy, lookup_proxy_owner
 from data_plane.web.plan import build_console_ca_bundle
 from testkit.assertions import mentions
@@ -669,6 +671,35 @@ async def test_it_starts_again_with_all_that_it_held(host: Host, proxy: WebProxy
     await gone
     assert await proxy.ensure_running(), "it is a new one"
     assert await asyncio.to_thread(status, host, "https://app.example.org/") == "200"
+
+
+@pytest.mark.parametrize("has_invalid_certificate", [False, True])
+async def test_a_new_process_serves_its_routes_from_the_first_request(
+    host, tmp_path, monkeypatch, has_invalid_certificate
+):
+    proxy, first_responses = proxy_on(host, tmp_path), []
+    controller, configure = IngressController(proxy), proxy.configure
+    services = [ServiceEndpoint(service_id="id", name="app", web=site(APP, "app.example.org"))]
+    certificates = [WebCertificate(names=("app.example.org",), pem=self_signed("app"))]
+    if has_invalid_certificate:
+        certificates.append(WebCertificate(names=("other.example.org",), pem=b"invalid"))
+
+    async def request_and_configure(*args):
+        url = f"{'http' if has_invalid_certificate else 'https'}://app.example.org/"
+        first_responses.append(await asyncio.to_thread(status, host, url))
+        return await configure(*args)
+
+    monkeypatch.setattr(proxy, "configure", request_and_configure)
+    options = {"source": "", "peer_addresses": (), "recheck": False}
+    try:
+        await controller.apply(services, None, {}, **options)
+        assert not await proxy._query_pid()
+        await controller.apply(services, WebProxyConfig(certificates=tuple(certificates)), {}, **options)
+        assert first_responses == ["308 https://app.example.org/" if has_invalid_certificate else "200"]
+        assert len(controller.problems) == has_invalid_certificate
+        assert await asyncio.to_thread(status, host, "https://app.example.org/") == "200"
+    finally:
+        await controller.stop()
 
 
 async def test_a_process_that_starts_too_slowly_is_killed_and_the_certificates_are_kept(

@@ -105,6 +105,10 @@ class IngressController:
         desired = sites, config, sticky_backends, source, peer_addresses
         if not recheck and self._applied == desired:
             return
+        if not self._proxy.has_saved_state:
+            if config is None:
+                return
+            self._proxy.save_initial_state(sites, config, sticky_backends, peer_addresses)
         try:
             is_new = await self._proxy.ensure_running(
                 source, None if config is None else build_console_ca_bundle(config)

@@ -2,7 +2,7 @@
 
 Routing changes need no reload, so they drop no connections. The Runtime API only updates HAProxy's memory, so
 each change is also written to the files that HAProxy loads at startup. Those contain private keys and must be
-on an in-memory filesystem. Rejected certificates are not written, because they would prevent startup.
+on an in-memory filesystem. Rejected certificates are not kept, because they would prevent startup.
 """
 
 import asyncio
@@ -127,6 +127,29 @@ class WebProxy:
     def console_socket(self) -> Path:
         """Path of the socket to which HAProxy forwards console requests."""
         return self._directory / CHROOT_DIR / CONSOLE_FLAG
+
+    @property
+    def has_saved_state(self) -> bool:
+        """False from a reboot or `stop` until the next start. Without routes, HAProxy responds with 404."""
+        return os.path.exists(self._directory / _CONFIG_FILE)
+
+    def save_initial_state(
+        self,
+        sites: Sequence[WebSite],
+        config: WebProxyConfig,
+        sticky_backends: StickyBackends,
+        peer_addresses: Sequence[str],
+    ) -> None:
+        """Write the files that let HAProxy serve `sites` from its first request.
+
+        Problems are ignored, because `ensure_running` and `configure` report them.
+        """
+        certificates = [to_certificate_file(item) for item in config.certificates if item.names]
+        names = {item.file: item.names for item in certificates if len(item.pem) <= _MAX_COMMAND_BYTES}
+        maps, _ = _build_maps(sites, config, sticky_backends, names, peer_addresses)
+        with suppress(OSError):
+            self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+            self._save(maps, names, certificates)
 
     # -- lifecycle -------------------------------------------------------------------------------------------
     async def wait_for_exit(self) -> None:
@@ -256,8 +279,8 @@ class WebProxy:
             try:
                 return await self._launch(executable, previous_pid)
             except _ExitedDuringStart:
-                # After an upgrade, HAProxy may reject a certificate that it used to accept. Retry without
-                # certificates; `configure` adds them again.
+                # HAProxy may have rejected a certificate. Retry without certificates; `configure` adds them
+                # again.
                 self._write_atomic(CRT_LIST_FILE, b"")
                 return await self._launch(executable, previous_pid)
         except OSError as error:
@@ -335,13 +358,7 @@ class WebProxy:
                 unused.append(file)
 
         # Update the maps before removing certificates, so that no request fails in between.
-        tls_hosts = {name for hostnames in retained.values() for name in hostnames}
-        desired_maps = build_proxy_maps(
-            sites, config, sticky_backends, tls_hosts=tls_hosts, peer_addresses=peer_addresses
-        )
-        desired_maps[SITES_MAP], too_long = block_oversized_routes(
-            desired_maps[SITES_MAP], _MAX_COMMAND_BYTES
-        )
+        desired_maps, too_long = _build_maps(sites, config, sticky_backends, retained, peer_addresses)
         for route in too_long:
             problems.append(
                 f"route {route} is disabled: its rules exceed the limit of {_MAX_COMMAND_BYTES} bytes"
@@ -457,6 +474,22 @@ class WebProxy:
         ) as file:
             file.write(content)
         os.replace(temp_path, self._directory / name)
+
+
+def _build_maps(
+    sites: Sequence[WebSite],
+    config: WebProxyConfig,
+    sticky_backends: StickyBackends,
+    certificate_names: Mapping[str, Sequence[str]],
+    peer_addresses: Sequence[str],
+) -> tuple[Mapping[str, Mapping[str, str]], Sequence[str]]:
+    """Return HAProxy's maps, and the routes that are disabled because they don't fit in a command."""
+    tls_hosts = {name for hostnames in certificate_names.values() for name in hostnames}
+    maps = build_proxy_maps(
+        sites, config, sticky_backends, tls_hosts=tls_hosts, peer_addresses=peer_addresses
+    )
+    maps[SITES_MAP], too_long = block_oversized_routes(maps[SITES_MAP], _MAX_COMMAND_BYTES)
+    return maps, too_long
 
 
 def _can_bind(family: socket.AddressFamily, address: str) -> bool:
