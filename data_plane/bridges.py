@@ -125,11 +125,13 @@ class BridgeManager:
         """The networks that have a gateway address, which identifies their interface."""
         return [network for network in self._networks.values() if network.gateway and network.subnet]
 
-    async def restore(self, missing: BridgeNetwork) -> None:
-        """Recreate a deleted bridge interface, unless its network was removed as well."""
+    async def restore(self, missing: BridgeNetwork) -> bool:
+        """Recreate a deleted bridge interface. Return False if its network was removed as well."""
         async with self._locks[missing.name]:
-            if missing.name in self._networks:
-                await self._host.ensure_bridge(missing)
+            if missing.name not in self._networks:
+                return False
+            await self._host.ensure_bridge(missing)
+            return True
 
     async def ensure(self, network: OverlayNetwork, mtu: int, is_used: Callable[[str], bool]) -> None:
         """Create the network's bridge if it is missing.

@@ -289,8 +289,10 @@ class KernelDatapath:
             for network in await self._run_in_worker(
                 lambda kernel: kernel.find_missing_bridges(bridges.addressed_networks)
             ):
-                await bridges.restore(network)
-                log.warning("data plane: recreated bridge %s, which was removed externally", network.bridge)
+                if await bridges.restore(network):
+                    log.warning(
+                        "data plane: recreated bridge %s, which was removed externally", network.bridge
+                    )
         except OSError as error:
             log.warning("data plane: %s", error)
 

@@ -194,8 +194,8 @@ async def test_only_the_bridge_of_a_network_that_is_still_there_is_made_again() 
     wanted, gateway = held.addressed_networks
     await held.remove_unused(NET.network_id, is_still_used=lambda: False)
     host.has_committed.clear()
-    await held.restore(wanted)
-    await held.restore(gateway)
+    assert not await held.restore(wanted)
+    assert await held.restore(gateway)
     assert host.has_committed == ["shoal_gw"]
 
 
