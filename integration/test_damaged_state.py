@@ -68,7 +68,7 @@ def start_and_wait(daemon: Daemon) -> str:
             return failures
         return (
             [""]
-            if swarm["LocalNodeState"] == "active" and "session established with manager" in output
+            if swarm["LocalNodeState"] == "active" and "established session with manager" in output
             else None
         )
 

@@ -86,7 +86,7 @@ def test_service_logs_reports_lines_that_were_lost_to_a_full_disk(cluster: Clust
             return shoal("-H", manager.url, "service", "logs", "lost").stderr.decode()
 
         wait_until(lambda: "No space left on device" in errors(), what="the gap is reported")
-        assert "lines of lost are missing" in errors()
+        assert "logs of lost are incomplete" in errors()
     finally:
         manager.shoal("swarm", "update", "--keep-logs", "off")
         run(("umount", "--lazy", str(directory)))

@@ -21,11 +21,11 @@ pytestmark = pytest.mark.soak
 
 
 @pytest.fixture
-def cluster(archive: Path, tmp_path: Path, *, wireguard: bool) -> Iterator[Cluster]:
+def cluster(archive: Path, tmp_path_factory: pytest.TempPathFactory, *, wireguard: bool) -> Iterator[Cluster]:
     """A manager with the service `client`, and a worker with the service `echo`."""
     if reason := engine_skip_reason():
         pytest.skip(reason)
-    with Cluster("mtu", tmp_path) as running:
+    with Cluster("mtu", tmp_path_factory.mktemp("mtu")) as running:
         manager, worker = running.add("m1").start(), running.add("w1").start()
         manager.shoal(
             "swarm", "init", f"--wireguard={wireguard}".lower(), "--advertise-addr", manager.address
