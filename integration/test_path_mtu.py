@@ -87,7 +87,7 @@ def test_the_remedy_for_a_black_hole_works(cluster: Cluster, limit: int, *, wire
 
     (problem,) = wait_until(lambda: manager.problems("path_mtu_too_low"), what="status reports the path")
     (cure,) = (found["Cure"] for found in doctor_problems(manager) if "full-size" in found["Text"])
-    command = shlex.split(cure.rpartition(": ")[2])
+    command = shlex.split(cure.rpartition(": ")[2] if wireguard else cure.split("`")[1])
     if wireguard:
         assert shlex.split(problem["Cure"]["Command"]) == command
         manager.shoal(*command[1:])
