@@ -47,7 +47,7 @@ def build_query(number: int) -> bytes:
     return struct.pack("!6H", number & 0xFFFF, 0x0100, 1, 0, 0, 0) + name + b"\0" + struct.pack("!2H", 1, 1)
 
 
-def run_queries(host: Host) -> float:
+def run_queries(host: Host, port: int) -> float:
     """Send all queries, with MAX_IN_FLIGHT outstanding, and return the elapsed seconds.
 
     Raises TimeoutError if a query gets no response.
@@ -56,7 +56,7 @@ def run_queries(host: Host) -> float:
         client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     with client:
         client.bind((GATEWAY, 0))
-        client.connect((GATEWAY, 53))
+        client.connect((GATEWAY, port))
         client.settimeout(5)
         queries = [build_query(number) for number in range(SERVICES)]
         start = time.monotonic()
@@ -92,7 +92,7 @@ async def measure(rounds: int, directory: Path) -> tuple[list[float], list[float
             for _ in range(rounds):
                 wait_for_idle_cpu()
                 before = read_cpu_seconds(pid)
-                elapsed = await asyncio.to_thread(run_queries, host)
+                elapsed = await asyncio.to_thread(run_queries, host, server.port)
                 rates.append(QUERY_COUNT / elapsed)
                 per_core_rates.append(QUERY_COUNT / (read_cpu_seconds(pid) - before))
         finally:
