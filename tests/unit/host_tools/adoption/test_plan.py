@@ -28,7 +28,10 @@ GOLDEN = GoldenTable("adoption_plan")
 RECORDED = json.loads((Path(__file__).parent / "docker-20.10.json").read_bytes())
 """`old`: an OldSwarm of three nodes; `looks`: what its hosts said."""
 OLD = msgspec.convert(RECORDED["old"], OldSwarm)
-WELL = msgspec.convert(RECORDED["looks"], dict[str, HostReport])
+WELL = {
+    node_id: replace(report, version=VERSION)
+    for node_id, report in msgspec.convert(RECORDED["looks"], dict[str, HostReport]).items()
+}
 ALPHA, BETA = (
     node["ID"] for node in sorted(OLD.nodes, key=lambda node: str(node["Description"]["Hostname"]))[:2]
 )
