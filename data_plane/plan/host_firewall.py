@@ -97,7 +97,9 @@ def analyze_firewall(
     # Add accept rules only for traffic that would otherwise be dropped.
     checks = list(_iter_checks(traffic))
     dropped = [
-        check for check in checks if evaluate_packet([bare], check.allow_rule.hook, check.packet).dropped
+        check
+        for check in (*checks, *_iter_relay_checks(traffic))
+        if evaluate_packet([bare], check.allow_rule.hook, check.packet).dropped
     ]
     accepts = {"FORWARD": _build_forward_rules(traffic, dropped)}
     if not traffic.ipv6:
@@ -347,6 +349,18 @@ def _iter_checks(traffic: HostTraffic) -> Iterator[_TrafficCheck]:
         yield _build_published_port_check(traffic, ROUTING_MESH_DEVICE, out_interface, _MESH_BLOCKED)
 
 
+def _iter_relay_checks(traffic: HostTraffic) -> Iterator[_TrafficCheck]:
+    """Yield the check for traffic that a relay forwards between WireGuard peers.
+
+    Any node may become a relay, but most never do, so a third-party drop is not reported as a problem.
+    """
+    if traffic.wireguard_ports and not traffic.ipv6:
+        mark = shoal_mark(traffic.mark_base)
+        packet = Packet(protocol="udp", port=0, enters=WIREGUARD_DEVICE, leaves=WIREGUARD_DEVICE, mark=mark)
+        allow_rule = build_published_ports_rule(traffic.mark_base)
+        yield _TrafficCheck(packet=packet, symptom="relayed traffic", allow_rule=allow_rule)
+
+
 def _build_dns_check(bridge: TaskBridge) -> _TrafficCheck:
     """Return the check for a task's DNS query."""
     task_address = str(IPv4Address(bridge.gateway) + 1)
@@ -455,8 +469,8 @@ def _build_input_rules(
 def _build_forward_rules(traffic: HostTraffic, dropped: Sequence[_TrafficCheck]) -> tuple[str, ...]:
     """Return the rules of SHOAL-FORWARD, in iptables-save syntax.
 
-    The chain accepts published port traffic. If Docker's rules are missing, it also accepts replies,
-    intra-bridge traffic and egress, except to the engine's other networks.
+    The chain accepts published port traffic and relayed traffic. If Docker's rules are missing, it also
+    accepts replies, intra-bridge traffic and egress, except to the engine's other networks.
     """
     packets = [check.packet for check in dropped if check.allow_rule.hook == "forward"]
     if not packets:

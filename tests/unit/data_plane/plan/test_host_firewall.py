@@ -107,6 +107,16 @@ def test_what_other_nodes_send_comes_in_through_the_tunnel_only() -> None:
     GOLDEN.check("WireGuard interface", closed.problems)
 
 
+@every_docker
+def test_relay_forwards_without_tasks_or_a_default_route(sample: Sample) -> None:
+    relay = HostTraffic(wireguard_ports=(("udp", 4789),))
+    rules = kept(sample.snapshots, sample, relay)
+    packet = Packet(protocol="udp", port=4789, enters="shoal_wg", leaves="shoal_wg", mark=0x80000)
+    iptables = [iptables_rules.parse_filter_table(rules, tool="iptables")]
+    verdict = evaluate_packet(iptables, "forward", packet)
+    assert not verdict.dropped or verdict.tool == "firewalld", "only firewalld has its own reject rule"
+
+
 def test_ufw_drops_neither_names_nor_what_a_host_says_to_itself_and_logs_none_of_it() -> None:
     """With its defaults, and with `reject` in the place of `deny`: that is a policy too, written as a
     rule.
