@@ -8,7 +8,7 @@ and no service runs Traefik: two proxies cannot share ports 80 and 443, and a re
 them free.
 """
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from urllib.parse import unquote
@@ -413,3 +413,14 @@ def find_route_conflicts(snapshot: Snapshot, service: Service) -> Iterator[tuple
         owner = snapshot.services.get(route_owners.get(route_key(route), ""))
         if owner is not None and owner.id != service.id:
             yield route, owner
+
+
+def list_target_ports(service: Service, routes: Sequence[WebRoute]) -> tuple[int, ...]:
+    """Return the TCP target ports of ingress ports and HTTP routes, which a ready task must listen on."""
+    ports = {route.port for route in routes if route.port}
+    spec = service.spec.endpoint_spec
+    if spec is not None:
+        for port in spec.ports:
+            if port.publish_mode != "host" and port.protocol in ("", "tcp"):
+                ports.add(port.target_port)
+    return tuple(sorted(ports))

@@ -10,7 +10,7 @@ from manager.diagnostics.checks.problem import Problem, Remediation
 from manager.diagnostics.checks.slot_scan import SLOW_START_THRESHOLD, SlotScan
 from manager.diagnostics.explain_task import explain_ipv6_mismatch
 from manager.store.snapshot import Snapshot
-from manager.web.routes import get_allocated_routes
+from manager.web.routes import get_allocated_routes, list_target_ports
 
 
 def check_task_ports(snapshot: Snapshot, scan: SlotScan, now: int) -> Iterator[Problem]:
@@ -23,8 +23,10 @@ def check_task_ports(snapshot: Snapshot, scan: SlotScan, now: int) -> Iterator[P
         service, mismatch = snapshot.services.get(service_id), task.status.port_mismatch
         if service is None or mismatch is None:
             continue
-        name = service.spec.name
-        breaks_hostname = any(route.port in mismatch.closed for route in get_allocated_routes(service))
+        name, routes = service.spec.name, get_allocated_routes(service)
+        if not set(mismatch.closed).issubset(list_target_ports(service, routes)):
+            continue  # the ports were changed, and the node has not reported since
+        breaks_hostname = any(route.port in mismatch.closed for route in routes)
         has_started = (
             bool(mismatch.listening)
             or not mismatch.all_closed

@@ -41,6 +41,14 @@ def test_a_wrong_port_is_named_with_the_right_one() -> None:
     assert problem.reason in reasons(world)
 
 
+def test_a_corrected_port_is_not_reported_while_the_task_status_is_outdated() -> None:
+    world = serving((80,), ports={80})
+    (task,) = world.running()
+    outdated = find_port_mismatch((3000,), Listeners(ports=frozenset({80})), has_ipv6=False)
+    world.do(TaskChange(id=task.id, status=replace(task.status, port_mismatch=outdated)))
+    assert status(world.now, at=world.at.wall).problems == ()
+
+
 @pytest.mark.parametrize(
     ("exposed", "sockets", "at_once", "later"),
     [
