@@ -140,8 +140,8 @@ def find_compose_target(client: Client, target: str) -> str:
         return str(containers[0])
     if projects:
         message = (
-            f"No such container: {target}. To target the service in project {projects[0]}, prefix the "
-            "command with "
+            f"No such container: {target}. To target the service in project {projects[0]}, replace "
+            "`shoal` in the command with "
         )
         raise ApiError(404, f"{message}`shoal project -p {projects[0]}`")
     return ""

@@ -14,7 +14,10 @@ def find_reboot_obstacle(configured_command: str, proc: Path = Path("/proc")) ->
     """Return why this daemon must not reboot the host, or an empty string."""
     if configured_command or _is_on_systemd_host(proc):
         return ""
-    return "systemd is not the init system of its host. Set reboot-command in the daemon's configuration"
+    return (
+        "systemd is not the init system of its host. Set reboot-command in /etc/shoal/daemon.json, and "
+        "restart the daemon"
+    )
 
 
 def _is_on_systemd_host(proc: Path) -> bool:
