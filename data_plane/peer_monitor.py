@@ -39,6 +39,7 @@ PROBE_TIMEOUT = 8.0
 MAX_PROBES_PER_SECOND = 20
 PROBE_PASS_INTERVAL = 3.0
 """Seconds between the end of one probe pass and the start of the next."""
+_TCP_SYN_SENT = 2
 _ECHO_REPLY, _ECHO_REQUEST = 0, 8
 _HEADER = struct.Struct("!BBHHH")
 
@@ -111,17 +112,16 @@ def get_backend_node_addresses(state: NodeNetworkState, node_id: Id) -> dict[Id,
 
 
 async def probe_node(address: str) -> bool:
-    """Send a TCP probe to a node's routing mesh address. Return False only on timeout."""
-    try:
-        with socket.socket() as sock:
-            sock.setblocking(False)
+    """Send a TCP probe to a node's routing mesh address. Return False only if it gets no response."""
+    # Connection refused is the expected result. Other errors are local and reveal nothing about the peer.
+    with suppress(OSError), socket.socket() as sock:
+        sock.setblocking(False)
+        try:
             async with asyncio.timeout(PROBE_TIMEOUT):
                 await asyncio.get_running_loop().sock_connect(sock, (address, PROBE_PORT))
-    except TimeoutError:
-        return False
-    except OSError:
-        # Connection refused is the expected result. Other errors are local and reveal nothing about the peer.
-        return True
+        except TimeoutError:
+            # If this process stalled, the timeout can expire although the kernel has the response.
+            return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] != _TCP_SYN_SENT
     return True
 
 
@@ -202,8 +202,9 @@ class PeerMonitor:
         while True:
             addresses = get_ping_addresses(self._plane.state, self._node_id)
             self._pinger.ping(addresses.values())
+            # Judge replies as of the planned wakeup, so that a local stall does not count as their silence.
+            now = self._clock.monotonic() + PING_INTERVAL
             await self._clock.sleep(PING_INTERVAL)
-            now = self._clock.monotonic()
             unreachable = find_unreachable_nodes(addresses, self._pinger.last_reply_at, since=since, now=now)
             await self._set_unreachable(unreachable if now - since > PING_TIMEOUT else unreachable | previous)
 

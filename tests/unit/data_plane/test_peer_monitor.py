@@ -1,6 +1,9 @@
 """Nodes that this one does not reach, with a manager and without."""
 
+import asyncio
+import socket
 import struct
+import time
 from collections.abc import Iterable, Mapping
 
 import msgspec
@@ -230,6 +233,37 @@ async def test_a_thousand_nodes_cost_twenty_attempts_a_second() -> None:
 async def test_only_silence_counts_as_unreachable() -> None:
     assert await probe_node("127.0.0.1"), "refused"
     assert await probe_node("240.0.0.1"), "this host has no way there"
+
+
+async def test_a_probe_that_was_answered_during_a_local_stall_succeeds(monkeypatch) -> None:
+    monkeypatch.setattr("data_plane.peer_monitor.PROBE_TIMEOUT", 0.01)
+    probe = asyncio.create_task(probe_node("127.0.0.1"))
+    await asyncio.sleep(0)
+    time.sleep(0.05)  # noqa: ASYNC251 - the stall
+    assert await probe
+
+
+async def test_a_probe_without_an_answer_fails(monkeypatch) -> None:
+    # A listener with a full backlog drops further SYNs.
+    with (
+        socket.create_server(("127.0.0.1", 0), backlog=0) as server,
+        socket.create_connection(server.getsockname()),
+    ):
+        monkeypatch.setattr("data_plane.peer_monitor.PROBE_TIMEOUT", 0.05)
+        monkeypatch.setattr("data_plane.peer_monitor.PROBE_PORT", server.getsockname()[1])
+        assert not await probe_node("127.0.0.1")
+
+
+async def test_a_local_stall_between_pings_excludes_no_node() -> None:
+    class StallingClock(ManualClock):
+        async def sleep(self, seconds: float) -> None:
+            await super().sleep(seconds + 10)
+
+    clock = StallingClock()
+    net = Net(clock, routing_mesh_address(LINK, 2))
+    async with background(monitor(net, WatchedValue[ManagerAddr | None](None)).run):
+        await clock.advance(30)
+        assert net.state.unreachable == {"node3"}
 
 
 def test_an_echo_request_has_a_checksum_that_sums_up_to_all_ones() -> None:
