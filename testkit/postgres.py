@@ -51,6 +51,10 @@ def postgres_archive(directory: Path) -> Path:
     return archive
 
 
+_TIMEOUTS = "tcp_user_timeout=5000 keepalives_idle=1 keepalives_interval=1"
+"""Without keepalives, a client whose server is lost in the middle of a query waits for two hours."""
+
+
 class Postgres:
     """A PostgreSQL service with a sticky volume of the same name.
 
@@ -134,7 +138,7 @@ class Postgres:
 
     def _write(self, stop_event: threading.Event) -> None:
         while not stop_event.is_set():
-            with suppress(OSError), self.client("psql", "-qAt", "tcp_user_timeout=5000") as client:
+            with suppress(OSError), self.client("psql", "-qAt", _TIMEOUTS) as client:
                 assert client.stdin is not None
                 assert client.stdout is not None
                 try:
