@@ -173,6 +173,10 @@ def add_node(site: Site) -> None:
     site.shoal("node", "add", f"root@{NODES['two']}")
     wait_for_https(site, "two")
     site.shoal("service", "rebalance", "app_web")
+    wait_for_balance(site)
+
+
+def wait_for_balance(site: Site) -> None:
     wait_until(
         lambda: [len(tasks.split()) for tasks in site.collect(RUNNING).values()] == [1, 1],
         what="each node runs one replica",
@@ -208,13 +212,20 @@ def reboot(site: Site) -> None:
             if line.endswith(": rebooted\n"):
                 back_at[line.partition(":")[0]] = time.time()
         claim("the command succeeded", held=process.wait() == 0 and back_at.keys() == NODES.keys())
-        time.sleep(30)  # covers the rebalancing that follows
+        wait_for_balance(site)
     shutdowns = site.collect("journalctl --boot -1 --output short-unix --grep 'System is rebooting'")
     down_at = {node: float(line.split()[0]) for node, line in shutdowns.items()}
     check_requests(
         [item for item in requests if item.end < down_at[item.node] or item.start > back_at[item.node]]
     )
-    site.shoal("status")
+    # An emulated machine can freeze for longer than a peer's probe waits.
+    wait_until(lambda: is_healthy(site), what="the cluster is healthy", seconds=120, every=5)
+
+
+def is_healthy(site: Site) -> bool:
+    with site.shoal.start("status") as process:
+        print(process.communicate()[0], end="", flush=True)
+    return process.returncode == 0
 
 
 def run_steps(suite: str, directory: Path) -> None:
