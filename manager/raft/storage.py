@@ -56,6 +56,8 @@ class LogMetadata(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     snapshot_count: int
     wal_size: int = msgspec.field(default=0, name="write_ahead_room")
     """Minimum expected size of the WAL file in bytes, or 0 if the log has no WAL."""
+    wal_has_header: bool = False
+    """Whether the WAL is known to start with a header. Before 1.0, an unused WAL held only zeros."""
 
 
 class WalBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -242,8 +244,11 @@ class LmdbStorage:
 
     def _read_wal(self) -> list[WalBatch]:
         """Read the WAL batches that have not been checkpointed into LMDB."""
+        metadata = self._metadata
         try:
-            records = self._wal.read(self._metadata.transaction, expected_size=self._metadata.wal_size)
+            records = self._wal.read(
+                metadata.transaction, expected_size=metadata.wal_size, has_header=metadata.wal_has_header
+            )
             return [_batch_decoder.decode(record) for record in records]
         except msgspec.MsgspecError as error:
             raise StorageCorrupted(self.path, str(error)) from error
@@ -325,7 +330,7 @@ class LmdbStorage:
             for index in (*replaced, *deletes):
                 txn.delete(_entry_key(index))
             new_metadata = msgspec.structs.replace(
-                metadata, transaction=txn.id(), wal_size=self._wal.capacity, **changes
+                metadata, transaction=txn.id(), wal_size=self._wal.capacity, wal_has_header=True, **changes
             )
             txn.put(
                 _METADATA_KEY,

@@ -8,6 +8,9 @@ and a sequence number:
 
 After a record is synced, the first two fields of the next record are written after it. An unreadable record
 is therefore a torn write if nothing follows it, and corruption otherwise.
+
+The file always starts with sequence number 1: a file without records gets a placeholder header. Any other
+start means that the file was overwritten.
 """
 
 import errno
@@ -25,8 +28,14 @@ WAL_SIZE = 256 * 1024
 _POSITION = struct.Struct(">QQ")
 _LENGTH = struct.Struct(">I")
 _HEADER_SIZE = _POSITION.size + _LENGTH.size
+_PLACEHOLDER = _POSITION.pack(0, 1)
 _KIND = b"write-ahead"
 _NO_SPACE_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
+
+
+def _first_sequence(data: bytes) -> int:
+    """Return the sequence number in the first header of a WAL file."""
+    return int.from_bytes(data[8 : _POSITION.size], "big")
 
 
 class WriteAheadFile:
@@ -45,11 +54,11 @@ class WriteAheadFile:
         """Sequence number of the last record since `_transaction`."""
         self._offset = 0
 
-    def read(self, transaction: int, *, expected_size: int) -> Sequence[bytes]:
+    def read(self, transaction: int, *, expected_size: int, has_header: bool = True) -> Sequence[bytes]:
         """Return the records written since `transaction`, and set the append position after them.
 
         Raises StorageCorrupted on corruption, or if the file is shorter than `expected_size` and so may have
-        lost acknowledged records.
+        lost acknowledged records. `has_header` is False for a file from a version that wrote no placeholder.
         """
         data = self._file.read_bytes() if self._file.exists() else b""
         if len(data) < expected_size:
@@ -58,6 +67,8 @@ class WriteAheadFile:
                 f"the write-ahead file in the log directory is truncated ({len(data)} of {expected_size} "
                 "bytes)",
             )
+        if expected_size and _first_sequence(data) not in ((1,) if has_header else (0, 1)):
+            raise StorageCorrupted(self._path, "the write-ahead file in the log directory was overwritten")
         records: list[bytes] = []
         self._reset(transaction)
         # Leftovers from an earlier cycle have a different transaction ID or sequence number.
@@ -119,6 +130,8 @@ class WriteAheadFile:
         size = os.fstat(self._fd).st_size
         try:
             os.pwrite(self._fd, bytes(max(0, WAL_SIZE - size)), size)
+            if _first_sequence(os.pread(self._fd, _POSITION.size, 0)) != 1:
+                os.pwrite(self._fd, _PLACEHOLDER, 0)
             os.fsync(self._fd)
         except OSError as error:
             if error.errno not in _NO_SPACE_ERRNOS:

@@ -108,6 +108,40 @@ def test_damage_of_several_records_is_no_crash(storage: LmdbStorage) -> None:
             opened(path)
 
 
+@pytest.mark.parametrize(
+    "content", [bytes(WAL_SIZE), b"\xff" * WAL_SIZE, Random(1).randbytes(WAL_SIZE)], ids=range(3)
+)
+def test_an_overwritten_file_is_rejected(storage: LmdbStorage, content: bytes) -> None:
+    path = left_by(storage, "overwritten")
+    (path / "log" / "write-ahead").write_bytes(content)
+    with pytest.raises(StorageCorrupted, match="overwritten"):
+        opened(path)
+
+
+def test_a_file_without_records_is_accepted(tmp_path: Path) -> None:
+    storage = opened(tmp_path / "raft")
+    storage.write(HardState(term=1), entries(1, 2), 0)
+    storage.sync()
+    storage.close()
+    storage = opened(tmp_path / "raft")
+    assert list(storage.load().entries) == entries(1, 2)
+    storage.close()
+
+
+def test_an_unused_file_of_an_older_version_is_accepted_unless_it_was_overwritten(tmp_path: Path) -> None:
+    file = tmp_path / "log" / "write-ahead"
+    file.parent.mkdir()
+    wal = WriteAheadFile(tmp_path, RecordCipher(KEY, "c"))
+    file.write_bytes(Random(1).randbytes(WAL_SIZE))
+    with pytest.raises(StorageCorrupted, match="overwritten"):
+        wal.read(1, expected_size=WAL_SIZE, has_header=False)
+    file.write_bytes(bytes(WAL_SIZE))
+    assert wal.read(1, expected_size=WAL_SIZE, has_header=False) == []
+    wal.open()
+    wal.close()
+    assert wal.read(1, expected_size=WAL_SIZE) == []
+
+
 @pytest.mark.parametrize("left", [None, 0, 100, WAL_SIZE - 1])
 def test_a_file_that_is_gone_or_was_cut_off_is_damage(storage: LmdbStorage, left: int | None) -> None:
     path = left_by(storage, "left")
