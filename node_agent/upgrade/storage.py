@@ -25,6 +25,8 @@ from node_agent.state.durable import write_file
 from node_agent.upgrade.installation import UPGRADE_DIR
 
 CHUNK_SIZE = 256 * 1024
+CHUNK_ATTEMPTS = 3
+RETRY_DELAY = 1.0
 KEPT_SNAPSHOTS = 3
 """More than one, so that starting again after a cancellation keeps the state from before the first start."""
 
@@ -79,7 +81,8 @@ class UpgradeStorage:
             content = bytearray()
             try:
                 while len(content) <= MAX_PACKAGE_SIZE:
-                    chunk = await read_chunk(address, PackageRequest(sha256=sha256, offset=len(content)))
+                    request = PackageRequest(sha256=sha256, offset=len(content))
+                    chunk = await self._read_with_retries(read_chunk, address, request)
                     if not chunk.content:
                         break
                     content += chunk.content
@@ -93,6 +96,17 @@ class UpgradeStorage:
         raise Unavailable(
             f"cannot download the package from a manager: {'; '.join(errors)}", code="package_unavailable"
         )
+
+    async def _read_with_retries(
+        self, read_chunk: ReadChunk, address: str, request: PackageRequest
+    ) -> PackageChunk:
+        """Retry, because one slow response from a busy manager must not halt the upgrade."""
+        for _ in range(CHUNK_ATTEMPTS - 1):
+            try:
+                return await read_chunk(address, request)
+            except Unavailable:
+                await self._clock.sleep(RETRY_DELAY)
+        return await read_chunk(address, request)
 
     async def save_snapshot(self, snapshot: Snapshot) -> str:
         """Save a snapshot, encrypted like the automatic ones, and return its path."""
