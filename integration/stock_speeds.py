@@ -141,7 +141,12 @@ def _tasks(debian: StockDebian, networks: list[str]) -> list[dict[str, Any]]:
         running = [task for task in found if task["Status"]["State"] == "running"]
         return running if len(running) == 2 else []
 
-    running = wait_until(both, what="both nodes serve", seconds=300, every=1)
+    try:
+        running = wait_until(both, what="both nodes serve", seconds=300, every=1)
+    except TimeoutError:
+        print(ask(debian, "GET", '/tasks?filters={"service":["speed"]}'))
+        print(debian.run("grep -v '^ ' /var/log/far.log | tail -n 100"))
+        raise
     return sorted(running, key=lambda task: bool(task["NodeID"] == second))
 
 

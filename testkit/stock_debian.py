@@ -258,7 +258,8 @@ class StockDebian:
         """Return the latest messages of Shoal and Docker, or of the console if the VM does not respond."""
         units = "--unit shoald --unit shoal-upgrade --unit docker"
         try:
-            return self.run(f"journalctl --no-pager --lines 200 {units} | grep -v module=grpc", timeout=60)
+            noise = "-e module=grpc -e ']:     '"  # thread stacks are indented
+            return self.run(f"journalctl --no-pager {units} | grep -v {noise} | tail -n 200", timeout=60)
         except (CommandFailed, subprocess.SubprocessError):
             return self.console()[-3000:] if self._console.exists() else ""
 
