@@ -1,4 +1,4 @@
-"""Every file of a real manager's and worker's state directory is emptied, truncated, overwritten and deleted.
+"""Every file of a real manager's and worker's state directory is damaged in each way, or deleted.
 
 The daemon recovers, or names the file and a remedy in one line. Containers keep running either way.
 """

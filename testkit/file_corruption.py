@@ -3,7 +3,7 @@
 from pathlib import Path
 from random import Random
 
-DAMAGES = ("empty", "truncated", "garbage", "missing")
+DAMAGES = ("empty", "truncated", "garbage", "zeroed", "missing")
 
 
 def damage(path: Path, mode: str) -> None:
@@ -11,5 +11,10 @@ def damage(path: Path, mode: str) -> None:
     if mode == "missing":
         path.unlink()
         return
-    garbage = Random(path.name).randbytes(max(len(content), 16))
-    path.write_bytes({"empty": b"", "truncated": content[: len(content) // 2], "garbage": garbage}[mode])
+    replacements = {
+        "empty": b"",
+        "truncated": content[: len(content) // 2],
+        "garbage": Random(path.name).randbytes(max(len(content), 16)),
+        "zeroed": bytes(len(content)),
+    }
+    path.write_bytes(replacements[mode])

@@ -73,7 +73,7 @@ def test_a_damaged_log_key_is_named_and_not_replaced(tmp_path: Path, how: str) -
     damage(path, how)
     before = path.exists() and path.read_bytes()
     keys = start(tmp_path).state.keys
-    if how != "garbage":  # Any 32 bytes are a key, so only the log can tell.
+    if how not in ("garbage", "zeroed"):  # Any 32 bytes are a key, so only the log can tell.
         with pytest.raises(StorageCorrupted, match=r"raft\.key"):
             keys.ensure_log_key(bytes(32))
     assert (path.exists() and path.read_bytes()) == before
