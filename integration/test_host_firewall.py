@@ -247,3 +247,25 @@ def test_a_host_speaks_to_itself_and_names_are_answered_while_ufw_reloads(way: W
         assert way.has_names()
     finally:
         rules.close()
+
+
+def test_a_slow_listing_is_not_mistaken_for_a_flushed_firewall(
+    host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    saved = tmp_path / "rules"
+    saved.write_text(next(one.snapshots for one in HEALTHY.values() if "DOCKER-USER" in one.snapshots))
+    host.run("iptables-restore", str(saved))
+    firewall, rules = HostFirewall(host.namespace), open_ruleset(host.namespace)
+    try:
+        report = firewall.apply(HERE, rules)
+        before = host.run("iptables-save", "-t", "filter")
+        slow = tmp_path / "iptables-save"
+        slow.write_text("#!/bin/sh\nexec sleep 60\n")
+        slow.chmod(0o755)
+        with monkeypatch.context() as patch:
+            patch.setenv("PATH", str(tmp_path), prepend=":")
+            patch.setattr("data_plane.kernel.host_firewall._COMMAND_TIMEOUT", 0.5)
+            assert firewall.apply(HostTraffic(), rules) == report
+        assert has_same_rules(host.run("iptables-save", "-t", "filter"), before)
+    finally:
+        rules.close()

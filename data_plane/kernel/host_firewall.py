@@ -65,8 +65,9 @@ class HostFirewall:
         if cache_key == self._cache_key and not has_legacy:
             return self._report
         self._cache_key = None
-        saved = self._run(f"{self._ip}tables-save", "-t", "filter")
-        with suppress(NftError):  # The rules are changing concurrently. The next call retries.
+        # The rules are changing concurrently, or the host is overloaded. The next call retries.
+        with suppress(NftError, subprocess.TimeoutExpired):
+            saved = self._run(f"{self._ip}tables-save", "-t", "filter")
             self._report = self._check_and_repair(saved or "", traffic, nft, has_legacy=has_legacy)
             self._cache_key = None if saved is None else cache_key
         return self._report
@@ -111,16 +112,21 @@ class HostFirewall:
 
     def _restore(self, rules: str) -> bool:
         """Run iptables-restore. Return False if it fails."""
-        return self._run(f"{self._ip}tables-restore", "-w", "--noflush", stdin=rules) is not None
+        try:
+            return self._run(f"{self._ip}tables-restore", "-w", "--noflush", stdin=rules) is not None
+        except subprocess.TimeoutExpired:  # Another process holds the xtables lock.
+            return False
 
     def clear(self, mark_base: int) -> None:
         """Remove all of Shoal's rules."""
-        rules = render_rule_removal(self._run(f"{self._ip}tables-save", "-t", "filter") or "", mark_base)
-        if rules:
-            self._restore(rules)
-        commands = render_engine_accept_removal(self._list_table_json(self._engine_table), self._engine_table)
-        if commands:
-            self._run("nft", "-f", "-", stdin=commands)
+        with suppress(subprocess.TimeoutExpired):
+            rules = render_rule_removal(self._run(f"{self._ip}tables-save", "-t", "filter") or "", mark_base)
+            if rules:
+                self._restore(rules)
+        with suppress(subprocess.TimeoutExpired):
+            table = self._engine_table
+            if commands := render_engine_accept_removal(self._list_table_json(table), table):
+                self._run("nft", "-f", "-", stdin=commands)
 
     def _has_legacy(self) -> bool:
         """Return True if iptables-legacy is in use. Legacy rules have no generation ID."""
@@ -151,7 +157,10 @@ class HostFirewall:
         return (self._run("nft", "-j", "list", "table", *table.split()) or "").encode()
 
     def _run(self, *command: str, stdin: str = "") -> str | None:
-        """Run a command in the namespace. Return its output, or None if it is missing or fails."""
+        """Run a command in the namespace. Return its output, or None if it is missing or fails.
+
+        Raises TimeoutExpired, so that a slow command is not mistaken for an empty firewall.
+        """
         argv = (*build_nsenter_prefix(self._namespace), *command)
         try:
             result = subprocess.run(
@@ -161,9 +170,8 @@ class HostFirewall:
                 text=True,
                 errors="replace",
                 check=False,
-                # iptables-restore blocks while another process holds the xtables lock.
                 timeout=_COMMAND_TIMEOUT,
             )
-        except (OSError, subprocess.TimeoutExpired):
+        except OSError:
             return None
         return None if result.returncode else result.stdout
