@@ -369,3 +369,22 @@ def test_a_socket_that_no_address_names_is_refused(one: Daemon, tmp_path: Path) 
         assert one.process is not None
         assert one.process.wait(WAIT_TIMEOUT) == 1
         assert mentions(one.tail(1), "ListenStream=", "shoald.socket", "-H")
+
+
+def test_a_problem_that_was_fixed_outside_a_swarm_is_not_reported_in_the_next(founded: Daemon) -> None:
+    def blames_firewall() -> bool:
+        return "firewall" in json.dumps(founded.problems("node_error"))
+
+    table = "inet office"
+    founded.host.run(
+        "nft", f"add table {table} {{ chain deny {{ type filter hook forward priority 0; policy drop; }}; }}"
+    )
+    try:
+        founded.shoal("service", "create", "-d", "--no-resolve-image", "-p", "8080:80", IMAGE, *FOREVER)
+        wait_until(blames_firewall, what="the firewall is reported")
+        founded.docker("swarm", "leave", "--force")
+    finally:
+        founded.host.run("nft", f"delete table {table}")
+    founded.enter("init", "--advertise-addr", founded.address)
+    wait_until(lambda: founded.get("/nodes")[0]["Status"]["State"] == "ready", what="the node is ready")
+    assert not blames_firewall()

@@ -91,7 +91,7 @@ from node_agent.docker_socket.controller import DockerSocketController
 from node_agent.engines.components import EngineComponents
 from node_agent.engines.factory import open_engine_components
 from node_agent.gitops.on_demand import OnDemandGitOps
-from node_agent.host.inventory import Inventory
+from node_agent.host.inventory import DAEMON_ERRORS, Inventory
 from node_agent.host.reboot import reboot_host
 from node_agent.image_gc.engine_images import EngineImages
 from node_agent.image_gc.ledger import BuildTracker, ImageLedger
@@ -241,7 +241,7 @@ async def _serve(
         dependencies=dependencies,
     )
 
-    errors = RecurringErrorHandler(clock, partial(inventory.report_cluster_problem, "errors"))
+    errors = RecurringErrorHandler(clock, partial(inventory.report_cluster_problem, DAEMON_ERRORS))
     loops = (
         Watchdog().run,
         partial(memory.release_periodically, clock),

@@ -45,6 +45,8 @@ ENGINE_GRACE_PERIOD = 2.0
 """Seconds before an engine outage is reported, so that a quick restart is ignored."""
 REFRESH_INTERVAL = 30.0
 """Seconds."""
+DAEMON_ERRORS = "errors"
+"""The only problem subject that belongs to the daemon rather than to its cluster membership."""
 _MAX_REPORTED_UNREACHABLE = 10
 """Any nodes beyond this limit still report the failure from their side."""
 
@@ -217,6 +219,13 @@ class Inventory:
     def reconfigure(self, config: Config) -> None:
         """Apply reloaded labels and generic resources."""
         self._config = config
+        self._publish()
+
+    def clear_reports(self) -> None:
+        """Forget what the previous membership's components reported. Their successors report only changes."""
+        self._host_problems, self._firewalled = (), False
+        self._unreachable, self._path_mtus = (), {}
+        self._cluster_problems = {DAEMON_ERRORS: self._cluster_problems.get(DAEMON_ERRORS, "")}
         self._publish()
 
     def report_host_problems(self, problems: tuple[str, ...], *, firewalled: bool) -> None:

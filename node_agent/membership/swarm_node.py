@@ -251,6 +251,7 @@ class SwarmNode:
 
         All components stop on exit, but containers keep running.
         """
+        self._deps.inventory.clear_reports()
         try:
             if (
                 self.role is Role.MANAGER

@@ -11,7 +11,12 @@ from cluster.api.errors import InvalidArgument
 from cluster.api.specs import DriverConfig
 from node_agent.config import Config
 from node_agent.host.disks import Disk
-from node_agent.host.inventory import Inventory, build_node_description, parse_generic_resources
+from node_agent.host.inventory import (
+    DAEMON_ERRORS,
+    Inventory,
+    build_node_description,
+    parse_generic_resources,
+)
 from testkit.assertions import mentions, raises_code
 from testkit.memory_engine import MemoryEngine
 from worker.interfaces import EngineInfo, LocalVolume
@@ -85,3 +90,17 @@ def test_generic_resources_are_named_or_counted() -> None:
     assert counted.discrete_resource_spec.value == 3
     with raises_code(InvalidArgument, "invalid_value", field="node-generic-resources", value="gpu"):
         parse_generic_resources(("gpu",))
+
+
+def test_reports_of_a_previous_membership_are_cleared(tmp_path: Path) -> None:
+    clock = ManualClock()
+    inventory = Inventory(MemoryEngine(clock), Volumes(), Config(data_root=str(tmp_path)), clock)
+    inventory.report_cluster_problem(DAEMON_ERRORS, "the daemon keeps failing")
+    before = inventory.description.value
+    inventory.report_host_problems(("a port is in use",), firewalled=True)
+    inventory.report_unreachable(["n1"])
+    inventory.report_path_mtus({"n2": 1280})
+    inventory.report_cluster_problem("snapshots", "the disk is full")
+    inventory.clear_reports()
+    assert inventory.description.value == before
+    assert "the daemon keeps failing" in before.problems
