@@ -249,13 +249,18 @@ def test_an_update_and_a_drain_wait_while_a_node_is_down(database: Database, rec
 
 def test_the_node_of_the_primary_is_killed(database: Database, record: Record) -> None:
     primary = database.find_primary()
-    node, killed_at = database.get_node(primary), time.time()
+    node, killed_task, killed_at = database.get_node(primary), list_task_ids(database)[primary], time.time()
     with measure(database, record, "The primary's node is killed"):
         kill_and_wait(database, node)
         database.writer.wait_for_write()
         successor = database.find_primary(ask=primary % 3 + 1)
         assert successor != primary
         boot_node(database.cluster, node)
+        # The killed task can still be listed as ready just after its node starts.
+        wait_until(
+            lambda: list_task_ids(database).get(primary, killed_task) != killed_task,
+            what="the killed task is replaced",
+        )
     if database.example is POSTGRES:
         log = database.run_unchecked("service", "logs", "--raw", database.get_tasks()[successor]["ID"])
         promoted_at = datetime.fromisoformat(re.findall(r"(.*) INFO: promoted self to leader", log)[-1] + "Z")
