@@ -233,7 +233,13 @@ class Healing:
         if problem["Code"] == "restore_failed":
             self._world.allow_restore(problem["IDs"][0], shlex.split(command))
         # A remedy that is still waiting for the service to converge has been accepted.
-        result = self._user.run(*shlex.split(command)[1:], timeout=20, stdin=b"y\n")
+        arguments = shlex.split(command)[1:]
+        result = self._user.run(*arguments, timeout=20, stdin=b"y\n")
+        # A partitioned node keeps writing after a restore elsewhere, so its copy has unique changes.
+        if "volume rm --force" in result.output and self._world.was_down_during_restore(
+            arguments[arguments.index("--node") + 1]
+        ):
+            result = self._user.run(*arguments, "--force", timeout=20)
         if result.code is not None and not result.is_accepted:
             remaining = [one.get("Cure", {}).get("Command") for one in self._list_problems()]
             if command in remaining:

@@ -107,6 +107,12 @@ class World:
         target = arguments[arguments.index("--node") + 1] if "--node" in arguments else ""
         self._pending_restores.append(Rewind(ledger, self.backups[ledger], time.time(), target=target))
 
+    def was_down_during_restore(self, node: str) -> bool:
+        last_seen_down = self._last_seen_down.get(node, 0)
+        return any(node in rewind.down_nodes for rewind in list(self.rewinds)) or any(
+            last_seen_down > rewind.start for rewind in self._pending_restores
+        )
+
     def expire_restores(self) -> None:
         """Once the requested restores have ended, allow the loss of records up to now, but no later."""
         for rewind in self._pending_restores:
