@@ -132,7 +132,7 @@ for group in ${groups:-node}; do
             install_test_servers
             ;;
         postgres) TEST_SERVERS=postgresql; install_test_servers ;;
-        vm) install iproute2 busybox-static pebble mmdebstrap qemu-system-x86 e2fsprogs openssh-client ;;
+        vm) install $NETWORK busybox-static pebble mmdebstrap qemu-system-x86 e2fsprogs openssh-client ;;
         *) fail "unknown group $group: use python, demo, browser, test, apps, bench, postgres or vm" ;;
     esac
 done
