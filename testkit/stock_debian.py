@@ -36,6 +36,11 @@ _PACKAGES = (
     "docker.io nftables libnftables1 iproute2 conntrack python3-venv curl"  # same as packaging/packages.sh
 )
 _EMULATED_CPU = ("-cpu", "qemu64,+rdrand", "-smp", "1")
+_KERNEL_OPTIONS = "root=/dev/vda rw console=ttyS0 net.ifnames=0 clearcpuid=cx16"
+"""QEMU 7.2 corrupts the flags when it emulates cmpxchg16b (cx16), which occasionally crashes the kernel.
+
+The CPU must keep the instruction, because HAProxy requires it.
+"""
 """Newer instructions are slow to emulate, and a second CPU mostly waits for locks on a busy host."""
 _HOST_ADDRESS = "127.0.0.1"
 _BOOT_TIMEOUT = 900.0
@@ -185,7 +190,7 @@ class StockDebian:
             *(_EMULATED_CPU if self.accelerator == "tcg" else ("-cpu", "max", "-smp", "2")),
             *("-m", "2048", "-display", "none", "-serial", f"file:{self._console}"),
             *("-kernel", str(self._base / "vmlinuz"), "-initrd", str(self._base / "initrd.img")),
-            *("-append", "root=/dev/vda rw console=ttyS0 net.ifnames=0"),
+            *("-append", _KERNEL_OPTIONS),
             *("-drive", f"file={self._disk},format=raw,if=virtio,cache=unsafe"),
             *("-netdev", f"user,id=wan,{port_forwards}", "-device", "virtio-net-pci,netdev=wan"),
         )
