@@ -32,6 +32,7 @@ from worker.interfaces import (
     EngineEvent,
     EngineUnavailable,
 )
+from worker.logs.retention import is_task_requested
 from worker.tasks.container_plan import HostInfo, InvalidTaskError
 from worker.tasks.context import RunnerContext, WorkerDependencies
 from worker.tasks.engine_watch import EngineWatcher
@@ -240,6 +241,13 @@ class Worker:
         """Return True if the task is unknown or terminal, and so will never get another container."""
         runner = self._runners.get(task_id)
         return runner is None or runner.record.state.is_terminal
+
+    def is_removal_pending(self, name: str) -> bool:
+        """Return True if a stopped container of this service, stack or task is about to be removed."""
+        return any(
+            runner.is_removal_pending and is_task_requested(runner.task, runner.record.container_id, name)
+            for runner in self._runners.values()
+        )
 
     def set_log_retention(self, limits: str) -> None:
         """Apply the cluster's log retention setting."""

@@ -403,6 +403,7 @@ def _build_worker_side(
             deps.engine,
             get_container_id=worker.get_started_container_id,
             is_task_terminal=worker.is_task_terminal,
+            is_removal_pending=worker.is_removal_pending,
             open_stream=make_log_dialer(pool),
             clock=deps.clock,
             retained_logs=retained_logs,

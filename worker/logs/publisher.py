@@ -45,6 +45,8 @@ SMALL_CHUNK_BYTES = 64 << 10
 """After sending less than this, the reader sleeps for `BATCH_DELAY`."""
 BATCH_DELAY = 0.01
 """Seconds to let lines accumulate. Per-chunk overhead dominates when chunks are small."""
+REMOVAL_TIMEOUT = 10.0
+"""Seconds for which a request for retained logs waits for containers that are being removed."""
 _log = logging.getLogger(__name__)
 
 PublishStream = MessageStream[LogChunk, Credit]
@@ -66,6 +68,7 @@ class LogPublisher:
         *,
         get_container_id: Callable[[Id], str | None],
         is_task_terminal: Callable[[Id], bool],
+        is_removal_pending: Callable[[str], bool],
         open_stream: OpenPublishStream,
         clock: Clock,
         retained_logs: RetainedLogs | None = None,
@@ -78,6 +81,7 @@ class LogPublisher:
         self._engine = engine
         self._get_container_id = get_container_id
         self._is_task_terminal = is_task_terminal
+        self._is_removal_pending = is_removal_pending
         self._open_stream = open_stream
         self._clock = clock
         self._requests: asyncio.Queue[LogStreamRequest] = asyncio.Queue()
@@ -97,7 +101,11 @@ class LogPublisher:
                     subscription.update(request)
                 elif not request.stop:
                     self._subscriptions[request.stream] = subscription = _Subscription(
-                        request, self._read_task_log, self._read_retained_log, self._clock
+                        request,
+                        self._read_task_log,
+                        self._read_retained_log,
+                        self._is_removal_pending,
+                        self._clock,
                     )
                     group.create_task(self._serve(subscription, request), name=f"logs {request.stream}")
 
@@ -212,11 +220,13 @@ class _Subscription:
         request: LogStreamRequest,
         read_task_log: ReadTaskLog,
         read_retained_log: ReadRetainedLog,
+        is_removal_pending: Callable[[str], bool],
         clock: Clock,
     ) -> None:
         self._request = request
         self._read_task_log = read_task_log
         self._read_retained_log = read_retained_log
+        self._is_removal_pending = is_removal_pending
         self._clock = clock
         self._credits = SendWindow()
         self._task_requests: dict[Id, LogStreamRequest] = {}
@@ -246,9 +256,17 @@ class _Subscription:
         """Send all logs and wait for the manager to close the stream."""
         # Identify the stream to the manager immediately, in case the logs are idle.
         await connection.send(LogChunk(stream=self._request.stream, task_id=""))
+        await self._wait_for_removals()
         await self._stream_all_tasks(connection)
         await connection.finish()
         await asyncio.Event().wait()  # the manager closes the stream once it has received everything
+
+    async def _wait_for_removals(self) -> None:
+        """While a container is being removed, neither the engine nor the retained logs may have its lines."""
+        names = {options.retained_id for options in self._request.task_options.values()} - {""}
+        deadline = self._clock.monotonic() + REMOVAL_TIMEOUT
+        while any(map(self._is_removal_pending, names)) and self._clock.monotonic() < deadline:
+            await self._clock.sleep(POLL_INTERVAL)
 
     async def _stream_all_tasks(self, connection: PublishStream) -> None:
         """Stream all tasks' logs concurrently, including tasks added later."""

@@ -174,10 +174,8 @@ class RetainedLogs:
         cutoff = self._clock.wall() - ((limits and limits.seconds) or _DEFAULT_GAP_TTL) * SECOND
         by_service = dict[Id, list[LogGap]]()
         for gap in self._gaps.gaps:
-            origin = gap.block.origin
-            is_requested = name in (origin.service_id, origin.service_name) or is_block_match(gap.block, name)
-            if is_requested and gap.block.last >= max(log_range.since, cutoff):
-                by_service.setdefault(origin.service_id, []).append(gap)
+            if _is_requested(gap.block, name) and gap.block.last >= max(log_range.since, cutoff):
+                by_service.setdefault(gap.block.origin.service_id, []).append(gap)
         for *earlier, gap in by_service.values():
             origin, removed_at = gap.block.origin, datetime.fromtimestamp(gap.block.last // SECOND, UTC)
             others = f"; earlier tasks also affected: {len(earlier)}" if earlier else ""
@@ -196,6 +194,15 @@ class RetainedLogs:
             for origin, lines in batches:
                 if not has_container(origin.task_id):
                     yield origin, lines
+
+
+def is_task_requested(task: AssignedTask, container_id: str, name: str) -> bool:
+    """Return True if a query for `name` covers the task's log."""
+    return _is_requested(BlockHeader(build_log_origin(task), container_id, 0, 0, 0), name)
+
+
+def _is_requested(block: BlockHeader, name: str) -> bool:
+    return name in (block.origin.service_id, block.origin.service_name) or is_block_match(block, name)
 
 
 def _parse_limits(setting: str) -> LogLimits | None:

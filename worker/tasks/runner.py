@@ -140,6 +140,13 @@ class TaskRunner:
         return record.start_requested and not record.removed and self.task.desired_state < TaskState.SHUTDOWN
 
     @property
+    def is_removal_pending(self) -> bool:
+        """True from the end of a task that the managers have removed until its container is removed."""
+        record = self.record
+        is_unwanted = self._recorder.unassigned or self.task.desired_state >= TaskState.REMOVE
+        return is_unwanted and record.state.is_terminal and not record.removed and not record.preserved
+
+    @property
     def as_main_task(self) -> MainTask:
         """The view of this task that its sidecars use."""
         if self.record.state.is_terminal:

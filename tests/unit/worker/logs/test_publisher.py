@@ -18,7 +18,8 @@ from testkit.memory_engine import ContainerBehavior
 from testkit.waits import WAIT_TIMEOUT
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Daemon, Stage
-from worker.logs.publisher import LogPublisher
+from worker.logs.publisher import REMOVAL_TIMEOUT, LogPublisher
+from worker.logs.retention import RetainedLogs
 
 GOLDEN = GoldenTable("task_logs")
 
@@ -61,7 +62,7 @@ class Client:
 
 
 class Scene:
-    def __init__(self, stage: Stage, daemon: Daemon) -> None:
+    def __init__(self, stage: Stage, daemon: Daemon, retained_logs: RetainedLogs | None = None) -> None:
         self.stage = stage
         self.daemon = daemon
         self.client = Client()
@@ -70,8 +71,10 @@ class Scene:
             stage.engine,
             get_container_id=daemon.worker.get_started_container_id,
             is_task_terminal=daemon.worker.is_task_terminal,
+            is_removal_pending=daemon.worker.is_removal_pending,
             open_stream=self.publish,
             clock=stage.clock,
+            retained_logs=retained_logs,
         )
 
     @asynccontextmanager
@@ -133,6 +136,63 @@ async def test_an_ended_task_s_log_can_be_read_while_its_container_is_there(tmp_
         await acted.daemon.step(assigned("t1", desired=TaskState.SHUTDOWN))
         await acted.order("t1")
         assert acted.client.lines == [("t1", b"last words\n")]
+
+
+@asynccontextmanager
+async def slow_removal(directory, *, step):
+    """Yield a scene in which the removal of task t1 is paused, and an event that resumes it."""
+    stage = Stage(directory, behave=lambda _: ContainerBehavior(says=(b"last words\n",)))
+    retained_logs = RetainedLogs(directory / "retained", stage.engine, stage.clock)
+    is_paused, resume = asyncio.Event(), asyncio.Event()
+    owner, method = (retained_logs, "retain") if step == "before the copy" else (stage.engine, "remove")
+    original = getattr(owner, method)
+
+    async def run_and_pause(*args, **options):
+        if step == "after the removal":
+            await original(*args, **options)
+        is_paused.set()
+        await resume.wait()
+        await original(*args, **options)
+
+    setattr(owner, method, run_and_pause)
+    async with stage.daemon(retained_logs) as daemon, asyncio.timeout(WAIT_TIMEOUT):
+        daemon.worker.set_log_retention("1d")
+        await daemon.complete(assigned("t1"))
+        await daemon.step(assigned("t1", desired=TaskState.REMOVE), settle=30)
+        await is_paused.wait()
+        acted = Scene(stage, daemon, retained_logs)
+        async with background(acted.reader.run):
+            yield acted, resume
+
+
+def request_with_retained_logs(service, *tasks):
+    options = {"node": TaskLogOptions(retained_id=service)}
+    return LogStreamRequest(stream="s", addr="a", tasks=("node", *tasks), task_options=options)
+
+
+@pytest.mark.parametrize("tasks", [("t1",), ()], ids=["known to the manager", "deleted by the manager"])
+@pytest.mark.parametrize("step", ["before the copy", "before the removal", "after the removal"])
+async def test_a_log_is_returned_once_while_its_container_is_being_removed(tmp_path, step, tasks):
+    async with slow_removal(tmp_path, step=step) as (acted, resume):
+        acted.reader.submit(request_with_retained_logs("web", *tasks))
+        await acted.stage.clock.advance(1)
+        await asyncio.sleep(0.1)  # retained logs are read in a thread
+        resume.set()
+        while acted.daemon.worker.get_container_id("t1"):  # noqa: ASYNC110 - the copy also runs in a thread
+            await asyncio.sleep(0.01)
+        await acted.stage.clock.advance(1)
+        await acted.client.has_all.wait()
+    assert b"".join(content for _, content in acted.client.lines).count(b"last words") == 1
+    assert {error for _, error in acted.client.ended} == {""}
+
+
+@pytest.mark.parametrize(("service", "delay"), [("unrelated", 0), ("web", REMOVAL_TIMEOUT + 1)])
+async def test_a_stuck_removal_delays_only_its_own_service_and_not_forever(tmp_path, service, delay):
+    async with slow_removal(tmp_path, step="before the removal") as (acted, _):
+        acted.reader.submit(request_with_retained_logs(service))
+        await acted.stage.clock.advance(delay)
+        await acted.client.has_all.wait()
+    assert acted.client.ended == [("node", "")]
 
 
 async def test_following_goes_on_until_the_container_ends(tmp_path: Path) -> None:
