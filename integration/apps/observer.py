@@ -45,14 +45,20 @@ class Event(NamedTuple):
     time: int
     action: str
     service: str
+    container: str
 
 
 @contextmanager
-def record_events(engines: Sequence[str], log: Path) -> Iterator[None]:
-    """Append the container events of these engines to a file. An engine remembers too few to query later."""
+def record_events(engines: Sequence[str], directory: Path) -> Iterator[None]:
+    """Record the container events of these engines. An engine remembers too few to query later.
+
+    Each engine gets its own file, because `docker events` writes an event and its newline separately.
+    """
+    directory.mkdir()
     filters = [f"--filter=event={action}" for action in ("start", "kill", "die")]
-    with log.open("ab") as file, ExitStack() as stack:
-        for url in engines:
+    with ExitStack() as stack:
+        for number, url in enumerate(engines):
+            file = stack.enter_context((directory / f"{number}.jsonl").open("wb"))
             command = ("docker", "-H", url, "events", "--format", "{{json .}}", *filters)
             stack.callback(
                 terminate_process, subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=file)
@@ -61,16 +67,16 @@ def record_events(engines: Sequence[str], log: Path) -> Iterator[None]:
 
 
 class Observer:
-    def __init__(self, project: Project, name: str, event_log: Path) -> None:
-        self._project, self._name, self._event_log = project, name, event_log
-        self._events_before = 0
+    def __init__(self, project: Project, name: str, event_directory: Path) -> None:
+        self._project, self._name, self._event_directory = project, name, event_directory
+        self._events_before: set[Event] = set()
         self.output = ""
         """What the last command printed, for the report of a failure."""
 
     def run(self, step: Step, *extra: str) -> Observations:
         """Run the step's command, and return its result."""
         self._project.write(step.file)
-        self._events_before = len(self._read_events())
+        self._events_before = self._read_events()
         done = self._project.run(*step.arguments, *extra, stdin=step.stdin)
         self.output = (done.stdout[-1000:] + done.stderr[-2000:]).decode(errors="replace")
         result: Observations = {Key("exit code"): done.returncode}
@@ -82,7 +88,7 @@ class Observer:
 
     def observe_order(self) -> Observations:
         """Return which services have started and stopped since the last command began, and in which order."""
-        events = self._read_events()[self._events_before :]
+        events = self._read_events() - self._events_before
 
         def times(service: str, action: str) -> list[int]:
             return [event.time for event in events if (event.service, event.action) == (service, action)]
@@ -98,9 +104,10 @@ class Observer:
                     seen[Key("stop order", f"{service} before {dependency}")] = max(first) < min(then)
         return seen
 
-    def _read_events(self) -> list[Event]:
-        events = []
-        for line in self._event_log.read_text().split("\n")[:-1]:
+    def _read_events(self) -> set[Event]:
+        events = set()
+        logs = [log.read_text() for log in self._event_directory.iterdir()]
+        for line in (line for log in logs for line in log.split("\n")[:-1]):
             event = json.loads(line)
             labels = event["Actor"]["Attributes"]
             if swarm_service := labels.get("com.docker.swarm.service.name"):
@@ -109,7 +116,7 @@ class Observer:
                 service = labels["com.docker.compose.service"]
             else:
                 continue
-            events.append(Event(event["timeNano"], event["Action"], service))
+            events.add(Event(event["timeNano"], event["Action"], service, event["Actor"]["ID"]))
         return events
 
     def observe_containers(self, mark: int) -> Observations:

@@ -71,10 +71,10 @@ def test_a_sequence_of_commands_has_the_same_effects_as_under_compose(
     rig: Rig, project: Project, reference: Project, reference_engine: str, seed: int
 ) -> None:
     nodes = [daemon.engine_url for daemon in rig.cluster.daemons.values()]
-    compose_log, shoal_log = (one.directory.with_suffix(".events") for one in (reference, project))
-    compose = Observer(reference, name_project(seed), compose_log)
-    shoal = Observer(project, name_project(seed), shoal_log)
-    with record_events([reference_engine], compose_log), record_events(nodes, shoal_log):
+    compose_events, shoal_events = (one.directory.with_suffix(".events") for one in (reference, project))
+    compose = Observer(reference, name_project(seed), compose_events)
+    shoal = Observer(project, name_project(seed), shoal_events)
+    with record_events([reference_engine], compose_events), record_events(nodes, shoal_events):
         # pytest shows this output if the test fails, for whatever reason.
         print(f"Repeat with: make test-apps APP_SEEDS={seed}")
         steps = list(generate_steps(seed))
