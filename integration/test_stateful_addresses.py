@@ -104,7 +104,10 @@ def test_replicas_keep_their_addresses_through_updates_moves_restarts_and_a_rebu
 
     # The replacement is prepared with the address of the running task, and then fails to start.
     m1.shoal(*update, "--image", IMAGE, "--entrypoint", "/missing", "db")
-    wait_until(lambda: any(task["Status"]["State"] == "failed" for task in m1.get("/tasks")), what="it fails")
+    wait_until(lambda: {task["ID"] for task in m1.tasks("db")} - seen, what="the replica reverts")
+    assert m1.get("/services/db")["UpdateStatus"]["State"] == "paused"
+    seen.update(task["ID"] for task in m1.wait_running("db", 2))
+    assert_reachable()
     m1.shoal(*update, "--entrypoint", "", "--force", "db")
     wait_replaced()
 

@@ -12,7 +12,7 @@ from cluster.api.changes import Change, ChangeSet, Put, Remove, TaskChange, deco
 from cluster.api.cluster_spec import ClusterSpec, OrchestrationConfig
 from cluster.api.features import FEATURE_LEVEL
 from cluster.api.objects import Cluster, Network, Node, NodeStatus, Service, Task
-from cluster.api.reports import NodeDescription, TaskStatus
+from cluster.api.reports import ContainerStatus, NodeDescription, TaskStatus
 from cluster.api.specs import (
     SECOND,
     ContainerSpec,
@@ -220,7 +220,9 @@ class World:
                 continue
             state = self.script(task)
             if state is not None and state > task.state:
-                changes.append(TaskChange(id=task.id, status=TaskStatus(state=state)))
+                was_created = task.status.container or TaskState.READY <= state <= TaskState.RUNNING
+                container = ContainerStatus(container_id=task.id) if was_created else None
+                changes.append(TaskChange(id=task.id, status=TaskStatus(state=state, container=container)))
         if changes:
             self.do(*changes)
         return bool(changes)
