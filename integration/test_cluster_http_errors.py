@@ -35,6 +35,8 @@ from testkit.cluster_rig import Cluster, Daemon
 
 ROOT = Path(__file__).parents[1]
 pytestmark = [pytest.mark.root, pytest.mark.engine]
+CONSOLE_PATHS = {"/shoal/account/passkeys", "/shoal/invitations/{id}", "/shoal/sessions", "/shoal/sign-in"}
+"""GET routes that are served only on the console server's socket."""
 
 
 def call(
@@ -154,15 +156,18 @@ def test_a_node_outside_a_swarm_says_how_to_come_into_one(outsider: Daemon, know
 @pytest.mark.parametrize(
     "written", sorted((ROOT / "tests" / "formats").glob("*/offered.txt")), ids=lambda path: path.parent.name
 )
-def test_every_route_that_was_offered_is_answered(manager: Daemon, written: Path) -> None:
-    """Where we had none, the engine would be asked: it knows no such page, or no swarm."""
-    routes = [line.split()[1:] for line in written.read_text().splitlines() if line.startswith("route ")]
-    assert len(routes) > 40
-    for method, path in routes:
+def test_recorded_get_routes_are_served(manager: Daemon, written: Path) -> None:
+    """A missing route would be proxied to the engine, which knows neither the path nor the swarm.
+
+    Other methods can prune, upgrade or reboot, so only tests/formats/test_offer.py checks those.
+    """
+    paths = [line.split()[2] for line in written.read_text().splitlines() if line.startswith("route GET ")]
+    assert len(paths) > 20
+    for path in sorted(set(paths) - CONSOLE_PATHS):
         target = path.replace("{id}", "nothing") + ("?until=1" if path == "/events" else "")
-        said = call(manager, method, target).message
-        assert "page not found" not in said, (method, path)
-        assert "not a swarm manager" not in said, (method, path)
+        message = call(manager, "GET", target).message
+        assert "page not found" not in message, path
+        assert "not a swarm manager" not in message, path
 
 
 def test_a_worker_cannot_make_an_overlay(cluster: Cluster) -> None:

@@ -1,5 +1,6 @@
-"""What Shoal offers by name on this machine, one line each: `python -m tests.formats.offer`. Read from what
-it tells its users, plus the flag aliases that help omits.
+"""Lists Shoal's public interfaces, one per line: `python -m tests.formats.offer`.
+
+The list covers commands, flags and their aliases, settings, stack file keys, labels, metrics and HTTP routes.
 """
 
 import contextlib
@@ -8,6 +9,8 @@ import re
 import shlex
 import sys
 from collections.abc import Callable, Iterator
+from pathlib import Path
+from unittest.mock import MagicMock
 
 import click
 from click.testing import CliRunner
@@ -16,10 +19,15 @@ from cli.framework.command import resolve_command
 from cli.main import RootCommand, run
 from client.errors import CliError
 from client.services import extensions as stack_keys
+from cluster.aio.clock import ManualClock
 from cluster.api.errors import InvalidArgument
 from docker_api.resources.extensions import parse_extension_labels
+from manager.controlapi.clusters import REBALANCE_LABEL
+from manager.orchestrator.drift import DRAIN_ORDER
+from node_agent.api import metrics
 from node_agent.config import merge_config
 from node_agent.main import main as shoald
+from testkit.daemon_routes import daemon_routes
 
 FLAG = re.compile(r"^\s+(?:(-\w), )?\s*(--[\w-]+)(?: / (--[\w-]+))?")
 COMMAND = re.compile(r"^  ([a-z][\w-]*)  ")
@@ -93,8 +101,23 @@ def keys() -> Iterator[str]:
         yield from (f"label {label}" for label in known(refusal))
 
 
+def routes() -> Iterator[str]:
+    """Yield the HTTP routes. Every path parameter is written as `{id}`, because its name is not public."""
+    for method, pattern, _ in daemon_routes(MagicMock(), ManualClock()):
+        path = re.sub(r"\{[^}]+\}", "{id}", pattern)
+        yield f"route {method} {path}"
+
+
 def offered() -> set[str]:
-    return {*commands("shoal", client_page), *commands("shoald", daemon_page), *keys()}
+    metric_names = re.findall(r'"(shoal_\w+)"', Path(metrics.__file__).read_text())
+    return {
+        *commands("shoal", client_page),
+        *commands("shoald", daemon_page),
+        *keys(),
+        *(f"label {name}" for name in (DRAIN_ORDER, REBALANCE_LABEL)),
+        *(f"metric {name}" for name in metric_names),
+        *routes(),
+    }
 
 
 if __name__ == "__main__":

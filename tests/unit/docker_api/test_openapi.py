@@ -6,7 +6,6 @@ from itertools import product
 from pathlib import Path
 from unittest.mock import AsyncMock, MagicMock
 
-import pytest
 import yaml
 from jsonschema import Draft202012Validator
 from msgspec.structs import replace
@@ -24,8 +23,8 @@ from docker_api.http.routing import Route, Router
 from docker_api.resources.data_locations import build_node_data_routes
 from docker_api.teams.handlers import SharedDependencies, build_team_routes
 from docker_api.teams.routes import REQUIRED_ROLES
-from node_agent import daemon
 from node_agent.api.metrics_endpoint import NotFoundUpstream
+from testkit.daemon_routes import daemon_routes
 from testkit.populated_objects import filled
 from testkit.sign_in_rig import PASSWORD, SignInRig, sign_in_rig
 from tests.unit.manager.orchestrator.conftest import World, web
@@ -38,23 +37,6 @@ OPERATIONS = {
     if method != "parameters"
 }
 OPERATION_ROUTER = Router(Route(*key, operation) for key, operation in OPERATIONS.items())
-
-
-def daemon_routes(swarm, clock):
-    """Return the routes of all listeners that the daemon starts."""
-    routes = []
-
-    def record(listener_routes):
-        routes.extend(listener_routes)
-        return Router(listener_routes)
-
-    mock = MagicMock(hostname="n1", hosts=())
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(server, "Router", record)
-        daemon._build_api_loops(
-            mock, mock, swarm, mock, clock, networks=mock, product=mock, dependencies=mock
-        )
-    return routes
 
 
 def shoal_keys(routes):

@@ -1,0 +1,24 @@
+"""Lists the daemon's HTTP routes without starting it."""
+
+from typing import Any
+from unittest.mock import MagicMock, patch
+
+from docker_api.http import server
+from docker_api.http.routing import Route, Router
+from node_agent import daemon
+
+
+def daemon_routes(swarm: Any, clock: Any) -> list[Route]:
+    """Return the routes of all listeners that the daemon starts."""
+    routes: list[Route] = []
+
+    def record(listener_routes: list[Route]) -> Router:
+        routes.extend(listener_routes)
+        return Router(listener_routes)
+
+    mock = MagicMock(hostname="n1", hosts=())
+    with patch.object(server, "Router", record):
+        daemon._build_api_loops(  # noqa: SLF001
+            mock, mock, swarm, mock, clock, networks=mock, product=mock, dependencies=mock
+        )
+    return routes
