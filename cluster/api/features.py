@@ -12,7 +12,7 @@ Features marked "implicit" are never requested by users, and degrade as describe
 
 from typing import NamedTuple
 
-FEATURE_LEVEL = 13
+FEATURE_LEVEL = 14
 """Feature level of this build."""
 MIN_FEATURE_LEVEL = 1
 
@@ -266,6 +266,8 @@ NODE_REBOOTS = Feature(13, "rebooting nodes")
 """Cluster.maintenance, its commands and RebootOrder. An older manager would drop the operation."""
 CLUSTER_UPGRADES = Feature(13, "upgrading the cluster with one command")
 """Maintenance.upgrade, its commands, UpgradeOrder and the `Packages` RPC contract."""
+
+# -- Level 14 ------------------------------------------------------------------------------------------------
 
 
 def format_level_mismatch(node_name: str, level: int, cluster_level: int) -> str:
