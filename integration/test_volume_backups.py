@@ -10,6 +10,7 @@ import pytest
 
 from testkit.assertions import mentions
 from testkit.cluster_rig import Cluster, Daemon
+from testkit.restic_repository import make_repository
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.usefixtures("tidy")]
@@ -105,3 +106,20 @@ def test_data_comes_back_from_the_repository_as_files_and_by_commands(
     )
     manager.shoal("volume", "restore", "--force", "--backup", "former", "ledger")
     assert run(manager, "cat /data/book") == "wednesday"
+
+
+def list_backups(manager: Daemon) -> list[str]:
+    return manager.shoal("volume", "backups", "--quiet", "ledger").split()
+
+
+@pytest.mark.usefixtures("ledger")
+def test_final_backup_of_a_removed_service_deletes_no_backup(manager: Daemon, tmp_path: Path) -> None:
+    make_repository(tmp_path / "repository", "night")
+    manager.shoal("service", "update", "--detach", "--backup-keep", "all", "ledger")
+    for _ in range(11):
+        manager.shoal("volume", "backup", "ledger")
+    manager.remove_services()
+    # The second backup starts only after retention has been applied for the first.
+    for _ in range(2):
+        manager.shoal("volume", "backup", "ledger")
+    assert len(list_backups(manager)) == 13

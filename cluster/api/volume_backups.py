@@ -5,7 +5,7 @@ with `BackupProgress`, `BackupList` or `OperationResult` lines. restic is termin
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 import msgspec
 from msgspec import Struct
@@ -84,6 +84,18 @@ def parse_retention(policy: str) -> Mapping[str, int]:
             "daily, 4 weekly and 12 monthly backups)"
         )
     return periods
+
+
+def merge_retention(policies: Iterable[str]) -> str:
+    """Return a policy that retains every backup that any of the policies retains, or "" if none is set."""
+    parsed = [parse_retention(policy) for policy in policies if policy]
+    if not all(parsed):
+        return RETAIN_ALL
+    counts = {
+        suffix: max((periods.get(period, 0) for periods in parsed), default=0)
+        for suffix, period in _PERIODS.items()
+    }
+    return " ".join(f"{count}{suffix}" for suffix, count in counts.items() if count)
 
 
 # -- messages ------------------------------------------------------------------------------------------------

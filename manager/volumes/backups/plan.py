@@ -16,7 +16,7 @@ from cluster.api.ids import Id, IdGenerator
 from cluster.api.objects import Volume
 from cluster.api.specs import SECOND
 from cluster.api.states import NodeState, TaskState
-from cluster.api.volume_backups import DEFAULT_RETENTION, RETAIN_ALL
+from cluster.api.volume_backups import RETAIN_ALL, merge_retention
 from cluster.api.volumes import BackupRun, VolumeBackup, VolumeJobResult
 from manager.controlapi.volume_moves import resolve_pinned_volume
 from manager.jobs.cron import parse_schedule_or_never
@@ -131,10 +131,13 @@ def should_apply_retention(snapshot: Snapshot, name: str) -> bool:
 
 
 def get_retention_policy(snapshot: Snapshot, name: str) -> str:
-    for _, service in sorted(snapshot.services.items()):
-        if service.extensions.backup_keep and service_mounts_volume(snapshot, service, name):
-            return service.extensions.backup_keep
-    return DEFAULT_RETENTION
+    """Return the volume's retention policy. A missing setting never causes a deletion."""
+    policies = (
+        service.extensions.backup_keep
+        for service in snapshot.services.values()
+        if service.extensions.backup_keep and service_mounts_volume(snapshot, service, name)
+    )
+    return merge_retention(policies) or RETAIN_ALL
 
 
 # -- progress and results ------------------------------------------------------------------------------------

@@ -140,7 +140,7 @@ async def test_a_backup_by_schedule_goes_on_until_its_node_answers() -> None:
 
 
 async def test_a_user_gets_the_reason_at_once_but_a_silent_node_is_asked_again() -> None:
-    rig = await Rig().found()
+    rig = await Rig().found(extensions=Extensions(backup_keep="10 7d 4w 12m"))
     async with rig.led():
         rig.answers = [REFUSED]
         await rig.ask(BackUpVolume(request_id="a", name="data"))
@@ -248,7 +248,7 @@ async def test_retention_failure_is_recorded_unless_the_node_was_unavailable(err
             await super().execute(node_id, request)
             raise error("cannot remove backups")
 
-    rig = await FailingRig().found(extensions=Extensions(backup_schedule="@every 1h"))
+    rig = await FailingRig().found(extensions=Extensions(backup_keep="3"))
     async with rig.led():
         rig.answers = [MADE]
         await rig.ask(BackUpVolume(request_id="b", name="data"))

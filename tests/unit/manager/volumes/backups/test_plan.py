@@ -13,7 +13,6 @@ from cluster.api.errors import FailedPrecondition, NotFound
 from cluster.api.extensions import Extensions
 from cluster.api.specs import SECOND, ServiceSpec
 from cluster.api.states import NodeState, TaskState
-from cluster.api.volume_backups import DEFAULT_RETENTION
 from cluster.api.volumes import VolumeBackup
 from manager.controlapi.backup_repository import require_backup_repository
 from manager.controlapi.control import admit
@@ -116,7 +115,7 @@ def test_a_service_that_gave_up_the_volume_no_longer_decides_about_it() -> None:
     world.update(database("other"))
     world.settle()
     assert plan.resolve_backup_source(world.now, world.volume()) == BackupSource(world.home())
-    assert plan.get_retention_policy(world.now, "data") == DEFAULT_RETENTION
+    assert plan.get_retention_policy(world.now, "data") == "all"
 
 
 @pytest.mark.parametrize(("mounted", "name"), [("data", "data"), ("data-{{.Task.Slot}}", "data-2")])
@@ -129,7 +128,14 @@ def test_a_service_that_is_scaled_to_nothing_still_decides_how_many_backups_stay
     world.settle()
     assert not world.now.tasks_of("s1")
     assert plan.get_retention_policy(world.now, name) == "all"
-    assert plan.get_retention_policy(world.now, "other-2") == DEFAULT_RETENTION
+
+
+@pytest.mark.parametrize(("other", "merged"), [("all", "all"), ("5, 2d", "5 3d"), ("9d", "9d"), ("", "3d")])
+def test_shared_volume_retains_what_any_service_retains(other: str, merged: str) -> None:
+    world = Saving()
+    spec = replace(database(), name="other")
+    world.ask(CreateService(id="s2", spec=spec, extensions=Extensions(backup_keep=other)))
+    assert plan.get_retention_policy(world.now, "data") == merged
 
 
 def test_a_restore_command_that_hides_errors_is_warned_of() -> None:
