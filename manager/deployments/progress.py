@@ -1,10 +1,10 @@
 """A service's progress toward its current spec. Pure.
 
-The deployment controller and the status API share this assessment. It describes one snapshot, so a task that
-is about to crash still counts as healthy. `outcome.py` adds the rules that depend on time.
+The deployment controller, the status API and every command that waits share this assessment. It describes one
+snapshot, so a task that is about to crash still counts as healthy. `outcome.py` adds the rules that depend on
+time.
 """
 
-import enum
 from collections.abc import Sequence
 
 from msgspec import Struct
@@ -14,14 +14,21 @@ from cluster.api.constraints import matches_constraints
 from cluster.api.exit_reasons import PROCESS_EXITED
 from cluster.api.ids import Id
 from cluster.api.objects import Service, Task
+from cluster.api.progress import STABILITY_PERIOD_AFTER_FAILURE, ProgressCode, ProgressState
 from cluster.api.project_data import STOPPED_REPLICAS
+from cluster.api.schedules import RunState
 from cluster.api.specs import Mode, replica_count
 from cluster.api.states import Availability, TaskState, UpdateState
 from cluster.api.update_codes import UpdateCode, get_update_failure
 from cluster.text.humanize import format_count
 from manager.jobs.states import get_active_run, get_effective_mode
 from manager.orchestrator.budget_waits import find_update_wait
-from manager.orchestrator.dependencies import creation_order, get_wait_reason
+from manager.orchestrator.dependencies import (
+    count_completions,
+    creation_order,
+    get_pre_start_job,
+    get_wait_reason,
+)
 from manager.orchestrator.drift import (
     get_placement_constraints,
     is_node_down,
@@ -38,6 +45,7 @@ from manager.orchestrator.policies import (
     is_updating,
 )
 from manager.orchestrator.sidecars import explain_missing_sidecar_tasks, get_sidecar_template
+from manager.orchestrator.volatile_state import QUICK_FAILURE_WINDOW
 from manager.store.disruption import describe_decision
 from manager.store.indexes import Slot, slot_of
 from manager.store.secret_versions import with_latest_versions
@@ -45,31 +53,11 @@ from manager.store.sidecars import find_main_service, is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
 from manager.store.update_order import is_rolling_back
 
+__all__ = ["ProgressCode", "ProgressState"]
+
 _JOB_MODES = (Mode.REPLICATED_JOB, Mode.GLOBAL_JOB)
 _GLOBAL_MODES = (Mode.GLOBAL, Mode.GLOBAL_JOB)
 _FAILED_STATES = (TaskState.FAILED, TaskState.REJECTED)
-
-
-class ProgressState(enum.StrEnum):
-    PROGRESSING = "progressing"
-    WAITING = "waiting"
-    """Blocked by a dependency, a pre-start hook, a sidecar's main service or a disruption budget."""
-    PAUSED = "paused"
-    """A user paused the update."""
-    AWAITING_PROMOTION = "awaiting_promotion"
-    HEALTHY = "healthy"
-    FAILED = "failed"
-
-
-class ProgressCode(enum.StrEnum):
-    """Reasons that a service is not healthy, in addition to the failures in `UpdateCode`."""
-
-    CRASH_LOOP = "crash_loop"
-    TASK_UNHEALTHY = "task_unhealthy"
-    ROLLED_BACK = "update_rolled_back"
-    SERVICE_REMOVED = "service_removed"
-    NO_ELIGIBLE_NODE = "no_eligible_node"
-    """Not a failure, because a node may join or free up capacity."""
 
 
 class ServiceProgress(Struct, frozen=True, kw_only=True, gc=False):
@@ -86,6 +74,24 @@ class ServiceProgress(Struct, frozen=True, kw_only=True, gc=False):
     message: str = ""
     task_id: Id = ""
     """The task that caused the failure, if known."""
+    steps: int = 0
+    """Grows when a replica is updated or becomes healthy, and when a pre-start hook starts or completes."""
+    min_uptime: float = 0.0
+    """Seconds that the tasks must stay healthy to show that they have recovered from crashes."""
+    is_down: bool = False
+    """True if the service should be serving, but no task of any version is ready."""
+    is_idle: bool = False
+    """True for a job between runs."""
+    skipped: int = 0
+    """Number of nodes that a global service does not fit."""
+    tasks: tuple[Task, ...] = ()
+    """Each replica's latest task with the current spec."""
+
+    @property
+    def is_suspended(self) -> bool:
+        """True if the service waits for a user or a disruption budget, so that no deadline applies."""
+        waits_for_user = self.state in (ProgressState.PAUSED, ProgressState.AWAITING_PROMOTION)
+        return waits_for_user or self.code == UpdateCode.DISRUPTION_BUDGET
 
 
 class _Replica(Struct, frozen=True, gc=False):
@@ -96,40 +102,62 @@ class _Replica(Struct, frozen=True, gc=False):
     others: list[Task]
 
 
-def get_service_progress(snapshot: Snapshot, name: str, service_id: Id, *, since: int) -> ServiceProgress:
+def get_service_progress(
+    snapshot: Snapshot, name: str, service_id: Id, *, since: int, follow_run: bool = False
+) -> ServiceProgress:
     """Return a service's progress in the deployment that was committed at Raft index `since`.
 
-    Rollbacks and repeated task failures from before that index do not count against the service.
+    Rollbacks and repeated task failures from before that index do not count against the service. With
+    `follow_run`, a scheduled or on-demand job is assessed by its latest run, however that was started.
     """
     service = snapshot.services.get(service_id)
     if service is None:
         return _fail(ServiceProgress(name=name, id=service_id), ProgressCode.SERVICE_REMOVED, "removed")
     progress = ServiceProgress(name=name, id=service_id)
-    if _is_idle_job(snapshot, service, since):
+    if not follow_run and _is_idle_job(snapshot, service, since):
         message = "runs on demand" if service.runs is None or service.runs.schedule is None else "scheduled"
-        return replace(progress, state=ProgressState.HEALTHY, message=message)
+        return replace(progress, state=ProgressState.HEALTHY, message=message, is_idle=True)
 
     desired, replicas, skipped = _collect_replicas(snapshot, service)
     updated = [replica for replica in replicas if _is_updated(snapshot, service, replica)]
     healthy = [replica for replica in updated if _is_healthy(snapshot, service, replica)]
+    is_job = get_effective_mode(service) in _JOB_MODES
     progress = replace(
-        progress, desired=desired, updated=min(len(updated), desired), healthy=min(len(healthy), desired)
+        progress,
+        desired=desired,
+        updated=min(len(updated), desired),
+        healthy=min(len(healthy), desired),
+        steps=min(len(updated), desired) + min(len(healthy), desired) + _count_hook_steps(snapshot, service),
+        min_uptime=max(map(_get_min_uptime, healthy), default=0.0),
+        is_down=desired > 0 and not (is_job or healthy or any(map(_is_serving, replicas))),
+        skipped=skipped,
+        tasks=tuple(replica.current[-1] for replica in replicas if replica.current),
     )
+    # A new secret or config version reaches the service in a later change set, and may repair it.
+    if not is_job and with_latest_versions(snapshot, service.spec, service) != service.spec:
+        return replace(progress, message="waiting for new secret or config versions")
     if interrupted := _check_update_status(snapshot, service, progress, since):
         return interrupted
     for replica in replicas:
         if failed := _check_replica(snapshot, service, progress, replica, since):
             return failed
+    if follow_run and (ended := _check_run(service, progress)):
+        return ended
 
-    is_job = get_effective_mode(service) in _JOB_MODES
-    # A new secret or config version reaches the service in a later change set.
-    is_final = is_job or with_latest_versions(snapshot, service.spec, service) == service.spec
     has_surplus = not is_job and sum(map(_has_desired_task, replicas)) > desired
-    if len(healthy) < desired or has_surplus or service.canaries is not None or not is_final:
-        return _describe_pending(snapshot, service, progress, replicas)
-    return replace(
-        progress, state=ProgressState.HEALTHY, message=_describe_healthy(service, healthy, skipped)
-    )
+    if len(healthy) < desired or has_surplus or service.canaries is not None:
+        progress = _describe_pending(snapshot, service, progress, replicas)
+    else:
+        message = _describe_healthy(service, healthy, skipped)
+        progress = replace(progress, state=ProgressState.HEALTHY, message=message)
+    is_unplaced = get_effective_mode(service) in _GLOBAL_MODES and not any(map(_may_fit, replicas))
+    if (
+        is_unplaced
+        and progress.state is not ProgressState.WAITING
+        and STOPPED_REPLICAS not in service.spec.labels
+    ):
+        return replace(progress, code=str(ProgressCode.NO_TASKS))
+    return progress
 
 
 def _fail(progress: ServiceProgress, code: str, message: str, task_id: Id = "") -> ServiceProgress:
@@ -145,11 +173,18 @@ def _is_idle_job(snapshot: Snapshot, service: Service, since: int) -> bool:
         run.due or run.iteration != iteration for run in service.runs.recent
     ):
         return True
+    if service.history and service.job_status and service.job_status.last_execution < service.history[0].at:
+        return True  # the run began before the last change
     tasks = snapshot.tasks_of(service.id).values()
     return get_active_run(service) is None and not any(
         task.job_iteration == iteration and task.state in _FAILED_STATES and task.version > since
         for task in tasks
     )
+
+
+def _count_hook_steps(snapshot: Snapshot, service: Service) -> int:
+    job = get_pre_start_job(snapshot, service)
+    return 0 if job is None else 2 * job.job_iteration + count_completions(snapshot, job)[0]
 
 
 # -- replicas ------------------------------------------------------------------------------------------------
@@ -160,7 +195,9 @@ def _collect_replicas(snapshot: Snapshot, service: Service) -> tuple[int, list[_
     for task in sorted(snapshot.tasks_of(service.id).values(), key=creation_order):
         # The status of a task on a down node is stale, unless the task has already ended.
         is_lost = not task.state.is_terminal and is_task_unreachable(snapshot, task)
-        if task.desired_state is not TaskState.REMOVE and not is_lost:
+        # A task of an earlier run keeps its desired state after it has ended.
+        is_of_earlier_run = task.state.is_terminal and task.job_iteration != service.job_iteration
+        if task.desired_state is not TaskState.REMOVE and not is_lost and not is_of_earlier_run:
             replica = by_slot.setdefault(slot_of(task), _Replica([], []))
             (replica.current if is_current(task) else replica.others).append(task)
 
@@ -193,18 +230,20 @@ def _select_global_replicas(
         for node in sorted(matching, key=lambda node: node.id)
         if not is_node_down(node) and node.spec.availability is Availability.ACTIVE
     ]
-    # Skip nodes that have never fit the service, for example because they lack a GPU.
-    suitable = [
-        replica
-        for replica in replicas
-        if not replica.current
-        or not is_task_unschedulable(replica.current[-1])
-        or any(map(_was_placed, replica.others))
-    ]
+    suitable = [replica for replica in replicas if _may_fit(replica)]
     if not suitable:
         # Nothing has shown that the service works, unless no node is meant to run it.
         return len(replicas) or min(1, len(matching)), replicas, 0
     return len(suitable), suitable, len(replicas) - len(suitable)
+
+
+def _may_fit(replica: _Replica) -> bool:
+    """Return False if a global service has never fit the node, for example because it lacks a GPU."""
+    return (
+        not replica.current
+        or not is_task_unschedulable(replica.current[-1])
+        or any(map(_was_placed, replica.others))
+    )
 
 
 def _was_placed(task: Task) -> bool:
@@ -215,6 +254,18 @@ def _was_placed(task: Task) -> bool:
 
 def _has_desired_task(replica: _Replica) -> bool:
     return any(task.is_desired for task in (*replica.current, *replica.others))
+
+
+def _is_serving(replica: _Replica) -> bool:
+    return any(task.is_desired and task.is_ready for task in (*replica.current, *replica.others))
+
+
+def _get_min_uptime(replica: _Replica) -> float:
+    """Return how long a healthy replica must run, because a crash loop looks healthy between its crashes."""
+    *earlier, last = replica.current
+    if not last.quick_failures or last.state.is_terminal or (earlier and earlier[-1].never_ran):
+        return 0.0
+    return STABILITY_PERIOD_AFTER_FAILURE if last.quick_failures == 1 else QUICK_FAILURE_WINDOW
 
 
 def _is_updated(snapshot: Snapshot, service: Service, replica: _Replica) -> bool:
@@ -266,6 +317,9 @@ def _check_update_status(
     is_rolled_back = is_rolling_back(service) or status.state is UpdateState.ROLLBACK_COMPLETED
     began_with_last_change = bool(service.history) and service.history[0].at == status.started_at
     if is_rolled_back and began_with_last_change and service.state_version > since:
+        # The status of a completed rollback no longer names the cause.
+        if not failure.code and (cause := _find_last_failure(snapshot, service, since)):
+            return _fail(progress, ProgressCode.ROLLED_BACK, cause.status.err, cause.id)
         return _fail(progress, failure.code or ProgressCode.ROLLED_BACK, message, failure.task_id)
     if is_paused(service) and failure.code:
         return _fail(progress, failure.code, message, failure.task_id)
@@ -273,6 +327,20 @@ def _check_update_status(
         return replace(progress, state=ProgressState.PAUSED, message=status.message)
     if service.canaries is not None and service.canaries.awaiting_promotion:
         return replace(progress, state=ProgressState.AWAITING_PROMOTION, message=status.message)
+    return None
+
+
+def _find_last_failure(snapshot: Snapshot, service: Service, since: int) -> Task | None:
+    tasks = snapshot.tasks_of(service.id).values()
+    failed = (task for task in tasks if task.version > since and _is_failure(snapshot, task))
+    return max(failed, key=creation_order, default=None)
+
+
+def _check_run(service: Service, progress: ServiceProgress) -> ServiceProgress | None:
+    """Return a job's progress if its latest run ended without completing, for example after a timeout."""
+    for run in () if service.runs is None else service.runs.recent:
+        if run.iteration == service.job_iteration and run.state is RunState.FAILED:
+            return _fail(progress, UpdateCode.TASK_FAILED, f"run {run.iteration} failed: {run.reason}")
     return None
 
 
@@ -292,11 +360,15 @@ def _check_replica(
     # A job retries until it completes or exhausts its restart policy.
     if get_effective_mode(service) in _JOB_MODES or last.state is TaskState.RUNNING or not last.restarts:
         return None
+    # A version that is deployed again, or whose update is resumed, gets another attempt.
+    attempted_at = last.updated_at if _is_failure(snapshot, last) else last.created_at
+    if not last.is_desired or attempted_at < service.update_started_at:
+        return None
     failed = [task for task in replica.current if task.version > since and _is_failure(snapshot, task)]
     # The task history may be too short to hold the failures.
     if max(len(failed), last.quick_failures) < CRASH_LOOP_THRESHOLD:
         return None
-    cause = failed[-1] if failed else last
+    cause = next((task for task in reversed(replica.current) if _is_failure(snapshot, task)), last)
     message = f"{_name_replica(snapshot, last)} is failing repeatedly{_format_error(cause)}"
     return _fail(progress, ProgressCode.CRASH_LOOP, message, cause.id)
 

@@ -1,0 +1,34 @@
+"""States and codes of a service's progress, shared by the managers that evaluate it and their clients."""
+
+import enum
+
+STABILITY_PERIOD = 0.5
+"""Seconds that a project's service must stay healthy. This catches a bad command or a missing variable."""
+STABILITY_PERIOD_AFTER_FAILURE = 5.0
+"""Minimum period once a service has stopped being healthy, to detect crash loops."""
+MAX_LISTED_REPLICAS = 20
+"""A larger service lists only the replicas that have an error."""
+
+
+class ProgressState(enum.StrEnum):
+    PROGRESSING = "progressing"
+    WAITING = "waiting"
+    """Blocked by a dependency, a pre-start hook, a sidecar's main service or a disruption budget."""
+    PAUSED = "paused"
+    """A user paused the update."""
+    AWAITING_PROMOTION = "awaiting_promotion"
+    HEALTHY = "healthy"
+    FAILED = "failed"
+
+
+class ProgressCode(enum.StrEnum):
+    """Reasons that a service is not healthy, in addition to the failures in `UpdateCode`."""
+
+    CRASH_LOOP = "crash_loop"
+    TASK_UNHEALTHY = "task_unhealthy"
+    ROLLED_BACK = "update_rolled_back"
+    SERVICE_REMOVED = "service_removed"
+    NO_ELIGIBLE_NODE = "no_eligible_node"
+    """Not a failure, because a node may join or free up capacity."""
+    NO_TASKS = "no_tasks"
+    """No node can run a global service or job."""
