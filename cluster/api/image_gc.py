@@ -26,6 +26,8 @@ class NodeImage(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True)
 
 class RetentionRequest(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     images: tuple[NodeImage, ...] = ()
+    is_manual: bool = False
+    """True for a user's prune or removal, which is checked even if garbage collection is disabled."""
 
 
 class RetentionResponse(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):

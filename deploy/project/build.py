@@ -18,6 +18,8 @@ from contextlib import closing
 from client.connection.client import get_or_none
 from client.context import ClientContext
 from client.errors import CliError
+from client.services.feature_gate import fetch_feature_level
+from cluster.api.features import DEPLOYMENTS
 from compose_specs.model import Build, Model, Service
 from compose_specs.project import Project
 from compose_specs.selecting import build_dependencies
@@ -29,7 +31,7 @@ from stack_specs.names import NAMESPACE_LABEL
 _BUILD_TAG = re.compile("[0-9a-f]{12}")
 """Matches a build tag, which is the short image ID."""
 _RETAINED_BUILDS = 2
-"""Builds retained per service on the node: the current and the previous one."""
+"""Most recent builds per service that the node retains even if they were never deployed."""
 
 
 def get_buildable_services(model: Model) -> dict[str, Service]:
@@ -226,7 +228,10 @@ def build_image_with_files(
 
 
 def _prune_old_builds(session: ClientContext, repository: str, *, keep: str) -> None:
-    """Remove all but the most recent builds from this node, skipping images that are in use."""
+    """Remove all but the most recent builds from this node. The daemon refuses those that are needed."""
+    # This daemon has revisions, but does not protect their images. Its leader cleans up after a deployment.
+    if fetch_feature_level(session.client) == DEPLOYMENTS.level:
+        return
     tagged = session.client.list("/images/json", {"reference": [repository]})
     builds = []
     for image in tagged:
@@ -240,4 +245,4 @@ def _prune_old_builds(session: ClientContext, repository: str, *, keep: str) -> 
         try:
             session.client.delete(f"/images/{repository}:{tag}")
         except CliError:
-            continue  # in use
+            continue  # needed by a container, a service or a revision

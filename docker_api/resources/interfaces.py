@@ -13,6 +13,7 @@ from cluster.api.assignment import LogChunk
 from cluster.api.commands import Command, Outcome
 from cluster.api.contracts import AutoscaleReport, UsagePage
 from cluster.api.ids import Id
+from cluster.api.image_gc import NodeImage
 from cluster.api.images import ImageProgress
 from cluster.api.membership import InitRequest, JoinRequest, LocalState, ManagerView
 from cluster.api.notifications import DeliveryTestResult
@@ -89,6 +90,13 @@ class AdminSwarm(Swarm, Protocol):
 
     async def find_image(self, reference: str, *, everywhere: bool) -> Sequence[ImageLocation]:
         """Return the nodes that have an image. Checks only the local node unless `everywhere` is set."""
+        ...
+
+    async def fetch_needed_images(self, images: Sequence[NodeImage]) -> Sequence[str]:
+        """Return the IDs of the images that a service or a rollback needs. Also available on workers.
+
+        Raises ShoalError if no manager responds.
+        """
         ...
 
     def transfer_image(self, reference: str, node_id: Id) -> AsyncGenerator[ImageProgress, None]:

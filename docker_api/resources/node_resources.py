@@ -35,6 +35,7 @@ from docker_api.manager_facade import (
 from docker_api.passthrough import image_prune, log_sizes
 from docker_api.passthrough.remote_containers import RemoteEngineClient, ResponseTransform
 from docker_api.passthrough.scoped_proxy import ALLOWED_LIST_PATHS
+from docker_api.resources.image_removal import prune_local_images, remove_local_image
 from docker_api.resources.interfaces import AdminSwarm
 from docker_api.resources.node_paths import fetch_host_paths
 from docker_api.resources.requests import resolve_object
@@ -65,20 +66,12 @@ class NodeResourceHandlers:
         return [
             *list_routes,
             Route("POST", f"/shoal/nodes/{{id}}{prune_path}", self._prune),
-            Route("POST", prune_path, self._prune_local),
+            Route("POST", prune_path, partial(prune_local_images, self._swarm, self._engine)),
+            Route("DELETE", "/images/{name:*}", partial(remove_local_image, self._swarm, self._engine)),
             Route("GET", log_sizes.DISK_USAGE_PATH, partial(log_sizes.handle_disk_usage, self._engine)),
             Route("DELETE", "/shoal/nodes/{id}/volumes/{name}", self._remove_volume),
             Route("DELETE", "/volumes/{name}", self._remove_local_volume),
         ]
-
-    async def _prune_local(self, request: ApiRequest) -> Response:
-        """Prune the local node's images.
-
-        A worker has no service list, so it forwards the request unchanged.
-        """
-        snapshot = self._swarm.local_snapshot()
-        protected_images = () if snapshot is None else list_node_local_images(snapshot)
-        return await image_prune.prune_images(self._engine, request, protected_images)
 
     async def _prune(self, request: ApiRequest) -> Response:
         """Prune a node's images. The forwarded request lists the images to keep, since the node may be a
@@ -86,7 +79,7 @@ class NodeResourceHandlers:
         """
         snapshot = await self._swarm.read()
         if resolve_object(snapshot, Kind.NODE, request.params["id"]).id == self._swarm.node_id:
-            return await self._prune_local(request)
+            return await prune_local_images(self._swarm, self._engine, request)
         return await self._proxy(
             image_prune.IMAGE_PRUNE_PATH,
             request,

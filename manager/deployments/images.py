@@ -1,4 +1,8 @@
-"""Images that exist only on nodes: which ones are needed, and removal of the rest after a deployment."""
+"""Images that exist only on nodes: which ones are needed, and removal of the rest after a deployment.
+
+`_iter_cluster_images` defines "needed" for everything that removes images: this cleanup, garbage collection,
+and the API's prune and remove routes, which clients also use to discard old builds.
+"""
 
 import asyncio
 import logging
@@ -101,7 +105,7 @@ class NeededImages:
 
     async def check(self, caller: Caller, request: RetentionRequest) -> RetentionResponse:  # noqa: ARG002
         snapshot = await self._read()
-        is_enabled = snapshot.settings.get(IMAGE_GC_LABEL) == "true"
+        is_enabled = request.is_manual or snapshot.settings.get(IMAGE_GC_LABEL) == "true"
         if not is_enabled or not request.images:
             return RetentionResponse(is_enabled=is_enabled)
         cache = self._cache

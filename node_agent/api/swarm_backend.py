@@ -23,10 +23,11 @@ from cluster.api.commands import (
     Outcome,
     UpdateCluster,
 )
-from cluster.api.contracts import VolumeNames, Volumes
+from cluster.api.contracts import ImageRetention, VolumeNames, Volumes
 from cluster.api.errors import Conflict, ManagerStopped, ShoalError, Unavailable
 from cluster.api.features import AUDIT, FEATURE_LEVEL
 from cluster.api.ids import Id
+from cluster.api.image_gc import NodeImage, RetentionRequest, RetentionResponse
 from cluster.api.images import ImageProgress
 from cluster.api.membership import InitRequest, JoinRequest, LocalState, ManagerView
 from data_plane.web.metrics import SiteMetrics
@@ -36,6 +37,7 @@ from docker_api.resources.errors import with_grpc_prefix
 from docker_api.resources.event_log import EventLog
 from docker_api.resources.swarm import issuer_info
 from manager.allocator.capacity import iter_utilization_warnings
+from manager.deployments.images import ImageIndex
 from manager.manager import Manager
 from manager.raft.status import RaftStatus
 from manager.store.snapshot import Snapshot
@@ -229,15 +231,31 @@ class SwarmBackend:
         """Return the sticky volumes among `names`. Raises ShoalError if no manager responds."""
         if self.state is LocalState.INACTIVE:
             return ()
-        worker_side = self._worker_side
-        if worker_side is None:
-            raise Unavailable(
-                f"this node is {self.state.value}", code="node_not_active", state=self.state.value
-            )
+        worker_side = self._require_worker_side()
         if self.is_manager:
             return filter_sticky_volumes(await self.read(), names)
         response: VolumeNames = await worker_side.call_leader(Volumes.sticky, VolumeNames(names=tuple(names)))
         return response.names
+
+    async def fetch_needed_images(self, images: Sequence[NodeImage]) -> Sequence[str]:
+        if self.state is LocalState.INACTIVE:
+            return ()
+        # A manager with a full disk may have lost its quorum, and must still be able to free space.
+        if (snapshot := self.local_snapshot()) is not None:
+            index = await asyncio.to_thread(ImageIndex, snapshot)
+            return [image.id for image in images if index.is_needed(image)]
+        request = RetentionRequest(images=tuple(images), is_manual=True)
+        response: RetentionResponse = await self._require_worker_side().call_leader(
+            ImageRetention.check, request
+        )
+        return response.needed
+
+    def _require_worker_side(self) -> WorkerSide:
+        if self._worker_side is None:
+            raise Unavailable(
+                f"this node is {self.state.value}", code="node_not_active", state=self.state.value
+            )
+        return self._worker_side
 
     def network_names(self) -> Mapping[Id, str]:
         """Return the names of the swarm networks known to this node, keyed by ID."""

@@ -1,0 +1,63 @@
+"""`image rm` and `image prune` on the local node, which spare the images that services and rollbacks need."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+from urllib.parse import quote
+
+from cluster.api.errors import Conflict, ShoalError
+from cluster.api.image_gc import NodeImage, normalize_image_name
+from cluster.api.images import DIRECTORY_IMAGE_LABEL
+from cluster.api.specs import STACK_LABEL
+from docker_api.http.messages import ApiRequest, EnginePassthrough, Response, parse_engine_list
+from docker_api.manager_facade import list_node_local_images
+from docker_api.passthrough import image_prune
+from docker_api.resources.interfaces import AdminSwarm
+from engine.docker.client import EngineClient
+
+
+async def prune_local_images(swarm: AdminSwarm, engine: EngineClient, request: ApiRequest) -> Response:
+    if (snapshot := swarm.local_snapshot()) is not None:
+        return await image_prune.prune_images(engine, request, list_node_local_images(snapshot))
+    images = parse_engine_list(await engine.request_checked("GET", "/images/json"))
+    needed = await _fetch_needed(swarm, images)
+    keep = [name for image in images if image["Id"] in needed for name in _list_tags(image) or [image["Id"]]]
+    return await image_prune.prune_images(engine, request, keep)
+
+
+async def remove_local_image(swarm: AdminSwarm, engine: EngineClient, request: ApiRequest) -> Response:
+    """Require `force` for a needed image, as the engine does for the image of a stopped container."""
+    name = request.params["name"]
+    if request.query.get_bool("force"):
+        return EnginePassthrough()
+    reply = await engine.request("GET", f"/images/{quote(name, safe='/:@')}/json")
+    if not reply.ok:
+        return EnginePassthrough()
+    image = reply.json()
+    keeps_other_tags = {normalize_image_name(name)} < set(map(normalize_image_name, _list_tags(image)))
+    labels = (image.get("Config") or {}).get("Labels")
+    if not keeps_other_tags and await _fetch_needed(swarm, [{**image, "Labels": labels}]):
+        raise Conflict(
+            f"conflict: unable to remove image {name} (must be forced) - a service or a rollback may need "
+            "it, and no registry is known to have it",
+            code="needed_for_rollback",
+            kind="image",
+            name=name,
+        )
+    return EnginePassthrough()
+
+
+async def _fetch_needed(swarm: AdminSwarm, images: Sequence[Mapping[str, Any]]) -> Sequence[str]:
+    """Return the IDs of the images to keep. Without a manager, keep all that deploys built or uploaded."""
+    # An image that services pin to a registry digest can be pulled again.
+    candidates = [
+        NodeImage(id=image["Id"], names=_list_tags(image), is_from_registry=True) for image in images
+    ]
+    try:
+        return await swarm.fetch_needed_images(candidates)
+    except ShoalError:
+        labels = {STACK_LABEL, DIRECTORY_IMAGE_LABEL}
+        return [image["Id"] for image in images if labels.intersection(image.get("Labels") or ())]
+
+
+def _list_tags(image: Mapping[str, Any]) -> tuple[str, ...]:
+    return tuple(tag for tag in image.get("RepoTags") or () if "<none>" not in tag and "@" not in tag)

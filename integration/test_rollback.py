@@ -1,0 +1,121 @@
+"""Every listed revision can be restored, as judged by the application's responses."""
+
+import json
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from testkit.assertions import fails_with
+from testkit.cluster_rig import Cluster
+from testkit.commands import CommandFailed
+from testkit.engine_choice import skip_without_dockerd
+from testkit.netlab import engine_skip_reason
+from testkit.waits import wait_until
+
+pytestmark = [pytest.mark.root, pytest.mark.engine]
+
+BASE = "localhost/base"
+TIMING = {"monitor": "500ms"}
+WEB = {
+    "command": "httpd -f -p 80 -h /",
+    "ports": ["8080:80"],
+    "stop_grace_period": "0s",
+    "deploy": {
+        "placement": {"constraints": ["node.role == manager"]},
+        "update_config": TIMING,
+        "rollback_config": TIMING,
+    },
+}
+
+
+@pytest.fixture(scope="module")
+def cluster(archive):
+    """A cluster of its own, because these tests prune images. No old container keeps an image alive."""
+    skip_without_dockerd()
+    if reason := engine_skip_reason():
+        pytest.skip(reason)
+    with (
+        tempfile.TemporaryDirectory(prefix="r") as directory,
+        Cluster("rollback", Path(directory), network="10.171.0") as running,
+    ):
+        first = running.bring_up(managers=1, workers=1, archive=archive, image=BASE)
+        first.set_heartbeat("10s")
+        first.shoal("swarm", "update", "--task-history-limit", "1")
+        yield running
+
+
+class Shop:
+    def __init__(self, manager, directory):
+        self.manager, self.directory, self.file = manager, directory, directory / "compose.yaml"
+
+    def write(self, version, services, **objects):
+        (self.directory / "version").write_text(str(version))
+        (self.directory / "Dockerfile").write_text(f"FROM {BASE}\nCOPY version /version\n")
+        self.file.write_text(json.dumps({"services": services, **objects}))
+
+    def project(self, *arguments):
+        return self.manager.shoal("project", "--file", str(self.file), "-p", "shop", *arguments)
+
+    def stack(self, *arguments):
+        return self.manager.shoal("stack", *arguments, "shop")
+
+    def get(self, path="/version"):
+        def request():
+            with suppress(CommandFailed):
+                return self.manager.host.run(
+                    "curl", "-fsm2", f"http://{self.manager.address}:8080{path}"
+                ).strip()
+
+        return wait_until(request, what="a response")
+
+    @property
+    def task(self):
+        return self.manager.wait_running("shop_web", 1)[0]
+
+    @property
+    def image_id(self):
+        container = self.task["Status"]["ContainerStatus"]["ContainerID"]
+        return self.manager.get(f"/containers/{container}/json")["Image"]
+
+    def wait_for_old_containers(self):
+        wait_until(
+            lambda: (
+                len(self.manager.get("/containers/json?all=1")) <= 2 and len(self.manager.get("/tasks")) == 1
+            ),
+            what="old containers are removed",
+        )
+
+
+@pytest.fixture
+def shop(manager, tmp_path):
+    shop = Shop(manager, tmp_path)
+    yield shop
+    shop.stack("rm")
+
+
+def test_builds_and_prunes_spare_the_images_of_revisions(cluster, manager, shop):
+    def write(version):
+        (shop.directory / "site").mkdir(exist_ok=True)
+        (shop.directory / "site/page").write_text(f"page {version}")
+        shop.write(version, {"web": {**WEB, "build": ".", "volumes": ["./site:/site:ro"]}})
+
+    write(1)
+    shop.project("up", "-d")
+    first, worker = shop.image_id, cluster.daemons["w1"]
+    manager.shoal("image", "push", "--to-nodes", "shop-web")
+    write(2)
+    shop.project("up", "-d")
+    shop.wait_for_old_containers()
+    for version in (3, 4):
+        write(version)
+        shop.project("build")
+    for node in (manager, worker):
+        for label in ("com.docker.stack.namespace", "shoal.folder-of"):
+            node.shoal("system", "prune", "--all", "--force", "--filter", f"label={label}")
+        with fails_with("must be forced", "rollback"):
+            node.shoal("rmi", first)
+    worker.shoal("rmi", "--force", first)
+    shop.stack("rollback")
+    assert (shop.get(), shop.get("/site/page")) == ("1", "page 1")
