@@ -97,6 +97,8 @@ class Extensions(Value, frozen=True, kw_only=True):
     """Number or percentage of canaries in an update, such as `2` or `25%`. Empty or 0 disables canaries."""
     update_promote_after: int = 0
     """Time the canaries must stay ready before automatic promotion. 0 requires `service promote`."""
+    update_progress_deadline: int = 0
+    """Time that a rollout may go without progress. 0 selects the default."""
     schedule: Schedule | None = None
     """Schedule on which a job runs."""
     files_in_place: tuple[str, ...] = ()

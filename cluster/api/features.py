@@ -268,6 +268,8 @@ CLUSTER_UPGRADES = Feature(13, "upgrading the cluster with one command")
 """Maintenance.upgrade, its commands, UpgradeOrder and the `Packages` RPC contract."""
 
 # -- Level 14 ------------------------------------------------------------------------------------------------
+PROGRESS_DEADLINES = Feature(14, "setting the progress deadline of a service")
+"""Extensions.update_progress_deadline. An older manager would drop it."""
 
 
 def format_level_mismatch(node_name: str, level: int, cluster_level: int) -> str:

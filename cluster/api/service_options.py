@@ -228,6 +228,15 @@ OPTIONS = (
         for_teams=True,
     ),
     Option(
+        "update-progress-deadline",
+        "UpdateProgressDeadline",
+        ValueSyntax.DURATION,
+        "Time that a rollout may go without progress before it fails (ms|s|m|h)",
+        default="10m",
+        feature=features.PROGRESS_DEADLINES,
+        for_teams=True,
+    ),
+    Option(
         "files-in-place",
         "FilesInPlace",
         ValueSyntax.FILES_IN_PLACE,

@@ -6,36 +6,26 @@ an outcome but never causes a failure.
 """
 
 from collections.abc import Mapping
-from datetime import timedelta
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.api.deployments import Deployment, DeploymentState, PendingRestart, Revision
 from cluster.api.objects import Service
+from cluster.api.progress import STABILITY_PERIOD, STABILITY_PERIOD_AFTER_FAILURE, ProgressState
 from cluster.api.specs import SECOND
-from cluster.api.states import Kind, TaskState
+from cluster.api.states import Kind
 from cluster.api.update_codes import UpdateCode
-from cluster.text.humanize import humanize_duration
-from manager.deployments.progress import ProgressState, ServiceProgress, get_service_progress
+from manager.deployments.progress import ServiceProgress, get_service_progress
 from manager.deployments.rollout import can_restart, with_sidecars
-from manager.orchestrator.dependencies import count_completions, get_pre_start_job
-from manager.orchestrator.policies import get_canary_period, get_monitor_period
-from manager.orchestrator.update_deadline import HOOK_DEADLINE
+from manager.orchestrator.dependencies import find_all_dependencies
+from manager.orchestrator.policies import get_monitor_period
+from manager.orchestrator.update_deadline import format_timeout, get_progress_timeout, has_running_job
 from manager.orchestrator.volatile_state import ClockReading
 from manager.store.snapshot import Snapshot
-from manager.store.update_order import get_update_config
 
-STABILITY_PERIOD = 0.5
-"""Seconds that a project's service must stay healthy. This catches a bad command or a missing variable."""
-STABILITY_PERIOD_AFTER_FAILURE = 5.0
-"""Minimum period once a service has stopped being healthy, to detect crash loops."""
-MAX_TIMEOUT = 365 * 24 * 3600.0
-"""Caps the sum of a user's durations, in seconds, so that the deadline fits in a stored timestamp."""
 MAX_MESSAGE_LENGTH = 1000
 NEVER = float("inf")
-
-_SUSPENDED_STATES = (ProgressState.PAUSED, ProgressState.AWAITING_PROMOTION)
 
 
 class RolloutTimers(Struct, kw_only=True):
@@ -74,7 +64,7 @@ def plan_step(snapshot: Snapshot, deployment: Deployment, timers: RolloutTimers,
         name: get_service_progress(snapshot, name, service_id, since=revision.version)
         for name, service_id in sorted(deployment.services.items())
     }
-    _observe(snapshot, progress, timers, now.monotonic)
+    _observe(progress, timers, now.monotonic)
     is_running = deployment.state is DeploymentState.RUNNING
     for service in progress.values():
         if is_running and service.state is ProgressState.FAILED:
@@ -107,33 +97,18 @@ def mark_failed(deployment: Deployment, code: str, message: str) -> Deployment:
 
 
 # -- progress and stability ----------------------------------------------------------------------------------
-def _observe(
-    snapshot: Snapshot, progress: Mapping[str, ServiceProgress], timers: RolloutTimers, now: float
-) -> None:
+def _observe(progress: Mapping[str, ServiceProgress], timers: RolloutTimers, now: float) -> None:
     for name, service in progress.items():
-        steps = service.updated + service.healthy + _count_hook_steps(snapshot, service)
-        if steps > timers.steps.get(name, 0):
-            timers.steps[name], timers.last_progress_at = steps, now
+        if service.steps > timers.steps.get(name, 0):
+            timers.steps[name], timers.last_progress_at = service.steps, now
         if service.state is ProgressState.HEALTHY:
             timers.healthy_since.setdefault(name, now)
         elif timers.healthy_since.pop(name, None) is not None:
             timers.relapsed.add(name)
     was_suspended = timers.is_suspended
-    timers.is_suspended = any(map(_is_suspended, progress.values()))
+    timers.is_suspended = any(service.is_suspended for service in progress.values())
     if was_suspended:
         timers.last_progress_at = now
-
-
-def _is_suspended(service: ServiceProgress) -> bool:
-    """Return True if the service waits for a user or a disruption budget. A rollback would not help."""
-    return service.state in _SUSPENDED_STATES or service.code == UpdateCode.DISRUPTION_BUDGET
-
-
-def _count_hook_steps(snapshot: Snapshot, progress: ServiceProgress) -> int:
-    """Return a number that grows whenever one of the service's pre-start hooks starts or completes."""
-    service = snapshot.services.get(progress.id)
-    job = None if service is None else get_pre_start_job(snapshot, service)
-    return 0 if job is None else 2 * job.job_iteration + count_completions(snapshot, job)[0]
 
 
 def _get_stable_time(
@@ -143,17 +118,28 @@ def _get_stable_time(
     since = timers.healthy_since.get(progress.name)
     if since is None:
         return NEVER
-    service, stack = snapshot.services[progress.id], snapshot.stacks.get(revision.stack)
+    service = snapshot.services[progress.id]
     if service.job_status is not None or not progress.desired:
         return since  # nothing is left that could fail
-    # As with the Docker CLI, a stack is monitored for as long as its updates are. So is anything that a
-    # failure would roll back.
-    period = get_monitor_period(service) / SECOND
-    if stack is not None and stack.spec.is_project and not revision.options.rollback_on_failure:
-        period = STABILITY_PERIOD
+    period = max(get_stability_period(snapshot, service, revision), progress.min_uptime)
     if progress.name in timers.relapsed:
         period = max(period, STABILITY_PERIOD_AFTER_FAILURE)
     return since + period
+
+
+def get_stability_period(snapshot: Snapshot, service: Service, revision: Revision | None) -> float:
+    """Return the seconds that a service must stay healthy. `revision` is None for a change outside a deploy.
+
+    As with the Docker CLI, a service is monitored for as long as its updates are. Only a project is faster,
+    unless a failure would roll it back.
+    """
+    if service.job_status is not None:
+        return 0.0
+    if revision is not None and not revision.options.rollback_on_failure:
+        stack = snapshot.stacks.get(revision.stack)
+        if stack is not None and stack.spec.is_project:
+            return STABILITY_PERIOD
+    return get_monitor_period(service) / SECOND
 
 
 # -- dependent restarts --------------------------------------------------------------------------------------
@@ -172,14 +158,9 @@ def _select_due_restarts(
 
 def _list_dependencies(snapshot: Snapshot, name: str) -> set[str]:
     """Return the direct and transitive dependencies of a service, or none if they form a cycle."""
-    found, names = set[str](), [name]
-    while names:
-        service = snapshot.get_by_name(Kind.SERVICE, names.pop())
-        if isinstance(service, Service):
-            direct = {dependency.service for dependency in service.extensions.depends_on} - found
-            found |= direct
-            names += direct
-    return set() if name in found else found
+    service = snapshot.get_by_name(Kind.SERVICE, name)
+    found = find_all_dependencies(snapshot, service) if isinstance(service, Service) else {}
+    return set() if name in found else set(found)
 
 
 def _restart_dependents(snapshot: Snapshot, deployment: Deployment, due: list[PendingRestart]) -> Step:
@@ -215,34 +196,25 @@ def _enforce_deadline(
         return Step(deployment=replace(deployment, deadline=0))
     if not pending:
         return Step(deployment=deployment)
-    limit = snapshot.revisions[deployment.id].options.progress_deadline / SECOND
-    allowance = max(_get_allowance(snapshot, snapshot.services[service.id]) for service in pending)
-    timeout = min(limit + allowance, MAX_TIMEOUT)
+    limit = snapshot.revisions[deployment.id].options.progress_deadline
+    # A service that merely waits for a stalled one must not extend that one's deadline.
+    active = [
+        service
+        for service in pending
+        if service.state is not ProgressState.WAITING
+        or has_running_job(snapshot, snapshot.services[service.id])
+    ]
+    timeout = max(
+        get_progress_timeout(snapshot, snapshot.services[service.id], limit) for service in active or pending
+    )
     expires_at = timers.last_progress_at + timeout
     if expires_at <= now.monotonic:
         # Name a service that is stuck itself, rather than one that waits for it.
         stuck = min(pending, key=lambda service: service.state is ProgressState.WAITING)
-        duration = humanize_duration(timedelta(seconds=timeout)).lower()
-        message = f"{stuck.name} made no progress for {duration}: {stuck.message}"
+        message = f"{stuck.name} made no progress for {format_timeout(timeout)}: {stuck.message}"
         return Step(deployment=mark_failed(deployment, UpdateCode.PROGRESS_DEADLINE_EXCEEDED, message))
     # The stored time is informational, so small changes are not worth a write.
     deadline = now.wall + int((expires_at - now.monotonic) * SECOND)
-    if abs(deadline - deployment.deadline) > max(min(limit, timeout) / 10, 1.0) * SECOND:
+    if abs(deadline - deployment.deadline) > max(min(limit / SECOND, timeout) / 10, 1.0) * SECOND:
         deployment = replace(deployment, deadline=deadline)
     return Step(deployment=deployment, wake_at=expires_at)
-
-
-def _get_allowance(snapshot: Snapshot, service: Service) -> float:
-    """Return the seconds that a service may spend without visible progress because of its configuration."""
-    job = service if service.job_status is not None else get_pre_start_job(snapshot, service)
-    if job is not None and any(
-        task.state is TaskState.RUNNING for task in snapshot.tasks_of(job.id).values()
-    ):
-        return HOOK_DEADLINE  # such as a database migration
-    container = service.spec.task_template.container
-    total = get_update_config(service).delay + (container.stop_grace_period or 0)
-    if container.healthcheck is not None:
-        total += container.healthcheck.start_period
-    if service.canaries is not None:
-        total += get_canary_period(service)
-    return total / SECOND

@@ -52,7 +52,7 @@ NOT_INHERITED = (
     *("readiness", "web", "publish_on", "network_ip", "endpoint_affinity", "endpoint_prefer_local"),
     # Scheduling and scaling: `plan` controls these for hooks.
     *("depends_on", "schedule", "autoscale", "rebalance", "restart_backoff", "companion_of"),
-    *("update_canary", "update_promote_after", "auto_update"),
+    *("update_canary", "update_promote_after", "update_progress_deadline", "auto_update"),
     # Identity and roles: a hook is not a replica.
     *("stateful", "ordered_start", "max_unavailable", "primary", "publish_primary"),
     # Commands and signals that target the service's main process, which hooks do not run.

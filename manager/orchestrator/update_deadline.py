@@ -1,77 +1,171 @@
-"""Progress deadline for automatic updates. Pure.
+"""The progress deadline: how long a rollout may stall, and the rollback of a stalled update. Pure.
 
-Automatic updates are unattended, so they are rolled back if they stall, for example on an unschedulable task,
-a hung image pull or an unmet dependency. The deadline resets whenever a new task starts or a pre-start hook
-exits, so it does not limit the total duration of a large update. It also resets while the disruption budget
-is used up by a node or a volume operation, because a rollback would have to wait as well.
+Deployments, service updates and waiting clients all use `get_progress_timeout`. A stalled update is failed
+only if its failure action is `rollback`, as it is for all automatic updates. Any other update may still
+finish.
+
+The deadline resets whenever a new task starts or becomes ready, or a pre-start hook exits, so it does not
+limit the total duration of a large update. It is suspended while the disruption budget is used up by a node
+or a volume operation, because a rollback would have to wait as well.
 """
+
+from datetime import timedelta
 
 from msgspec.structs import replace
 
-from cluster.api.objects import Service
+from cluster.api.deployments import DEFAULT_PROGRESS_DEADLINE
+from cluster.api.objects import Service, Task
 from cluster.api.specs import SECOND
 from cluster.api.states import TaskState, UpdateState
 from cluster.api.update_codes import UpdateCode, UpdateFailure
+from cluster.text.humanize import humanize_duration
 from manager.orchestrator.budget_waits import find_update_wait
 from manager.orchestrator.context import ReconcileContext
-from manager.orchestrator.dependencies import get_pre_start_job
+from manager.orchestrator.dependencies import (
+    creation_order,
+    find_all_dependencies,
+    get_pre_start_job,
+    get_wait_reason,
+)
+from manager.orchestrator.drift import is_task_unreachable, is_task_unschedulable
 from manager.orchestrator.policies import get_canary_period
-from manager.orchestrator.update import fail_update, with_update_failure
+from manager.orchestrator.update import fail_update, get_failure_action, with_update_failure
 from manager.store.image_versions import is_automatic_update
+from manager.store.references import ROLLBACK
+from manager.store.snapshot import Snapshot
 from manager.store.update_order import get_update_config
 
-PROGRESS_DEADLINE = 30 * 60.0
-"""Seconds allowed without progress, in addition to the service's configured delays."""
+AUTO_UPDATE_DEADLINE = 30 * 60.0
+"""Default progress deadline of an automatic image update, in seconds."""
 HOOK_DEADLINE = 6 * 3600.0
-"""Maximum run time of a pre-start hook, in seconds."""
+"""Seconds allowed for a running job or pre-start hook, such as a database migration."""
+MAX_TIMEOUT = 365 * 24 * 3600.0
+"""Caps the sum of a user's durations, in seconds, so that the deadline fits in a stored timestamp."""
+MAX_CAUSE_LENGTH = 500
 
 
-def plan(service: Service, context: ReconcileContext) -> bool:
-    """Fail an automatic update that is past its deadline. Return True if the service was modified."""
-    status = service.update_status
-    if status is None or status.state is not UpdateState.UPDATING or not is_automatic_update(service):
-        return False
-    job, timestamp = get_pre_start_job(context.snapshot, service), context.timestamp
-    hook_tasks = () if job is None else context.snapshot.tasks_of(job.id).values()
-    is_hook_running = any(task.state is TaskState.RUNNING for task in hook_tasks)
-    # Stored timestamps may come from a previous leader's clock, so a leader change resets the deadline.
-    started_at = max(status.started_at, 0 if job is None else job.updated_at)
-    if (wait := find_update_wait(context.snapshot, service)) and wait.is_external:
-        context.volatile.record_budget_wait(service, timestamp)
-    progress = context.volatile.get_update_progress(service)
-    settled = progress.started_at
-    last_progress_at = max(
-        timestamp.monotonic - (timestamp.wall - started_at) / SECOND,
-        progress.budget_wait_at or context.volatile.leader_since,
-        *settled.values(),
+def get_progress_timeout(
+    snapshot: Snapshot, service: Service, default: int = DEFAULT_PROGRESS_DEADLINE
+) -> float:
+    """Return the seconds that the service's rollout may currently go without progress.
+
+    `default` is the deadline, in nanoseconds, of a service that sets none. A service that waits for its
+    dependencies gets at least as long as they do.
+    """
+    services = [service]
+    if get_wait_reason(snapshot, service):
+        services += find_all_dependencies(snapshot, service).values()
+    return min(max(_get_own_timeout(snapshot, each, default) for each in services), MAX_TIMEOUT)
+
+
+def _get_own_timeout(snapshot: Snapshot, service: Service, default: int) -> float:
+    deadline = service.extensions.update_progress_deadline / SECOND or (
+        AUTO_UPDATE_DEADLINE if is_automatic_update(service) else default / SECOND
     )
-    timeout = HOOK_DEADLINE if is_hook_running else PROGRESS_DEADLINE + _sum_configured_delays(service)
-    if timestamp.monotonic < last_progress_at + timeout:
+    if has_running_job(snapshot, service):
+        return max(deadline, HOOK_DEADLINE)
+    container = service.spec.task_template.container
+    delays = get_update_config(service).delay + (container.stop_grace_period or 0)
+    if container.healthcheck is not None:
+        delays += container.healthcheck.start_period
+    if service.canaries is not None:
+        delays += get_canary_period(service)
+    return deadline + delays / SECOND
+
+
+def has_running_job(snapshot: Snapshot, service: Service) -> bool:
+    """Return True if the service is a running job, or one of its pre-start hooks is running."""
+    jobs = (service if service.job_status is not None else None, get_pre_start_job(snapshot, service))
+    return any(
+        task.state is TaskState.RUNNING for job in jobs if job for task in snapshot.tasks_of(job.id).values()
+    )
+
+
+def format_timeout(seconds: float) -> str:
+    return humanize_duration(timedelta(seconds=seconds)).lower()
+
+
+# -- stalled updates -----------------------------------------------------------------------------------------
+def plan(service: Service, context: ReconcileContext) -> bool:
+    """Fail an update that is past its deadline. Return True if the service was modified."""
+    status, snapshot = service.update_status, context.snapshot
+    if status is None or status.state is not UpdateState.UPDATING or get_failure_action(service) != ROLLBACK:
+        return False
+    timeout = get_progress_timeout(snapshot, service)
+    expires_at = _track_progress(service, context) + timeout
+    if context.timestamp.monotonic < expires_at:
         # Round to whole seconds so that every pass sets the same timer.
-        context.requeue_at(int(last_progress_at + timeout) + 1, service.id)
+        context.requeue_at(int(expires_at) + 1, service.id)
         return False
 
-    minutes = round(timeout / 60)
-    if job is not None and is_hook_running:
+    job = get_pre_start_job(snapshot, service)
+    if job is not None and has_running_job(snapshot, job):
         # A rollback would stop the hook, possibly in the middle of a database migration.
-        message = f"update paused because {job.spec.name} is still running after {minutes} minutes"
+        message = (
+            f"update paused because {job.spec.name} is still running after {round(timeout / 60)} minutes"
+        )
         updated = replace(service, update_status=replace(status, state=UpdateState.PAUSED, message=message))
-        updated = with_update_failure(updated, UpdateFailure(UpdateCode.PRE_START_TIMEOUT), context.snapshot)
+        updated = with_update_failure(updated, UpdateFailure(UpdateCode.PRE_START_TIMEOUT), snapshot)
     else:
-        reason = f"because it made no progress for {minutes} minutes"
+        task = _find_stalled_task(service, context)
+        cause = _explain_stall(service, task, context)
         updated = fail_update(
             service,
-            UpdateFailure(UpdateCode.PROGRESS_DEADLINE_EXCEEDED),
-            reason,
+            UpdateFailure(UpdateCode.PROGRESS_DEADLINE_EXCEEDED, task.id if task else ""),
+            f"because it made no progress for {format_timeout(timeout)}: {cause}",
             context,
-            was_tried=bool(settled),
+            was_tried=bool(context.volatile.get_update_progress(service).started_at),
         )
     context.put_service(updated)
     return True
 
 
-def _sum_configured_delays(service: Service) -> float:
-    """Return the total configured delay between two new tasks, in seconds."""
-    container = service.spec.task_template.container
-    total = get_update_config(service).delay + get_canary_period(service) + (container.stop_grace_period or 0)
-    return total / SECOND
+def _track_progress(service: Service, context: ReconcileContext) -> float:
+    """Record how far the update has come, and return the monotonic time at which it last advanced."""
+    snapshot, progress = context.snapshot, context.volatile.get_update_progress(service)
+    tasks = [
+        task
+        for task in snapshot.tasks_of(service.id).values()
+        if task.is_desired and not is_task_unreachable(snapshot, task)
+    ]
+    new = [task for task in tasks if context.is_up_to_date(task, service)]
+    ready = sum(task.is_ready and task.has_current_files for task in new)
+    # Replicas that did not fit before the update are no reason to undo it.
+    surplus = sum(map(is_task_unschedulable, new)) if ready >= progress.peak_ready else 0
+    is_rolled_out = ready > 0 and ready + surplus == len(tasks)
+    wait, job = find_update_wait(snapshot, service), get_pre_start_job(snapshot, service)
+    return context.volatile.track_update(
+        service,
+        context.timestamp,
+        phase=(
+            service.canaries is None,
+            0 if job is None else job.job_iteration,
+            has_running_job(snapshot, service),
+            context.get_wait_reason(service),
+            len(progress.started_at),
+            ready,
+        ),
+        is_suspended=is_rolled_out or (wait is not None and wait.is_external),
+    )
+
+
+def _find_stalled_task(service: Service, context: ReconcileContext) -> Task | None:
+    """Return the latest new task that is not ready, preferably one that reports an error."""
+    tasks = (
+        task
+        for task in context.snapshot.tasks_of(service.id).values()
+        if context.is_up_to_date(task, service)
+        and not task.is_ready
+        and (task.is_desired or task.updated_at > service.update_started_at)
+    )
+    return max(tasks, key=lambda task: (bool(task.status.err), creation_order(task)), default=None)
+
+
+def _explain_stall(service: Service, task: Task | None, context: ReconcileContext) -> str:
+    if reason := context.get_wait_reason(service) or service.pending_reason:
+        return reason
+    if task is None:
+        return "no further task was updated"
+    # A task's error can hold process output of any length.
+    error = " ".join(task.status.err.split())[:MAX_CAUSE_LENGTH]
+    return error or f"task {task.id} is {task.state.api_name}, and not ready"

@@ -87,6 +87,7 @@ TEXTS = {
     "endpoint-affinity": "client-ip",
     "endpoint-prefer-local": "true",
     "update-canary": "25%",
+    "update-progress-deadline": "20m0s",
     "update-promote-after": "10m0s",
     "files-in-place": "SIGHUP",
     "on-disconnect": "stop",

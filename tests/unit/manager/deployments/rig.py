@@ -1,7 +1,7 @@
 """A leader's real admission and controllers on virtual time, with scripted nodes.
 
-A task behaves as its image name says: `crash`, `exit` (code 0), `unhealthy`, `pulling` (never starts) or
-`slow` (starts when the test removes the image from `Rig.held`). Any other task runs.
+A task behaves as its image name says: `crash`, `exit` (code 0), `unhealthy`, `unready`, `pulling` (never
+starts) or `slow` (starts when the test removes the image from `Rig.held`). Any other task runs.
 """
 
 import asyncio
@@ -100,6 +100,11 @@ class Rig:
 
     def image(self, name):
         return self.get(name).spec.task_template.container.image
+
+    def serving(self, name):
+        """Return the images of the service's ready tasks."""
+        tasks = self.snapshot.tasks_of(self.get(name).id).values()
+        return sorted(self.snapshot.template_of(task).spec.container.image for task in tasks if task.is_ready)
 
     def restarts(self, name):
         return self.get(name).spec.task_template.force_update
@@ -223,6 +228,8 @@ class Rig:
             return TaskStatus(state=TaskState.STARTING)
         if image == "unhealthy":
             return TaskStatus(state=TaskState.RUNNING, ready=False, err=UNHEALTHY)
+        if image == "unready":
+            return TaskStatus(state=TaskState.RUNNING, ready=False, err="not ready: connection refused")
         if task.state is not TaskState.RUNNING:
             return TaskStatus(state=TaskState.RUNNING)
         if image == "crash":

@@ -19,7 +19,7 @@ from manager.image_updates import plan
 from manager.image_updates.reasons import explain_image_updates
 from manager.image_updates.selection import Selection, required_platforms
 from manager.orchestrator.update import AUTO_UPDATE_READY_TIMEOUT
-from manager.orchestrator.update_deadline import HOOK_DEADLINE, PROGRESS_DEADLINE
+from manager.orchestrator.update_deadline import AUTO_UPDATE_DEADLINE, HOOK_DEADLINE
 from manager.orchestrator.volatile_state import VolatileState
 from manager.store.image_versions import get_spec_image
 from testkit.assertions import GoldenTable, mentions
@@ -328,7 +328,7 @@ def test_an_update_without_progress_is_rolled_back(swarm: World, cause: str, can
         TaskState.PREPARING if swarm.image(task) == NEW and task.is_desired else runs(task)
     )
     begin(swarm, (Platform(architecture="arm64", os="linux"),) if cause == "no node fits" else ())
-    swarm.wait(PROGRESS_DEADLINE, step=300)
+    swarm.wait(AUTO_UPDATE_DEADLINE - 1, step=300)
     assert swarm.status()[0] == "updating"
     swarm.wait(300, step=60)
     assert swarm.status()[0] == "rollback_completed"
@@ -341,7 +341,7 @@ def test_an_update_that_waits_for_the_disruption_budget_is_not_rolled_back(swarm
     node_id = swarm.running()[0].node_id
     swarm.change_node(node_id, state=NodeState.DOWN)
     begin(swarm)
-    swarm.wait(3 * PROGRESS_DEADLINE, step=600)
+    swarm.wait(3 * AUTO_UPDATE_DEADLINE, step=600)
     assert swarm.status()[0] == "updating"
     swarm.change_node(node_id, state=NodeState.READY)
     swarm.wait(120, step=60)
@@ -351,7 +351,7 @@ def test_an_update_that_waits_for_the_disruption_budget_is_not_rolled_back(swarm
 def test_a_new_leader_restarts_the_deadline(swarm: World) -> None:
     swarm.script = lambda task: None if swarm.image(task) == NEW else runs(task)
     begin(swarm)
-    swarm.time += 10 * PROGRESS_DEADLINE
+    swarm.time += 10 * AUTO_UPDATE_DEADLINE
     swarm.volatile = VolatileState(leader_since=swarm.time)
     swarm.wait(60, step=60)
     assert swarm.status()[0] == "updating"
