@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from testkit.assertions import fails_with
+from testkit.assertions import fails_with, mentions
 from testkit.cluster_rig import Cluster
 from testkit.commands import CommandFailed
 from testkit.engine_choice import skip_without_dockerd
@@ -119,3 +119,49 @@ def test_builds_and_prunes_spare_the_images_of_revisions(cluster, manager, shop)
     worker.shoal("rmi", "--force", first)
     shop.stack("rollback")
     assert (shop.get(), shop.get("/site/page")) == ("1", "page 1")
+
+
+def test_rollback_does_not_run_the_old_migration(manager, shop):
+    def up(version, *flags, step=""):
+        script = f"test 0$$(cat /data/schema) -le {version} && {step or f'echo {version} > /data/schema'}"
+        common = {"image": BASE, "volumes": ["data:/data"]}
+        web = {
+            **WEB,
+            **common,
+            "command": ["sh", "-c", f"echo {version} > /version; exec {WEB['command']}"],
+            "depends_on": {"migrate": {"condition": "service_completed_successfully"}},
+        }
+        shop.write(
+            version,
+            {"migrate": {**common, "command": ["sh", "-c", script]}, "web": web},
+            volumes={"data": {}},
+        )
+        shop.project("up", "-d", *flags)
+
+    def observe():
+        return shop.get(), shop.get("/data/schema")
+
+    up(1)
+    up(2)
+    shop.stack("rollback")
+    assert observe() == ("1", "2")
+    up(1)
+    shop.stack("status")
+    assert mentions(shop.project("ps", "-a"), "migrate")
+    shop.project("logs")
+
+    with pytest.raises(CommandFailed):
+        up(3, "--rollback-on-failure", step="false")
+    wait_until(
+        lambda: manager.get("/shoal/stacks/shop/deployments/current")["State"] == "successful",
+        what="the automatic rollback",
+    )
+    assert observe() == ("1", "2")
+    up(3)
+    assert observe() == ("3", "3")
+
+    # Once the old data is back, the skipped job can run as the warning describes.
+    shop.stack("rollback", "--to", "2")
+    shop.project("exec", "web", "rm", "/data/schema")
+    manager.shoal("service", "update", "--force", "shop_migrate")
+    assert observe() == ("2", "2")

@@ -270,6 +270,12 @@ CLUSTER_UPGRADES = Feature(13, "upgrading the cluster with one command")
 # -- Level 14 ------------------------------------------------------------------------------------------------
 PROGRESS_DEADLINES = Feature(14, "setting the progress deadline of a service")
 """Extensions.update_progress_deadline. An older manager would drop it."""
+SKIPPED_JOBS = Feature(14, "restoring a job without running it")
+"""JobStatus.skipped_iteration. Implicit: below this level, the job runs, but nothing waits for it."""
+REVISION_DETAILS = Feature(14, "recording the images and manual changes of revisions")
+"""Deployment.observed_images, Revision.changed_at and RollbackStack.images. Implicit: below this level, they
+are not set.
+"""
 
 
 def format_level_mismatch(node_name: str, level: int, cluster_level: int) -> str:

@@ -189,6 +189,8 @@ class UpdateStatus(Value, frozen=True, kw_only=True):
 class JobStatus(Value, frozen=True, kw_only=True):
     job_iteration: int = 0
     last_execution: int = 0
+    skipped_iteration: int | None = None
+    """The iteration that a stack rollback created. Its tasks are complete without having run."""
 
 
 class PastSpec(Value, frozen=True, kw_only=True):
@@ -281,6 +283,10 @@ class Service(Value, frozen=True, kw_only=True, tag="service", tag_field="t"):
     def job_iteration(self) -> int:
         """A job's latest iteration; 0 for other services."""
         return 0 if self.job_status is None else self.job_status.job_iteration
+
+    @property
+    def is_job_skipped(self) -> bool:
+        return self.job_status is not None and self.job_status.skipped_iteration == self.job_iteration
 
     @property
     def update_started_at(self) -> int:

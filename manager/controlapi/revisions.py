@@ -26,6 +26,7 @@ from cluster.api.objects import DeployedService, Network, Service
 from cluster.api.project_data import STOP_CONSTRAINT, STOPPED_REPLICAS
 from cluster.api.specs import STACK_LABEL, Placement, ReplicatedMode, ServiceMode, ServiceSpec, StackSpec
 from cluster.api.states import Kind, UpdateState
+from manager.deployments.migrations import list_one_shot_services, list_skipped_jobs, should_migrate
 from manager.deployments.progress import ProgressState, get_service_progress
 from manager.deployments.rollout import plan_rollout
 from manager.orchestrator.autoscaled_replicas import resolve_replica_count
@@ -106,6 +107,10 @@ def record_revisions(before: Snapshot, after: Snapshot, command: DeployStack, au
     previous = None if latest is None else latest.deployment
     rollout = plan_rollout(before, after, stack, previous, options)
     watched = {**retried, **rollout.services}
+    target = before.revisions.get(revision_id(stack, options.rollback_to))
+    if target is not None and not should_migrate(before, target):
+        for name in list_one_shot_services(new.services.values()) - list_skipped_jobs(before, target):
+            watched.pop(name, None)
     if is_file_only:
         ids = {service.spec.name: service.id for service in list_stack_services(after, stack)}
         watched |= {name: ids[name] for name in (*summary.created, *summary.updated)}

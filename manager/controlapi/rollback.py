@@ -37,7 +37,7 @@ from cluster.api.errors import FailedPrecondition
 from cluster.api.gitops import Commit, GitOpsState
 from cluster.api.ids import IdGenerator, id_from_bytes
 from cluster.api.objects import Config, DeployedService, Secret
-from cluster.api.specs import STACK_LABEL, Mode, service_mode
+from cluster.api.specs import STACK_LABEL, service_mode
 from cluster.api.states import Kind
 from manager.controlapi.references import list_dependencies
 from manager.controlapi.revisions import (
@@ -48,6 +48,7 @@ from manager.controlapi.revisions import (
     list_stack_services,
     with_runtime_state,
 )
+from manager.deployments.migrations import list_one_shot_services, list_skipped_jobs, should_migrate
 from manager.secrets.secret_consumers import iter_secret_consumers
 from manager.store.references import PREDEFINED_NETWORKS
 from manager.store.revisions import RevisionContent, require_revision, unpack_content
@@ -77,7 +78,7 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
     parts = (
         *_restore_networks(snapshot, target, content, generate_id),
         *_restore_files(snapshot, target, generate_id, warnings),
-        *_restore_services(snapshot, target.stack, content.services, generate_id, warnings),
+        *_restore_services(snapshot, target, content.services, generate_id, warnings),
     )
     if snapshot.stacks[request.name].spec.is_project and not content.spec.is_project:
         warnings.append(
@@ -237,12 +238,14 @@ def _is_shared(snapshot: Snapshot, stack: str, kind: Kind, file: Secret | Config
 # -- services ------------------------------------------------------------------------------------------------
 def _restore_services(
     snapshot: Snapshot,
-    stack: str,
+    target: Revision,
     services: Mapping[str, DeployedService],
     generate_id: IdGenerator,
     warnings: list[str],
 ) -> Iterator[DeployCommand]:
     """Yield commands for the services that differ. Removals come first, to release ports and hostnames."""
+    stack, skipped = target.stack, list_skipped_jobs(snapshot, target)
+    one_shots = list_one_shot_services(services.values())
     live = {service.spec.name: service for service in list_stack_services(snapshot, stack)}
     changed = set(list_changed_services(snapshot, stack, capture_stack(snapshot, stack).services, services))
     credentials = dict(snapshot.stacks[stack].registry_auth)
@@ -258,9 +261,14 @@ def _restore_services(
     names = [name for name in _sort_by_dependencies(services) if name in changed]
     for name in sorted(names, key=lambda name: name not in live):
         service, auth = services[name], credentials.get(get_repository(services[name].spec), "")
-        is_job = service_mode(service.spec) in (Mode.REPLICATED_JOB, Mode.GLOBAL_JOB)
-        if is_job and service.extensions.schedule is None:
-            warnings.append(f"job {name} runs again with its restored spec")
+        if name in skipped:
+            warnings.append(
+                f"job {name} is restored without running, because a migration only works forward. If the "
+                f"services need it, run `shoal service update --force {name}`"
+            )
+        elif name in one_shots:
+            note = "" if should_migrate(snapshot, target) else ". The rollback does not wait for it"
+            warnings.append(f"job {name} runs again with its restored spec{note}")
         if name not in live:
             yield CreateService(
                 id=generate_id(),

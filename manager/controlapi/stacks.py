@@ -27,6 +27,7 @@ from manager.controlapi.revisions import (
     with_network_names,
 )
 from manager.controlapi.rollback import build_rollback
+from manager.deployments.migrations import list_skipped_jobs, set_migration_state, should_migrate
 from manager.secrets.secret_consumers import iter_repository_consumers, require_valid_secret
 from manager.store.apply import apply_change_set
 from manager.store.kinds import kind_of
@@ -76,18 +77,24 @@ def deploy_stack(snapshot: Snapshot, command: DeployStack, admit: Admit, author:
 def roll_back_stack(snapshot: Snapshot, command: RollbackStack, admit: Admit, author: Author) -> Admission:
     rollback = build_rollback(snapshot, command)
     confined = unpack_content(rollback.target).confined
+    is_migrating, skipped = (
+        should_migrate(snapshot, rollback.target),
+        list_skipped_jobs(snapshot, rollback.target),
+    )
 
-    def confine(change: Change) -> Change:
-        """An administrator's rollback does not approve the mounts that a team member had set."""
+    def adjust(change: Change) -> Change:
         match change:
-            case Put(object=Service() as service) if service.spec.name in confined:
-                return replace(change, object=replace(service, confined=True))
+            case Put(object=Service() as service):
+                name = service.spec.name
+                service = set_migration_state(service, is_migrating=is_migrating, is_skipped=name in skipped)
+                # An administrator's rollback does not approve the mounts that a team member had set.
+                return replace(change, object=replace(service, confined=service.confined or name in confined))
             case _:
                 return change
 
     def admit_part(state: Snapshot, part: Command) -> Admission:
         admission = admit(state, part)
-        return replace(admission, changes=tuple(map(confine, admission.changes)))
+        return replace(admission, changes=tuple(map(adjust, admission.changes)))
 
     admission = deploy_stack(snapshot, rollback.command, admit_part, author)
     return replace(admission, warnings=(*rollback.warnings, *admission.warnings))

@@ -181,6 +181,22 @@ class ReconcileContext:
         )
         self.changes.append(Put(object=task))
 
+    def create_skipped_task(self, service: Service, slot: Slot) -> None:
+        """Create a job task that is already complete, so that neither dependents nor clients wait for it."""
+        self.expect_unchanged(service)
+        task = Task(
+            id=self._generate_id(),
+            service_id=service.id,
+            template_version=service.template_version,
+            slot=slot[1],
+            desired_state=TaskState.COMPLETE,
+            status=TaskStatus(
+                state=TaskState.COMPLETE, timestamp=self.timestamp.wall, message="skipped by a rollback"
+            ),
+            job_iteration=service.job_iteration,
+        )
+        self.changes.append(Put(object=task))
+
     def _is_cleared_to_start(self, service: Service) -> bool:
         """Return True if the service has dependencies or hooks, and this version has run or may start now."""
         options = service.extensions

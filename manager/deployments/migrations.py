@@ -1,0 +1,68 @@
+"""How a stack rollback treats migrations: pre-start hooks, and the jobs that services depend on. Pure.
+
+A migration only works forward. Its old version usually rejects a newer schema, so a rollback restores its
+spec without running it, and does not wait for any other job. The exception is a return to a revision whose
+migrations may never have completed.
+"""
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from cluster.api.deployments import DeploymentState, Revision
+from cluster.api.extensions import Extensions
+from cluster.api.features import SKIPPED_JOBS
+from cluster.api.objects import DeployedService, Service, UpdateStatus
+from cluster.api.states import UpdateState
+from manager.orchestrator.dependencies import COMPLETED
+from manager.store.revisions import unpack_content
+from manager.store.snapshot import Snapshot
+
+
+def should_migrate(snapshot: Snapshot, target: Revision) -> bool:
+    """Return True if neither the revision nor a later release has succeeded."""
+    return not target.options.rollback_to and not any(
+        snapshot.deployments[revision.id].state is DeploymentState.SUCCESSFUL
+        for revision in snapshot.revisions_of(target.stack)
+        if revision.number >= target.number and not revision.options.rollback_to
+    )
+
+
+def list_skipped_jobs(snapshot: Snapshot, target: Revision) -> set[str]:
+    """Return the jobs that a rollback does not run. A global job must still run on nodes that join later."""
+    if snapshot.feature_level < SKIPPED_JOBS.level or should_migrate(snapshot, target):
+        return set()
+    services = unpack_content(target).services
+    dependencies = {item.service for service in services.values() for item in service.extensions.depends_on}
+    return {
+        name
+        for name in dependencies & services.keys()
+        if services[name].spec.mode.replicated_job is not None and services[name].extensions.schedule is None
+    }
+
+
+def list_one_shot_services(services: Iterable[DeployedService]) -> set[str]:
+    """Return the unscheduled jobs, and the other services whose completion is awaited."""
+    names = set[str]()
+    for service in services:
+        names.update(_list_awaited(service.extensions))
+        mode = service.spec.mode
+        if (mode.replicated_job or mode.global_job) is not None and service.extensions.schedule is None:
+            names.add(service.spec.name)
+    return names
+
+
+def set_migration_state(service: Service, *, is_migrating: bool, is_skipped: bool) -> Service:
+    """Return a restored service with the status that makes the orchestrator run or skip its migrations."""
+    if service.job_status is not None:
+        iteration = service.job_iteration if is_skipped else None
+        return replace(service, job_status=replace(service.job_status, skipped_iteration=iteration))
+    if not service.extensions.pre_start and not _list_awaited(service.extensions):
+        return service
+    # Only an ordinary update waits for migrations. A recreated service has no status yet.
+    status = UpdateStatus(state=UpdateState.ROLLBACK_STARTED, message="manually requested rollback")
+    return replace(service, update_status=None if is_migrating else status)
+
+
+def _list_awaited(extensions: Extensions) -> list[str]:
+    return [item.service for item in extensions.depends_on if item.condition == COMPLETED]
