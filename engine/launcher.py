@@ -16,7 +16,6 @@ import os
 import resource
 import shutil
 import signal
-import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -27,6 +26,7 @@ from cluster.aio.clock import Clock
 from cluster.aio.detached_process import spawn_detached
 from cluster.aio.supervise import wait_first
 from cluster.aio.watched_value import WatchedValue
+from cluster.system.python import build_python_command, build_python_environment
 from engine.docker.address import parse_engine_address
 from engine.docker.client import EngineClient
 from engine.processes import identify_process, wait_for_exit
@@ -205,8 +205,9 @@ class EngineLauncher:
         self._config_path.touch(mode=0o600)  # the host's settings may contain a proxy password
         self._config_path.write_text(self._config_json)
         self.pidfile.unlink(missing_ok=True)  # dockerd does not start if the old PID has been reused
-        command = [sys.executable, "-P", "-m", "engine.reset_priority", path, *self.build_command_line()[1:]]
-        pid = spawn_detached(command, _GO_ENV | os.environ, log=self._log_path, log_flag=os.O_APPEND)
+        command = build_python_command("-m", "engine.reset_priority", path, *self.build_command_line()[1:])
+        environment = build_python_environment(_GO_ENV | os.environ)
+        pid = spawn_detached(command, environment, log=self._log_path, log_flag=os.O_APPEND)
         _log.info("started %s (process %d), logging to %s", path, pid, self._log_path)
         return pid
 

@@ -6,7 +6,6 @@ to the daemon. It exits on stdin EOF, so it stops even if the daemon is killed.
 
 import asyncio
 import logging
-import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
@@ -14,7 +13,6 @@ from pathlib import Path
 from random import Random
 from subprocess import PIPE
 
-import cluster
 from cluster.aio.backoff import Backoff
 from cluster.aio.byte_stream import ByteStream
 from cluster.aio.clock import Clock
@@ -22,6 +20,7 @@ from cluster.aio.supervise import wait_first
 from cluster.api.errors import Unavailable
 from cluster.api.web import CONSOLE_LABEL
 from cluster.http.connection import AsyncConnection, HangupMonitor
+from cluster.system.python import build_python_command, build_python_environment
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from worker.interfaces import EngineError
@@ -64,17 +63,14 @@ class ConsoleServer:
 
     async def _supervise(self) -> None:
         """Run the process, restarting it with backoff when it exits."""
-        # The child does not inherit the daemon's environment, so set PYTHONPATH explicitly.
-        package_root = str(Path(cluster.__file__).parent.parent)
-        # -P prevents imports from the working directory.
-        argv = (sys.executable, "-P", "-m", "console.hosted")
+        argv = build_python_command("-m", "console.hosted")
         sockets = (str(self._runtime / SERVER_SOCKET), str(self._runtime / API_SOCKET))
         while True:
             started_at = self._clock.monotonic()
             try:
                 async with spawn_subprocess(
                     (*argv, *sockets),
-                    environment={"PYTHONPATH": package_root},
+                    environment=build_python_environment({}),
                     stdin=PIPE,
                     grace_period=2,
                     on_stderr=partial(log.warning, "console: %s"),

@@ -27,7 +27,7 @@ for file in /etc/bash_completion.d/shoal /usr/share/bash-completion/completions/
 done
 
 case $prefix in
-    / | /usr | /usr/local) "$prefix/bin/python" -m pip uninstall --yes --quiet shoal ;;
+    / | /usr | /usr/local) "$prefix/bin/python" -I -m pip uninstall --yes --quiet shoal ;;
     *)
         # What a venv consists of: whatever else somebody put there is theirs.
         (

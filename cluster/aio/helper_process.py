@@ -9,7 +9,6 @@ import asyncio
 import os
 import socket
 import struct
-import sys
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -17,9 +16,9 @@ from typing import TypeVar
 
 import msgspec
 
-import cluster
 from cluster.aio.detached_process import DetachedProcess
 from cluster.kernel.syscalls import pidfd_getfd, pidfd_open
+from cluster.system.python import build_python_command, build_python_environment
 
 _START_TIMEOUT = 10.0
 _RESPONSE_TIMEOUT = 5.0
@@ -220,15 +219,12 @@ class HelperProcess:
 
     def _spawn(self, listeners: Sequence[int] = ()) -> None:
         self._control_path.parent.mkdir(parents=True, exist_ok=True)
-        # -P keeps the working directory off sys.path.
-        python_command = (sys.executable, "-P", "-m", self._module)
+        python_command = build_python_command("-m", self._module)
         command = (*self._prefix, *python_command, "--control", str(self._control_path), *self._arguments)
         command += tuple(f"--listen-fd={fd}" for fd in listeners)
         log = self._control_path.with_suffix(".log")
-        # Make the helper import the same packages as the daemon, even from a source checkout.
-        source_root = str(Path(cluster.__file__).parent.parent)
         self._process.start(
-            command, log=log, environment={**os.environ, "PYTHONPATH": source_root}, pass_fds=listeners
+            command, log=log, environment=build_python_environment(os.environ), pass_fds=listeners
         )
         self._is_starting = True
 

@@ -4,11 +4,10 @@ Once a helper has entered, every path resolves inside the container. Helpers the
 site-packages and must finish all imports first.
 """
 
-import os
 import sys
 
-_PACKAGE_ROOT = os.path.realpath(f"{__file__}/../../..")
-"""Directory that contains Shoal's top-level packages."""
+from cluster.system.python import PACKAGE_ROOT, build_python_command
+
 _BOOTSTRAP_CODE = (
     "import sys; sys.path.insert(0, sys.argv.pop(1)); from {module} import main; main(*sys.argv[1:])"
 )
@@ -16,8 +15,9 @@ _BOOTSTRAP_CODE = (
 
 def build_helper_command(module: str, *args: str) -> tuple[str, ...]:
     """Return the argv that calls `main(*args)` of `module` in an isolated interpreter."""
-    # -I ignores Python's environment variables, and -S skips site-packages.
-    return (sys.executable, "-I", "-S", "-c", _BOOTSTRAP_CODE.format(module=module), _PACKAGE_ROOT, *args)
+    return build_python_command(
+        "-c", _BOOTSTRAP_CODE.format(module=module), PACKAGE_ROOT, *args, isolated=True
+    )
 
 
 def disable_imports() -> None:

@@ -1,1 +1,1 @@
-"""Operating system helpers: SSH, ulimits and durable writes."""
+"""Operating system helpers: SSH, Python subprocesses, ulimits and durable writes."""

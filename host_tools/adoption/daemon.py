@@ -1,7 +1,7 @@
 """The `daemon-start` and `daemon-stop` steps, which control the local shoald through systemd if available."""
 
+import os
 import subprocess
-import sys
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from cluster.api.errors import Unavailable
+from cluster.system.python import build_python_command, build_python_environment
 from host_tools.find_daemon import find_running_daemons
 from host_tools.http_client import REQUEST_ERRORS, call_api
 from node_agent.config import Config
@@ -74,7 +75,8 @@ def _spawn(config: Config) -> subprocess.Popen[bytes]:
     log.parent.mkdir(parents=True, exist_ok=True)
     with log.open("ab") as log_file:
         return subprocess.Popen(
-            (sys.executable, "-m", "node_agent.main", *flags),
+            build_python_command("-m", "node_agent.main", *flags),
+            env=build_python_environment(os.environ),
             stdin=subprocess.DEVNULL,
             stdout=log_file,
             stderr=log_file,

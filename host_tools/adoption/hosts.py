@@ -7,7 +7,6 @@ only the installed package and a root login, not a running daemon or an open por
 import os
 import shlex
 import subprocess
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
@@ -16,6 +15,7 @@ import msgspec
 from msgspec import Struct
 
 from cluster.api.errors import InvalidArgument, ShoalError, Unavailable
+from cluster.system.python import build_python_command, build_python_environment
 
 T = TypeVar("T")
 # BatchMode: a user cannot respond to prompts from 32 concurrent logins.
@@ -64,15 +64,18 @@ class StepRunner:
         self.hosts = tuple(hosts)
         self._remote_shell = _parse_remote_shell(remote_shell)
         flags = ("--config-file", config_file) if config_file else ()
-        self._local_command = (sys.executable, "-m", "node_agent.main", *flags)
+        self._local_command = build_python_command("-m", "node_agent.main", *flags)
 
     def run(self, host: Host, step: str, payload: Mapping[str, Any] | None = None) -> Any:
         """Run a step on a host, and return its decoded result. Raises HostStepError."""
         shoald = self._local_command if host.is_local else (*self._remote_command(host), "shoald")
         command = (*shoald, "adopt", "host", step)
         step_input = msgspec.json.encode(payload or {})
+        environment = build_python_environment(os.environ) if host.is_local else None
         try:
-            process = subprocess.run(command, input=step_input, capture_output=True, check=False)
+            process = subprocess.run(
+                command, input=step_input, env=environment, capture_output=True, check=False
+            )
         except OSError as os_error:
             raise HostStepError(
                 f"cannot connect to {host.name}: {command[0]}: {os_error.strerror}"

@@ -10,6 +10,7 @@ Input: `{"Engine": "unix:///var/run/docker.sock", "Ports": [8080], "Drain": 2, "
 A watchdog process releases the hold after `Seconds`. The port entries also expire in the kernel.
 """
 
+import os
 import subprocess
 import sys
 import time
@@ -23,6 +24,7 @@ import msgspec
 
 from cluster.api.errors import FailedPrecondition, Unavailable
 from cluster.api.values import Value
+from cluster.system.python import build_python_command, build_python_environment
 from data_plane.kernel.connections import TcpSocket, count_inbound_connections, list_tcp_sockets
 from data_plane.kernel.nft import NftError, open_ruleset
 from host_tools.adoption import freezer
@@ -233,9 +235,15 @@ def _start_watchdog(
     )
     write_file(file, msgspec.json.encode(state))
     devnull = subprocess.DEVNULL
-    # -P keeps the working directory off sys.path.
-    command = (sys.executable, "-P", "-m", "host_tools.adoption.traffic_hold", str(file))
-    subprocess.Popen(command, stdin=devnull, stdout=devnull, stderr=devnull, start_new_session=True)
+    command = build_python_command("-m", "host_tools.adoption.traffic_hold", str(file))
+    subprocess.Popen(
+        command,
+        env=build_python_environment(os.environ),
+        stdin=devnull,
+        stdout=devnull,
+        stderr=devnull,
+        start_new_session=True,
+    )
 
 
 def main(file: str) -> None:

@@ -107,6 +107,19 @@ class StorageCorrupted(Internal):
         self.path, self.why = path, detail
 
 
+class StorageUnverified(Internal):
+    """The integrity check could not run, so the state of the on-disk data is unknown."""
+
+    code = "raft_storage_unverified"
+
+    def __init__(self, path: Path | str, detail: str) -> None:
+        super().__init__(
+            f"cannot check the Raft storage in {path}: {detail}. No damage was found, so leave the directory "
+            "in place. Check the host's memory and disk, and the Shoal installation"
+        )
+        self.path, self.why = path, detail
+
+
 class LogLost(FailedPrecondition):
     """The member's log is missing, along with its vote.
 

@@ -2,23 +2,26 @@
 
 Reading a corrupted LMDB file can kill the process, because accessing a page past the end of the file raises
 SIGBUS. A subprocess therefore reads the whole storage first. A crash or a failed check becomes an error with
-recovery instructions.
+recovery instructions. A check that could not run is not evidence of corruption, and has its own error.
 """
 
 import os
 import signal
 import subprocess
-import sys
 from pathlib import Path
 
 import msgspec
 
-from manager.raft.errors import StorageCorrupted, WrongKey
+from cluster.system.python import build_python_command, build_python_environment
+from manager.raft.errors import StorageCorrupted, StorageUnverified, WrongKey
 from manager.raft.storage import DEFAULT_MAP_SIZE, LmdbStorage
 
-_ROOT = Path(__file__).resolve().parents[2]
 WRONG_KEY_STATUS = 3
 CORRUPTED_STATUS = 4
+STARTED_LINE = "reading the storage"
+"""Printed by the verifier once it is loaded. An earlier crash was not caused by the storage."""
+_CRASH_SIGNALS = (signal.SIGBUS, signal.SIGSEGV, signal.SIGABRT, signal.SIGFPE)
+"""Signals that corrupted data can cause. Others come from outside, for example from the OOM killer."""
 
 
 class VerifyRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -42,23 +45,25 @@ class StorageVerifier:
         self._prestarted.append(_spawn_verifier(self._path))
 
     def verify(self, request: VerifyRequest) -> None:
-        """Verify every record. Raises `StorageCorrupted` or `WrongKey`."""
+        """Verify every record. Raises `StorageCorrupted`, `StorageUnverified` or `WrongKey`."""
         path = self._path
-        with self._take_prestarted() or _spawn_verifier(path) as process:
-            output, _ = process.communicate(msgspec.msgpack.encode(request))
+        try:
+            with self._take_prestarted() or _spawn_verifier(path) as process:
+                output, _ = process.communicate(msgspec.msgpack.encode(request))
+        except OSError as error:
+            raise StorageUnverified(path, str(error)) from error
         status, lines = process.returncode, output.decode(errors="replace").strip().splitlines()
         message = lines[-1] if lines else "no output"
         if status == 0:
             return
-        if status == WRONG_KEY_STATUS:
-            raise WrongKey(path)
-        if status == CORRUPTED_STATUS:
-            raise StorageCorrupted(path, message)
         if status < 0:
-            raise StorageCorrupted(
-                path, f"the integrity check was terminated by {signal.Signals(-status).name}"
-            )
-        raise StorageCorrupted(path, f"the integrity check failed: {message}")
+            message = f"the integrity check was terminated by signal {-status} ({signal.strsignal(-status)})"
+        if STARTED_LINE in lines:
+            if status == WRONG_KEY_STATUS:
+                raise WrongKey(path)
+            if status == CORRUPTED_STATUS or -status in _CRASH_SIGNALS:
+                raise StorageCorrupted(path, message)
+        raise StorageUnverified(path, message)
 
     def close(self) -> None:
         """Stop the prestarted process if it was not used."""
@@ -103,9 +108,9 @@ def has_log(path: Path) -> bool:
 
 def _spawn_verifier(path: Path) -> "subprocess.Popen[bytes]":
     return subprocess.Popen(
-        (sys.executable, "-m", "manager.raft.verify", path),
+        build_python_command("-m", "manager.raft.verify", str(path)),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
-        env={"PYTHONPATH": str(_ROOT), "PATH": os.environ.get("PATH", os.defpath), "LC_ALL": "C.UTF-8"},
+        env=build_python_environment({"PATH": os.environ.get("PATH", os.defpath), "LC_ALL": "C.UTF-8"}),
     )

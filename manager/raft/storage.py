@@ -26,7 +26,7 @@ import msgspec
 from cluster.system.fsync import fsync_paths
 from manager.raft.core.entries import Entry, HardState, SnapshotMeta, StoredState
 from manager.raft.encryption import DecryptionError, RecordCipher
-from manager.raft.errors import StorageCorrupted, StorageFailed, StorageFull, WrongKey
+from manager.raft.errors import StorageCorrupted, StorageFailed, StorageFull, StorageUnverified, WrongKey
 from manager.raft.interfaces import SnapshotSink
 from manager.raft.snapshot_files import FileReader, FileSink
 from manager.raft.write_ahead import WriteAheadFile
@@ -140,6 +140,8 @@ class LmdbStorage:
                 max_readers=8,
                 mode=0o600,
             )
+        except (lmdb.MemoryError, lmdb.LockError, lmdb.ReadonlyError, lmdb.DiskError) as error:
+            raise StorageUnverified(path, str(error)) from error
         except lmdb.Error as error:
             raise StorageCorrupted(path, str(error)) from error
         self._wal = WriteAheadFile(path, self._cipher)

@@ -3,14 +3,16 @@
 Runs as a subprocess because reading corrupted storage can crash (see `open_storage`).
 """
 
+import struct
 import sys
 from pathlib import Path
 
+import lmdb
 import msgspec
 
-from manager.raft.errors import StorageCorrupted, WrongKey
+from manager.raft.errors import StorageCorrupted, StorageUnverified, WrongKey
 from manager.raft.lmdb_pages import check_pages
-from manager.raft.open_storage import CORRUPTED_STATUS, WRONG_KEY_STATUS, VerifyRequest
+from manager.raft.open_storage import CORRUPTED_STATUS, STARTED_LINE, WRONG_KEY_STATUS, VerifyRequest
 from manager.raft.storage import LmdbStorage
 
 
@@ -33,12 +35,20 @@ def verify_storage(path: Path, request: VerifyRequest) -> None:
 
 def main() -> int:
     request = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=VerifyRequest)
+    sys.stdout.write(f"{STARTED_LINE}\n")
+    sys.stdout.flush()
     try:
         verify_storage(Path(sys.argv[1]), request)
     except WrongKey:
         return WRONG_KEY_STATUS
     except StorageCorrupted as error:
         sys.stdout.write(f"{error.why}\n")
+        return CORRUPTED_STATUS
+    except StorageUnverified as error:
+        sys.stdout.write(f"{error.why}\n")
+        return 1
+    except (lmdb.CorruptedError, lmdb.PageNotFoundError, struct.error) as error:
+        sys.stdout.write(f"{error}\n")
         return CORRUPTED_STATUS
     return 0
 

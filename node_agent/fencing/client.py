@@ -3,11 +3,11 @@
 import fcntl
 import json
 import logging
-import sys
 from pathlib import Path
 
 from cluster.aio.clock import Clock
 from cluster.aio.detached_process import DetachedProcess
+from cluster.system.python import build_python_command
 from node_agent.fencing import process
 from worker.tasks.fencing import Leases
 
@@ -45,7 +45,8 @@ class WatchdogClient:
             self._is_starting = False
             raise OSError(f"the watchdog process exited during startup. See {log_path}")
         if not self._process.has_child:
-            self._process.start((sys.executable, "-IS", process.__file__, str(self._path)), log=log_path)
+            command = build_python_command(process.__file__, str(self._path), isolated=True)
+            self._process.start(command, log=log_path)
             self._is_starting = True
         return False
 

@@ -5,7 +5,6 @@ See `deploy.git.render` and `deploy.git.prepare`.
 
 import asyncio
 import os
-import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -14,10 +13,10 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-import cluster
 from cluster.aio.clock import Clock
 from cluster.api.errors import Unavailable
 from cluster.api.gitops import Commit, Repository, normalize_path
+from cluster.system.python import build_python_command, build_python_environment
 from cluster.text.escape import escape_control_chars
 from deploy.git.messages import PreparedCommit, PrepareJob, RenderedCommit, RenderJob
 from docker_api.manager_facade import Snapshot
@@ -108,14 +107,12 @@ class DeployPlanner:
         # Don't expose the daemon's environment or root's home directory to the stack file.
         environment = {
             "PATH": os.environ.get("PATH", os.defpath),
-            "PYTHONPATH": str(Path(cluster.__file__).parent.parent),
             "HOME": str(directory),
         }
         process = await asyncio.create_subprocess_exec(
-            # `-P` prevents importing modules from the checkout.
-            *(sys.executable, "-P", "-m", module),
+            *build_python_command("-m", module),
             cwd=directory,
-            env=environment,
+            env=build_python_environment(environment),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,

@@ -9,7 +9,6 @@ import json
 import logging
 import os
 import signal
-import sys
 from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -24,6 +23,7 @@ from cluster.api.assignment import UpgradeOrder
 from cluster.api.errors import ShoalError
 from cluster.api.specs import SECOND
 from cluster.api.upgrades import TRIAL_TIMEOUT, Installation, InstallationState, UpgradeAction
+from cluster.system.python import build_python_command
 from node_agent.state.directory import FORMAT_VERSION
 from node_agent.state.durable import write_file
 from node_agent.upgrade import installer
@@ -134,11 +134,11 @@ class UpgradeHandler:
         self._report(self._installation)
 
     async def _run_installer(self, *arguments: str) -> None:
+        installer = str(self._storage.directory / "installer.py")
+        python, *python_arguments = build_python_command(installer, *arguments, isolated=True)
         process = await asyncio.create_subprocess_exec(
-            os.path.realpath(sys.executable),  # noqa: ASYNC240 - the interpreter that the venv links to
-            "-I",
-            self._storage.directory / "installer.py",
-            *arguments,
+            os.path.realpath(python),  # noqa: ASYNC240 - the interpreter that the venv links to
+            *python_arguments,
             stdin=DEVNULL,
             stdout=DEVNULL,
             stderr=PIPE,

@@ -12,7 +12,6 @@ import os
 import re
 import socket
 import subprocess
-import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -23,6 +22,7 @@ from cluster.aio.supervise import scoped_task
 from cluster.api.errors import Unavailable
 from cluster.api.volume_transfer import SenderGreeting
 from cluster.http.connection import AsyncConnection
+from cluster.system.python import build_python_command
 from worker.interfaces import CopyOptions, DirectoryInfo, EngineError
 from worker.subprocesses import check_installed, run_subprocess, spawn_subprocess
 from worker.volumes.host_paths import find_changed_file, measure_changed_size
@@ -203,11 +203,8 @@ async def _send(
         on_progress(done, sent)
 
     with local_socket, child_socket:
-        remote_shell = (
-            sys.executable,
-            "-IS",
-            str(Path(__file__).with_name("rsync_shell.py")),
-            str(child_socket.fileno()),
+        remote_shell = build_python_command(
+            str(Path(__file__).with_name("rsync_shell.py")), str(child_socket.fileno()), isolated=True
         )
         async with spawn_subprocess(
             (*wrapper, *build_sender_command(directory, remote_shell, options)),

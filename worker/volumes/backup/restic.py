@@ -13,7 +13,6 @@ import errno
 import os
 import re
 import signal
-import sys
 from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -30,6 +29,7 @@ from cluster.aio.supervise import scoped_task, wait_first
 from cluster.api.ids import Id
 from cluster.api.volume_backups import BackupStore, parse_retention
 from cluster.api.volumes import VolumeBackup
+from cluster.system.python import build_python_command
 from cluster.text.escape import escape_control_chars
 from worker.interfaces import EngineError
 from worker.subprocesses import Subprocess, spawn_subprocess
@@ -465,7 +465,7 @@ class Restic:
         niceness = "0" if is_urgent else "10"
         launcher_script = str(Path(__file__).with_name("restic_exec.py"))
         host = f"{self._hostname[:32]}-{self._node_id[:8]}"
-        launcher = (sys.executable, "-IS", launcher_script, str(os.getpid()), host, niceness)
+        launcher = build_python_command(launcher_script, str(os.getpid()), host, niceness, isolated=True)
         with restic_ssh_options(store) as (options, ssh_errors):
             try:
                 async with spawn_subprocess(
