@@ -1,29 +1,231 @@
-"""Waits for a stack's deployment to finish.
+"""Waits for services or for a stack's deployment. Every command that waits for a rollout polls here.
 
-The leader drives the deployment, so waiting is optional. It can start on any machine, be interrupted, and
+The leader drives the rollout, so waiting is optional. It can start on any machine, be interrupted, and
 continue across a leader change or a daemon restart.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
+from typing import TypeVar
 from urllib.parse import quote
 
-from client.connection.client import Json
+from client.connection.client import Json, get_or_none
 from client.context import ClientContext
 from client.errors import ApiError, CliError, ConvergenceError, DaemonUnavailable
+from cluster.api.exit_reasons import WAITING_FOR_SERVICE
+from cluster.api.progress import MAX_SERVICES_PER_REQUEST, ProgressCode, ProgressState
 from cluster.text.escape import escape_control_chars
+from deploy.progress import PROGRESS_DEADLINE_EXCEEDED, Progress, Result, Target, Tracker, WaitOptions, stall
 
-MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.05, 0.5
+MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.05, 0.2
 """Seconds between polls. The interval grows, so that short deployments return promptly."""
+RETRY_INTERVAL = 0.5
 OUTAGE_TIMEOUT = 60.0
 """Seconds to keep retrying while the daemon is unreachable or the cluster has no leader."""
-AWAITING_OUTCOME = "Waiting for the deployment to recover or be rolled back. Ctrl+C only stops waiting."
 _NOT_A_MANAGER = ("not_in_swarm", "not_a_manager")
 _MAX_LISTED_SERVICES = 5
 
 
+_T = TypeVar("_T")
+
+
+class ServicesFailed(ConvergenceError):
+    """Services failed or, with `timed_out`, were still pending at the deadline."""
+
+    def __init__(self, services: Mapping[str, Progress], *, timed_out: bool = False) -> None:
+        super().__init__(
+            "\n".join(escape_control_chars(f"{name}: {row.message}") for name, row in services.items())
+        )
+        self.services, self.timed_out = services, timed_out
+
+
+class _Poller:
+    """Paces polls, and retries them while the daemon restarts or the cluster elects a leader."""
+
+    def __init__(
+        self,
+        context: ClientContext,
+        stack: str,
+        deadline: float | None,
+        clock: Callable[[], float],
+        sleep: Callable[[float], None],
+    ) -> None:
+        self._context, self._stack, self._deadline = context, stack, deadline
+        self._clock, self._sleep = clock, sleep
+        self._interval, self._duration = MIN_POLL_INTERVAL, 0.0
+        self.status_command = f"shoal stack status {stack}"
+        self.has_reached_manager = False
+
+    @property
+    def is_expired(self) -> bool:
+        return self._deadline is not None and self._clock() >= self._deadline
+
+    def poll(self, fetch: Callable[[], _T]) -> _T:
+        unavailable_since = None
+        while True:
+            started_at = self._clock()
+            try:
+                response = fetch()
+            except (DaemonUnavailable, ApiError) as error:
+                _raise_unless_transient(error, self._stack, is_started=self.has_reached_manager)
+                if unavailable_since is None:
+                    unavailable_since = self._clock()
+                    self._context.warn(f"Waiting for the cluster to respond: {error.cause}")
+                if self._clock() - unavailable_since >= OUTAGE_TIMEOUT or self.is_expired:
+                    raise CliError(
+                        f"cannot get the status of the rollout: {error.cause}\nIt continues in the "
+                        f"background. Check it on another manager with `{self.status_command}`"
+                    ) from error
+                self._sleep(RETRY_INTERVAL)
+            else:
+                self.has_reached_manager, self._duration = True, self._clock() - started_at
+                return response
+
+    def pause(self, expected_end: float = 0.0) -> None:
+        """Sleep until the next poll, or until the rollout is expected to end in `expected_end` seconds."""
+        # An expensive poll, as of a large stack, leaves the manager as much time for other work.
+        delay = max(self._interval, min(self._duration, RETRY_INTERVAL))
+        self._interval = min(self._interval * 1.25, MAX_POLL_INTERVAL)
+        if 0 < expected_end <= delay:
+            delay, self._interval = expected_end, MIN_POLL_INTERVAL
+        self._sleep(delay)
+
+
+# -- services ------------------------------------------------------------------------------------------------
+def wait_for_services(
+    context: ClientContext,
+    targets: Mapping[str, Target],
+    options: WaitOptions,
+    show: Callable[[Mapping[str, Result]], None],
+    *,
+    clock: Callable[[], float] = time.monotonic,
+    sleep: Callable[[float], None] = time.sleep,
+) -> None:
+    """Wait until all services are healthy and their deployment has succeeded. `targets` has display names.
+
+    Raises ServicesFailed at the first failure, or ConvergenceError if only the deployment says why it failed.
+    """
+    poller = _Poller(context, options.stack, options.deadline, clock, sleep)
+    poller.has_reached_manager = True
+    if not options.stack:
+        poller.status_command = " ".join(("shoal service ps", *(target.id for target in targets.values())))
+    source, tracker = _ProgressSource(context, targets, options), Tracker(options, clock())
+    while True:
+        status, rows = poller.poll(source.fetch)
+        if status and (status["RolledBackBy"] or status["State"] == "superseded"):
+            # The rows now describe another revision.
+            wait_for_outcome(context, options._replace(revision=status["Revision"]))
+        is_running = bool(status) and status["State"] == "running"
+        results = tracker.observe(rows, clock(), has_leader_deadline=is_running)
+        if status and status["State"] == "failed":
+            results |= _blame(status, results)
+        show(results)
+        if failed := {name: result.progress for name, result in results.items() if result.is_failed}:
+            raise ServicesFailed(failed)
+        if status and not is_running and not any(row.is_rolled_back for row in rows.values()):
+            _check_state(status)
+        pending = {name: result for name, result in results.items() if not result.is_done}
+        if not pending and (not is_running or is_awaiting_promotion(status)):
+            return
+        if poller.is_expired and pending:
+            raise ServicesFailed({name: result.progress for name, result in pending.items()}, timed_out=True)
+        if poller.is_expired:
+            raise _timeout(status)
+        remaining = [result.remaining for result in pending.values()]
+        poller.pause(max(remaining, default=0.0) if all(remaining) else 0.0)
+
+
+class _ProgressSource:
+    """Fetches the services' progress, and the status of the deployment that their outcome depends on."""
+
+    def __init__(self, context: ClientContext, targets: Mapping[str, Target], options: WaitOptions) -> None:
+        self._context, self._targets, self._options = context, targets, options
+        self._revision = options.revision or (None if options.stack else 0)
+        """None until it is known whether an earlier deployment is still running."""
+        self._index = 0
+        self._has_route = True
+
+    def fetch(self) -> tuple[Json, dict[str, Progress]]:
+        status = self._fetch_deployment()
+        targets, rows = [*self._targets.values()], []
+        for start in range(0, len(targets), MAX_SERVICES_PER_REQUEST):
+            rows += self._fetch_rows(targets[start : start + MAX_SERVICES_PER_REQUEST])
+        by_id = {row.id: row for row in rows}
+        restarts = {item["Service"]: item["After"] for item in status["PendingRestarts"]} if status else {}
+        unfinished = {
+            row.name for row in rows if row.state in (ProgressState.PROGRESSING, ProgressState.WAITING)
+        }
+        for row in rows:
+            # The tasks of such a service are about to be replaced, so their state does not matter yet.
+            if blockers := restarts.get(row.name) or unfinished & {row.main_service}:
+                message = f"{WAITING_FOR_SERVICE}{min(blockers)}"
+                by_id[row.id] = row._replace(state=ProgressState.WAITING, code="", message=message)
+        if status and _is_held_up_by_others(status, {row.name for row in rows}):
+            status = None
+        return status, {name: by_id[target.id] for name, target in self._targets.items()}
+
+    def _fetch_deployment(self) -> Json:
+        stack = self._options.stack
+        if self._revision is None:
+            status = get_or_none(self._context.client, f"{stack_path(stack)}/deployments/current")
+            is_running = status and status["State"] == "running" and not status["RollbackCause"]
+            self._revision = status["Revision"] if is_running else 0
+        if not self._revision:
+            return None
+        status = fetch_deployment(self._context, stack, self._revision)
+        self._index = status.get("Index", 0)
+        return status
+
+    def _get_since(self, target: Target) -> int | None:
+        return (self._index or None) if self._revision or target.since is None else target.since
+
+    def _fetch_rows(self, targets: list[Target]) -> list[Progress]:
+        if self._has_route:
+            indexes = {target.id: self._get_since(target) for target in targets}
+            query = {
+                "services": ",".join(
+                    key if since is None else f"{key}:{since}" for key, since in indexes.items()
+                ),
+                "rollback": int(self._options.is_rollback),
+                "run": int(self._options.follow_run),
+            }
+            # An older daemon denies team members the routes that it does not know.
+            if response := get_or_none(
+                self._context.client, "/shoal/progress", query, not_found_statuses=(403, 404)
+            ):
+                self._index = self._index or response["Index"]
+                return [Progress.from_json(row) for row in response["Services"]]
+            self._has_route = False
+        from deploy.docker_progress import fetch_progress  # noqa: PLC0415 - only for other daemons
+
+        return fetch_progress(self._context.client, targets, self._options)
+
+
+def _is_held_up_by_others(status: Json, selected: Collection[str]) -> bool:
+    """Return True if a deployment is held up by services that the command did not select."""
+    return not status["RollbackOnFailure"] and any(
+        row["IsChanged"]
+        and row["State"] != ProgressState.HEALTHY
+        and row["Name"] not in selected
+        and row.get("MainService") not in selected
+        for row in status["Services"]
+    )
+
+
+def _blame(status: Json, results: Mapping[str, Result]) -> dict[str, Result]:
+    """Fail the services that a deployment was still waiting for when it passed its progress deadline."""
+    if status["Code"] != PROGRESS_DEADLINE_EXCEEDED:
+        return {}
+    return {
+        name: stall(result.progress)
+        for name, result in results.items()
+        if result.progress.state == ProgressState.PROGRESSING
+    }
+
+
+# -- deployments ---------------------------------------------------------------------------------------------
 def stack_path(stack: str) -> str:
     return f"/shoal/stacks/{quote(stack, safe='')}"
 
@@ -50,43 +252,48 @@ def wait_for_deployment(
     rollback is awaited before the failure is raised. Without `revision`, follows the current revision.
     With `until_promotion`, also returns once only canaries that await promotion remain.
     """
-    deadline = None if timeout is None else clock() + timeout
-    interval, unavailable_since, is_started = MIN_POLL_INTERVAL, None, False
+    poller = _Poller(context, stack, None if timeout is None else clock() + timeout, clock, sleep)
+
+    def fetch() -> Json:
+        nonlocal revision
+        status = fetch_deployment(context, stack, revision)
+        if revision and status["State"] == "failed" and status["RolledBackBy"]:
+            successor = fetch_deployment(context, stack, status["RolledBackBy"])
+            if successor["RollbackCause"]:
+                revision, status = successor["Revision"], successor
+        return status
+
     while True:
-        try:
-            status = fetch_deployment(context, stack, revision)
-            if revision and status["State"] == "failed" and status["RolledBackBy"]:
-                successor = fetch_deployment(context, stack, status["RolledBackBy"])
-                if successor["RollbackCause"]:
-                    revision, status = successor["Revision"], successor
-        except (DaemonUnavailable, ApiError) as error:
-            _raise_unless_transient(error, stack, is_started=is_started)
-            if unavailable_since is None:
-                unavailable_since = clock()
-                context.warn(f"Waiting for the cluster to respond: {error.cause}")
-            if clock() - unavailable_since >= OUTAGE_TIMEOUT or (
-                deadline is not None and clock() >= deadline
-            ):
-                raise CliError(
-                    f"cannot get the status of stack {stack}: {error.cause}\nAny deployment in progress "
-                    f"continues. Check it on another manager with `shoal stack status {stack}`"
-                ) from error
-        else:
-            unavailable_since, is_started = None, True
-            on_status(status)
-            if status["State"] != "running" or (until_promotion and is_awaiting_promotion(status)):
-                check_outcome(status)
-                return status
-            if deadline is not None and clock() >= deadline:
-                raise _failure(
-                    f"timed out waiting for revision {status['Revision']} of stack {stack}, which continues "
-                    f"in the background: {describe_pending(status)}"
-                )
-        sleep(interval)
-        interval = min(interval * 1.25, MAX_POLL_INTERVAL)
+        status = poller.poll(fetch)
+        on_status(status)
+        if status["State"] != "running" or (until_promotion and is_awaiting_promotion(status)):
+            check_outcome(status)
+            return status
+        if poller.is_expired:
+            raise _timeout(status)
+        poller.pause()
+
+
+def wait_for_outcome(context: ClientContext, options: WaitOptions) -> None:
+    """Wait for the leader to finish or roll back the command's revision."""
+    timeout = None if options.deadline is None else max(0.0, options.deadline - time.monotonic())
+    wait_for_deployment(context, options.stack, options.revision, timeout=timeout, until_promotion=True)
 
 
 def check_outcome(status: Json) -> None:
+    """Raise ConvergenceError if the deployment did not succeed, or a service has failed or is down."""
+    _check_state(status)
+    broken = [
+        f"{row['Name']}: {row['Message']}"
+        for row in status["Services"]
+        if (row["State"] == ProgressState.FAILED and row["Code"] != ProgressCode.SERVICE_REMOVED)
+        or (row.get("IsDown") and status["State"] != "running")
+    ]
+    if broken:
+        raise _failure(f"stack {status['Stack']} is not healthy: {'; '.join(broken[:_MAX_LISTED_SERVICES])}")
+
+
+def _check_state(status: Json) -> None:
     """Raise ConvergenceError if the deployment failed, was superseded, or is the rollback of a failed one."""
     subject = f"revision {status['Revision']} of stack {status['Stack']}"
     if cause := status["RollbackCause"]:
@@ -110,6 +317,13 @@ def is_awaiting_promotion(status: Json) -> bool:
     return "awaiting_promotion" in states and states <= {"awaiting_promotion", "healthy"}
 
 
+def _timeout(status: Json) -> ConvergenceError:
+    return _failure(
+        f"timed out waiting for revision {status['Revision']} of stack {status['Stack']}, which continues in "
+        f"the background: {_describe_pending(status)}"
+    )
+
+
 def _failure(message: str) -> ConvergenceError:
     return ConvergenceError(escape_control_chars(message))  # may quote a task's error
 
@@ -125,7 +339,7 @@ def _raise_unless_transient(error: CliError, stack: str, *, is_started: bool) ->
         raise error
 
 
-def describe_pending(status: Json) -> str:
+def _describe_pending(status: Json) -> str:
     reasons = [
         f"{service['Name']}: {service['Message'] or service['State']}"
         for service in status["Services"]

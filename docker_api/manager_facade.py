@@ -65,7 +65,7 @@ from manager.controlapi.shared_volumes import find_shared_volumes
 from manager.controlapi.stacks import MAX_STACK_FILE_BYTES, get_stack_file_size
 from manager.controlapi.teams import check_user_name
 from manager.deployments.images import list_node_local_images
-from manager.deployments.progress import ProgressState, get_service_progress
+from manager.deployments.progress import ProgressState, ServiceProgress, get_service_progress
 from manager.diagnostics.checks.autoscaling import is_at_max_replicas
 from manager.diagnostics.checks.console import check_invitation_link
 from manager.diagnostics.checks.problem import Problem, Remediation, RemediationAction
@@ -98,11 +98,15 @@ from manager.maintenance.upgrade import find_upgrade_obstacle, is_upgraded, orde
 from manager.orchestrator.budget_waits import find_update_wait
 from manager.orchestrator.canaries import is_canary
 from manager.orchestrator.drift import list_equivalent_versions, make_up_to_date_predicate
+from manager.orchestrator.modes import get_job_size
+from manager.orchestrator.policies import get_monitor_period
 from manager.orchestrator.secret_versions.usage import (
     describe_version_changes,
     get_versions_by_name,
     list_version_usage,
 )
+from manager.orchestrator.update import get_failure_action
+from manager.orchestrator.update_deadline import get_progress_timeout
 from manager.scheduler.explain import NodeRejection
 from manager.scheduler.task_groups import TaskGroup, place_task_groups
 from manager.secrets.secret_consumers import (
@@ -185,6 +189,7 @@ __all__ = [
     "Scope",
     "ScryptCost",
     "ServiceExplanation",
+    "ServiceProgress",
     "ServiceSelector",
     "Snapshot",
     "StackSelector",
@@ -234,12 +239,16 @@ __all__ = [
     "get_address_usage",
     "get_default_limits",
     "get_effective_mode",
+    "get_failure_action",
     "get_file_references",
     "get_issuing_ca",
+    "get_job_size",
+    "get_monitor_period",
     "get_node_name",
     "get_oidc_provider",
     "get_pinned_volumes",
     "get_primary_node_id",
+    "get_progress_timeout",
     "get_role",
     "get_schedule_timezone",
     "get_service_progress",

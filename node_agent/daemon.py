@@ -48,6 +48,7 @@ from docker_api.resources.nodes import NodeHandlers
 from docker_api.resources.passwords import PasswordVerifier
 from docker_api.resources.planner_api import PlannerThreads, ReadOnlyRoutes
 from docker_api.resources.port_forward import PortForwardHandlers
+from docker_api.resources.progress import ProgressHandlers
 from docker_api.resources.reboots import RebootHandlers
 from docker_api.resources.rebuilds import RebuildHandlers
 from docker_api.resources.rollouts import RolloutHandlers
@@ -348,6 +349,7 @@ def _build_api_loops(
         LogHandlers(swarm, clock),
         TaskHandlers(swarm),
         RolloutHandlers(swarm),
+        ProgressHandlers(swarm, clock),
         RebuildHandlers(swarm),
         PortForwardHandlers(swarm),
         ExplanationsResource(swarm, clock),

@@ -6,8 +6,8 @@ A single real manager is the leader. The nodes are simulated and only report tas
         ...         # the API is served on swarm.socket
 
 The image name controls task behavior: tasks of a `broken` image exit with code 1 right after starting,
-tasks of a `oneshot` image complete, and tasks of a `slow` image start slowly. Tasks log the value of their
-SAYS environment variable, or generated lines.
+tasks of a `oneshot` image complete, tasks of a `slow` image start slowly, and those of an `unready` image
+never become ready. Tasks log the value of their SAYS environment variable, or generated lines.
 
     python -m testkit.fake_swarm 7380 m1 w1 w2       serves a fake swarm and its console
 """
@@ -88,6 +88,7 @@ from docker_api.resources.lists import encode_list_response
 from docker_api.resources.live_events import LiveEvents
 from docker_api.resources.nodes import NodeHandlers
 from docker_api.resources.planner_api import PlannerThreads, ReadOnlyRoutes
+from docker_api.resources.progress import ProgressHandlers
 from docker_api.resources.reboots import RebootHandlers
 from docker_api.resources.rebuilds import RebuildHandlers
 from docker_api.resources.requests import convert_json, resolve_object
@@ -152,7 +153,10 @@ class SlowCrew(SimulatedTasks):
         for state in STARTUP_STATES:
             if state is TaskState.STARTING:
                 await self._wait_desired_state(task.id, TaskState.RUNNING)
-            self._report_state(task.id, state, container)
+            is_unready = state is TaskState.RUNNING and "unready" in image
+            self._report_state(
+                task.id, state, container, "readiness: port 80 is closed" if is_unready else ""
+            )
             await clock.sleep(self._pace * (5 if "slow" in image else 1))
         if "broken" in image:
             self._report_state(
@@ -173,7 +177,9 @@ class SlowCrew(SimulatedTasks):
 
     def _report_state(self, task_id: Id, state: TaskState, container: ContainerStatus, err: str = "") -> None:
         now = time.time_ns()
-        status = TaskStatus(state=state, timestamp=now, message=state.api_name, err=err, container=container)
+        status = TaskStatus(
+            state=state, timestamp=now, message=state.api_name, err=err, container=container, ready=not err
+        )
         self._set_status(task_id, status)
 
 
@@ -434,6 +440,7 @@ async def run_fake_swarm(
                 RebootHandlers(api),
                 LogHandlers(api, clock),
                 RolloutHandlers(api),
+                ProgressHandlers(api, clock),
                 RebuildHandlers(api),
                 ExplanationsResource(api, clock),
                 JobRunHandlers(api),

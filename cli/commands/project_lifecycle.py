@@ -19,7 +19,6 @@ from cli.framework.command import ONE_OR_MORE, Command
 from cli.project import identity
 from cli.project.failures import wait_until_running
 from cli.services import shared_volumes
-from cli.services.convergence import get_job_iteration
 from cli.session import Session
 from cli.stack_file_sync import sync_change_to_stack_file
 from client.connection.client import Json
@@ -30,6 +29,7 @@ from cluster.api.images import directory_image_tag
 from compose_specs.project import Project
 from deploy.apply import fetch_last_deploy
 from deploy.planner.exited_services import filter_services_to_restart, has_exited
+from deploy.progress import Target, WaitOptions
 from deploy.project import lifecycle
 from deploy.project.deployed import (
     TERMINAL_STATES,
@@ -220,12 +220,10 @@ def _update_and_wait(
         # `start` skips services that are already running.
         if specs[name] != service["Spec"]:
             lifecycle.update_service_spec(session, service, specs[name])
-    ids = {name: str(service["ID"]) for name, service in services.items()}
-    # Don't wait for job runs that were already active, which could take a day.
-    previous_iterations = {name: get_job_iteration(service) for name, service in services.items()}
+    targets = {name: Target.after(service) for name, service in services.items()}
     timeout = parsed.flags.number("wait-timeout")
     deadline = None if timeout is None else time.monotonic() + timeout
-    return wait_until_running(session, project.name, ids, previous_iterations, deadline=deadline)
+    return wait_until_running(session, project.name, targets, WaitOptions(deadline))
 
 
 def _scale(session: Session, parsed: ParsedArguments) -> None:
@@ -255,8 +253,7 @@ def _scale(session: Session, parsed: ParsedArguments) -> None:
             dependency_specs = _fetch_start_specs(session, project, dependencies)
     session.print_line(f"Scaling {', '.join(summaries)}")
     session.out.flush()
-    ids = {}
-    previous_iterations = {}
+    targets = {}
     for name, spec in (dependency_specs | specs).items():
         service = project.services[name]
         if name in specs:
@@ -266,9 +263,8 @@ def _scale(session: Session, parsed: ParsedArguments) -> None:
             lifecycle.update_service_spec(session, service, spec)
         else:
             continue
-        ids[name] = str(service["ID"])
-        previous_iterations[name] = get_job_iteration(service)
-    wait_until_running(session, project.name, ids, previous_iterations)
+        targets[name] = Target.after(service)
+    wait_until_running(session, project.name, targets, WaitOptions())
 
 
 def parse_scale_argument(argument: str) -> tuple[str, int]:

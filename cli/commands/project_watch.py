@@ -24,7 +24,7 @@ def _watch(session: Session, parsed: ParsedArguments) -> None:
         try:
             up.up.handler(session, ParsedArguments(flags.with_value("detach", True), parsed.args))
         except ServicesNotRunning as error:
-            session.warn(error.reasons)  # the next edit may fix it
+            session.warn(error.cause)  # the next edit may fix it
     try:
         watcher.run(Event())
     except KeyboardInterrupt:

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import base64
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from cli.commands.secrets_configs import read_payload
 from cli.formatting.render import FORMAT, Listing, get_output_format, print_listing
 from cli.framework.command import Command
-from cli.services.progress import BackgroundMonitor, wait_for_convergence
+from cli.services.convergence import wait_for_convergence
 from cli.session import Session
 from client.connection.client import Json
 from client.errors import CliError, ConvergenceError
@@ -23,6 +23,7 @@ from client.flags.parser import SWITCH, TEXT, UINT, Flag, ParsedArguments
 from client.flags.service import DETACH, QUIET_PROGRESS
 from client.services import feature_gate
 from client.util import humanize
+from deploy.progress import Target
 from stack_specs import hot_reload
 
 HEADERS = {
@@ -34,6 +35,8 @@ HEADERS = {
 }
 LISTING = Listing({**HEADERS, "Time": "TIME"}, tuple(HEADERS))
 """`Time` is the exact creation timestamp."""
+PROGRESS_LEVEL = 14
+"""Feature level from which a daemon assesses the progress of services."""
 ROLLOUT_START_TIMEOUT = 10.0
 """Seconds to wait for services to start rolling out new data. If the managers are too busy to meet this, the
 command tracks the services in their current state.
@@ -92,14 +95,17 @@ def _make_update_command(kind: str) -> Command:
         if response := session.client.post(f"/{kind}s/{current['ID']}/update", body, query):
             session.report_warnings(response)
         session.print_line(name)
-        data_version = get_data_version(session.client.get(f"/{kind}s/{current['ID']}"))
+        updated = session.client.get(f"/{kind}s/{current['ID']}")
+        data_version, since = get_data_version(updated), updated["Version"]["Index"]
         if data_version == get_data_version(current):
+            since = None
             session.warn(f"{name} is unchanged: the data matches the current version ({data_version})")
-        elif not flags.is_enabled("detach"):
+        if not flags.is_enabled("detach"):
             _wait_for_services(
                 session,
                 f"/shoal/{kind}s/{current['ID']}/versions",
                 data_version,
+                since,
                 quiet=flags.is_enabled("quiet"),
             )
 
@@ -166,62 +172,37 @@ def build_version_rows(versions: Iterable[Json]) -> list[dict[str, str]]:
 
 # -- rollout progress ----------------------------------------------------------------------------------------
 def _wait_for_services(
-    session: Session,
-    path: str,
-    data_version: int,
-    *,
-    quiet: bool,
-    clock: Callable[[], float] = time.monotonic,
-    sleep: Callable[[float], None] = time.sleep,
+    session: Session, path: str, data_version: int, since: int | None, *, quiet: bool
 ) -> None:
-    """Wait for each service that uses the secret or config to converge. Continues past failures."""
-    errors, ids = [], {}
-    for name in _wait_for_rollout_start(session, path, data_version, clock=clock, sleep=sleep):
+    """Wait for the services that use the secret or config. `since` is the index of its change, if any."""
+
+    def fetch_versions() -> dict[str, int]:
+        return {
+            name: version["Version"] for version in session.client.get(path) for name in version["Services"]
+        }
+
+    if since is not None and feature_gate.fetch_feature_level(session.client) < PROGRESS_LEVEL:
+        # Until they switch to the new version, the services appear converged to the client's own rules.
+        deadline = time.monotonic() + ROLLOUT_START_TIMEOUT
+        while (
+            min(fetch_versions().values(), default=data_version) < data_version
+            and time.monotonic() < deadline
+        ):
+            time.sleep(0.1)
+    targets = {}
+    for name in sorted(fetch_versions()):
         service = session.client.get(f"/services/{name}")
         # Jobs pick up the new data with their next task.
-        is_job = any("Job" in mode for mode in service["Spec"].get("Mode") or {})
-        if not is_job:
-            ids[name] = str(service["ID"])
-    other_services = BackgroundMonitor(session.client, ids)
-    for name, service_id in ids.items():
-        if not quiet:
-            session.print_line(f"service {name}:")
-        try:
-            wait_for_convergence(
-                session,
-                service_id,
-                quiet=quiet,
-                monitor=other_services.pop_monitor(name),
-                sleep=other_services.sleep_and_poll,
-            )
-        except ConvergenceError as error:
-            errors.append(f"{name}: {error.message}")
-    if errors:
-        raise ConvergenceError("\n".join(errors))
-
-
-def _wait_for_rollout_start(
-    session: Session,
-    path: str,
-    data_version: int,
-    *,
-    clock: Callable[[], float],
-    sleep: Callable[[float], None],
-) -> list[str]:
-    """Wait until the services that use the secret or config switch to the new version, and return their
-    names.
-
-    Until then they appear converged, because their tasks are still running with the old data.
-    """
-    deadline = clock() + ROLLOUT_START_TIMEOUT
-    while True:
-        versions = session.client.get(path)
-        is_old_version_in_use = any(
-            version["Services"] and version["Version"] < data_version for version in versions
-        )
-        if clock() >= deadline or not is_old_version_in_use:
-            return sorted(name for version in versions for name in version["Services"])
-        sleep(0.1)
+        if not any("Job" in mode for mode in service["Spec"].get("Mode") or {}):
+            targets[name] = Target(service["ID"], since)
+    if not targets or not wait_for_convergence(session, targets, quiet=quiet, headings=True):
+        return
+    if behind := [
+        f"{name}: still uses version {version}, because it was rolled back from version {data_version}"
+        for name, version in fetch_versions().items()
+        if name in targets and version < data_version
+    ]:
+        raise ConvergenceError("\n".join(behind))
 
 
 update_secret, secret_versions = _make_update_command("secret"), _make_versions_command("secret")

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from cli.framework.command import Command
 from cli.services import shared_volumes
-from cli.services.progress import wait_for_convergence
+from cli.services.convergence import wait_for_convergence
 from cli.session import Session
 from client.flags.parser import ParsedArguments
 from client.flags.service import CREATE
@@ -18,6 +18,7 @@ from client.flags.service_options import RUN_FLAG_HINTS, SHORT_FLAG_HINTS
 from client.images import digests, registry_auth
 from client.services import create_spec, extensions, feature_gate, resolve_names
 from client.util.files import read_file
+from deploy.progress import Target
 
 
 def _create(session: Session, parsed: ParsedArguments) -> None:
@@ -51,7 +52,7 @@ def _create(session: Session, parsed: ParsedArguments) -> None:
         session.warn(warning)
     session.print_line(service["ID"])
     if not flags.is_enabled("detach"):
-        wait_for_convergence(session, service["ID"], quiet=flags.is_enabled("quiet"))
+        wait_for_convergence(session, Target(service["ID"], since=0), quiet=flags.is_enabled("quiet"))
 
 
 create = Command(

@@ -9,13 +9,14 @@ from datetime import datetime
 
 from cli.formatting.render import FORMAT, NO_TRUNC, Listing, get_output_format, print_listing, truncate
 from cli.framework.command import Command
-from cli.services.progress import wait_for_convergence
+from cli.services.convergence import wait_for_convergence
 from cli.session import Session
 from client.connection.client import Json
 from client.flags.parser import ParsedArguments
 from client.flags.service import DETACH, QUIET_PROGRESS
 from client.util import humanize
 from cluster.text.humanize import humanize_duration
+from deploy.progress import Target, WaitOptions
 
 HEADERS = {
     "Run": "RUN",
@@ -42,7 +43,10 @@ def _run(session: Session, parsed: ParsedArguments) -> None:
         return
     session.print_line(f"{name}: run {run_number}")
     if not parsed.flags.is_enabled("detach"):
-        wait_for_convergence(session, name, quiet=parsed.flags.is_enabled("quiet"), follow_run=True)
+        target = Target(session.client.get(f"/services/{name}")["ID"])
+        wait_for_convergence(
+            session, target, WaitOptions(follow_run=True), quiet=parsed.flags.is_enabled("quiet")
+        )
 
 
 def _list_runs(session: Session, parsed: ParsedArguments) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cli.framework.command import Command
 from cli.services import shared_volumes
-from cli.services.progress import BackgroundMonitor, wait_for_convergence
+from cli.services.convergence import wait_for_convergence
 from cli.session import Session
 from cli.stack_file_sync import WRITE_FILE, sync_change_to_stack_file
 from client.connection.client import Json
@@ -12,30 +12,24 @@ from client.errors import CliError, ConvergenceError, UsageError
 from client.flags import values
 from client.flags.parser import Flags, ParsedArguments
 from client.flags.service import DETACH
+from deploy.progress import Target
 
 
 def _scale(session: Session, parsed: ParsedArguments) -> None:
-    """Scale each service, then wait for all of them to converge. Continues past failures.
+    """Scale each service, then wait for all of them to converge. Continues past rejected requests.
 
     For the exit code, a rejected request takes precedence over a failure to converge.
     """
     targets = [_parse_scale_specifier(specifier) for specifier in parsed.args]
-    scaled_ids, request_errors, convergence_errors = [], [], []
+    scaled, request_errors, convergence_errors = {}, [], []
     for name, replicas in targets:
         try:
-            scaled_ids.append(_scale_service(session, name, replicas, parsed.flags))
+            scaled[name] = _scale_service(session, name, replicas, parsed.flags)
         except CliError as request_error:
             request_errors.append(f"{name}: {request_error.message}")
-    # Watch all services concurrently, so that their monitoring periods overlap.
-    other_services = BackgroundMonitor(session.client, {service_id: service_id for service_id in scaled_ids})
-    for service_id in dict.fromkeys(scaled_ids) if not parsed.flags.is_enabled("detach") else ():
+    if scaled and not parsed.flags.is_enabled("detach"):
         try:
-            wait_for_convergence(
-                session,
-                service_id,
-                monitor=other_services.pop_monitor(service_id),
-                sleep=other_services.sleep_and_poll,
-            )
+            wait_for_convergence(session, scaled)
         except ConvergenceError as error:
             convergence_errors.append(error.message)
     if request_errors:
@@ -52,8 +46,8 @@ def _parse_scale_specifier(specifier: str) -> tuple[str, str]:
     return name, replicas
 
 
-def _scale_service(session: Session, name: str, replicas: str, flags: Flags) -> str:
-    """Set a service's replica count and return its ID.
+def _scale_service(session: Session, name: str, replicas: str, flags: Flags) -> Target:
+    """Set a service's replica count.
 
     The API replaces the whole spec, so `registryAuthFrom` is needed to preserve the registry credentials.
     """
@@ -76,7 +70,7 @@ def _scale_service(session: Session, name: str, replicas: str, flags: Flags) -> 
     if not has_warnings or _get_replicas(session.client.get(f"/services/{service['ID']}")) in {None, count}:
         session.print_line(f"{name} scaled to {count}")
     sync_change_to_stack_file(session, service, flags)
-    return str(service["ID"])
+    return Target.after(service)
 
 
 def set_replicas(spec: Json, count: int) -> None:

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 from cli.framework.command import Command
 from cli.services import shared_volumes
-from cli.services.convergence import get_job_iteration
-from cli.services.progress import wait_for_convergence
+from cli.services.convergence import wait_for_convergence
 from cli.session import Session
 from cli.stack_file_sync import WRITE_FILE, sync_change_to_stack_file
 from client.connection.client import Json
@@ -21,6 +20,7 @@ from client.flags.service_options import RUN_FLAG_HINTS
 from client.images import digests, registry_auth
 from client.services import create_spec, extensions, feature_gate, resolve_names, update_spec
 from cluster.text.escape import escape_control_chars
+from deploy.progress import Target, WaitOptions
 
 
 def _update(session: Session, parsed: ParsedArguments) -> None:
@@ -82,25 +82,21 @@ def _update(session: Session, parsed: ParsedArguments) -> None:
     session.print_line(name)
     # Write the file before waiting, because a failed update or Ctrl-C aborts the wait.
     sync_change_to_stack_file(session, service, flags)
-    if not flags.is_enabled("detach"):
-        # Don't wait for a job run that was already active, which could take a day.
-        wait_for_convergence(
-            session,
-            service["ID"],
-            quiet=flags.is_enabled("quiet"),
-            baseline_iteration=get_job_iteration(service),
-        )
+    _wait(session, parsed, service)
+
+
+def _wait(session: Session, parsed: ParsedArguments, before: Json, *, is_rollback: bool = False) -> None:
+    if not parsed.flags.is_enabled("detach"):
+        options = WaitOptions(is_rollback=is_rollback)
+        wait_for_convergence(session, Target.after(before), options, quiet=parsed.flags.is_enabled("quiet"))
 
 
 def _resume_update(session: Session, parsed: ParsedArguments, service: Json) -> None:
     """Resume a paused update or rollback. A resumed rollback that completes counts as success."""
     session.client.post(f"/shoal/services/{service['ID']}/continue")
     session.print_line(parsed.args[0])
-    if not parsed.flags.is_enabled("detach"):
-        is_rollback = str((service.get("UpdateStatus") or {}).get("State")).startswith("rollback")
-        wait_for_convergence(
-            session, service["ID"], quiet=parsed.flags.is_enabled("quiet"), rollback_requested=is_rollback
-        )
+    is_rollback = str((service.get("UpdateStatus") or {}).get("State")).startswith("rollback")
+    _wait(session, parsed, service, is_rollback=is_rollback)
 
 
 def _rollback(session: Session, parsed: ParsedArguments) -> None:
@@ -130,14 +126,7 @@ def _roll_back_service(session: Session, parsed: ParsedArguments, service: Json)
     session.report_warnings(response)
     session.print_line(parsed.args[0])
     sync_change_to_stack_file(session, service, parsed.flags)
-    if not parsed.flags.is_enabled("detach"):
-        wait_for_convergence(
-            session,
-            str(service["ID"]),
-            quiet=parsed.flags.is_enabled("quiet"),
-            rollback_requested=True,
-            baseline_iteration=get_job_iteration(service),
-        )
+    _wait(session, parsed, service, is_rollback=True)
 
 
 def _pause_update(session: Session, parsed: ParsedArguments, service: Json) -> None:
@@ -150,8 +139,7 @@ def _promote(session: Session, parsed: ParsedArguments) -> None:
     service = session.client.get(f"/services/{parsed.args[0]}")
     session.client.post(f"/shoal/services/{service['ID']}/promote")
     session.print_line(parsed.args[0])
-    if not parsed.flags.is_enabled("detach"):
-        wait_for_convergence(session, str(service["ID"]), quiet=parsed.flags.is_enabled("quiet"))
+    _wait(session, parsed, service)
 
 
 _ACTION_FLAGS = {"rollback": _roll_back_service, "pause": _pause_update, "continue": _resume_update}

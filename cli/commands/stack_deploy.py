@@ -10,16 +10,18 @@ from __future__ import annotations
 import os
 import shlex
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import cast
 
 from cli.commands.stack_gitops import GIT, GITOPS_FLAGS, ROLLBACK_FLAG, enable_gitops
 from cli.confirmations import check_plan, confirm_plan
 from cli.framework.command import Command
-from cli.services.progress import BackgroundMonitor, wait_for_convergence
+from cli.services.convergence import wait_for_convergence
+from cli.services.stack_rollout import wait_for_stack
 from cli.session import Session
-from client.errors import CliError, ConvergenceError, SilentExit
+from client.errors import CliError, SilentExit
 from client.flags.parser import COMMA_LIST, POSITIVE_DURATION, SWITCH, TEXT, Flag, Flags, ParsedArguments
 from client.util.cwd import get_working_directory
 from cluster.api.deployments import DeploymentOptions, DeploymentSource
@@ -32,11 +34,10 @@ from deploy.apply import (
     with_registry_auth,
 )
 from deploy.manifest import Policies, ResolveImage
-from deploy.plan import KEEP, REJECTED, REMOVE, SHARED_VOLUME, ApplyResult, Plan
+from deploy.plan import REJECTED, REMOVE, SHARED_VOLUME, Plan
 from deploy.planner.steps import format_plan
 from deploy.render import StackFiles, render_stack
 from deploy.stack_name import validate_stack_name
-from deploy.wait import AWAITING_OUTCOME, wait_for_deployment
 from stack_specs import convert, loader
 from stack_specs.errors import StackError
 from stack_specs.paths import resolve_path
@@ -98,37 +99,15 @@ def _deploy(session: Session, parsed: ParsedArguments) -> None:
     result = apply_deployment(session, pending, confirm_plan(session, plan, (SHARED_VOLUME,)))
     if flags.value("detach", default=True):
         return
+    timeout = flags.value("timeout")
+    deadline = None if timeout is None else time.monotonic() + timeout / 1e9
     try:
-        _wait_for_rollout(session, plan, result, flags)
+        wait = partial(wait_for_convergence, session, quiet=flags.is_enabled("quiet"))
+        wait_for_stack(session, pending, result, deadline, wait)
     except KeyboardInterrupt:
         session.print_line("Operation continuing in background.")
         if result.revision:
             session.print_line(f"Use `shoal stack status {plan.stack}` to check progress.")
-
-
-def _wait_for_rollout(session: Session, plan: Plan, result: ApplyResult, flags: Flags) -> None:
-    """Show Docker's progress for each service, then wait for the leader to record the outcome."""
-    timeout, started_at = flags.value("timeout"), time.monotonic()
-    try:
-        is_complete = _wait_for_convergence(
-            session,
-            {service.name: result.services[service.name] for service in plan.services},
-            previous_iterations={service.name: service.job_iteration for service in plan.services},
-            quiet=flags.is_enabled("quiet"),
-            timeout=timeout,
-            unchanged={step.name for step in plan.steps if step.kind == "service" and step.action == KEEP},
-            status_command=f"shoal stack status {plan.stack}" if result.revision else "",
-        )
-        if not is_complete:
-            return
-    except CliError as error:
-        # A rollback can remove a service that is being watched. The deployment's status has the outcome.
-        if not flags.is_enabled(ROLLBACK_FLAG.name) or not result.changed:
-            raise
-        session.warn(f"{error.message}\n{AWAITING_OUTCOME}")
-    if result.revision and result.changed:
-        remaining = None if timeout is None else max(0.0, timeout / 1e9 - (time.monotonic() - started_at))
-        wait_for_deployment(session, plan.stack, result.revision, timeout=remaining, until_promotion=True)
 
 
 def describe_ignored_flags(flags: Flags) -> str:
@@ -179,66 +158,6 @@ def _diff(session: Session, parsed: ParsedArguments) -> None:
     _show_plan(session, plan)
     if plan.has_changes and parsed.flags.is_enabled("exit-code"):
         raise SilentExit(1)
-
-
-def _wait_for_convergence(
-    session: Session,
-    services: Mapping[str, str],
-    previous_iterations: Mapping[str, int],
-    *,
-    quiet: bool,
-    timeout: int | None,
-    unchanged: Collection[str] = (),
-    status_command: str = "",
-    clock: Callable[[], float] = time.monotonic,
-    sleep: Callable[[float], None] = time.sleep,
-) -> bool:
-    """Wait until all services have converged or one has failed. Return False if interrupted by Ctrl+C.
-
-    Fails fast, because dependents of a failed service would wait forever.
-
-    `services` maps names to IDs. `previous_iterations` holds each job's last run before the deploy. `timeout`
-    is the total for all services, in nanoseconds.
-    """
-    deadline = None if timeout is None else clock() + timeout / 1e9
-    timed_out: list[str] = []
-    other_services = BackgroundMonitor(
-        session.client,
-        services,
-        previous_iterations,
-        fail_fast=True,
-        unchanged=unchanged,
-        clock=clock,
-        sleep=sleep,
-    )
-    for name, service_id in services.items():
-        watch = other_services.pop_monitor(name)
-        try:
-            is_complete = wait_for_convergence(
-                session,
-                service_id,
-                quiet=quiet,
-                baseline_iteration=previous_iterations.get(name, 0),
-                monitor=watch,
-                deadline=deadline,
-                status_command=status_command,
-                clock=clock,
-                sleep=other_services.sleep_and_poll,
-            )
-            if not is_complete:
-                return False
-        except ConvergenceError as error:
-            if deadline is not None and clock() >= deadline:
-                timed_out.append(f"{name}: {error.message}")
-                continue  # let each remaining service report why it has not converged
-            # If another service's failure ended the wait, this one has not failed.
-            errors = [] if other_services.failed else [f"{name}: {error.message}"]
-            # Poll once more, because other services may have failed for the same reason.
-            other_services.poll()
-            raise ConvergenceError("\n".join([*errors, *other_services.failed])) from error
-    if timed_out:
-        raise ConvergenceError("\n".join(timed_out))
-    return True
 
 
 # -- config --------------------------------------------------------------------------------------------------

@@ -5,6 +5,7 @@ They work for any stack that Shoal deployed: from a stack file, a Compose projec
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -13,6 +14,7 @@ from cli.formatting.columns import CellContext, Column, print_objects
 from cli.formatting.json_format import format_compact_json
 from cli.formatting.render import FORMAT, JSON_FORMAT, NO_TRUNC, QUIET, format_table, is_json_format, truncate
 from cli.framework.command import Command
+from cli.services.convergence import wait_for_convergence
 from cli.services.deployment_progress import build_service_table, format_headline, watch_deployment
 from cli.session import Session
 from client.connection.client import Json
@@ -21,6 +23,7 @@ from client.flags.parser import POSITIVE_DURATION, SWITCH, UINT, Flag, Flags, Pa
 from client.services.feature_gate import fetch_feature_level
 from client.util import humanize
 from cluster.text.humanize import format_count
+from deploy.progress import Target, WaitOptions
 from deploy.stack_name import validate_stack_name
 from deploy.wait import check_outcome, fetch_deployment, stack_path, wait_for_deployment
 from stack_specs.difference import FieldChange
@@ -223,6 +226,8 @@ def _rollback(session: Session, parsed: ParsedArguments) -> None:
     target = response["RolledBackTo"]
     if not response["Changed"]:
         session.print_line(f"Stack {stack} already matches revision {target}")
+        if not is_dry_run and not flags.is_enabled("detach"):
+            _wait_for_unchanged(session, stack, _get_timeout(flags))
         return
     if is_dry_run:
         session.print_line(f"A rollback of stack {stack} to revision {target} would make these changes:")
@@ -234,6 +239,13 @@ def _rollback(session: Session, parsed: ParsedArguments) -> None:
         _print_steps(session, response["Steps"])
     if not is_dry_run and not flags.is_enabled("detach"):
         watch_deployment(session, stack, response["Revision"], timeout=_get_timeout(flags), quiet=is_quiet)
+
+
+def _wait_for_unchanged(session: Session, stack: str, timeout: float | None) -> None:
+    rows = fetch_deployment(session, stack)["Services"]
+    targets = {row["Name"]: Target(row["ID"]) for row in rows if row["Code"] != "service_removed"}
+    options = WaitOptions(None if timeout is None else time.monotonic() + timeout, stack=stack)
+    wait_for_convergence(session, targets, options, quiet=True)
 
 
 history = Command(

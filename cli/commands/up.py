@@ -111,7 +111,7 @@ def _deploy(session: Session, parsed: ParsedArguments, observer: UpObserver) -> 
         except failures.ServicesNotRunning as error:
             if not flags.is_enabled("watch"):
                 raise
-            session.warn(error.reasons)  # the next edit may fix it
+            session.warn(error.cause)  # the next edit may fix it
     if is_attached and flags.is_enabled("watch"):
         from cli.project import watch_session  # noqa: PLC0415 - only needed for --watch
 

@@ -14,7 +14,6 @@ from typing import Any
 
 from cli.cmdutil.replica_volumes import with_first_replica_hint
 from cli.framework.command import Arity, Command
-from cli.services.progress import DAEMON_OUTAGE_TIMEOUT
 from cli.session import Session
 from client.connection.client import Query, escape_path_segment
 from client.errors import ApiError, CliError, DaemonUnavailable
@@ -25,6 +24,7 @@ from client.util.redraw import format_redraw
 from cluster.api.sticky_paths import describe_volume
 from cluster.text.escape import escape_control_chars
 from cluster.text.humanize import humanize_duration
+from deploy.wait import OUTAGE_TIMEOUT
 
 POLL_INTERVAL = 0.3
 TASK_START_TIMEOUT = 30.0
@@ -126,7 +126,7 @@ def fetch_with_retry(
     session: Session, path: str, sleep: Callable[[float], None], query: Query | None = None
 ) -> Any:
     """GET `path`, retrying while the daemon is unavailable, for example during a restart."""
-    deadline = time.monotonic() + DAEMON_OUTAGE_TIMEOUT
+    deadline = time.monotonic() + OUTAGE_TIMEOUT
     while True:
         try:
             return session.client.get(path, query)

@@ -6,18 +6,22 @@ because the others usually follow from it.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence, Set
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from cli.project.convergence import ServicesFailed, wait_for_project_services
 from cli.project.logs import print_log_tail
+from cli.project.progress import ProjectProgressDisplay
+from cli.services.convergence import explain_failure
 from cli.session import Session
 from cli.views.explanations import format_node_rejections
 from client.connection.client import Json, get_or_none
-from client.errors import CliError
+from client.errors import CliError, ConvergenceError
 from cluster.api.exit_reasons import IMAGE_COPY_HINT
 from cluster.api.hooks import pre_start_job_name
+from cluster.api.progress import ProgressCode
+from deploy.progress import Progress, Target, WaitOptions
 from deploy.project.deployed import fetch_deployed_project, format_slot
+from deploy.wait import ServicesFailed, stack_path, wait_for_services
 
 _RETRY_HINT = "Fix the problem, then run `shoal up` again"
 _LOG_TAIL_LINES = 10
@@ -26,6 +30,7 @@ _MAX_NODE_REASONS = 3
 """Maximum number of per-node reasons in a message."""
 _RUNTIME_ERROR_PREFIXES = (
     "failed: starting container failed: ",
+    "failed to create task for container: ",
     "failed to create shim task: ",
     "OCI runtime create failed: ",
     "runc create failed: ",
@@ -38,9 +43,9 @@ class ServicesNotRunning(CliError):
     """The project was deployed, but some of its services are not running."""
 
     @property
-    def reasons(self) -> str:
-        """The message without the hint to rerun `up`, which does not apply in watch mode."""
-        return self.message.removesuffix(f"\n{_RETRY_HINT}")
+    def cause(self) -> str:
+        """The message without its hints, which do not apply in watch mode or before an automatic rollback."""
+        return self.message.partition(f"\n{_RETRY_HINT}")[0]
 
 
 class Failure(NamedTuple):
@@ -78,51 +83,41 @@ def _shorten_reason(reason: str) -> str:
     return f"cannot start: {shortened.removesuffix(': unknown')}"
 
 
-def format_service_problems(services: Collection[str], status: Json) -> Iterator[str]:
-    """Yield the problems that affect running services, such as a port that is already in use.
-
-    `services` holds service IDs. `status` is the response behind `shoal status`.
-    """
-    for problem in status.get("Troubles") or ():
-        if problem["Kind"] == "service" and not set(problem["IDs"]).isdisjoint(services):
-            remediation = (problem.get("Cure") or {}).get("Text")
-            yield ". ".join(filter(None, (f"{problem['Title']}: {problem['Reason']}", remediation)))
-
-
 # -- waiting for services ------------------------------------------------------------------------------------
 def wait_until_running(
-    session: Session,
-    project: str,
-    services: Mapping[str, str],
-    baseline_iterations: Mapping[str, int],
-    *,
-    unchanged: Set[str] = frozenset(),
-    deadline: float | None = None,
+    session: Session, project: str, targets: Mapping[str, Target], options: WaitOptions
 ) -> bool:
-    """Wait for the services with `wait_for_project_services`. Return False if interrupted by Ctrl+C.
+    """Show the services' progress until they are healthy. Return False if interrupted by Ctrl+C.
 
-    On failure, prints the last log lines and raises CliError with the reasons and a hint.
+    On failure, prints the last log lines and raises ServicesNotRunning with the reasons and a hint.
     """
+    display = ProjectProgressDisplay(session, project)
     try:
-        wait_for_project_services(
-            session, services, baseline_iterations, unchanged=unchanged, deadline=deadline
-        )
+        wait_for_services(session, targets, options._replace(is_project=True), display.show)
     except KeyboardInterrupt:
         report_detached(session)
         return False
     except ServicesFailed as error:
-        running = fetch_deployed_project(session, project)
-        reasons = {}
-        for name, text in error.reasons.items():
-            # Another client may have removed the service.
-            failure = None
-            if name in running.services:
-                failure = _diagnose_service(session, running.services[name], name)
-            reasons[name] = (failure and failure.reason) or text
-        raise ServicesNotRunning(
-            _format_failures(reasons, timed_out=error.timed_out), code=error.code
-        ) from error
+        services = fetch_deployed_project(session, project).services
+        reasons = {
+            name: _diagnose_service(session, services.get(name), name, row)
+            for name, row in error.services.items()
+        }
+        message = _format_failures(reasons, timed_out=error.timed_out)
+        if options.stack and _can_roll_back(session, project):
+            message += f"\nTo restore the last working version, run `shoal stack rollback {project}`"
+        raise ServicesNotRunning(message, code=error.code) from error
+    except ConvergenceError as error:
+        raise ServicesNotRunning(error.message, code=error.code) from error
     return True
+
+
+def _can_roll_back(session: Session, project: str) -> bool:
+    """Return True if the current revision did not succeed, and an earlier one did."""
+    states = [
+        item["State"] for item in get_or_none(session.client, f"{stack_path(project)}/deployments") or ()
+    ]
+    return "successful" in states and states[0] != "successful"
 
 
 def report_detached(session: Session) -> None:
@@ -142,21 +137,31 @@ def _format_failures(reasons: Mapping[str, str], *, timed_out: bool) -> str:
     return "\n".join([*lines, _RETRY_HINT])
 
 
-def _diagnose_service(session: Session, service: Json, name: str) -> Failure | None:
+def _diagnose_service(session: Session, service: Json, name: str, row: Progress) -> str:
     """Fetch the reason a service is not running, and print the failed task's last log lines."""
+    if service is None or row.code == ProgressCode.SERVICE_REMOVED:
+        return "removed by another client"
     explanation = get_or_none(session.client, f"/shoal/services/{service['ID']}/why")
-    if explanation is None:
-        return None
+    if explanation is None or row.is_rolled_back or row.code == ProgressCode.NO_TASKS:
+        _print_task_log(session, Failure("", row.task_id), name, service)
+        return explain_failure(session.client, row)
     hook_job = pre_start_job_name(explanation["Name"])
     # If the pre-start hook failed, the service is merely pending, so report the hook's failure.
     if _has_pre_start_failed(explanation, hook_job):
         hook_explanation = get_or_none(session.client, f"/shoal/services/{hook_job}/why")
         failure = extract_failure(hook_explanation or explanation)
         _print_task_log(session, failure, f"{name}-pre_start")
-        return failure._replace(reason=f"`pre_start` hook: {failure.reason}")
+        return f"`pre_start` hook: {failure.reason}"
+    # The explanation also lists the tasks of earlier releases, which failed for reasons of their own.
+    if (
+        row.task_id
+        and (task := get_or_none(session.client, f"/shoal/tasks/{row.task_id}/why"))
+        and task["Reasons"]
+    ):
+        explanation = {**explanation, "Tasks": [task]}
     failure = extract_failure(explanation)
     _print_task_log(session, failure, name, service)
-    return failure
+    return failure.reason or row.message
 
 
 def _has_pre_start_failed(explanation: Json, job: str) -> bool:

@@ -53,7 +53,7 @@ def create_project_watcher(session: Session, project: Project) -> ProjectWatcher
         try:
             deploy_and_wait(session, updated_project, {name: image}, options)
         except ServicesNotRunning as error:
-            session.warn(error.reasons)
+            session.warn(error.cause)
 
     return ProjectWatcher(session, project.model.name, rules, redeploy)
 

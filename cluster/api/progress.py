@@ -6,6 +6,7 @@ STABILITY_PERIOD = 0.5
 """Seconds that a project's service must stay healthy. This catches a bad command or a missing variable."""
 STABILITY_PERIOD_AFTER_FAILURE = 5.0
 """Minimum period once a service has stopped being healthy, to detect crash loops."""
+MAX_SERVICES_PER_REQUEST = 100
 MAX_LISTED_REPLICAS = 20
 """A larger service lists only the replicas that have an error."""
 

@@ -34,6 +34,7 @@ from docker_api.manager_facade import (
     unpack_content,
 )
 from docker_api.resources.interfaces import Swarm
+from docker_api.resources.progress import Redact, progress_to_json, redact_rows
 from docker_api.resources.requests import convert_json
 from docker_api.resources.stacks import normalize_for_diff
 from stack_specs.difference import FieldChange, diff_specs, should_restart_tasks
@@ -51,9 +52,12 @@ class RollbackBody(Value, frozen=True, kw_only=True):
 
 
 class StackRevisionHandlers:
-    def __init__(self, swarm: Swarm, *, unfiltered: Swarm | None = None, user: str = "") -> None:
+    def __init__(
+        self, swarm: Swarm, *, unfiltered: Swarm | None = None, user: str = "", redact: Redact | None = None
+    ) -> None:
         """For a team member, `user` is the name and `unfiltered` the whole cluster, which a dry run needs."""
         self._swarm, self._unfiltered, self._user = swarm, unfiltered or swarm, user
+        self._redact = redact
 
     def routes(self) -> Sequence[Route]:
         path = "/shoal/stacks/{name}"
@@ -76,7 +80,11 @@ class StackRevisionHandlers:
         """Return a deployment and, if it is the current one, the progress of the stack's services."""
         snapshot = await self._read()
         revision = _get_revision(snapshot, request)
-        return json_response(await asyncio.to_thread(deployment_to_json, snapshot, revision))
+        # A team member's view lacks the node labels that decide where tasks belong.
+        full = snapshot if self._redact is None else await self._unfiltered.read()
+        status = await asyncio.to_thread(deployment_to_json, snapshot, revision, full)
+        redact_rows(full, status["Services"], self._redact)
+        return json_response(status)
 
     async def diff(self, request: ApiRequest) -> ApiResponse:
         """Compare a revision with the one in `from`, by default its predecessor."""
@@ -205,31 +213,24 @@ def _describe_rollback_cause(snapshot: Snapshot, revision: Revision) -> Json | N
     return {"Revision": failed.number, "Code": failed.code, "Message": failed.message}
 
 
-def deployment_to_json(snapshot: Snapshot, revision: Revision) -> Json:
+def deployment_to_json(snapshot: Snapshot, revision: Revision, unfiltered: Snapshot | None = None) -> Json:
+    unfiltered = unfiltered or snapshot
     deployment, response = snapshot.deployments[revision.id], revision_to_json(snapshot, revision)
     services = {}
     if response["IsCurrent"]:
         live = list_stack_services(snapshot, revision.stack)
         services = {**deployment.services, **{service.spec.name: service.id for service in live}}
+    # After a success, a service's own rollback belongs to a later update.
+    since = unfiltered.version if deployment.state is DeploymentState.SUCCESSFUL else revision.version
     rows = []
     for name, service_id in sorted(services.items()):
-        progress = get_service_progress(snapshot, name, service_id, since=revision.version)
-        rows.append(
-            {
-                "Name": name,
-                "ID": service_id,
-                "State": progress.state,
-                "Desired": progress.desired,
-                "Updated": progress.updated,
-                "Healthy": progress.healthy,
-                "Code": progress.code,
-                "Message": progress.message,
-                "IsChanged": name in deployment.services,
-            }
-        )
+        source = unfiltered if service_id in snapshot.services else snapshot
+        progress = get_service_progress(source, name, service_id, since=since)
+        rows.append({**progress_to_json(progress), "IsChanged": name in deployment.services})
     has_deadline = deployment.deadline and deployment.state is DeploymentState.RUNNING
     return {
         **response,
+        "Index": revision.version,
         "Deadline": format_rfc3339(deployment.deadline) if has_deadline else None,
         "RollbackOnFailure": revision.options.rollback_on_failure,
         "PendingRestarts": [

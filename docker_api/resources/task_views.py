@@ -112,7 +112,7 @@ def _slot(task: Task, service: Service | None) -> int:
 def task_to_brief_json(task: Task, snapshot: Snapshot) -> Json:
     """Return a task's placement and state, without service or container details."""
     status: Json = {"Timestamp": format_rfc3339(task.status.timestamp), "State": task.status.state.api_name}
-    if err := _task_error(task, snapshot):
+    if err := get_task_error(task, snapshot):
         status["Err"] = err
     if task.status.container is not None and task.status.container.exit_code:
         status["ContainerStatus"] = {"ExitCode": task.status.container.exit_code}
@@ -148,7 +148,7 @@ def _never_ran_field(task: Task) -> Json:
     return {}
 
 
-def _task_error(task: Task, snapshot: Snapshot) -> str:
+def get_task_error(task: Task, snapshot: Snapshot) -> str:
     """Return the error that the node reported, or the reason why the task is held in READY."""
     status = task.status
     if error := status.err or status.files_error or explain_blocked_start(snapshot, task):
@@ -167,7 +167,7 @@ def _task_status(task: Task, snapshot: Snapshot) -> Json:
         "State": status.state.api_name,
         "Message": status.message,
     }
-    if err := _task_error(task, snapshot):
+    if err := get_task_error(task, snapshot):
         view["Err"] = err
     # `ContainerStatus` is present as soon as a node starts preparing the task.
     if status.container is not None or status.state >= TaskState.PREPARING:

@@ -15,6 +15,7 @@ from docker_api.resources.node_resources import NodeResourceHandlers
 from docker_api.resources.nodes import NodeHandlers
 from docker_api.resources.planner_api import PlannerThreads, ReadOnlyRoutes
 from docker_api.resources.port_forward import PortForwardHandlers
+from docker_api.resources.progress import ProgressHandlers
 from docker_api.resources.rebuilds import RebuildHandlers
 from docker_api.resources.rollouts import RolloutHandlers
 from docker_api.resources.runs import JobRunHandlers
@@ -76,6 +77,7 @@ def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Seq
         TaskHandlers(swarm),
         TeamExplainHandlers(swarm, clock),
         RolloutHandlers(swarm),
+        ProgressHandlers(swarm, clock, unfiltered=swarm.unfiltered, redact=swarm.redact_messages),
         RebuildHandlers(swarm, swarm.unfiltered, swarm.user),
         PortForwardHandlers(swarm, swarm.authorize_container_access),
         JobRunHandlers(swarm),
@@ -89,7 +91,9 @@ def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Seq
         TeamVolumeHandlers(swarm, node_resources),
         VolumeBackupHandlers(swarm, swarm.backups),
         StackFileHandlers(swarm),
-        StackRevisionHandlers(swarm, unfiltered=swarm.unfiltered, user=swarm.user),
+        StackRevisionHandlers(
+            swarm, unfiltered=swarm.unfiltered, user=swarm.user, redact=swarm.redact_messages
+        ),
         StackDeployHandlers(swarm),
         GitOpsResource(swarm),
         StackCheckHandlers(swarm.unfiltered, _skip_network_check, user=swarm.user),

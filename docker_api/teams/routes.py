@@ -19,7 +19,7 @@ _VIEW_ROUTES = """
     GET /shoal/audit /shoal/status /shoal/whoami /shoal/teams /shoal/teams/{name}
     GET /services /services/{id} /services/{id}/logs
     GET /shoal/services/{id}/history /shoal/services/{id}/runs
-    GET /shoal/services/{id}/why /shoal/services/{id}/load
+    GET /shoal/services/{id}/why /shoal/services/{id}/load /shoal/progress
     GET /tasks /tasks/{id} /tasks/{id}/logs /shoal/tasks/{id}/why
     GET /secrets /secrets/{id} /shoal/secrets/{id}/versions
     GET /configs /configs/{id} /shoal/configs/{id}/versions

@@ -102,6 +102,33 @@ paths:
           description: The archive that `shoal cluster snapshot save` writes.
           content: {application/vnd.shoal.snapshot: {}}
         default: {$ref: '#/components/responses/Error'}
+  /shoal/progress:
+    get:
+      operationId: getProgress
+      summary: Assess the progress of services
+      tags: [services]
+      x-role: view
+      parameters:
+        - name: services
+          in: query
+          required: true
+          description: >-
+            Up to 100 comma-separated items of the form ID or ID:INDEX. Rollbacks and job runs count from that
+            Raft index, by default the current one. An unknown ID has the code `service_removed`.
+          schema: {type: string}
+        - {name: rollback, in: query, schema: {type: boolean}, description: A rollback is not a failure.}
+        - {name: run, in: query, schema: {type: boolean}, description: Assess a scheduled job by its latest run.}
+      responses:
+        '200':
+          description: Success.
+          content:
+            application/json:
+              schema:
+                type: object
+                properties:
+                  Index: {type: integer, description: The current Raft index.}
+                  Services: {type: array, items: {$ref: '#/components/schemas/RolloutProgress'}}
+        default: {$ref: '#/components/responses/Error'}
   /shoal/services/{id}/why:
     parameters: [{$ref: '#/components/parameters/id'}]
     get:
@@ -2547,6 +2574,7 @@ components:
           type: [string, 'null']
           format: date-time
           description: When the deployment fails unless it makes progress.
+        Index: {type: integer, description: The Raft index of the revision.}
         RollbackOnFailure: {type: boolean}
         PendingRestarts:
           type: array
@@ -2557,17 +2585,46 @@ components:
           type: array
           description: Live progress. Empty unless the revision is current.
           items:
-            type: object
+            allOf: [{$ref: '#/components/schemas/ServiceProgress'}]
             properties:
-              Name: {type: string}
-              ID: {type: string}
-              State: {enum: [progressing, waiting, paused, awaiting_promotion, healthy, failed]}
-              Desired: {type: integer}
-              Updated: {type: integer}
-              Healthy: {type: integer}
-              Code: {type: string}
-              Message: {type: string}
               IsChanged: {type: boolean, description: Only changed services decide the outcome.}
+    ServiceProgress:
+      type: object
+      properties:
+        Name: {type: string}
+        ID: {type: string}
+        State: {enum: [progressing, waiting, paused, awaiting_promotion, healthy, failed]}
+        Desired: {type: integer}
+        Updated: {type: integer}
+        Healthy: {type: integer}
+        Code: {type: string}
+        Message: {type: string}
+        IsDown: {type: boolean, description: 'The service should be serving, but no task of any version is ready.'}
+        MainService: {type: string, description: The main service of a sidecar.}
+    RolloutProgress:
+      allOf: [{$ref: '#/components/schemas/ServiceProgress'}]
+      properties:
+        Mode: {enum: [replicated, global, replicated job, global job]}
+        TaskID: {type: string, description: The task that causes the failure or the delay.}
+        Replicas:
+          type: array
+          description: Each replica's latest task with the current spec. Above 20 replicas, only those with an error.
+          items:
+            type: object
+            properties: {Slot: {type: integer}, NodeID: {type: string}, State: {type: string}, Error: {type: string}}
+        Skipped: {type: integer, description: Nodes that a global service doesn't fit.}
+        Active: {type: integer, description: Tasks that are starting or running.}
+        MaxConcurrent: {type: integer, description: The limit of a replicated job.}
+        Runs: {type: [object, 'null'], additionalProperties: true, description: '`Shoal.Runs` of a job between runs.'}
+        UpdateState: {type: string}
+        UpdateMessage: {type: string}
+        IsRolledBack: {type: boolean, description: The update was rolled back. The counts describe the rollback.}
+        HasCanaries: {type: boolean}
+        Steps: {type: integer, description: Reaches a new maximum whenever the rollout makes progress.}
+        Uptime: {type: number, description: Seconds since one of the tasks last changed.}
+        MinUptime: {type: number, description: Seconds that the tasks must stay healthy after crashes.}
+        MonitorPeriod: {type: number, description: The update's monitor period in seconds.}
+        ProgressTimeout: {type: number, description: 'Seconds to wait for the next step, or 0 for no limit.'}
     RevisionStep:
       type: object
       properties:

@@ -73,15 +73,19 @@ class ServiceProgress(Struct, frozen=True, kw_only=True, gc=False):
     code: str = ""
     message: str = ""
     task_id: Id = ""
-    """The task that caused the failure, if known."""
+    """The task that caused the failure or the delay, if known."""
     steps: int = 0
     """Grows when a replica is updated or becomes healthy, and when a pre-start hook starts or completes."""
     min_uptime: float = 0.0
     """Seconds that the tasks must stay healthy to show that they have recovered from crashes."""
     is_down: bool = False
     """True if the service should be serving, but no task of any version is ready."""
+    is_rolled_back: bool = False
+    """True if the service failed by being rolled back. The counts then describe the rollback."""
     is_idle: bool = False
     """True for a job between runs."""
+    main_service: str = ""
+    """For a sidecar, the name of its main service."""
     skipped: int = 0
     """Number of nodes that a global service does not fit."""
     tasks: tuple[Task, ...] = ()
@@ -113,7 +117,8 @@ def get_service_progress(
     service = snapshot.services.get(service_id)
     if service is None:
         return _fail(ServiceProgress(name=name, id=service_id), ProgressCode.SERVICE_REMOVED, "removed")
-    progress = ServiceProgress(name=name, id=service_id)
+    main_service = service.extensions.companion_of.partition(":")[0]
+    progress = ServiceProgress(name=name, id=service_id, main_service=main_service)
     if not follow_run and _is_idle_job(snapshot, service, since):
         message = "runs on demand" if service.runs is None or service.runs.schedule is None else "scheduled"
         return replace(progress, state=ProgressState.HEALTHY, message=message, is_idle=True)
@@ -317,6 +322,7 @@ def _check_update_status(
     is_rolled_back = is_rolling_back(service) or status.state is UpdateState.ROLLBACK_COMPLETED
     began_with_last_change = bool(service.history) and service.history[0].at == status.started_at
     if is_rolled_back and began_with_last_change and service.state_version > since:
+        progress = replace(progress, is_rolled_back=True)
         # The status of a completed rollback no longer names the cause.
         if not failure.code and (cause := _find_last_failure(snapshot, service, since)):
             return _fail(progress, ProgressCode.ROLLED_BACK, cause.status.err, cause.id)
@@ -411,7 +417,7 @@ def _describe_pending(
     for task in pending:
         if task.status.err:
             code = ProgressCode.NO_ELIGIBLE_NODE if is_task_unschedulable(task) else ""
-            return replace(progress, code=str(code), message=task.status.err)
+            return replace(progress, code=str(code), message=task.status.err, task_id=task.id)
     message = pending[0].state.api_name if pending else f"{progress.healthy} out of {progress.desired} tasks"
     if service.canaries is not None and service.update_status is not None:
         message = service.update_status.message

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from cli import main
-from cli.services import progress
+from cli.services import convergence
 from testkit.assertions import mentions
 from tests.unit.cli import test_up_cache
 
@@ -82,10 +82,10 @@ def test_unchanged_deploy_succeeds_after_a_manual_rollback(shoal, monkeypatch):
         shoal(f"{STACK_DEPLOY} manual")
     shoal("stack rollback manual")
     write_file("web:1")
-    shoal(f"{STACK_DEPLOY} manual")
+    assert "rolling back" not in shoal(f"{STACK_DEPLOY} manual")
 
     def interrupt(*_, **__):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(progress, "poll_convergence", interrupt)
+    monkeypatch.setattr(convergence, "wait_for_services", interrupt)
     assert "`shoal stack status manual`" in shoal(f"{STACK_DEPLOY} manual")

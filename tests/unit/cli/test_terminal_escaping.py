@@ -17,8 +17,7 @@ import pytest
 
 from cli import main
 from cli.framework.command import CommandGroup
-from cli.services.convergence import ProgressBar, ProgressView, Verdict
-from cli.services.progress import LineDisplay, TerminalDisplay
+from cli.services.progress import LineDisplay, ProgressBar, ProgressView, TerminalDisplay
 from tests.unit.cli.hostile_daemon import EVIL, HostileDaemon, Listening
 
 OBEYED = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]|^FORGED", re.MULTILINE)
@@ -380,9 +379,5 @@ def test_progress_shows_a_tasks_error_and_does_not_obey_it(
 ) -> None:
     out = io.StringIO()
     bars = (ProgressBar("1/2", EVIL), ProgressBar("2/2", EVIL, 1, 2))
-    display(out).show(
-        Verdict(
-            ProgressView((ProgressBar("overall", EVIL),), bars, converged=False), ProgressBar("verify", EVIL)
-        )
-    )
+    display(out).show(ProgressView((ProgressBar("overall", EVIL),), bars, ProgressBar("verify", EVIL)))
     assert OBEYED.search(out.getvalue().replace("\x1b[2K\r", "")) is None

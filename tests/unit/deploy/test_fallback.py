@@ -9,7 +9,6 @@ from typing import Any, cast
 import pytest
 
 from cli.commands.stack import wait_for_stack_removal
-from cli.commands.stack_deploy import _wait_for_convergence as wait_for_all
 from cli.commands.stack_deploy import deploy as deploy_command
 from cli.commands.stack_deploy import describe_ignored_flags
 from cli.session import Session
@@ -168,49 +167,3 @@ def test_the_end_of_a_stack_is_not_waited_for_on_nodes_that_are_down() -> None:
     for nodes, left in ((("one", "one"), 0), (("one", "dead", "one"), 1), ((), 0)):
         swarm = Removing(*nodes)
         assert wait_for_stack_removal(cast("Client", swarm), "shop", sleep=swarm.pause) == left
-
-
-class Running:
-    """A daemon whose services have all that they ask for. Time passes in the pauses alone."""
-
-    client = property(lambda self: self)
-    now = 0.0
-
-    def get(self, path: str) -> Any:
-        return {
-            "ID": path,
-            "Spec": {"Mode": {"Replicated": {"Replicas": 0}}, "UpdateConfig": {"Monitor": 5 * 10**9}},
-        }
-
-    def list(self, *_: object, **__: object) -> list[Any]:
-        return []
-
-    def pause(self, seconds: float) -> None:
-        self.now += seconds
-
-
-def test_all_services_of_a_deploy_are_watched_at_once() -> None:
-    daemon = Running()
-    services = {f"web{number}": f"s{number}" for number in range(10)}
-    wait_for_all(
-        cast("Session", daemon),
-        services,
-        {},
-        quiet=True,
-        timeout=None,
-        clock=lambda: daemon.now,
-        sleep=daemon.pause,
-    )
-    assert 5 <= daemon.now < 7
-
-
-def test_interrupt_stops_watching_all_services() -> None:
-    daemon, lines = Running(), []
-    daemon.print_line = lines.append
-
-    def interrupt(_: float) -> None:
-        raise KeyboardInterrupt
-
-    services = {"web": "s1", "db": "s2"}
-    assert not wait_for_all(daemon, services, {}, quiet=True, timeout=None, clock=lambda: 0, sleep=interrupt)
-    assert lines.count("Operation continuing in background.") == 1

@@ -5,9 +5,11 @@ import io
 import pytest
 
 from cli.services import deployment_progress
+from cli.services.convergence import wait_for_convergence
 from cli.session import Session
 from client.errors import ApiError, CliError, ConvergenceError, DaemonUnavailable, SilentExit
-from deploy.wait import OUTAGE_TIMEOUT, wait_for_deployment
+from deploy.progress import Target, WaitOptions
+from deploy.wait import OUTAGE_TIMEOUT, ServicesFailed, wait_for_deployment, wait_for_services
 from testkit.assertions import mentions
 
 
@@ -34,7 +36,7 @@ class Script:
         )
         self.session._client = self
 
-    def get(self, path):
+    def get(self, path, query=None):
         self.paths.append(path.rpartition("/")[2])
         response = self._responses.pop(0) if len(self._responses) > 1 else self._responses[0]
         if isinstance(response, BaseException):
@@ -110,3 +112,97 @@ def test_interrupt_only_stops_watching():
         deployment_progress.watch_deployment(script.session, "shop")
     assert caught.value.code == 130
     assert mentions(script.session.err.getvalue(), "shoal stack status shop")
+
+
+# -- services ------------------------------------------------------------------------------------------------
+def rows(*states, **fields):
+    row = {"Desired": 1, "MonitorPeriod": 5, "ProgressTimeout": 600, **fields}
+    return {
+        "Index": 7,
+        "Services": [
+            {"ID": f"s{n}", "Name": f"s{n}", "State": state, **row} for n, state in enumerate(states)
+        ],
+    }
+
+
+def wait_for(script, count=1, **options):
+    targets = {f"s{n}": Target(f"s{n}") for n in range(count)}
+    wait_for_services(
+        script.session,
+        targets,
+        WaitOptions(**options),
+        lambda _: None,
+        clock=lambda: script.now,
+        sleep=script.sleep,
+    )
+    return script.now
+
+
+def test_monitor_periods_of_services_overlap():
+    assert wait_for(Script(rows(*["healthy"] * 10)), 10) == pytest.approx(5)
+
+
+@pytest.mark.parametrize(
+    ("responses", "seconds"),
+    [
+        ([rows("healthy", Uptime=60)], 0),
+        ([rows("healthy", Uptime=0.2)], 0.3),
+        ([rows("healthy", Uptime=2, MinUptime=10)], 8),
+        ([rows("progressing"), rows("healthy", Uptime=60)], 0.5),  # a skewed clock
+    ],
+)
+def test_project_waits_for_the_rest_of_the_stability_period(responses, seconds):
+    assert wait_for(Script(*responses), is_project=True) == pytest.approx(seconds)
+
+
+def test_service_that_was_done_can_fail_while_another_starts():
+    script = Script(rows("healthy", "progressing", Uptime=60), rows("failed", "progressing"))
+    with pytest.raises(ServicesFailed) as caught:
+        wait_for(script, 2)
+    assert ([*caught.value.services], len(script.paths)) == (["s0"], 2)
+
+
+@pytest.mark.parametrize(("is_project", "seconds"), [(True, 15), (False, 600)])
+def test_wait_for_an_unschedulable_service_ends(is_project, seconds):
+    script = Script(rows("progressing", Code="no_eligible_node"))
+    with pytest.raises(ServicesFailed):
+        wait_for(script, is_project=is_project)
+    assert script.now == pytest.approx(seconds, abs=1)
+
+
+def test_progress_and_suspension_extend_the_wait():
+    steps = [rows("progressing", Steps=n // 10, ProgressTimeout=3) for n in range(100)]
+    suspended = [rows("waiting", ProgressTimeout=0)] * 100
+    assert wait_for(Script(*steps, *suspended, steps[-1], rows("healthy"))) > 40
+
+
+def test_sidecar_is_not_judged_before_its_main_service():
+    replacing = rows("progressing", "failed")
+    replacing["Services"][1]["MainService"] = "s0"
+    assert wait_for(Script(replacing, rows("healthy", "healthy")), 2) > 5
+
+
+def test_wait_for_services_survives_only_a_brief_outage():
+    outage = DaemonUnavailable("unix:///none")
+    assert wait_for(Script(outage, ApiError(503, "no leader"), rows("healthy"))) > 5
+    with pytest.raises(CliError, match="shoal service ps s0"):
+        wait_for(Script(outage))
+
+
+def test_removed_service_fails_the_command():
+    with pytest.raises(CliError, match="removed") as caught:
+        wait_for_convergence(Script(rows("failed", Code="service_removed")).session, Target("s0"))
+    assert caught.value.code == 1
+
+
+def test_timeout_names_what_is_missing():
+    tasks = [{"Name": "web.1", "Reasons": ["no suitable node"]}]
+    explanation = {"RunningTasks": 0, "DesiredTasks": 1, "Reasons": [], "Tasks": tasks}
+    for response, text in (
+        (explanation, "web.1: no suitable"),
+        (ApiError(404, "page not found"), "0 out of 1"),
+    ):
+        with pytest.raises(ConvergenceError, match=text):
+            wait_for_convergence(
+                Script(rows("progressing"), response).session, Target("s0"), WaitOptions(deadline=0)
+            )

@@ -5,6 +5,7 @@ import io
 import json
 from contextlib import redirect_stderr, redirect_stdout
 from functools import partial
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import pytest
@@ -18,13 +19,17 @@ from cluster.api.deployments import DeploymentState
 from cluster.api.extensions import Extensions
 from cluster.api.features import FEATURE_LEVEL
 from cluster.api.hooks import Hook
-from cluster.api.specs import NetworkSpec, SecretSpec
+from cluster.api.objects import Node, NodeStatus, Task
+from cluster.api.reports import TaskStatus
+from cluster.api.specs import NetworkSpec, NodeSpec, Placement, SecretSpec
+from cluster.api.states import NodeState, TaskState
 from cluster.api.teams import Team, TeamRole, Teams
 from docker_api.http.listeners import bind_unix
 from docker_api.http.messages import ApiResponse
 from docker_api.http.routing import Route
 from docker_api.http.server import ApiServer
 from docker_api.manager_facade import get_user_scope
+from docker_api.resources.progress import ProgressHandlers
 from docker_api.resources.stack_revisions import StackRevisionHandlers
 from docker_api.teams.swarm import TeamSwarm
 from manager.controlapi.control import admit
@@ -66,15 +71,33 @@ class Api(StackRig):
         admission = self.run(command, user=user)
         return Outcome(id=admission.id, version=self.now.version, warnings=admission.warnings)
 
+    def start_tasks(self):
+        """Give each service a ready task with its current spec, on a node in zone a."""
+        node = Node(id="n1", spec=NodeSpec(labels={"zone": "a"}), status=NodeStatus(state=NodeState.READY))
+        fields = {"slot": 1, "node_id": node.id, "status": TaskStatus(state=TaskState.RUNNING)}
+        tasks = [
+            Task(
+                id=self.generate_id(),
+                service_id=service.id,
+                template_version=service.template_version,
+                **fields,
+            )
+            for service in self.now.services.values()
+        ]
+        self.apply(*(Put(object=item) for item in (node, *tasks)))
+
     def _serve(self, client, user):
         async def ping(_):
             return ApiResponse(headers={"Shoal-Feature-Level": "12"})
 
         async def serve():
             swarm = TeamSwarm(self, get_user_scope(self.now.cluster, user)) if user else self
-            routes = (
-                StackRevisionHandlers(swarm, unfiltered=self, user=user).routes() if self.has_routes else ()
+            scope = {"unfiltered": self, "redact": swarm.redact_messages if user else None}
+            handlers = (
+                StackRevisionHandlers(swarm, user=user, **scope),
+                ProgressHandlers(swarm, SimpleNamespace(wall=lambda: 10**18), **scope),
             )
+            routes = [route for handler in handlers for route in handler.routes() if self.has_routes]
             server = ApiServer([*routes, Route("HEAD", "/_ping", ping)], None, reserved_paths=None)
             async with background(partial(server.run, [bind_unix(str(self.socket), group=None, mode=0o600)])):
                 return await asyncio.to_thread(client)
@@ -184,6 +207,7 @@ def test_rollback_waits_for_its_deployment(api):
 def test_status_exit_code_reports_the_outcome(api, state, code):
     api.deploy(spec("db", "app:2"), state=RUNNING)
     assert api.shoal("status shop").code == 0
+    api.start_tasks()
     finish_after(api, 3, partial(api.finish, state))
     result = api.shoal("status --wait --format json shop")
     assert (result.code, json.loads(result.out)["State"]) == (code, state)
@@ -215,7 +239,20 @@ def test_automatic_rollback_still_reports_the_failure(api):
 def test_manual_rollback_of_a_failure_succeeds(api):
     api.deploy(spec("db", "app:2"), state=FAILED)
     api.roll_back()
+    assert api.shoal("status shop").code == 2, "no task is ready"
+    api.start_tasks()
     assert api.shoal("status shop").code == 0
+
+
+def test_members_get_the_true_progress_of_only_their_services(api):
+    api.deploy(spec("db", placement=Placement(constraints=("node.labels.zone==a",))))
+    api.start_tasks()
+    status = json.loads(api.shoal("status --format json shop", user="ann").out)
+    assert {row["State"] for row in status["Services"]} == {"healthy"}
+    request = partial(send_request, api.socket, "GET", f"/shoal/progress?services={api.service('db').id}")
+    own, foreign = (api._serve(request, user).body["Services"][0] for user in ("ann", "bob"))
+    assert own["State"] == "healthy"
+    assert (foreign["Code"], foreign.get("Name")) == ("service_removed", None)
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from cli.project.failures import Failure, extract_failure, format_service_problems
+from cli.project.failures import Failure, extract_failure
+from cli.services.convergence import format_service_problems
 from deploy.planner.exited_services import has_exited, needs_restart
 from deploy.project.deployed import ProjectTask
 

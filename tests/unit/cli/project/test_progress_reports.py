@@ -9,11 +9,13 @@ import pytest
 
 from cli.commands import project_lifecycle
 from cli.project import failures
-from cli.project.convergence import ProjectProgressDisplay, ServiceProgress, ServicesFailed
+from cli.project.progress import ProjectProgressDisplay
 from client.errors import CliError
 from client.flags.parser import Flags, ParsedArguments
+from deploy.progress import Progress, Result, Target, WaitOptions
 from deploy.project import lifecycle
 from deploy.project.deployed import DeployedProject
+from deploy.wait import ServicesFailed
 
 SPEC = {"Name": "shop_web", "Mode": {"Replicated": {"Replicas": 1}}, "TaskTemplate": {}}
 SHOP = DeployedProject("shop", {"web": {"ID": "s1", "Spec": SPEC, "Version": {"Index": 1}}})
@@ -28,12 +30,12 @@ def test_the_reason_is_shown_although_the_node_with_the_logs_is_down(monkeypatch
     session: Any = MagicMock()
     session.client.get = lambda path, _: answers[path]
     monkeypatch.setattr(
-        failures, "wait_for_project_services", MagicMock(side_effect=ServicesFailed({"web": "failed"}))
+        failures, "wait_for_services", MagicMock(side_effect=ServicesFailed({"web": Progress()}))
     )
     monkeypatch.setattr(failures, "fetch_deployed_project", lambda *_: SHOP)
     monkeypatch.setattr(failures, "print_log_tail", MagicMock(side_effect=CliError("some lines are missing")))
     with pytest.raises(CliError, match=r"web: failed with exit code 3\n.*shoal up"):
-        failures.wait_until_running(session, "shop", {"web": "s1"}, {})
+        failures.wait_until_running(session, "shop", {"web": Target("s1")}, WaitOptions())
     session.warn.assert_called_once_with("some lines are missing")
 
 
@@ -59,7 +61,7 @@ def test_scale_waits_for_all_services_at_once_by_their_names(monkeypatch: pytest
     session: Any = MagicMock()
     project_lifecycle.scale.handler(session, ParsedArguments(Flags({}), ("web=3",)))
     assert changed.call_args.args[2]["Mode"] == {"Replicated": {"Replicas": 3}}
-    assert waited.call_args.args[2] == {"web": "s1"}
+    assert waited.call_args.args[2] == {"web": Target("s1", since=2)}
     for word in ("web", "web=", "web=many", "web=-1"):
         with pytest.raises(CliError, match="web=3"):
             project_lifecycle.scale.handler(session, ParsedArguments(Flags({}), (word,)))
@@ -71,7 +73,7 @@ def test_scale_starts_dependencies_that_are_stopped_or_have_exited(
 ) -> None:
     def service(name: str, spec: dict[str, Any], *dependencies: str) -> dict[str, Any]:
         depends_on = [{"Service": f"shop_{other}"} for other in dependencies]
-        return {"ID": name, "Spec": spec, "Shoal": {"DependsOn": depends_on}}
+        return {"ID": name, "Version": {"Index": 1}, "Spec": spec, "Shoal": {"DependsOn": depends_on}}
 
     services = {
         "db": service("db", lifecycle.build_stopped_spec(SPEC)),
@@ -97,11 +99,11 @@ def test_scale_starts_dependencies_that_are_stopped_or_have_exited(
 def test_a_pipe_gets_what_services_wait_for_after_some_silence() -> None:
     session: Any = MagicMock(is_terminal=False)
     clock = [0.0]
-    display = ProjectProgressDisplay(session, lambda: clock[0])
+    display = ProjectProgressDisplay(session, "shop", lambda: clock[0])
     starting, waiting, running = (
-        ServiceProgress("preparing"),
-        ServiceProgress("waiting for db"),
-        ServiceProgress("running", done=True),
+        Result(Progress(message="preparing")),
+        Result(Progress(message="waiting for db")),
+        Result(Progress(message="running"), is_done=True),
     )
     for now, result in ((1, starting), (6, starting), (7, waiting), (12, waiting), (13, running)):
         clock[0] = now

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
-from io import StringIO
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -12,19 +10,9 @@ import pytest
 
 from cli.commands.up import up
 from cli.confirmations import check_data_location
-from cli.project.convergence import (
-    STABILITY_PERIOD,
-    ServiceProgress,
-    ServicesFailed,
-    ServiceTracker,
-    is_blocked_by_failure,
-    wait_for_project_services,
-)
-from cli.project.rollout import build_wait_reporter
 from cli.session import Session
 from client.errors import ApiError, CliError
 from client.flags.parser import parse_args
-from client.util.humanize import utc_now
 from deploy.data import ANY_SOURCE, PlacementPlan
 from deploy.plan import CREATE, KEEP, REMOVE, UPDATE, Plan, PlanStep
 from deploy.planner.existing import ExistingStack
@@ -154,179 +142,6 @@ def test_a_service_keeps_the_image_that_came_from_nodes_while_the_file_names_it(
 
 def present(services: dict[str, Any]) -> ExistingStack:
     return ExistingStack(networks={}, secrets={}, configs={}, services=services, network_names={})
-
-
-def test_nobody_waits_for_a_service_that_has_failed() -> None:
-    failed = ServiceProgress("replica 1 failed", done=True, failed=True)
-    waits = ServiceProgress("waiting for service db to be healthy", is_blocked=True)
-    assert is_blocked_by_failure(["web"], {"db": failed, "web": waits})
-    assert not is_blocked_by_failure(["web"], {"db": ServiceProgress("starting"), "web": waits})
-    assert not is_blocked_by_failure(
-        ["web", "app"], {"db": failed, "web": waits, "app": ServiceProgress("preparing")}
-    )
-
-
-def test_a_service_that_no_node_can_run_is_not_waited_for_without_end() -> None:
-    service = ServiceTracker("s1", 0, stability_period=1)
-    reason = "no suitable node (node w2 is drained)"
-    assert not service.evaluate_pending(reason, 100, done=False).done
-    assert not service.evaluate_pending(reason, 110, done=False).done
-    assert not service.evaluate_pending("preparing", 112, done=False).done
-    assert not service.evaluate_pending(reason, 120, done=False).done
-    assert service.evaluate_pending(reason, 135, done=False) == ServiceProgress(
-        reason, done=True, failed=True
-    )
-
-
-class Gpus:
-    """A swarm in which only some nodes suit a global service."""
-
-    def __init__(self, *states: str) -> None:
-        self.states = states
-
-    def get(self, path: str) -> dict[str, Any]:
-        lacking = [{"Hostname": "n1", "Refused": ["gpu: needs 1; n1 has 0 free of 0"]}]
-        return {"Nodes": lacking, "Tasks": [{"Nodes": lacking}]}
-
-    def list(self, path: str, query: dict[str, Any] | None = None) -> list[dict[str, Any]]:
-        nodes = [f"n{number}" for number in range(len(self.states))]
-        if path == "/nodes":
-            return [{"ID": node, "Status": {"State": "ready"}} for node in nodes]
-        if path == "/services":
-            return [{"ID": "s1", "Spec": {"Name": "agent", "Mode": {"Global": {}}}}]
-        if query and "_up-to-date" in query and query["_up-to-date"] == ["false"]:
-            return []
-        error = "no suitable node (insufficient resources on 1 node)"
-        return [
-            {
-                "ID": f"t{node}",
-                "ServiceID": "s1",
-                "NodeID": node,
-                "DesiredState": "running",
-                "Status": {"State": state, "Err": error if state == "pending" else ""},
-            }
-            for node, state in zip(nodes, self.states, strict=True)
-        ]
-
-
-def test_a_global_service_runs_if_it_does_on_the_nodes_that_suit_it() -> None:
-    def wait(*states: str) -> str:
-        out, clock = StringIO(), iter(range(1000))
-        session: Any = SimpleNamespace(
-            client=Gpus(*states), is_terminal=False, out=out, print_line=lambda line: out.write(f"{line}\n")
-        )
-        wait_for_project_services(
-            session, {"agent": "s1"}, {}, clock=lambda: next(clock), sleep=lambda _: None
-        )
-        return out.getvalue().splitlines()[-1]
-
-    GOLDEN.check("up: global service on some nodes", wait("running", "pending", "pending"))
-    GOLDEN.check("up: global service on no node", wait("pending", "pending"))
-
-
-class Shrinking:
-    """A swarm from which another client removes the service of the database."""
-
-    def list(self, path: str, filters: dict[str, list[str]] | None = None) -> list[dict[str, Any]]:
-        if path == "/nodes":
-            return [{"ID": "n1", "Status": {"State": "ready"}}]
-        if path == "/tasks":
-            status = {"State": "running"}
-            return [{"ID": "t1", "ServiceID": "s1", "Slot": 1, "Status": status, "DesiredState": "running"}]
-        assert filters == {"id": ["s1", "s2"]}, "one request is for all services"
-        return [{"ID": "s1", "Spec": {"Mode": {"Replicated": {"Replicas": 1}}}}]
-
-
-def test_a_service_that_somebody_removes_is_not_waited_for() -> None:
-    session: Any = SimpleNamespace(
-        client=Shrinking(), is_terminal=False, out=StringIO(), print_line=lambda _: None
-    )
-    with GOLDEN.raises(ServicesFailed, "up: service removed while waiting"):
-        wait_for_project_services(session, {"web": "s1", "db": "s2"}, {}, unchanged={"web"})
-
-
-class Vpn:
-    """A swarm in which the VPN is being replaced, and its companion still has its old task."""
-
-    def __init__(self) -> None:
-        self.vpn = "starting"
-
-    def list(self, path: str, _: object = None) -> list[dict[str, Any]]:
-        if path == "/nodes":
-            return [{"ID": "n1", "Status": {"State": "ready"}}]
-        if path == "/tasks":
-            states = {"s1": "running", "s2": self.vpn}
-            return [
-                {
-                    "ID": key,
-                    "ServiceID": key,
-                    "Slot": 1,
-                    "Status": {"State": state},
-                    "DesiredState": "running",
-                }
-                for key, state in states.items()
-            ]
-        spec = {"Mode": {"Replicated": {"Replicas": 1}}, "Labels": {"com.docker.stack.namespace": "shop"}}
-        web = {"ID": "s1", "Spec": {**spec, "Name": "shop_web"}, "Shoal": {"CompanionOf": "shop_vpn"}}
-        return [web, {"ID": "s2", "Spec": {**spec, "Name": "shop_vpn"}}]
-
-
-def test_a_companion_only_counts_as_running_after_its_main_service() -> None:
-    swarm, out = Vpn(), StringIO()
-    session: Any = SimpleNamespace(
-        client=swarm, is_terminal=False, out=out, print_line=lambda line: out.write(f"{line}\n")
-    )
-    time = iter(range(0, 1000, 2))
-
-    def pause(_: float) -> None:
-        swarm.vpn = "running" if next(time) > 8 else "starting"
-
-    wait_for_project_services(
-        session, {"web": "s1", "vpn": "s2"}, {}, unchanged={"web"}, clock=lambda: next(time), sleep=pause
-    )
-    lines = out.getvalue().splitlines()
-    assert lines[0] == "  web  waiting for service vpn"
-    assert sorted(lines[-2:]) == ["= vpn  running", "= web  running"]
-
-
-class Starting:
-    """A swarm whose only task has run for 0.15 s at the second look."""
-
-    def __init__(self) -> None:
-        self.now = 0.0
-        self.looks: list[float] = []
-
-    def list(self, path: str, _: object = None) -> list[dict[str, Any]]:
-        if path == "/nodes":
-            return [{"ID": "n1", "Status": {"State": "ready"}}]
-        if path == "/services":
-            return [{"ID": "s1", "Spec": {"Name": "web", "Mode": {"Replicated": {"Replicas": 1}}}}]
-        self.looks.append(self.now)
-        status = {"State": "starting"}
-        if len(self.looks) > 1:
-            started = utc_now() - timedelta(seconds=self.now - 0.05)
-            status = {"State": "running", "Timestamp": started.isoformat()}
-        return [{"ID": "t1", "ServiceID": "s1", "Slot": 1, "Status": status, "DesiredState": "running"}]
-
-    def pause(self, seconds: float) -> None:
-        self.now += seconds
-
-
-def test_the_last_look_comes_when_the_last_task_has_run_long_enough() -> None:
-    swarm = Starting()
-    session: Any = SimpleNamespace(client=swarm, is_terminal=False, out=StringIO(), print_line=lambda _: None)
-    wait_for_project_services(session, {"web": "s1"}, {}, clock=lambda: swarm.now, sleep=swarm.pause)
-    # Its own clock may differ, so it counts from the first look at the earliest.
-    assert STABILITY_PERIOD <= swarm.looks[-1] <= STABILITY_PERIOD + 0.06
-
-
-def test_a_long_wait_for_readiness_is_explained_once_per_reason() -> None:
-    lines, now = [], 0
-    report = build_wait_reporter(lines.append, lambda: now)
-    for now, message in ((1, "starting"), (6, "not ready"), (7, "flapping"), (20, "not ready"), (30, "")):  # noqa: B007
-        service = {"Name": "db", "IsChanged": True, "State": "updating" if message else "healthy"}
-        report({"State": "running", "Services": [{**service, "Message": message}], "PendingRestarts": []})
-    assert lines == ["Waiting for db: not ready"]
 
 
 class NoImages:

@@ -1,25 +1,26 @@
-"""The promise: progress says what is there and what is missing, ends when the service has converged, and
-fails when its update has.
-"""
+"""The fallback's assessment of Docker's tasks, and the progress lines that result from it."""
 
 from __future__ import annotations
 
 import io
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from cli.commands.service_inspect import format_service
-from cli.services.convergence import (
-    ConvergenceMonitor,
+from cli.services.convergence import explain_failure
+from cli.services.progress import (
+    LineDisplay,
     ProgressBar,
     ProgressView,
-    Verdict,
-    build_progress_view,
+    TerminalDisplay,
+    build_view,
     describe_next_run,
 )
-from cli.services.progress import LineDisplay, TerminalDisplay
 from client.util.redraw import format_redraw
+from deploy.docker_progress import assess_service
+from deploy.progress import Target, Tracker, WaitOptions
 from testkit.assertions import GoldenTable
 
 GOLDEN = GoldenTable("cli_messages")
@@ -52,51 +53,71 @@ def task(
     }
 
 
+def observe(service, tasks, *, outdated_tasks=(), baseline_iteration=0, tracker=None, now=0.0, **options):
+    """Assess one poll, and return its lines and its result."""
+    target, options = Target("svc", 0, baseline_iteration), WaitOptions(**options)
+    row = assess_service(service, tasks, NODES, outdated=outdated_tasks, target=target, options=options)
+    result = (tracker or Tracker(options, now)).observe({"": row}, now)[""]
+    return SimpleNamespace(
+        **build_view(result)._asdict(),
+        converged=row.state == "healthy",
+        unsuitable_nodes=row.skipped,
+        job=row.is_job,
+        done=result.is_done,
+        failure=explain_failure(None, row) if result.is_failed else "",
+    )
+
+
+def test_running_task_that_is_not_ready_does_not_count() -> None:
+    assert not observe(service(), [task(1), task(2, Shoal={"Ready": False})]).converged
+
+
+def test_crash_loop_counts_only_failures_of_the_current_update() -> None:
+    failed = [task(1, "rejected", "ready", err="No such image: x", CreatedAt="2026-01-01T00:00:00Z")] * 3
+    GOLDEN.check("wait: crash loop", observe(service(), failed).failure)
+    assert not observe(service(), failed[1:]).failure
+    assert not observe(service(), [*failed, task(1)]).failure
+    resumed = service(UpdateStatus={"State": "updating", "StartedAt": "2026-01-01T00:01:00Z"})
+    assert not observe(resumed, failed).failure
+
+
 def test_replicas_are_counted_and_drawn_slot_by_slot() -> None:
-    view = build_progress_view(service(), [task(2, "preparing"), task(5, "running")], NODES)
+    view = observe(service(), [task(2, "preparing"), task(5, "running")])
     assert view.overall == (ProgressBar("overall progress", "1 out of 2 tasks"),)
     assert view.bars == (ProgressBar("1/2", "preparing", 6, 9), ProgressBar("2/2", "running", 9, 9))
     assert not view.converged
 
 
 def test_a_slot_without_a_task_has_an_empty_line() -> None:
-    assert build_progress_view(service(), [task(1)], NODES).bars == (
+    assert observe(service(), [task(1)]).bars == (
         ProgressBar("1/2", "running", 9, 9),
         ProgressBar("2/2", ""),
     )
 
 
 def test_of_several_tasks_in_a_slot_the_one_that_is_to_go_on_counts() -> None:
-    view = build_progress_view(
-        service(), [task(1, "running"), task(1, "failed", "shutdown"), task(2, "running")], NODES
-    )
+    view = observe(service(), [task(1, "running"), task(1, "failed", "shutdown"), task(2, "running")])
     assert view.converged
-    assert not build_progress_view(
-        service(), [task(1, "running"), task(1, "starting"), task(2, "running")], NODES
-    ).converged
+    assert not observe(service(), [task(1, "running"), task(1, "starting"), task(2, "running")]).converged
 
 
 def test_a_task_on_a_node_that_is_down_does_not_count() -> None:
-    assert not build_progress_view(service(), [task(1), task(2, node="gone")], NODES).converged
+    assert not observe(service(), [task(1), task(2, node="gone")]).converged
 
 
 def test_a_failure_is_shown_in_its_replicas_line() -> None:
-    view = build_progress_view(
-        service(), [task(1, "pending", err="no suitable node\n(1 node not available)"), task(2)], NODES
-    )
+    view = observe(service(), [task(1, "pending", err="no suitable node\n(1 node not available)"), task(2)])
     assert view.bars[0] == ProgressBar("1/2", "no suitable node (1 node not available)")
 
 
 def test_more_than_twenty_replicas_are_only_counted() -> None:
-    view = build_progress_view(
-        service({"Replicated": {"Replicas": 21}}), [task(n) for n in range(1, 22)], NODES
-    )
+    view = observe(service({"Replicated": {"Replicas": 21}}), [task(n) for n in range(1, 22)])
     assert (view.bars, view.converged) == ((), True)
 
 
 def test_of_many_replicas_each_fault_is_shown_once() -> None:
     tasks = [task(number, "rejected", "ready", err="No such image: x") for number in range(1, 30)]
-    view = build_progress_view(service({"Replicated": {"Replicas": 30}}), [*tasks, task(30)], NODES)
+    view = observe(service({"Replicated": {"Replicas": 30}}), [*tasks, task(30)])
     assert view.bars == (ProgressBar("29 tasks", "No such image: x"),)
 
 
@@ -105,77 +126,65 @@ def test_a_pipe_is_told_once_what_is_wrong_with_every_replica() -> None:
     display = LineDisplay(out)
     tasks = [task(number, "rejected", "ready", err="No such image: x") for number in (1, 2, 3)]
     for number in range(1, 4):
-        display.show(
-            Verdict(build_progress_view(service({"Replicated": {"Replicas": 3}}), tasks[:number], NODES))
-        )
+        display.show(observe(service({"Replicated": {"Replicas": 3}}), tasks[:number]))
     assert out.getvalue().splitlines() == ["overall progress: 0 out of 3 tasks", "1/3: No such image: x"]
 
 
 def test_a_service_of_no_replicas_has_converged() -> None:
-    assert build_progress_view(service({"Replicated": {"Replicas": 0}}), [], NODES).converged
+    assert observe(service({"Replicated": {"Replicas": 0}}), []).converged
 
 
 def test_while_a_global_service_is_updated_the_nodes_count_whose_turn_comes_yet() -> None:
-    view = build_progress_view(
-        service({"Global": {}}), [task(0)], NODES, outdated_tasks=[task(0, node="node2")]
-    )
+    view = observe(service({"Global": {}}), [task(0)], outdated_tasks=[task(0, node="node2")])
     assert (view.overall, view.converged) == ((ProgressBar("overall progress", "1 out of 2 tasks"),), False)
-    assert build_progress_view(
+    assert observe(
         service({"Global": {}}),
         [task(0), task(0, node="node2")],
-        NODES,
         outdated_tasks=[task(0, node="node2")],
     ).converged
 
 
 def test_a_global_service_has_converged_when_every_node_that_has_a_task_runs_it() -> None:
     mode = {"Global": {}}
-    assert build_progress_view(service(mode), [], NODES).overall == (
-        ProgressBar("overall progress", "waiting for new tasks"),
-    )
+    assert observe(service(mode), []).overall == (ProgressBar("overall progress", "waiting for new tasks"),)
     tasks = [task(0, node="node1"), task(0, "starting", node="node2")]
-    assert build_progress_view(service(mode), tasks, NODES).overall[0].text == "1 out of 2 tasks"
-    assert build_progress_view(service(mode), [task(0, node="node1")], NODES).converged
+    assert observe(service(mode), tasks).overall[0].text == "1 out of 2 tasks"
+    assert observe(service(mode), [task(0, node="node1")]).converged
 
 
 def test_a_global_service_does_not_wait_for_a_node_that_is_down() -> None:
     """It keeps its task there, up to date or not."""
     away = task(0, node="gone")
-    assert build_progress_view(service({"Global": {}}), [task(0), away], NODES).converged
-    assert build_progress_view(service({"Global": {}}), [task(0)], NODES, outdated_tasks=[away]).converged
-    assert not build_progress_view(service({"Global": {}}), [away], NODES).converged
+    assert observe(service({"Global": {}}), [task(0), away]).converged
+    assert observe(service({"Global": {}}), [task(0)], outdated_tasks=[away]).converged
+    assert not observe(service({"Global": {}}), [away]).converged
 
 
 def test_a_global_service_does_not_wait_for_a_node_that_cannot_run_it() -> None:
     without_gpu = task(0, "pending", node="node2", err="no suitable node (insufficient resources on 1 node)")
-    view = build_progress_view(service({"Global": {}}), [task(0), without_gpu], NODES)
+    view = observe(service({"Global": {}}), [task(0), without_gpu])
     assert (view.converged, view.unsuitable_nodes) == (True, 1)
     # An update stops the old task of each node before the new one may have its GPU.
     updating = service({"Global": {}}, UpdateStatus={"State": "updating"})
-    assert not build_progress_view(updating, [task(0), without_gpu], NODES).converged
-    about_to_begin = build_progress_view(
-        service({"Global": {}}), [without_gpu], NODES, outdated_tasks=[task(0, node="node2")]
-    )
+    assert not observe(updating, [task(0), without_gpu]).converged
+    about_to_begin = observe(service({"Global": {}}), [without_gpu], outdated_tasks=[task(0, node="node2")])
     assert (about_to_begin.converged, about_to_begin.unsuitable_nodes) == (False, 0)
 
 
 @pytest.mark.parametrize(("mode", "state"), [("Global", "running"), ("GlobalJob", "complete")])
 def test_a_node_that_was_drained_is_not_waited_for(mode: str, state: str) -> None:
     given_up = task(0, "shutdown", "shutdown", node="node2")
-    assert build_progress_view(service({mode: {}}), [task(0, state), given_up], NODES).converged
-    assert not build_progress_view(
-        service({mode: {}}), [task(0, state), task(0, "failed", "shutdown", node="node2")], NODES
+    assert observe(service({mode: {}}), [task(0, state), given_up]).converged
+    assert not observe(
+        service({mode: {}}), [task(0, state), task(0, "failed", "shutdown", node="node2")]
     ).converged
 
 
 def test_a_global_job_is_not_done_because_its_nodes_went_down() -> None:
     job = service({"GlobalJob": {}})
-    assert not build_progress_view(job, [task(0, "running", "complete", node="gone")], NODES).converged
-    assert (
-        build_progress_view(job, [task(0, "running", "complete")], NODES).overall[0].text
-        == "0 out of 1 complete"
-    )
-    assert build_progress_view(job, [task(0, "complete", "complete", node="gone")], NODES).converged
+    assert not observe(job, [task(0, "running", "complete", node="gone")]).converged
+    assert observe(job, [task(0, "running", "complete")]).overall[0].text == "0 out of 1 complete"
+    assert observe(job, [task(0, "complete", "complete", node="gone")]).converged
 
 
 def test_a_job_is_done_when_all_its_completions_are() -> None:
@@ -189,41 +198,31 @@ def test_a_job_is_done_when_all_its_completions_are() -> None:
         task(1, "running", "complete", **now),
         task(2, "complete", "complete"),
     ]
-    view = build_progress_view(job, tasks, NODES)
-    assert [bar.text for bar in view.overall] == ["1 out of 3 complete", "0 out of 2 tasks"]
+    view = observe(job, tasks)
+    assert [bar.text for bar in view.overall] == ["1 out of 3 complete", "1 out of 2 tasks"]
     assert not view.converged
     done = [task(slot, "complete", "complete", **now) for slot in range(3)]
-    assert build_progress_view(job, done, NODES).converged
-    assert build_progress_view(service({"GlobalJob": {}}), [task(0, "complete", "complete")], NODES).converged
+    assert observe(job, done).converged
+    assert observe(service({"GlobalJob": {}}), [task(0, "complete", "complete")]).converged
 
 
 def test_a_rollback_is_said_in_the_count() -> None:
     rolling = service(UpdateStatus={"State": "rollback_started"})
-    assert (
-        build_progress_view(rolling, [task(1)], NODES).overall[0].text
-        == "rolling back update: 1 out of 2 tasks"
-    )
+    assert observe(rolling, [task(1)]).overall[0].text == "rolling back update: 1 out of 2 tasks"
 
 
-CONVERGED = ProgressView((ProgressBar("overall progress", "2 out of 2 tasks"),), (), converged=True)
-UNDERWAY = ProgressView((ProgressBar("overall progress", "1 out of 2 tasks"),), (), converged=False)
+CONVERGED, UNDERWAY = [task(1), task(2)], [task(1)]
 
 
-def notes(
-    watch: ConvergenceMonitor, of: dict[str, Any], steps: list[tuple[float, ProgressView]]
-) -> list[str]:
-    said = []
-    for now, view in steps:
-        verdict = watch.observe(of, view, [], now=now)
-        said.append(
-            verdict.failure or (verdict.note.text if verdict.note else "") + (" DONE" if verdict.done else "")
-        )
-    return said
+def notes(of, steps, **options) -> list[str]:
+    tracker = Tracker(WaitOptions(**options), 0.0)
+    views = [observe(of, tasks, tracker=tracker, now=now, **options) for now, tasks in steps]
+    return [view.failure or (view.note.text if view.note else "") + " DONE" * view.done for view in views]
 
 
 def test_convergence_must_hold_for_the_monitor_time() -> None:
     steps = [(0.0, UNDERWAY), (1.0, CONVERGED), (3.5, CONVERGED), (6.0, CONVERGED)]
-    assert notes(ConvergenceMonitor("svc"), service(), steps) == [
+    assert notes(service(), steps) == [
         "",
         "Waiting 5 seconds to verify that tasks are stable...",
         "Waiting 3 seconds to verify that tasks are stable...",
@@ -234,7 +233,7 @@ def test_convergence_must_hold_for_the_monitor_time() -> None:
 def test_a_failure_while_waiting_starts_the_wait_again() -> None:
     monitored = service(spec={"UpdateConfig": {"Monitor": 2_000_000_000}})
     steps = [(0.0, CONVERGED), (1.0, UNDERWAY), (2.0, CONVERGED), (3.0, CONVERGED), (4.0, CONVERGED)]
-    assert notes(ConvergenceMonitor("svc"), monitored, steps) == [
+    assert notes(monitored, steps) == [
         "Waiting 2 seconds to verify that tasks are stable...",
         "Detected task failure",
         "Waiting 2 seconds to verify that tasks are stable...",
@@ -244,9 +243,7 @@ def test_a_failure_while_waiting_starts_the_wait_again() -> None:
 
 
 def test_a_job_needs_no_watching_once_it_is_complete() -> None:
-    assert notes(ConvergenceMonitor("svc"), service(), [(0.0, CONVERGED._replace(job=True))]) == [
-        "job complete DONE"
-    ]
+    assert notes(service(JOB), [(0.0, [task(0, "complete", "complete")])]) == ["job complete DONE"]
 
 
 def test_a_paused_update_fails_with_the_tasks_own_reason() -> None:
@@ -255,7 +252,7 @@ def test_a_paused_update_fails_with_the_tasks_own_reason() -> None:
         task(1, "failed", err="exit 1", at="2026-01-01T00:00:01Z"),
         task(2, "failed", err="exit 2", at="2026-01-01T00:00:02Z"),
     ]
-    verdict = ConvergenceMonitor("svc").observe(paused, UNDERWAY, failed, now=0.0)
+    verdict = observe(paused, failed, now=0.0)
     assert verdict.failure == "service update paused: update paused due to failure (task task2: exit 2)"
 
 
@@ -273,7 +270,7 @@ def test_backoff_does_not_hide_the_cause_of_a_paused_update(state: str, error: s
         task(1, "failed", "shutdown", err="no such device", at="2026-01-01T00:00:01Z"),
         task(2, state, "ready", err=error, at="2026-01-01T00:00:02Z"),
     ]
-    assert ConvergenceMonitor("svc").observe(paused, UNDERWAY, tasks, now=0.0).failure.endswith(expected)
+    assert observe(paused, tasks, now=0.0).failure.endswith(expected)
 
 
 @pytest.mark.parametrize(
@@ -282,9 +279,7 @@ def test_backoff_does_not_hide_the_cause_of_a_paused_update(state: str, error: s
 )
 def test_a_rollback_that_nobody_asked_for_is_a_failure(asked: bool, outcome: str) -> None:
     rolled = service(UpdateStatus={"State": "rollback_completed", "Message": "rollback completed"})
-    shown = notes(
-        ConvergenceMonitor("svc", rollback_requested=asked), rolled, [(0.0, CONVERGED), (6.0, CONVERGED)]
-    )
+    shown = notes(rolled, [(0.0, CONVERGED), (6.0, CONVERGED)], is_rollback=asked)
     assert shown[-1].endswith(outcome)
 
 
@@ -314,9 +309,7 @@ def test_a_replica_that_nobody_starts_again_ends_the_wait(
     mode: dict[str, Any], tasks: list[dict[str, Any]], failure: str
 ) -> None:
     of = service(mode)
-    actual = (
-        ConvergenceMonitor("svc").observe(of, build_progress_view(of, tasks, NODES), tasks, now=0.0).failure
-    )
+    actual = observe(of, tasks, now=0.0).failure
     assert bool(actual) == bool(failure)
     if failure:
         GOLDEN.check(f"wait: {failure}", actual)
@@ -325,48 +318,36 @@ def test_a_replica_that_nobody_starts_again_ends_the_wait(
 @pytest.mark.parametrize("state", ["updating", "rollback_started"])
 def test_what_an_update_makes_of_a_failed_task_is_waited_for(state: str) -> None:
     rolling = service(UpdateStatus={"State": state, "Message": "it goes on"})
-    assert not ConvergenceMonitor("svc").observe(rolling, UNDERWAY, [ONCE_FAILED], now=0.0).failure
+    assert not observe(rolling, [ONCE_FAILED], now=0.0).failure
 
 
 def test_what_ran_to_its_end_as_its_policy_allows_counts() -> None:
-    assert build_progress_view(
-        service({"Replicated": {"Replicas": 1}}), [task(1, "complete", "shutdown")], NODES
-    ).converged
-    assert not build_progress_view(
-        service({"Replicated": {"Replicas": 1}}), [task(1, "complete")], NODES
-    ).converged
+    assert observe(service({"Replicated": {"Replicas": 1}}), [task(1, "complete", "shutdown")]).converged
+    assert not observe(service({"Replicated": {"Replicas": 1}}), [task(1, "complete")]).converged
 
 
 def test_a_wait_for_the_disruption_budget_is_shown() -> None:
     message = "update in progress; waiting for db.2"
     waiting = service(UpdateStatus={"State": "updating", "Code": "disruption_budget", "Message": message})
-    assert notes(ConvergenceMonitor("svc"), waiting, [(0.0, UNDERWAY)]) == ["waiting for db.2"]
+    assert notes(waiting, [(0.0, UNDERWAY)]) == ["waiting for db.2"]
 
 
 def test_a_rollback_is_announced_once() -> None:
     rolling = service(UpdateStatus={"State": "rollback_started", "Message": "update rolled back"})
-    assert notes(ConvergenceMonitor("svc"), rolling, [(0.0, UNDERWAY), (1.0, UNDERWAY)]) == [
-        "update rolled back",
-        "",
-    ]
+    out = io.StringIO()
+    display = LineDisplay(out)
+    for _ in range(2):
+        display.show(observe(rolling, UNDERWAY))
+    assert out.getvalue().count("rollback: update rolled back") == 1
 
 
 def test_in_a_pipe_each_line_is_written_once() -> None:
     out = io.StringIO()
     lines = LineDisplay(out)
-    waiting = ProgressBar("verify", "Waiting 5 seconds to verify that tasks are stable...")
-    for verdict in (
-        Verdict(
-            UNDERWAY._replace(
-                bars=(ProgressBar("1/2", "running", 9, 9), ProgressBar("2/2", "no suitable node"))
-            )
-        ),
-        Verdict(UNDERWAY),
-        Verdict(CONVERGED, waiting),
-        Verdict(CONVERGED, waiting._replace(text="Waiting 4 seconds to verify that tasks are stable...")),
-        Verdict(CONVERGED, ProgressBar("verify", "Service svc converged"), done=True),
-    ):
-        lines.show(verdict)
+    tracker = Tracker(WaitOptions(), 0.0)
+    pending = [task(1), task(2, "pending", err="no suitable node")]
+    for now, tasks in ((0, pending), (1, UNDERWAY), (2, CONVERGED), (3, CONVERGED), (7, CONVERGED)):
+        lines.show(observe(service(), tasks, tracker=tracker, now=now))
     assert out.getvalue().splitlines() == [
         "overall progress: 1 out of 2 tasks",
         "2/2: no suitable node",
@@ -383,24 +364,21 @@ def test_on_a_terminal_lines_are_drawn_over_the_old_ones() -> None:
 
 def test_an_update_that_is_tried_goes_on_until_its_canaries_wait_for_somebody() -> None:
     """Also when there are as many of them as replicas: the old tasks serve still."""
-    tasks, watch = [task(1), task(2)], ConvergenceMonitor("svc")
+    tasks = [task(1), task(2)]
     update = {"State": "updating", "Message": "canary: 2 of 2 serve, promoted in 9m"}
     tried = service(
         UpdateStatus=update, Shoal={"Canaries": {"DueAt": "2026-01-01T00:10:00Z", "Tried": False}}
     )
-    verdict = watch.observe(tried, build_progress_view(tried, tasks, NODES), tasks, now=100.0)
+    verdict = observe(tried, tasks, now=100.0)
     assert (verdict.note, verdict.done, verdict.failure) == (ProgressBar("", update["Message"]), False, "")
     waits = service(
         UpdateStatus={**update, "State": "paused"}, Shoal={"Canaries": {"DueAt": "", "Tried": True}}
     )
-    assert watch.observe(waits, build_progress_view(waits, tasks, NODES), tasks, now=200.0).done
+    assert observe(waits, tasks, now=200.0).done
     failed = service(
         UpdateStatus={**update, "State": "paused"}, Shoal={"Canaries": {"DueAt": "", "Tried": False}}
     )
-    assert (
-        "service update paused"
-        in watch.observe(failed, build_progress_view(failed, tasks, NODES), tasks, now=300.0).failure
-    )
+    assert "service update paused" in observe(failed, tasks, now=300.0).failure
 
 
 WAITING = {
@@ -415,9 +393,7 @@ JOB = {"ReplicatedJob": {"MaxConcurrent": 1, "TotalCompletions": 1}}
 
 def test_a_job_that_waits_for_its_time_is_as_it_should_be() -> None:
     scheduled = service(JOB, Shoal=WAITING)
-    verdict = ConvergenceMonitor("svc").observe(
-        scheduled, build_progress_view(scheduled, [], NODES), [], now=0.0
-    )
+    verdict = observe(scheduled, [], now=0.0)
     assert verdict.done
     assert verdict.note == ProgressBar("", verdict.note.text)
     GOLDEN.check("job: next run", verdict.note.text)
@@ -430,26 +406,24 @@ def test_the_next_runs_tell_whether_the_schedule_is_the_one_that_was_meant() -> 
 
 
 def test_a_job_that_never_ran_and_has_no_time_is_not_waited_for() -> None:
-    view = build_progress_view(service(JOB, Shoal={"Runs": {}}), [], NODES)
+    view = observe(service(JOB, Shoal={"Runs": {}}), [])
     assert view.converged
-    assert view.completion_message.endswith("`shoal service run`")
+    assert view.note.text.endswith("`shoal service run`")
 
 
 def test_an_update_does_not_wait_for_the_run_that_went_on_before() -> None:
     goes_on = {"Runs": {**WAITING["Runs"], "Last": {"Run": 2, "State": "running"}}}
     scheduled = service(JOB, Shoal=goes_on, JobStatus={"JobIteration": {"Index": 2}})
-    assert build_progress_view(scheduled, [], NODES, baseline_iteration=2).converged
-    assert not build_progress_view(scheduled, [], NODES, baseline_iteration=1).converged, (
-        "one that it started is followed"
-    )
+    assert observe(scheduled, [], baseline_iteration=2).converged
+    assert not observe(scheduled, [], baseline_iteration=1).converged, "one that it started is followed"
 
 
 def test_a_run_is_followed_to_its_end() -> None:
     scheduled = service(JOB, Shoal=WAITING, JobStatus={"JobIteration": {"Index": 2}})
     going = task(0, "running", "complete", JobIteration={"Index": 2})
-    assert not build_progress_view(scheduled, [going], NODES, follow_run=True).converged
-    assert build_progress_view(
-        scheduled, [task(0, "complete", "complete", JobIteration={"Index": 2})], NODES, follow_run=True
+    assert not observe(scheduled, [going], follow_run=True).converged
+    assert observe(
+        scheduled, [task(0, "complete", "complete", JobIteration={"Index": 2})], follow_run=True
     ).converged
 
 
@@ -457,9 +431,7 @@ def test_a_run_of_a_service_with_the_labels_of_swarm_cronjob_is_a_job_too() -> N
     scheduled = service(
         {"Replicated": {"Replicas": 0}}, Shoal=WAITING, JobStatus={"JobIteration": {"Index": 2}}
     )
-    view = build_progress_view(
-        scheduled, [task(1, "complete", "complete", JobIteration={"Index": 2})], NODES, follow_run=True
-    )
+    view = observe(scheduled, [task(1, "complete", "complete", JobIteration={"Index": 2})], follow_run=True)
     assert (view.converged, view.job) == (True, True)
 
 
@@ -481,6 +453,6 @@ def test_on_a_low_screen_only_the_sum_is_drawn(monkeypatch: pytest.MonkeyPatch) 
         monkeypatch.setenv("LINES", rows)
         monkeypatch.setenv("COLUMNS", "80")
         out = io.StringIO()
-        TerminalDisplay(out).show(Verdict(UNDERWAY._replace(bars=bars)))
+        TerminalDisplay(out).show(ProgressView((ProgressBar("overall progress", "9 out of 9 tasks"),), bars))
         drawn.append(out.getvalue().count("\n"))
-    assert drawn == [len(UNDERWAY.overall) + 9, len(UNDERWAY.overall)]
+    assert drawn == [10, 1]

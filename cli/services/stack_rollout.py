@@ -1,0 +1,45 @@
+"""Waits for the rollout of an applied plan, in the same way for `up` and `stack deploy`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from cli.session import Session
+from client.errors import CliError
+from deploy.apply import PendingDeployment
+from deploy.plan import KEEP, ApplyResult
+from deploy.progress import Target, WaitOptions
+from deploy.wait import ServicesFailed, wait_for_outcome
+
+AWAITING_OUTCOME = "Waiting for the deployment to recover or be rolled back. Ctrl+C only stops waiting."
+
+
+def wait_for_stack(
+    session: Session,
+    pending: PendingDeployment,
+    result: ApplyResult,
+    deadline: float | None,
+    wait: Callable[[Mapping[str, Target], WaitOptions], bool],
+) -> bool:
+    """Call `wait` for the plan's services by name, whether or not they changed, and return its result."""
+    plan = pending.plan
+    unchanged = {step.name for step in plan.steps if step.kind == "service" and step.action == KEEP}
+    targets = {
+        service.name: Target(
+            result.services[service.name], None if service.name in unchanged else 0, service.job_iteration
+        )
+        for service in plan.services
+        if service.name in result.services
+    }
+    options = WaitOptions(deadline)
+    if pending.fallback is None:
+        options = WaitOptions(deadline, stack=plan.stack, revision=result.revision if result.changed else 0)
+    try:
+        return wait(targets, options)
+    except CliError as error:
+        is_undecided = isinstance(error.__cause__, ServicesFailed) and not error.__cause__.timed_out
+        if not (is_undecided and options.revision and pending.manifest.options.rollback_on_failure):
+            raise
+        session.warn(f"{error.cause}\n{AWAITING_OUTCOME}")
+    wait_for_outcome(session, options)
+    return True

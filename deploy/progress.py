@@ -1,0 +1,195 @@
+"""The progress of services as a client sees it, and how long a command waits for it. Pure.
+
+The daemon decides whether a service is healthy or has failed. `Tracker` adds only what depends on the time
+that has passed: the stability period and the reasons to stop waiting.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import inf
+from typing import Any, NamedTuple
+
+from cluster.api.progress import STABILITY_PERIOD, ProgressCode, ProgressState
+
+SCHEDULING_TIMEOUT = 15.0
+"""Seconds that a project command waits for a node to join or free up capacity."""
+PROGRESS_DEADLINE_EXCEEDED = "progress_deadline_exceeded"
+
+
+class Target(NamedTuple):
+    """A service to wait for."""
+
+    id: str
+    since: int | None = None
+    """Raft index from which failures count, or None for the start of the wait."""
+    job_iteration: int = 0
+    """The job's last run before the command. Only needed for daemons that do not assess progress."""
+
+    @classmethod
+    def after(cls, service: Mapping[str, Any]) -> Target:
+        """Return the target for a service that was read just before the command changed it."""
+        iteration = ((service.get("JobStatus") or {}).get("JobIteration") or {}).get("Index") or 0
+        return cls(service["ID"], service["Version"]["Index"] + 1, iteration)
+
+
+class WaitOptions(NamedTuple):
+    deadline: float | None = None
+    """Monotonic time at which to stop waiting."""
+    is_project: bool = False
+    """Wait as briefly as Compose does, instead of for the monitor period as Swarm does."""
+    is_rollback: bool = False
+    """The command requested a rollback, so one is not a failure."""
+    follow_run: bool = False
+    """Wait for the latest run of a scheduled or on-demand job."""
+    stack: str = ""
+    """The stack whose deployment must also succeed, if the cluster records deployments."""
+    revision: int = 0
+    """The revision that the command created, or 0 if it changed nothing."""
+
+
+class Replica(NamedTuple):
+    slot: int
+    node_id: str
+    state: str
+    error: str
+
+
+class Progress(NamedTuple):
+    """A row of `GET /shoal/progress`. `docs/reference/openapi.yaml` describes the fields."""
+
+    id: str = ""
+    name: str = ""
+    mode: str = "replicated"
+    state: str = ProgressState.PROGRESSING
+    code: str = ""
+    message: str = ""
+    task_id: str = ""
+    desired: int = 0
+    healthy: int = 0
+    skipped: int = 0
+    active: int = 0
+    max_concurrent: int = 0
+    replicas: tuple[Replica, ...] = ()
+    runs: Mapping[str, Any] | None = None
+    main_service: str = ""
+    update_state: str = ""
+    update_message: str = ""
+    is_rolled_back: bool = False
+    has_canaries: bool = False
+    steps: int = 0
+    uptime: float = 0.0
+    min_uptime: float = 0.0
+    monitor_period: float = 0.0
+    progress_timeout: float = 0.0
+
+    @property
+    def is_job(self) -> bool:
+        return self.mode.endswith("job")
+
+    @classmethod
+    def from_json(cls, row: Mapping[str, Any]) -> Progress:
+        values = {_FIELDS[key.lower()]: value for key, value in row.items() if key.lower() in _FIELDS}
+        values["replicas"] = tuple(
+            Replica(item["Slot"], item["NodeID"], item["State"], item["Error"])
+            for item in row.get("Replicas", ())
+        )
+        return cls(**values)
+
+
+_FIELDS = {name.replace("_", ""): name for name in Progress._fields}
+
+
+class Result(NamedTuple):
+    """Where the wait for a service stands."""
+
+    progress: Progress
+    is_done: bool = False
+    is_failed: bool = False
+    remaining: float = 0.0
+    """Seconds for which a healthy service must still stay healthy."""
+    has_relapsed: bool = False
+    """True if the service was healthy at the previous poll, and no longer is."""
+
+
+class Tracker:
+    """Turns successive polls into results. A service that was done can still fail while others start."""
+
+    def __init__(self, options: WaitOptions, now: float) -> None:
+        self._options = options
+        self._last_progress_at = now
+        self._steps: dict[str, int] = {}
+        self._unhealthy_at: dict[str, float] = {}
+        self._healthy_since: dict[str, float] = {}
+        self._unschedulable_since: dict[str, float] = {}
+        self._rollback_causes: dict[str, Progress] = {}
+
+    def observe(
+        self, rows: Mapping[str, Progress], now: float, *, has_leader_deadline: bool = False
+    ) -> dict[str, Result]:
+        """Return each service's result. With `has_leader_deadline`, the leader detects a stalled rollout."""
+        results = {name: self._evaluate(name, row, now) for name, row in rows.items()}
+        for name, row in rows.items():
+            if row.steps > self._steps.get(name, 0):
+                self._steps[name], self._last_progress_at = row.steps, now
+        pending = {
+            name: result.progress
+            for name, result in results.items()
+            if not (result.is_done or result.is_failed or result.remaining)
+        }
+        timeout = max((row.progress_timeout or inf for row in pending.values()), default=0.0)
+        if has_leader_deadline or timeout == inf:
+            self._last_progress_at = now
+        elif now - self._last_progress_at >= timeout:
+            results |= {name: stall(row) for name, row in pending.items()}
+        return results
+
+    def _evaluate(self, name: str, row: Progress, now: float) -> Result:
+        is_unplaced = row.code == ProgressCode.NO_TASKS
+        if is_unplaced and (row.is_job or not self._options.stack or row.state == ProgressState.HEALTHY):
+            # A global service starts when an eligible node joins, but a job was meant to run now.
+            return Result(row, is_done=not row.is_job, is_failed=row.is_job)
+        if is_unplaced or row.code == ProgressCode.NO_ELIGIBLE_NODE:
+            waited = now - self._unschedulable_since.setdefault(name, now)
+            if (self._options.is_project or is_unplaced) and waited >= SCHEDULING_TIMEOUT:
+                return Result(row, is_failed=True)
+        else:
+            self._unschedulable_since.pop(name, None)
+        if row.state == ProgressState.HEALTHY:
+            remaining = max(0.0, self._get_stable_time(name, row, now) - now)
+            return Result(row, is_done=not remaining, remaining=remaining)
+
+        self._unhealthy_at[name] = now
+        has_relapsed = self._healthy_since.pop(name, None) is not None
+        if row.is_rolled_back:
+            return self._follow_rollback(name, row, now)
+        return Result(
+            row,
+            is_done=row.state == ProgressState.AWAITING_PROMOTION,
+            is_failed=row.state in (ProgressState.FAILED, ProgressState.PAUSED),
+            has_relapsed=has_relapsed,
+        )
+
+    def _get_stable_time(self, name: str, row: Progress, now: float) -> float:
+        if row.is_job or not row.desired:
+            return now  # nothing is left that could fail
+        # The uptime is subject to clock skew, so it counts from the last unhealthy poll at the earliest.
+        since = self._healthy_since.setdefault(
+            name, max(now - row.uptime, self._unhealthy_at.get(name, -inf))
+        )
+        period = STABILITY_PERIOD if self._options.is_project else row.monitor_period
+        return since + max(period, row.min_uptime)
+
+    def _follow_rollback(self, name: str, row: Progress, now: float) -> Result:
+        """Fail once the rollback has ended, so that the previous version serves when the command exits."""
+        if name not in self._rollback_causes:
+            self._rollback_causes[name], self._steps[name], self._last_progress_at = row, 0, now
+        cause = self._rollback_causes[name]
+        row = row._replace(code=cause.code, message=cause.message, task_id=cause.task_id)
+        return Result(row, is_failed=row.update_state != "rollback_started")
+
+
+def stall(row: Progress) -> Result:
+    """Return the result of a service that has passed its progress deadline."""
+    message = f"made no progress before its deadline: {row.message}"
+    return Result(row._replace(code=PROGRESS_DEADLINE_EXCEEDED, message=message), is_failed=True)

@@ -1,0 +1,160 @@
+"""`/shoal/progress`: the managers' assessment of services, which waiting clients display."""
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+from cluster.aio.clock import Clock
+from cluster.api.errors import InvalidArgument
+from cluster.api.objects import Service
+from cluster.api.progress import MAX_LISTED_REPLICAS, MAX_SERVICES_PER_REQUEST, ProgressCode, ProgressState
+from cluster.api.specs import SECOND, Mode
+from cluster.api.states import UpdateState
+from docker_api.http.messages import ApiRequest, ApiResponse, json_response, parse_int64
+from docker_api.http.routing import Route
+from docker_api.manager_facade import (
+    ServiceProgress,
+    Snapshot,
+    describe_update_status,
+    get_effective_mode,
+    get_failure_action,
+    get_job_size,
+    get_monitor_period,
+    get_progress_timeout,
+    get_service_progress,
+)
+from docker_api.resources.interfaces import Swarm
+from docker_api.resources.run_views import run_summary_to_json
+from docker_api.resources.task_views import get_task_error
+from docker_api.resources.views import Json
+
+Redact = Callable[[Snapshot, Sequence[str]], list[str]]
+
+
+class ProgressHandlers:
+    def __init__(
+        self, swarm: Swarm, clock: Clock, *, unfiltered: Swarm | None = None, redact: Redact | None = None
+    ) -> None:
+        """A team member's services are assessed in `unfiltered`, because their view lacks node labels."""
+        self._swarm, self._clock, self._unfiltered, self._redact = swarm, clock, unfiltered, redact
+
+    def routes(self) -> Sequence[Route]:
+        return (Route("GET", "/shoal/progress", self.progress),)
+
+    async def progress(self, request: ApiRequest) -> ApiResponse:
+        """Assess the listed services. A missing service is a failed row, so 404 means no such route."""
+        query = request.query
+        targets = _parse_targets(query.get("services"))
+        is_rollback, follow_run = query.get_bool("rollback"), query.get_bool("run")
+        visible = await self._swarm.read()
+        snapshot = visible if self._unfiltered is None else await self._unfiltered.read()
+        now = self._clock.wall()
+
+        def assess(service_id: str, since: int | None) -> Json:
+            service = snapshot.services.get(service_id) if service_id in visible.services else None
+            if service is None:
+                return {
+                    "ID": service_id,
+                    "State": ProgressState.FAILED,
+                    "Code": ProgressCode.SERVICE_REMOVED,
+                    "Message": "removed",
+                }
+            since = snapshot.version if since is None else since
+            if is_rollback:
+                since = max(since, service.state_version)
+            progress = get_service_progress(
+                snapshot, service.spec.name, service_id, since=since, follow_run=follow_run
+            )
+            return progress_to_json(progress) | _describe_rollout(snapshot, service, progress, now)
+
+        def assess_all() -> list[Json]:
+            return redact_rows(snapshot, [assess(*target) for target in targets.items()], self._redact)
+
+        return json_response({"Index": snapshot.version, "Services": await asyncio.to_thread(assess_all)})
+
+
+def _parse_targets(text: str) -> dict[str, int | None]:
+    """Parse a comma-separated list of `ID[:INDEX]`."""
+    targets = {}
+    for item in text.split(","):
+        service_id, colon, index = item.partition(":")
+        since = targets[service_id] = parse_int64(index) if colon else None
+        if not service_id or (colon and since is None) or len(targets) > MAX_SERVICES_PER_REQUEST:
+            raise InvalidArgument(
+                f"invalid value {item!r} for services: expected 1 to {MAX_SERVICES_PER_REQUEST} "
+                "comma-separated items of the form ID or ID:INDEX",
+                code="invalid_value",
+                field="services",
+                value=item,
+            )
+    return targets
+
+
+def progress_to_json(progress: ServiceProgress) -> Json:
+    """Return the fields that this route shares with a deployment's status."""
+    return {
+        "Name": progress.name,
+        "ID": progress.id,
+        "State": progress.state,
+        "Desired": progress.desired,
+        "Updated": progress.updated,
+        "Healthy": progress.healthy,
+        "Code": progress.code,
+        "Message": progress.message,
+        "IsDown": progress.is_down,
+        "MainService": progress.main_service,
+    }
+
+
+def redact_rows(snapshot: Snapshot, rows: list[Json], redact: Redact | None) -> list[Json]:
+    """Redact the rows' messages in place. One batch is used, because searching for hidden names is slow."""
+    if redact is not None:
+        items = [item for row in rows for item in (row, *row.get("Replicas", ()))]
+        fields = [
+            (item, key) for item in items for key in ("Message", "UpdateMessage", "Error") if item.get(key)
+        ]
+        for (item, key), text in zip(
+            fields, redact(snapshot, [item[key] for item, key in fields]), strict=True
+        ):
+            item[key] = text
+    return rows
+
+
+def _describe_rollout(snapshot: Snapshot, service: Service, progress: ServiceProgress, now: int) -> Json:
+    mode, status = get_effective_mode(service), service.update_status
+    replicas = [
+        {
+            "Slot": task.slot,
+            "NodeID": task.node_id,
+            "State": task.state.api_name,
+            "Error": get_task_error(task, snapshot),
+        }
+        for task in progress.tasks
+    ]
+    if progress.desired > MAX_LISTED_REPLICAS:
+        replicas = [replica for replica in replicas if replica["Error"]]
+    last_change = max((task.updated_at for task in progress.tasks), default=0)
+    timeout = get_progress_timeout(snapshot, service)
+    if (
+        status is not None
+        and status.state is UpdateState.UPDATING
+        and get_failure_action(service) == "rollback"
+    ):
+        timeout *= 2  # the leader rolls the update back first
+    return {
+        "Mode": mode,
+        "TaskID": progress.task_id,
+        "Replicas": replicas,
+        "Skipped": progress.skipped,
+        "Active": sum(task.is_desired and not task.state.is_terminal for task in progress.tasks),
+        "MaxConcurrent": get_job_size(service)[0] if mode is Mode.REPLICATED_JOB else 0,
+        "Runs": run_summary_to_json(service) if progress.is_idle else None,
+        "UpdateState": "" if status is None else status.state,
+        "UpdateMessage": "" if status is None else describe_update_status(snapshot, service, at=now),
+        "IsRolledBack": progress.is_rolled_back,
+        "HasCanaries": service.canaries is not None,
+        "Steps": progress.steps,
+        "Uptime": max(0, now - last_change) / SECOND if last_change else 0,
+        "MinUptime": progress.min_uptime,
+        "MonitorPeriod": get_monitor_period(service) / SECOND,
+        "ProgressTimeout": 0 if progress.is_suspended else timeout,
+    }

@@ -1,0 +1,144 @@
+"""Every command that waits takes its exit code from a real manager's assessment, also when it is repeated."""
+
+import json
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from client.connection.client import Client
+from client.errors import ApiError
+from testkit.api_client import send_request
+from testkit.assertions import mentions
+from tests.unit.cli import test_redeploy
+
+swarm, shoal = test_redeploy.swarm, test_redeploy.shoal
+CREATE = "service create --update-monitor 100ms --rollback-monitor 100ms --restart-delay 10ms --name"
+DEPLOYS = ("up -d -p", test_redeploy.STACK_DEPLOY)
+NAMES = map("app{}".format, count())
+
+
+@pytest.fixture
+def name():
+    return next(NAMES)
+
+
+@pytest.fixture(params=["route", "fallback"])
+def either_daemon(request, monkeypatch):
+    """Also run against a daemon without the progress route."""
+    get = Client.get
+
+    def get_without_route(self, path, *args, **kwargs):
+        if path == "/shoal/progress":
+            raise ApiError(404, "page not found")
+        return get(self, path, *args, **kwargs)
+
+    if request.param == "fallback":
+        monkeypatch.setattr(Client, "get", get_without_route)
+
+
+def write_file(**images):
+    def define(image):
+        deploy = {
+            "update_config": {"monitor": "100ms"},
+            "restart_policy": {"condition": "any", "delay": "10ms"},
+        }
+        options = {"update_progress_deadline": "1s" if image == "unready" else "10m"}
+        return {"image": image, "deploy": deploy, "stop_grace_period": "1ms", "x-shoal": options}
+
+    services = {key: define(image) for key, image in images.items()}
+    Path("compose.yaml").write_text(json.dumps({"services": services}))
+
+
+@pytest.mark.parametrize(("image", "cause"), [("unready", "readiness"), ("broken", "exit")])
+def test_service_commands_fail_until_the_service_works(shoal, name, image, cause):
+    deadline = "1s" if image == "unready" else "10m"
+    for command in (
+        f"{CREATE} {name} --update-progress-deadline {deadline} {image}",
+        f"service update {name}",
+        f"service scale {name}=2",
+    ):
+        output = shoal(command, code=2)
+        assert cause in output
+        assert "converged" not in output
+    assert "converged" in shoal(f"service update --update-progress-deadline 10m --image web {name}")
+
+
+@pytest.mark.parametrize("deploy", DEPLOYS)
+@pytest.mark.parametrize(("image", "cause"), [("unready", "readiness"), ("broken", "exit")])
+def test_repeated_deploy_fails_again(shoal, name, deploy, image, cause):
+    write_file(web=image)
+    for _ in range(2):
+        assert cause in shoal(f"{deploy} {name}", code=2)
+        shoal(f"stack status {name}", code=2)
+    shoal(f"stack rm {name}")
+
+
+@pytest.mark.usefixtures("either_daemon")
+def test_repeated_up_waits_for_the_unfinished_deployment(shoal, name):
+    test_redeploy.write_file("unready")
+    for _ in range(2):
+        assert "timed out" in shoal(f"up -d --wait --wait-timeout 1 -p {name}", code=2)
+
+
+def test_up_ignores_a_broken_service_that_it_did_not_select(shoal, name):
+    write_file(web="web", worker="broken")
+    shoal(f"up -d -p {name}", code=2)
+    shoal(f"up -d -p {name} web")
+    shoal(f"up -d -p {name} worker", code=2)
+
+
+def test_failed_up_names_the_rollback(shoal, name):
+    test_redeploy.write_file("web")
+    shoal(f"up -d -p {name}")
+    test_redeploy.write_file("broken")
+    assert f"`shoal stack rollback {name}`" in shoal(f"up -d -p {name}", code=2)
+    shoal(f"stack rollback {name}")
+    shoal(f"stack status {name}")
+
+
+def test_stack_status_fails_for_a_service_that_broke_after_its_deployment(shoal, name):
+    write_file(web="web")
+    shoal(f"up -d -p {name}")
+    shoal(f"service update --image broken {name}_web", code=2)
+    shoal(f"stack status {name}", code=2)
+
+
+@pytest.mark.usefixtures("either_daemon")
+def test_only_a_requested_rollback_succeeds(shoal, name):
+    shoal(f"{CREATE} {name} --update-failure-action rollback web")
+    output = shoal(f"service update --image broken --update-monitor 1h {name}", code=2)
+    assert mentions(output, "was rolled back", "non-zero exit")
+    assert "rollback_completed" in shoal(f"service inspect {name}")
+    shoal(f"service update --image web:2 {name}")
+    assert "converged" in shoal(f"service rollback {name}")
+
+
+@pytest.mark.usefixtures("either_daemon")
+def test_canaries_end_the_wait_until_they_are_promoted(shoal, name):
+    shoal(f"{CREATE} {name} --update-canary 1 web")
+    assert "converged" not in shoal(f"service update --image web:2 {name}")
+    assert "converged" in shoal(f"service promote {name}")
+
+
+@pytest.mark.usefixtures("either_daemon")
+@pytest.mark.parametrize(("mode", "code"), [("global", 0), ("global-job", 2)])
+def test_global_service_without_an_eligible_node_ends_the_wait(shoal, name, mode, code):
+    output = shoal(
+        f"service create --name {name} --mode {mode} --constraint node.labels.zone==b web", code=code
+    )
+    assert mentions(output, "no tasks", "node.labels.zone==b")
+
+
+@pytest.mark.usefixtures("either_daemon")
+@pytest.mark.parametrize(("image", "code"), [("oneshot", 0), ("broken", 2)])
+def test_scheduled_job_is_only_awaited_by_service_run(shoal, name, image, code):
+    flags = "--mode replicated-job --restart-condition none --schedule @yearly"
+    assert "next run at" in shoal(f"service create --name {name} {flags} {image}")
+    shoal(f"service run {name}", code=code)
+    assert "next run at" in shoal(f"service update --env-add A=1 {name}")
+
+
+@pytest.mark.parametrize("services", ["", "a,,b", "a:", "a:x", ",".join(map(str, range(101)))])
+def test_route_rejects_an_invalid_list(swarm, services):
+    assert send_request(swarm.socket, "GET", f"/shoal/progress?services={services}").status == 400
