@@ -5,6 +5,7 @@ ports.
 """
 
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 from msgspec import Struct
@@ -16,6 +17,7 @@ from data_plane.kernel.probes import check_kernel_support
 from data_plane.kernel_datapath import KernelDatapath
 from data_plane.plane import DataPlane
 from data_plane.problem_reporter import ProblemCallback, ignore_problems
+from data_plane.ssh_ports import find_ssh_listeners
 from data_plane.userspace_datapath import USERSPACE_LIMITATIONS, UserspaceDatapath
 from data_plane.web.console_socket import ConsoleForwarder, reject_connection
 from data_plane.web.driver import PROXY_DIR, PROXY_SOCKET, WebProxy
@@ -62,6 +64,7 @@ class DatapathChoice(Struct, frozen=True):
         secrets: Path | None = None,
         rpc_ports: Sequence[int] = (),
         console_handler: ConsoleForwarder = reject_connection,
+        state: Path | None = None,
     ) -> DataPlane:
         """Create the node's data plane.
 
@@ -69,6 +72,7 @@ class DatapathChoice(Struct, frozen=True):
         - `is_behind_nat`: the advertised address is not assigned to this host, as with public cloud IPs.
         - `rpc_ports`: the TCP ports on which this node accepts RPCs from other nodes.
         - `console_handler`: forwards web console connections to a manager.
+        - `state`: directory for files that survive a reboot. Not needed to clear the node.
         """
         runtime.mkdir(parents=True, exist_ok=True)
         (runtime / DATAPATH_FILE).write_text(self.summary)
@@ -85,6 +89,7 @@ class DatapathChoice(Struct, frozen=True):
             on_problems=on_problems,
             proxy=proxy,
             console_handler=console_handler,
+            find_ssh_listeners=partial(find_ssh_listeners, (state or runtime) / "ssh-ports"),
         )
 
     def _create_datapath(

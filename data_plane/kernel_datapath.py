@@ -313,7 +313,7 @@ class KernelDatapath:
         if recheck or self._ipv6_problem is None:
             self._sync_ipv6_forwarding(kernel, state, services)
         # Reserve ports before the rules route to them, and listen only afterwards.
-        conflicts = self._ports.apply(services.published, recheck=recheck)
+        conflicts = self._ports.apply(services.published, state.ssh_listeners, recheck=recheck)
         plan = build_kernel_plan(
             state,
             services,

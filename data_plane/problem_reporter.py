@@ -20,6 +20,8 @@ def describe_port_conflicts(
     services = {port.key: part.service for part in service_entries for port in part.published}
     messages = []
     for port, process_name in sorted(conflicts.in_use.items()):
+        if not process_name:
+            continue
         protocol, _, number = port
         service = services.get(port, "?")
         messages.append(

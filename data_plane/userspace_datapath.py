@@ -47,6 +47,7 @@ def build_balance_plan(
         published=tuple(replace(port, host_ip="") if port.web else port for port in services.published),
         userspace_peers=_sorted_addresses(peer for peer in others if not peer.in_routing_mesh),
         kernel_peers=_sorted_addresses(peer for peer in others if peer.in_routing_mesh),
+        ssh_listeners=state.ssh_listeners,
     )
 
 

@@ -22,6 +22,10 @@ LOST_ADDRESS_PREFIX = "other nodes cannot reach the tasks here: this host no lon
 """Prefix of the problem reported when the host no longer has its advertised address."""
 PORT_CONFLICT = "port {port} of service {service} is not served here: {program} has it"
 """Template of the problem reported when another process is bound to a published port."""
+SSH_SERVER = "the host's SSH server"
+"""The `program` of a conflict with an SSH port, whether or not the server is running."""
+SSH_PROGRAMS = ("sshd", "dropbear")
+SSH_PORT_ADVICE = "Publish a different port. Shoal leaves the SSH port free, so that you can always log in"
 DISK_PROBLEM = "the disk of {path} is "
 """Prefix template of the problem reported when a disk is full or read-only."""
 LOOP_FAILURE_PREFIX = "the leader's "
@@ -160,3 +164,8 @@ class TaskStatus(Value, frozen=True, kw_only=True):
     """Shoal extension: set by the leader if another task passes the primary check and this task's node has
     stopped confirming `primary`. The node's next report clears it.
     """
+
+
+def is_ssh_conflict(port: str, program: str) -> bool:
+    """Return True if stopping `program` to free `port`, such as `22/tcp`, could lock out the user."""
+    return port == "22/tcp" or program == SSH_SERVER or not set(SSH_PROGRAMS).isdisjoint(program.split())

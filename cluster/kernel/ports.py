@@ -20,3 +20,12 @@ def bind_port(family: socket.AddressFamily, protocol: str, host_ip: str, port: i
         sock.close()
         raise
     return sock
+
+
+def is_local_address(host_ip: str) -> bool:
+    """Return True if a socket can be bound to this IPv4 address."""
+    try:
+        bind_port(socket.AF_INET, "udp", host_ip, 0).close()
+    except OSError:
+        return False
+    return True

@@ -5,6 +5,7 @@ Connection draining waits for the count to reach zero.
 
 import struct
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from ipaddress import IPv4Address
 from pathlib import Path
 from socket import AF_INET, AF_INET6, IPPROTO_TCP
@@ -98,6 +99,19 @@ def list_bound_sockets(protocol: str, port: int) -> list[BoundSocket]:
         if table.exists():
             sockets += parse_bound_sockets(table.read_text(), v6=v6, tcp=protocol == "tcp", port=port)
     return sockets
+
+
+def iter_tcp_listeners() -> Iterator[tuple[int, BoundSocket]]:
+    """Yield the listening TCP sockets in the current thread's network namespace, with their ports."""
+    for name in ("tcp", "tcp6"):
+        with suppress(FileNotFoundError), (Path("/proc/thread-self/net") / name).open() as table:
+            next(table)
+            for fields in map(str.split, table):
+                if fields[3] != _LISTEN:
+                    break  # The kernel lists the listeners first.
+                address, port = fields[1].split(":")
+                address = _format_bound_address(address, v6=name == "tcp6")
+                yield int(port, 16), BoundSocket(address=address, inode=int(fields[9]))
 
 
 # -- Sockets of a process ------------------------------------------------------------------------------------

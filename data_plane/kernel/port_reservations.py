@@ -3,7 +3,8 @@ owner.
 
 DNAT redirects traffic before it reaches these sockets. A packet that is not redirected has no backend, and
 the node's table rejects it. A port that another process bound first is reported as a conflict and retried on
-each recheck. Blocking; runs on the worker thread.
+each recheck. The SSH server's ports count as bound even while it is stopped. Blocking; runs on the
+worker thread.
 """
 
 import errno
@@ -12,12 +13,23 @@ import socket
 import struct
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 
+from cluster.api.reports import SSH_SERVER
 from cluster.kernel.netns import enter_netns
-from cluster.kernel.ports import SOCKET_TYPES, bind_port
+from cluster.kernel.ports import SOCKET_TYPES, bind_port, is_local_address
 from data_plane.kernel.connections import BoundSocket, list_bound_sockets
-from data_plane.plan.published_ports import DNS_PORT, NO_CONFLICTS, Port, PortConflicts, PublishedPort
+from data_plane.plan.published_ports import (
+    DNS_PORT,
+    NO_CONFLICTS,
+    Port,
+    PortConflicts,
+    PublishedPort,
+    SshListener,
+    is_ssh_port,
+    would_block_ssh,
+)
 
 _BACKLOG = 128
 
@@ -32,6 +44,7 @@ class PortReservations:
         bound. See `PortConflicts.in_use_at`.
         """
         self._conflicts = NO_CONFLICTS
+        self._ssh_listeners: frozenset[SshListener] = frozenset()
         self._pending_listen: list[tuple[Port, socket.socket]] = []
         self.ipv6_listeners: dict[int, socket.socket] = {}
         self.loopback_listeners: dict[Port, socket.socket] = {}
@@ -41,9 +54,15 @@ class PortReservations:
         self._ipv6_udp_sockets: dict[int, socket.socket] = {}
         """Reservations for UDP ports that are also published on IPv6. These sockets are never read."""
 
-    def apply(self, ports: Iterable[PublishedPort], *, recheck: bool) -> PortConflicts:
+    def apply(
+        self, ports: Iterable[PublishedPort], ssh_listeners: frozenset[SshListener], *, recheck: bool
+    ) -> PortConflicts:
         """Reserve these ports and release all others. Return the conflicts with other processes."""
         ports = tuple(ports)
+        if ssh_listeners != self._ssh_listeners:
+            self._ssh_listeners, recheck = ssh_listeners, True
+            for key in [key for key in self._sockets if would_block_ssh(key, ssh_listeners)]:
+                self._release(key)
         conflicts = self._reserve(
             {port.key for port in ports if port.protocol in SOCKET_TYPES}, recheck=recheck
         )
@@ -81,15 +100,21 @@ class PortReservations:
         for port in self._sockets.keys() - desired:
             self._release(port)
         missing = desired - self._sockets.keys()
-        if recheck:
-            missing |= {port for port in desired if self._sockets.get(port) is None}
         # Only known conflicts are missing. Retry those only on a recheck.
-        elif not missing - self._conflicts.in_use.keys() and desired >= self._conflicts.in_use.keys():
+        if (
+            not recheck
+            and not missing - self._conflicts.in_use.keys()
+            and desired >= self._conflicts.in_use.keys()
+        ):
             return self._conflicts
         in_use: dict[Port, str] = {}
-        in_use_at: set[tuple[str, str, int]] = set()
+        in_use_at = {
+            (address, "tcp", number)
+            for address, number in self._ssh_listeners
+            if address and ":" not in address
+        }
         with enter_netns(self._namespace):
-            for port in sorted(missing):
+            for port in sorted(port for port in desired if self._sockets.get(port) is None):
                 self._reserve_port(port, in_use, in_use_at)
         self._conflicts = PortConflicts(in_use=in_use, in_use_at=frozenset(in_use_at))
         return self._conflicts
@@ -123,8 +148,11 @@ class PortReservations:
         A port that another process uses on one address is still published on the others.
         """
         protocol, host_ip, number = port
+        if is_ssh_port(port, self._ssh_listeners):
+            in_use[port] = SSH_SERVER if is_local_address(host_ip) else ""
+            return
         sock = None
-        if number != DNS_PORT:
+        if number != DNS_PORT and not would_block_ssh(port, self._ssh_listeners):
             try:
                 sock = bind_port(socket.AF_INET, protocol, host_ip, number)
             except OSError as error:
@@ -136,7 +164,7 @@ class PortReservations:
                     in_use[port] = error.strerror or str(error)
                     return
 
-        # Either the port is in use, or it is port 53, which Shoal never binds.
+        # Either the port is in use, or Shoal never binds it.
         if sock is None:
             sockets = list_bound_sockets(protocol, number)
             conflicting = [bound_socket for bound_socket in sockets if _covers_address(bound_socket, host_ip)]
@@ -153,6 +181,8 @@ class PortReservations:
         if sock is not None and protocol == "tcp":
             self._pending_listen.append((port, sock))
 
+        if any(":" in address and ssh_port == number for address, ssh_port in self._ssh_listeners):
+            return
         # IPv6 connections that are not DNATed arrive at this socket, and the daemon proxies them.
         if protocol == "tcp" and not host_ip and number not in (*self.ipv6_listeners, DNS_PORT):
             with suppress(OSError):  # Serve only IPv4 if IPv6 is disabled or the IPv6 port is in use.
@@ -210,18 +240,28 @@ def _find_socket_owners(sockets: Iterable[BoundSocket]) -> list[str]:
 
 
 def _find_socket_owner(inode: int) -> str:
-    """Return the name and PID of the process that owns the socket, or "" if it is not visible.
-
-    Scans the file descriptors of every process in /proc.
-    """
+    """Return the name and PID of the process that owns the socket, or "" if it is not visible."""
     link_target = f"socket:[{inode}]"
+    descriptor = _find_descriptor(link_target)
+    if descriptor is not None and not _is_link_to(descriptor, link_target):
+        _find_descriptor.cache_clear()  # The socket was handed to another process.
+        descriptor = _find_descriptor(link_target)
+    if descriptor is not None:
+        process = descriptor.parents[1]
+        with suppress(OSError):
+            return f"{(process / 'comm').read_text(errors='replace').strip()} (process {process.name})"
+    return ""
+
+
+@lru_cache(maxsize=4096)
+def _find_descriptor(link_target: str) -> Path | None:
+    """Scan the file descriptors of every process. Cached, because no task can start during a recheck."""
     for fd_dir in Path("/proc").glob("[0-9]*/fd"):
         with suppress(OSError):  # The process exited or closed the descriptor.
-            if any(_is_link_to(entry, link_target) for entry in fd_dir.iterdir()):
-                process = fd_dir.parent
-                name = (process / "comm").read_text(errors="replace").strip()
-                return f"{name} (process {process.name})"
-    return ""
+            for entry in fd_dir.iterdir():
+                if _is_link_to(entry, link_target):
+                    return entry
+    return None
 
 
 def _is_link_to(descriptor: Path, link_target: str) -> bool:

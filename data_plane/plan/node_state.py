@@ -15,6 +15,7 @@ from cluster.api.ids import Id
 from cluster.api.specs import DNSConfig
 from cluster.api.values import Value
 from cluster.api.wireguard import WireGuardPhase, WireGuardPlan
+from data_plane.plan.published_ports import SshListener
 from worker.interfaces import BridgeNetwork
 
 
@@ -112,6 +113,8 @@ class NodeNetworkState(Value, frozen=True, kw_only=True):
     """
     unreachable: frozenset[Id] = msgspec.field(default=frozenset(), name="Silent")
     """Nodes that `peer_monitor` cannot reach from this node. Reset on restart."""
+    ssh_listeners: frozenset[SshListener] = frozenset()
+    """The ports that are left to the host's SSH server. See `ssh_ports`."""
 
     @property
     def networks(self) -> Mapping[Id, OverlayNetwork]:

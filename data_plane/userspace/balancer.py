@@ -14,10 +14,11 @@ from random import Random
 from cluster.aio.clock import Clock
 from cluster.aio.supervise import background
 from cluster.aio.watched_value import WatchedValue
-from cluster.kernel.ports import bind_port
+from cluster.api.reports import SSH_SERVER
+from cluster.kernel.ports import bind_port, is_local_address
 from data_plane.kernel.connections import list_bound_sockets
 from data_plane.kernel.port_reservations import describe_socket_owners
-from data_plane.plan.published_ports import Port
+from data_plane.plan.published_ports import Port, would_block_ssh
 from data_plane.userspace import proxy_protocol
 from data_plane.userspace.datagrams import Datagram, UdpProxy
 from data_plane.userspace.plan import BalancerPlan, BalancerReport
@@ -80,11 +81,13 @@ class Balancer:
         desired = {*relay_ports, *peer_listeners}
         for port in plan.published:
             desired.update(_iter_listener_keys(port.key))
+        ssh_ports = {key for key in desired if would_block_ssh(key, plan.ssh_listeners)}
+        desired -= ssh_ports
         listeners = {key: sock for key, sock in self._listeners.items() if key in desired}
         # Close stale listeners first, because their ports may be needed on other addresses.
         self._set_listeners(listeners)
 
-        errors: dict[Port, str] = {}
+        errors = {peer_listeners.get(key, key): SSH_SERVER for key in ssh_ports if is_local_address(key[1])}
         for key in sorted(desired - listeners.keys()):
             protocol, host_ip, number = key
             if (protocol, "", number) in errors:  # Skip IPv6 if the IPv4 bind failed.

@@ -3,7 +3,7 @@
 import msgspec
 
 from cluster.api.values import Value
-from data_plane.plan.published_ports import Port, PublishedPort
+from data_plane.plan.published_ports import Port, PublishedPort, SshListener
 
 PROTOCOL = 3
 """Increment when the messages change. A process with a different version is replaced."""
@@ -24,6 +24,7 @@ class BalancerPlan(Value, frozen=True, kw_only=True, tag="balance"):
     """Addresses of the other nodes that use the userspace datapath."""
     kernel_peers: tuple[str, ...] = msgspec.field(default=(), name="Linked")
     """Addresses of the nodes that use the kernel datapath. They are reached on the published port itself."""
+    ssh_listeners: frozenset[SshListener] = frozenset()
 
 
 class BalancerReport(Value, frozen=True, kw_only=True):

@@ -7,9 +7,10 @@ from collections.abc import Iterable
 
 from cluster.api.endpoint import ServiceEndpoint
 from cluster.api.ids import Id
+from cluster.api.reports import SSH_SERVER
 from cluster.api.web import INGRESS_UNAVAILABLE_PREFIX, WebProxyConfig, WebSite
 from data_plane.plan.node_state import EndpointView
-from data_plane.plan.published_ports import PROXY_PORTS
+from data_plane.plan.published_ports import PROXY_PORTS, SshListener, would_block_ssh
 from data_plane.web.console_socket import ConsoleForwarder, ConsoleSocket, reject_connection
 from data_plane.web.driver import ProxyUnavailable, WebProxy, lookup_proxy_owner
 from data_plane.web.metrics import SiteMetrics, sum_site_metrics
@@ -64,7 +65,10 @@ class IngressController:
         self.problems: tuple[str, ...] = ()
 
     async def stop_unless_needed(
-        self, services: Iterable[ServiceEndpoint], config: WebProxyConfig | None
+        self,
+        services: Iterable[ServiceEndpoint],
+        config: WebProxyConfig | None,
+        ssh_listeners: frozenset[SshListener] = frozenset(),
     ) -> bool:
         """Return True if this node serves HTTP ingress. Otherwise stop the proxy to release its ports.
 
@@ -76,6 +80,9 @@ class IngressController:
         has_hostnames = any(service.web for service in services) or bool(config and config.console)
         if has_hostnames and (config is None or config.enabled):
             conflict = find_port_conflict(services)
+            for port in PROXY_PORTS:
+                if would_block_ssh(("tcp", "", port), ssh_listeners):
+                    conflict = f"port {port} belongs to {SSH_SERVER}"
             if not conflict:
                 return True
         elif config is None:

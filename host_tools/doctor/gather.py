@@ -14,15 +14,17 @@ import msgspec
 from cryptography import x509
 
 from cluster.api.errors import ShoalError
+from cluster.api.reports import SSH_SERVER
 from cluster.api.states import Role
 from cluster.kernel.mountinfo import read_process_mounts
+from cluster.kernel.ports import is_local_address
 from cluster.rpc.identity import parse_certificate
 from data_plane import runtime_files
 from data_plane.datapath_factory import DATAPATH_FILE
 from data_plane.kernel.port_reservations import find_port_owners
 from data_plane.plan.node_state import NodeNetworkState
 from data_plane.plan.object_names import ROUTING_MESH_DEVICE
-from data_plane.plan.published_ports import PROXY_PORTS
+from data_plane.plan.published_ports import PROXY_PORTS, is_ssh_port
 from data_plane.runtime_files import STATE_FILE
 from data_plane.userspace.driver import SOCKET
 from data_plane.web.driver import probe_version_problem, proxy_config_path
@@ -202,6 +204,8 @@ def _find_port_conflicts(
             if port.publish_mode == "host" or not port.published_port or protocol not in ("tcp", "udp"):
                 continue
             processes = _find_other_listeners(protocol, port.published_port, port.host_ip, own_pids)
+            if is_ssh_port((protocol, port.host_ip, port.published_port), network_state.ssh_listeners):
+                processes = SSH_SERVER if is_local_address(port.host_ip) else ""
             if processes:
                 yield PortConflict(
                     protocol=protocol, port=port.published_port, service=service.name, process=processes
@@ -219,6 +223,7 @@ def _inspect_http_ingress(
     if not count:
         return None
     processes = {port: _find_other_listeners("tcp", port, "", own_pids) for port in PROXY_PORTS}
+    processes |= {port: SSH_SERVER for _, port in network_state.ssh_listeners if port in PROXY_PORTS}
     conflicts = {port: process for port, process in processes.items() if process}
     proxy = shutil.which("haproxy")
     version_problem = probe_version_problem(proxy) if proxy else ""

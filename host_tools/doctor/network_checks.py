@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from cluster.api.endpoint import Peer
+from cluster.api.reports import SSH_PORT_ADVICE, is_ssh_conflict
 from cluster.kernel.routes import find_overlapping_route
 from data_plane.plan.desired import VXLAN_OVERHEAD, max_overlay_mtu
 from data_plane.plan.object_names import ROUTING_MESH_DEVICE, bridge_name_for
@@ -161,7 +162,10 @@ def check_port_conflicts(facts: HostFacts) -> Iterator[Finding]:
             f"cannot publish port {port.port}/{port.protocol} of service {port.service} on this node: it is "
             f"in use by {port.process}"
         )
-        yield fail("ports", text, "stop the process, or publish a different port")
+        is_ssh = is_ssh_conflict(f"{port.port}/{port.protocol}", port.process)
+        yield fail(
+            "ports", text, SSH_PORT_ADVICE if is_ssh else "stop the process, or publish a different port"
+        )
 
 
 def check_http_ingress(facts: HostFacts) -> Iterator[Finding]:
@@ -177,7 +181,8 @@ def check_http_ingress(facts: HostFacts) -> Iterator[Finding]:
         yield fail("names", text, "upgrade HAProxy; Debian 12 and Ubuntu 22.04 ship a supported version")
     for port, process in sorted(ingress.port_conflicts.items()):
         text = f"HTTP ingress is unavailable on this host: port {port} is in use by {process}"
-        yield fail("names", text, "stop the process")
+        is_ssh = is_ssh_conflict(f"{port}/tcp", process)
+        yield fail("names", text, "move the SSH server to another port" if is_ssh else "stop the process")
     if ingress.has_proxy and not ingress.version_problem and not ingress.port_conflicts:
         ports = " and ".join(map(str, PROXY_PORTS))
         plural = "" if ingress.count == 1 else "s"

@@ -146,6 +146,7 @@ async def run_worker(
         secrets=secrets,
         rpc_ports=(split_port(node.listen_addr)[1], get_bootstrap_address(node.listen_addr)[1]),
         console_handler=console_proxy.handle_connection,
+        state=deps.state.root / "worker",
     )
     try:
         async with plane:

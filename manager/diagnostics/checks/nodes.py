@@ -17,6 +17,8 @@ from cluster.api.reports import (
     LOST_ADDRESS_PREFIX,
     MANAGER_FAILURE_PREFIX,
     PORT_CONFLICT,
+    SSH_PORT_ADVICE,
+    is_ssh_conflict,
 )
 from cluster.api.specs import SECOND
 from cluster.api.states import Availability, Kind, NodeState, Role
@@ -597,6 +599,9 @@ def check_port_conflicts(snapshot: Snapshot) -> Iterator[Problem]:
         for process, process_nodes in nodes_by_process.items():
             nodes += process_nodes
             reasons.append(f"in use by {process} on {_format_names(process_nodes)}")
+        advice = "Stop the conflicting process, or publish a different port"
+        if any(is_ssh_conflict(port_number, process) for process in nodes_by_process):
+            advice = SSH_PORT_ADVICE
         yield Problem(
             type_key=f"port-taken {port_number} {name}",
             kind=Kind.SERVICE,
@@ -604,9 +609,7 @@ def check_port_conflicts(snapshot: Snapshot) -> Iterator[Problem]:
             title=f"Port {port_number} of {name} is already in use on {_format_names(nodes)}",
             reason="; ".join(reasons),
             context="the port is still available through the other nodes" if len(nodes) < len(ready) else "",
-            remediation=Remediation(
-                code="free_port", text="Stop the conflicting process, or publish a different port"
-            ),
+            remediation=Remediation(code="free_port", text=advice),
             details={"service": name, "port": port_number, "nodes": _list_hostnames(nodes)},
         )
 
