@@ -6,6 +6,7 @@ Warnings about the deployed commit are reported as notes, because a sync has no 
 
 from collections.abc import Iterator
 
+from cluster.api.deployments import DeploymentState
 from cluster.api.states import Kind
 from cluster.text.humanize import format_count
 from manager.diagnostics.checks.problem import Problem, Remediation
@@ -24,6 +25,8 @@ def check_gitops_stacks(snapshot: Snapshot) -> Iterator[Problem]:
             title = f"{stack.id} failed to deploy commit {rejected.short_id}"
             if is_partial:
                 title = f"{stack.id} only partially deployed commit {rejected.short_id}"
+            if is_withdrawn := _was_rolled_back_by_user(snapshot, stack.id, rejected.id):
+                title = f"{stack.id} skips commit {rejected.short_id}"
             yield Problem(
                 type_key=f"repository {rejected.id}",
                 kind=Kind.STACK,
@@ -37,6 +40,7 @@ def check_gitops_stacks(snapshot: Snapshot) -> Iterator[Problem]:
                     command=command,
                     details={"stack": stack.id},
                 ),
+                is_note=is_withdrawn,
                 details={"commit": rejected.id, "partial": is_partial},
             )
         if sync.fetch_error:
@@ -62,3 +66,13 @@ def check_gitops_stacks(snapshot: Snapshot) -> Iterator[Problem]:
                 is_note=True,
                 details={"commit": deployed.id},
             )
+
+
+def _was_rolled_back_by_user(snapshot: Snapshot, stack: str, commit_id: str) -> bool:
+    """Return True if the current revision is a rollback from a successful deployment of the commit."""
+    match snapshot.revisions_of(stack):
+        case [*_, abandoned, current] if current.options.rollback_to:
+            has_succeeded = snapshot.deployments[abandoned.id].state is DeploymentState.SUCCESSFUL
+            return has_succeeded and abandoned.options.commit.id == commit_id != current.options.commit.id
+        case _:
+            return False

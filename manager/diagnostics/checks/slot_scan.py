@@ -16,6 +16,7 @@ from manager.diagnostics.explain_task import (
 )
 from manager.orchestrator.dependencies import creation_order
 from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD
+from manager.orchestrator.update_deadline import get_progress_timeout
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import get_pinned_volumes, is_volume_blocked
@@ -125,6 +126,8 @@ def _classify_slot(snapshot: Snapshot, tasks: Sequence[Task], issues: TaskIssues
         issues.unready.append(desired)
     elif desired.state < TaskState.RUNNING and now - desired.created_at > SLOW_START_THRESHOLD:
         issues.slow.append(desired)
+    elif _has_missed_deadline(snapshot, desired, now):
+        (issues.unready if desired.state is TaskState.RUNNING else issues.slow).append(desired)
     elif find_stranded_data(snapshot, desired) is not None:
         issues.with_empty_volumes.append(desired)
     elif desired.status.warning:
@@ -141,6 +144,18 @@ def _is_unready_too_long(task: Task, now: int) -> bool:
     return task.is_unhealthy or (
         is_unready and bool(task.status.err) and now - task.updated_at > READINESS_GRACE_PERIOD
     )
+
+
+def _has_missed_deadline(snapshot: Snapshot, task: Task, now: int) -> bool:
+    """Return True if the task did not become ready within a progress deadline that the user set.
+
+    Commands fail at that deadline, which can be shorter than the grace periods here.
+    """
+    service = snapshot.services[task.service_id]
+    if not service.extensions.update_progress_deadline or task.is_ready or task.state.is_terminal:
+        return False
+    deadline = task.created_at + get_progress_timeout(snapshot, service) * SECOND
+    return task.updated_at < deadline <= now
 
 
 def _is_crash_looping(desired: Task, failed: list[Task], now: int) -> bool:

@@ -23,7 +23,7 @@ from cluster.api.gitops import Commit, GitOpsState
 from cluster.api.notifications import parse_receivers
 from cluster.api.replicas import RUN_OF
 from cluster.api.secret_references import ConfigReference, FileTarget
-from cluster.api.specs import STACK_LABEL, ConfigSpec, ContainerSpec, Mount, NetworkSpec, UpdateConfig
+from cluster.api.specs import SECOND, STACK_LABEL, ConfigSpec, ContainerSpec, Mount, NetworkSpec, UpdateConfig
 from cluster.api.teams import Team, TeamRole, Teams
 from manager.access.teams.scope import filter_snapshot, get_user_scope
 from manager.deployments.images import NODE_TIMEOUT, ImageCleaner, list_node_local_images
@@ -257,6 +257,29 @@ async def test_a_rolled_back_commit_is_marked_as_rejected(rig):
     sync = rig.snapshot.stacks["shop"].gitops
     assert (rig.image("app"), sync.deployed.id, sync.rejected.id) == ("v1", "c1", "c2")
     assert mentions(sync.problem, "shop_app", "non-zero exit (1)")
+
+
+@pytest.mark.parametrize("case", ["v2", "crash"])
+@with_rig
+async def test_rolled_back_commit_is_a_problem_only_if_it_failed(rig, case):
+    await deploy_commit(rig, "c1", service("app"))
+    await sleep(10)
+    await deploy_commit(rig, "c2", service("app", case))
+    await sleep(60)
+    if case == "v2":
+        await rig.execute(RollbackStack(request_id="r", name="shop"))
+    assert rig.snapshot.stacks["shop"].gitops.rejected.id == "c2"
+    assert bool(find_problems(rig, "stack_sync_failed")) == (case == "crash")
+
+
+@pytest.mark.parametrize("case", ["unready", "pulling"])
+@with_rig
+async def test_status_reports_a_task_at_its_progress_deadline(rig, case):
+    spec, extensions = service("app", case, update_progress_deadline=15 * SECOND)
+    await rig.execute(CreateService(id="app", spec=spec, extensions=extensions))
+    for seconds, expected in ((13, []), (3, [("app",)])):
+        await sleep(seconds)
+        assert [problem.ids for problem in status(rig.snapshot, at=rig.clock.wall()).problems] == expected
 
 
 @with_rig
