@@ -181,6 +181,8 @@ def _task_attributes(task: Task, snapshot: Snapshot) -> dict[str, str]:
         f"{SWARM_LABEL_PREFIX}service.name": template.service_name,
         "specversion": str(task.template_version),
     }
+    if (service := snapshot.services.get(task.service_id)) and service.job_status is not None:
+        attributes["jobiteration"] = str(task.job_iteration)
     if task.node_id:
         attributes[f"{SWARM_LABEL_PREFIX}node.id"] = task.node_id
         attributes["node"] = snapshot.hostname_of(task.node_id)

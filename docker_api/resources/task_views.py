@@ -127,8 +127,11 @@ def task_to_brief_json(task: Task, snapshot: Snapshot) -> Json:
         view["Shoal"]["Role"] = role
     if task.node_id:
         view["NodeID"] = task.node_id
-    if slot := _slot(task, snapshot.services.get(task.service_id)):
+    service = snapshot.services.get(task.service_id)
+    if slot := _slot(task, service):
         view["Slot"] = slot
+    if service is not None and _is_job(service):
+        view["JobIteration"] = {"Index": task.job_iteration}
     return view
 
 

@@ -165,6 +165,13 @@ def test_names_of_anybodys_stay_text(show: Show) -> None:
     assert page.locator("img").count() == 0
 
 
+def test_service_without_ready_tasks_does_not_look_healthy(show: Show) -> None:
+    swarm = shop(now=time.time(), well=True)
+    swarm.task(swarm.service("blog", 1), swarm.node("w9"), 1, ready=False, since=5)
+    page, _ = show(swarm)
+    expect(page.locator(".troubles h1")).to_have_text("1 service has no ready tasks")
+
+
 def test_a_silent_daemon_does_not_look_healthy(show: Show) -> None:
     page, served = show(shop(now=time.time(), well=True))
     expect(page.locator("#page").get_by_role("heading", level=1)).to_have_text("Cluster is healthy")

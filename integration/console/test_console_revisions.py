@@ -77,6 +77,32 @@ def current_deployment(page: Page) -> Locator:
     return page.get_by_role("region", name="Current deployment")
 
 
+def test_successful_revision_is_degraded_while_a_service_fails(tab: Page, fake: FakeSwarmConsole) -> None:
+    deploy(fake, "blog", STACK % ("web:1", "token"))
+    tab.goto("/stacks/blog")
+    title = current_deployment(tab).locator(".title")
+    expect(title).to_have_text("Revision 1Successful")
+    fake.shoal("service", "update", "-d", "--no-resolve-image", "--image", "broken:2", "blog_web")
+    expect(title).to_have_text("Revision 1Degraded")
+    fake.shoal("service", "rollback", "-d", "blog_web")
+    expect(title).to_have_text("Revision 1Successful")
+
+
+def test_job_is_not_completed_by_its_previous_run(tab: Page, fake: FakeSwarmConsole) -> None:
+    flags = ("-d", "--no-resolve-image")
+    fake.shoal("service", "create", *flags, "--name", "migrate", "--mode", "replicated-job", "oneshot:1")
+    tab.goto("/services/migrate")
+    expect(tab.locator(".stands .success")).to_have_text("Completed 1/1")
+    fake.shoal("service", "update", *flags, "--image", "broken:2", "migrate")
+    expect(tab.locator(".stands .danger")).to_contain_text("Completed 0/1")
+    tab.reload()
+    expect(tab.locator(".stands .danger")).to_contain_text("Completed 0/1")
+    fake.shoal("service", "update", *flags, "--image", "oneshot:3", "migrate")
+    expect(tab.locator(".stands .success")).to_have_text("Completed 1/1")
+    fake.shoal("service", "update", *flags, "--constraint-add", "node.hostname==none", "migrate")
+    expect(tab.locator(".stands .warning")).to_contain_text("Completed 0/1")
+
+
 def test_a_failed_deployment_is_shown_compared_and_rolled_back(tab: Page, fake: FakeSwarmConsole) -> None:
     deploy(fake, "shop", STACK % ("web:1", "first-token"))
     tab.goto("/stacks/shop")

@@ -76,6 +76,7 @@ export function taskOf(task, services) {
     reason: reasonText(status.Err ?? "", spec?.TaskTemplate?.ContainerSpec?.Image),
     exit: status.ContainerStatus?.ExitCode ?? 0,
     spec: task.Shoal?.SpecVersion ?? 0,
+    ...(task.JobIteration && { run: task.JobIteration.Index }),
     since: Date.parse(status.Timestamp),
     idle: task.Shoal?.NeverRan ?? false,
   };
@@ -145,6 +146,7 @@ function changedTask(before, id, told, event, services) {
     ready: told["ready.new"] ? told["ready.new"] === "true" : row.ready,
     role: told["role.new"] ?? row.role ?? "",
     spec: Number(told.specversion ?? row.spec),
+    ...(told.jobiteration && { run: Number(told.jobiteration) }),
     reason: reasonText(
       told.reason ?? "",
       services.get(told[`${LABEL}service.id`])?.Spec.TaskTemplate?.ContainerSpec?.Image,

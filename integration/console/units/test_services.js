@@ -39,6 +39,7 @@ export function test_a_service_stands_as_its_tasks_do() {
     ["5 failed", "1 starting", "3 pending", "updating"],
   );
   equal(stands(1, "waits"), ["waits", "Running 0/1, 1 unscheduled"]);
+  equal(stands(1, "unready"), ["unready", "Running 0/1, 1 not ready"]);
   equal(stands(0), ["off", "Scaled to 0"]);
   equal(stands(2, "serves", "serves", "serves"), ["serves", "Running 3/2"]);
 }

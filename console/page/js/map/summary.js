@@ -23,14 +23,23 @@ export function summaryOf(model, tiles, steps, known, usage) {
     `${count(tiles.length, "task")} in ${count(model.services.size, "service")} on ` +
     `${count(model.nodes.size, "node")}.`;
   const last = steps.find((step) => step.change);
-  const failed = tiles.filter((tile) => tile.state === "failed").length;
   return {
-    title: failed ? `Retrying ${count(failed, "failed task")}` : "Cluster is healthy",
+    title: headlineOf(model, tiles),
     lines: [
       [sizes, freeOf(model, tiles, usage)].join(" "),
       last && `Last change: ${last.text}, ${when(last.at, model.heard)}.`,
     ].filter(Boolean),
   };
+}
+
+/** The daemon reports a problem only after a grace period, during which a service can already be down. */
+function headlineOf(model, tiles) {
+  const failed = tiles.filter((tile) => tile.state === "failed").length;
+  if (failed) return `Retrying ${count(failed, "failed task")}`;
+  const down = new Set(tiles.filter((tile) => tile.state !== "stops").map((tile) => tile.service));
+  for (const tile of tiles) if (tile.state === "serves") down.delete(tile.service);
+  const { length } = [...down].filter((id) => model.services.has(id) && !model.services.get(id).JobStatus);
+  return length ? `${count(length, "service has", "services have")} no ready tasks` : "Cluster is healthy";
 }
 
 function freeOf(model, tiles, usage) {

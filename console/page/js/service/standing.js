@@ -9,6 +9,7 @@ export const STANDINGS = {
   unheard: "unknown",
   paused: "update paused",
   updates: "updating",
+  unready: "not ready",
   starts: "starting",
   runs: "in progress",
   serves: "running",
@@ -24,6 +25,7 @@ export const TONES = {
   unheard: "warning",
   paused: "warning",
   updates: "info",
+  unready: "warning",
   starts: "info",
   runs: "info",
   serves: "success",
@@ -83,7 +85,8 @@ function stateOf(service, of, serve, wanted) {
   if (/paused$/.test(update)) return "paused";
   if (update === "updating" || update === "rollback_started") return "updates";
   if (!wanted) return "off";
-  return serve < wanted ? "starts" : "serves";
+  if (serve >= wanted) return "serves";
+  return of("unready") ? "unready" : "starts";
 }
 
 function jobOf(service, mode, present, tasks, of) {

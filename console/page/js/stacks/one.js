@@ -15,6 +15,10 @@ import { createRevisionView } from "./revision_view.js";
 import { createServicesTable } from "./services_table.js";
 import { LABEL, othersOf, stacksOf } from "./stacks.js";
 
+/** True if a service has failed, or has tasks of which too few are ready. A job in progress is neither. */
+const isDegraded = ({ standing: { state, serve, wanted }, tiles }) =>
+  state === "failed" || (state !== "runs" && tiles.length > 0 && serve < wanted);
+
 export function showStack(root, { model, api, go, parameters: { name } }) {
   const stands = element("p", { class: "stands soft" });
   const status = element("span");
@@ -75,6 +79,7 @@ export function showStack(root, { model, api, go, parameters: { name } }) {
         ]),
     ]);
     renew(status, stack?.state ?? "", () => stack && stackBadge(stack.state));
+    revisions.setDegraded(Boolean(stack?.services.some(isDegraded)));
     services.update(now, stack?.services ?? []);
     renew(others, parts, () => parts.length > 0 && card("Resources", drawResources(parts)));
   }

@@ -118,6 +118,8 @@ export function createRevisionView(context) {
   const mayRollBack = mayDeployStack(stack);
   /** @type {Revision[]} */
   let revisions = [];
+  let isDegraded = false;
+  let updateHeading = () => {};
 
   const heading = element("div");
   const buttons = element("div");
@@ -183,11 +185,24 @@ export function createRevisionView(context) {
     if (!revision) return;
     const age = when(Date.parse(revision.CreatedAt), now);
     const notes = progress && revision.State === "running" ? describePendingWork(progress) : [];
-    renew(heading, [revision, age, notes], () => renderHeading(stack, revision, age, notes));
+    updateHeading = () =>
+      renew(heading, [revision, age, notes, isDegraded], () =>
+        renderHeading(stack, revision, age, notes, isDegraded),
+      );
+    updateHeading();
     const hasTarget = mayRollBack && revisions.slice(1).some((row) => row.State === "successful");
     renew(buttons, hasTarget, () => hasTarget && deeds([rollbackAction(0)]));
   });
-  return { current, history, end: watch.end };
+  return {
+    current,
+    history,
+    end: watch.end,
+    /** @param {boolean} value Whether a service has a problem now, whatever the outcome of its deployment. */
+    setDegraded(value) {
+      isDegraded = value;
+      updateHeading();
+    },
+  };
 }
 
 /**
@@ -211,8 +226,9 @@ function describePendingWork({
  * @param {Revision} revision
  * @param {string} age
  * @param {string[]} notes
+ * @param {boolean} isDegraded
  */
-function renderHeading(stack, revision, age, notes) {
+function renderHeading(stack, revision, age, notes, isDegraded) {
   const origin = [describeSource(revision), revision.Author, age].filter(Boolean).join(" · ");
   const failure = describeFailure(revision);
   return [
@@ -220,7 +236,7 @@ function renderHeading(stack, revision, age, notes) {
       "div",
       { class: "title" },
       element("h2", {}, `Revision ${revision.Revision}`),
-      outcomeBadge(revision),
+      isDegraded && revision.State === "successful" ? badge("warning", "Degraded") : outcomeBadge(revision),
     ),
     element(
       "p",

@@ -50,6 +50,7 @@ const VERBS = {
   unheard: ["is in an unknown state", "are in an unknown state"],
   paused: ["has a paused update", "have a paused update"],
   updates: ["is updating", "are updating"],
+  unready: ["is not ready", "are not ready"],
   starts: ["is starting", "are starting"],
   runs: ["is in progress", "are in progress"],
   serves: ["is running", "are running"],

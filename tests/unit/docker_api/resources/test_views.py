@@ -194,7 +194,7 @@ def test_a_task_in_brief_says_the_same_where_it_is_and_how_it_does() -> None:
                 "UpdatedAt",
                 "Labels",
                 "Spec",
-            } | (whole.keys() & {"JobIteration"})
+            }
             assert [status.get(name) for name in ("State", "Timestamp", "Err")] == [
                 whole["Status"].get(name) for name in ("State", "Timestamp", "Err")
             ]
