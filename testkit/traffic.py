@@ -19,7 +19,7 @@ from testkit.netlab import Host
 REQUEST_TIMEOUT = 5.0
 REQUEST_INTERVAL = 0.005
 HOST_NAME = "test"
-"""Value of the Host header."""
+"""Default value of the Host header."""
 SLOW_EVERY = 25
 """Every Nth request is slow, so that some request is always in flight."""
 
@@ -53,8 +53,10 @@ class Traffic:
         one_shot_clients: int = 2,
         slow_ms: int = 300,
         pause: float = REQUEST_INTERVAL,
+        host_name: str = HOST_NAME,
     ) -> None:
         self._host = host
+        self._host_name = host_name
         self._port = port
         self._target = target
         self._slow_ms = slow_ms
@@ -104,7 +106,7 @@ class Traffic:
                 group.create_task(self._run_client(address, keep_alive=keep_alive))
 
     async def _run_client(self, address: str, *, keep_alive: bool) -> None:
-        client, count = _Client(address, self._port), 0
+        client, count = _Client(address, self._port, self._host_name), 0
         while not self._stop.is_set() and address not in self._excluded:
             count += 1
             start = time.monotonic()
@@ -122,8 +124,8 @@ class Traffic:
 
 
 class _Client:
-    def __init__(self, address: str, port: int) -> None:
-        self._address, self._port = address, port
+    def __init__(self, address: str, port: int, host_name: str) -> None:
+        self._address, self._port, self._host_name = address, port, host_name
         self._reader: asyncio.StreamReader | None = None
         self._writer: asyncio.StreamWriter | None = None
 
@@ -132,7 +134,7 @@ class _Client:
         if self._reader is None or self._writer is None or self._reader.at_eof():
             self.close()
             self._reader, self._writer = await asyncio.open_connection(self._address, self._port)
-        self._writer.write(f"GET {target} HTTP/1.1\r\nHost: {HOST_NAME}\r\n\r\n".encode())
+        self._writer.write(f"GET {target} HTTP/1.1\r\nHost: {self._host_name}\r\n\r\n".encode())
         head = await self._reader.readuntil(b"\r\n\r\n")
         if not head.startswith(b"HTTP/1.1 200"):
             raise ValueError(head[:40].decode(errors="replace"))
