@@ -9,14 +9,9 @@ from cli.services.shared_volumes import confirm_volume_sharing
 from cli.session import Session
 from client.errors import CliError
 from cluster.text.escape import escape_control_chars
-from deploy.apply import (
-    PendingDeployment,
-    RenderedStack,
-    describe_ambiguous_data,
-    plan_deployment,
-    report_plan_warnings,
-)
+from deploy.apply import describe_ambiguous_data, plan_deployment, report_plan_warnings
 from deploy.data import ANY_SOURCE
+from deploy.pending import PendingDeployment, RenderedStack
 from deploy.plan import DRIFT, LOST_VARIABLES, SHARED_VOLUME, UNREACHABLE_DATA, Plan
 
 _PROMPTS = {

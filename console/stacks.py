@@ -22,8 +22,8 @@ from client.errors import ApiError, CliError
 from client.images import registry_auth
 from cluster.api.deployments import DeploymentOptions, DeploymentSource
 from deploy import apply
-from deploy.apply import RenderedStack
 from deploy.manifest import Manifest, Policies
+from deploy.pending import RenderedStack
 from deploy.plan import AMBIGUOUS_DATA, PRUNE_ALL, UNREACHABLE_DATA, Plan, Precondition, Rejection
 from deploy.planner.steps import step_to_json
 from deploy.project import console_deploy, removal

@@ -12,9 +12,8 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from shlex import quote
-from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -28,12 +27,8 @@ from cluster.api.deployments import MAX_DEPLOY_BYTES
 from cluster.api.features import DEPLOYMENTS
 from deploy.data import AmbiguousData
 from deploy.manifest import Manifest
+from deploy.pending import PendingDeployment, RenderedStack, upload
 from deploy.plan import CREATE, REMOVE, ApplyRequest, ApplyResult, Plan, PlanRequest, PlanStep, Precondition
-from stack_specs.plan_note import PlanNote
-
-if TYPE_CHECKING:
-    from deploy.planner.plan import PlannedDeployment
-    from deploy.project.directory_upload import DirectoryArchive
 
 RETRY_TIMEOUT = 30.0
 """Seconds to keep resending an apply request whose outcome is unknown."""
@@ -49,29 +44,6 @@ _FINAL_CODES = (
 """Errors with status 503 that occur before the commit, and that a quick retry does not fix."""
 _MAX_UNCHECKED_BYTES = 128 * 1024
 """A daemon without the route may close the connection instead of reading a larger request."""
-
-
-class RenderedStack(NamedTuple):
-    """A manifest, and the parts of a deployment that stay on the client."""
-
-    manifest: Manifest
-    archives: Sequence[DirectoryArchive] = ()
-    find_local_edits: Callable[[Collection[str]], Iterable[PlanNote]] | None = None
-    """Returns notes about local changes that are not deployed, given the volumes that will be seeded."""
-
-
-class PendingDeployment(NamedTuple):
-    """A planned deployment that has not been applied."""
-
-    rendered: RenderedStack
-    plan: Plan
-    choices: Mapping[str, str] = {}
-    fallback: PlannedDeployment | None = None
-    """The requests to send if the managers cannot apply a manifest."""
-
-    @property
-    def manifest(self) -> Manifest:
-        return self.rendered.manifest
 
 
 def with_registry_auth(context: ClientContext, manifest: Manifest) -> Manifest:
@@ -176,22 +148,7 @@ def describe_conflict(context: ClientContext, stack: str) -> str:
     )
 
 
-# -- upload and apply ----------------------------------------------------------------------------------------
-def upload(context: ClientContext, pending: PendingDeployment) -> None:
-    """Upload the directories that the tasks mount, and seed new volumes."""
-    archives, seeds = pending.rendered.archives, pending.plan.placement.seeds
-    if not archives and not seeds:
-        return
-    from deploy.project import directory_upload  # noqa: PLC0415 - only Compose projects have directories
-
-    for archive in archives:
-        directory_upload.upload_directory(context, archive)
-    # Take only the node from the plan, so that a daemon cannot request an arbitrary local directory.
-    for source in pending.manifest.data.sources:
-        if source.name in seeds:
-            directory_upload.seed_volume(context, source.name, source.seed_directory, seeds[source.name][0])
-
-
+# -- apply ---------------------------------------------------------------------------------------------------
 def apply_deployment(
     context: ClientContext,
     pending: PendingDeployment,
@@ -217,7 +174,12 @@ def apply_deployment(
     if pending.fallback is not None:
         from deploy.fallback import apply_on_client  # noqa: PLC0415 - imports the planner
 
-        return apply_on_client(context, pending)
+        try:
+            return apply_on_client(context, pending)
+        except ApiError as error:
+            if error.has_code("out_of_sequence"):
+                raise CliError(describe_conflict(context, manifest.stack)) from error
+            raise
 
     upload(context, pending)
     request = ApplyRequest(

@@ -20,8 +20,8 @@ from client.context import ClientContext
 from client.errors import ApiError, CliError
 from client.images import auto_updates
 from cluster.api.features import DEPLOYMENTS
-from deploy.apply import PendingDeployment, describe_conflict, upload
 from deploy.manifest import Manifest
+from deploy.pending import PendingDeployment, upload
 from deploy.plan import UPDATE, ApplyResult
 from deploy.planner.api import HttpApi
 from deploy.planner.commit import list_requests
@@ -241,12 +241,7 @@ def _deploy_project(session: ClientContext, pending: PendingDeployment) -> Mappi
         "Version": pending.plan.precondition.stack_version,
         "Requests": list_requests(pending.fallback, pending.manifest),
     }
-    try:
-        response = session.client.post(f"/shoal/stacks/{stack}/deploy", body)
-    except ApiError as error:
-        if error.has_code("out_of_sequence"):
-            raise CliError(describe_conflict(session, stack)) from error
-        raise
+    response = session.client.post(f"/shoal/stacks/{stack}/deploy", body)
     session.report_warnings(response)
     return dict(response["Services"])
 

@@ -25,15 +25,9 @@ from client.errors import CliError, SilentExit
 from client.flags.parser import COMMA_LIST, POSITIVE_DURATION, SWITCH, TEXT, Flag, Flags, ParsedArguments
 from client.util.cwd import get_working_directory
 from cluster.api.deployments import DeploymentOptions, DeploymentSource
-from deploy.apply import (
-    PendingDeployment,
-    RenderedStack,
-    apply_deployment,
-    check_swarm_manager,
-    plan_deployment,
-    with_registry_auth,
-)
+from deploy.apply import apply_deployment, check_swarm_manager, plan_deployment, with_registry_auth
 from deploy.manifest import Policies, ResolveImage
+from deploy.pending import PendingDeployment, RenderedStack
 from deploy.plan import REJECTED, REMOVE, SHARED_VOLUME, Plan
 from deploy.planner.steps import format_plan
 from deploy.render import StackFiles, render_stack

@@ -12,7 +12,8 @@ from cli.services.stack_rollout import wait_for_stack
 from cli.session import Session
 from client.errors import ApiError, CliError, ConvergenceError
 from compose_specs.project import Project
-from deploy.apply import PendingDeployment, apply_deployment, describe_conflict, upload
+from deploy.apply import apply_deployment, describe_conflict
+from deploy.pending import PendingDeployment, upload
 from deploy.plan import UNREACHABLE_DATA, ApplyResult, Plan
 from deploy.progress import Target, WaitOptions
 from deploy.project.render import UpOptions, render_project

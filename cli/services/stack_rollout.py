@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 
 from cli.session import Session
 from client.errors import CliError
-from deploy.apply import PendingDeployment
+from deploy.pending import PendingDeployment
 from deploy.plan import KEEP, ApplyResult
 from deploy.progress import Target, WaitOptions
 from deploy.wait import ServicesFailed, wait_for_outcome

@@ -19,10 +19,10 @@ from msgspec.structs import replace
 from client.context import ClientContext
 from client.errors import ApiError, CliError, DaemonUnavailable
 from deploy import apply
-from deploy.apply import PendingDeployment, RenderedStack
 from deploy.git.files import CHECKOUT_DIRECTORY, RepositoryFiles
 from deploy.git.messages import PreparedCommit, PrepareJob
 from deploy.manifest import Manifest
+from deploy.pending import PendingDeployment, RenderedStack, upload
 from deploy.plan import Plan
 from deploy.planner.steps import format_plan, step_to_json
 from deploy.project.change_summary import format_project_plan
@@ -40,7 +40,7 @@ def prepare_commit(context: ClientContext, job: PrepareJob) -> PreparedCommit:
         return PreparedCommit(refusal=refusal)
     requests = None
     if pending.fallback is None:
-        apply.upload(context, pending)
+        upload(context, pending)
     else:
         from deploy import fallback  # noqa: PLC0415 - imports the planner
         from deploy.planner.commit import list_requests  # noqa: PLC0415

@@ -29,10 +29,10 @@ from compose_specs.project import Project
 from compose_specs.project_loader import read_project
 from compose_specs.selecting import build_dependencies
 from compose_specs.source_map import SourceMap
-from deploy.apply import RenderedStack
 from deploy.git.files import CHECKOUT_DIRECTORY, RepositoryFiles
 from deploy.git.messages import PrepareJob, RenderJob
 from deploy.manifest import Location
+from deploy.pending import RenderedStack
 from deploy.project import build
 from deploy.project.render import COMPOSE_POLICIES, UpOptions, render_project
 from stack_specs.errors import FieldError, KeyPath, StackError, format_key_path

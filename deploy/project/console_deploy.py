@@ -15,8 +15,8 @@ from compose_specs.files import ProjectOptions
 from compose_specs.model import Service
 from compose_specs.project import Project
 from compose_specs.project_loader import read_project
-from deploy.apply import RenderedStack
 from deploy.manifest import Policies
+from deploy.pending import RenderedStack
 from deploy.project.render import UpOptions, convert_with_images, render_project
 
 VIRTUAL_DIR = "/project"

@@ -16,7 +16,7 @@ from client.context import ClientContext
 from client.services.extensions import build_deploy_headers
 from compose_specs.project import Project
 from deploy import fallback
-from deploy.apply import PendingDeployment
+from deploy.pending import PendingDeployment
 from deploy.planner.prepare import bind_plan_ids
 from deploy.project.render import COMPOSE_POLICIES, UpOptions, render_project
 from stack_specs.requests import ServiceRequest

@@ -23,8 +23,9 @@ from compose_specs.project import Project
 from compose_specs.swarm.host_paths import normalize_bind_sources
 from compose_specs.swarm.project import ConversionContext, ConvertedProject, convert_project
 from compose_specs.swarm.resources import FileReader
-from deploy.apply import RenderedStack, with_registry_auth
+from deploy.apply import with_registry_auth
 from deploy.manifest import LOCATED_KEYS, Location, Manifest, Policies, StackFile
+from deploy.pending import RenderedStack
 from deploy.project import directory_upload, mount_sources
 from deploy.project.deployed import format_project_location, list_project_services
 from deploy.stack_source import InvalidStackError, find_used_variables, redact_variables

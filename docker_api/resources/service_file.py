@@ -28,7 +28,7 @@ from docker_api.resources.extensions import EXTENSIONS_HEADER, REPLACE_ALL_HEADE
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.requests import convert_json, decode_body, describe_requester, resolve_object
 from docker_api.resources.stack_drift import edit_covers_path, find_service_drift, to_deployed_service
-from docker_api.resources.stacks import Json
+from docker_api.resources.views import Json
 from stack_specs.drift import apply_file_change, compute_file_changes
 from stack_specs.edit import CannotEdit, diff_lines, format_patch
 from stack_specs.redact import SecretPredicate, make_secret_predicate

@@ -13,7 +13,7 @@ from cluster.api.objects import DeployedService, Network, Service, Stack
 from cluster.api.specs import STACK_LABEL
 from docker_api.http.timestamps import format_rfc3339
 from docker_api.manager_facade import Snapshot, decompress_services, has_failed, unpack_content
-from docker_api.resources.stacks import Json, normalize_for_diff
+from docker_api.resources.views import Json, normalize_for_diff
 from stack_specs.difference import FieldChange, diff_specs
 from stack_specs.document import Document, parse
 from stack_specs.drift import (

@@ -36,7 +36,7 @@ from docker_api.manager_facade import (
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.progress import Redact, progress_to_json, redact_rows
 from docker_api.resources.requests import convert_json
-from docker_api.resources.stacks import normalize_for_diff
+from docker_api.resources.views import normalize_for_diff
 from stack_specs.difference import FieldChange, diff_specs, should_restart_tasks
 from stack_specs.redact import SecretPredicate, make_secret_predicate
 

@@ -6,7 +6,6 @@ generated from the running services.
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 import msgspec
 
@@ -14,17 +13,14 @@ from cluster.aio.lazy_import import load_modules
 from cluster.api.commands import DeployStack, RemoveStack
 from cluster.api.deployments import MAX_DEPLOY_BYTES
 from cluster.api.gitops import GitOpsState
-from cluster.api.objects import DeployedService, Network
+from cluster.api.objects import DeployedService
 from cluster.api.specs import StackSpec
 from cluster.api.values import Value
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response, no_content
 from docker_api.http.routing import Route
 from docker_api.manager_facade import decompress_services
-from docker_api.resources import views
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.requests import describe_requester
-
-Json = dict[str, Any]
 
 
 class StackFileBody(Value, frozen=True, kw_only=True):
@@ -106,16 +102,3 @@ class StackFileHandlers:
             RemoveStack(request_id=self._swarm.generate_id(), name=request.params["name"])
         )
         return no_content()
-
-
-def normalize_for_diff(service: DeployedService, networks: Mapping[str, Network]) -> Json:
-    """Normalize a service for diffing: networks by name, and the environment as a mapping."""
-    spec = views.service_spec_to_json(service.spec)
-    for attachment in spec["TaskTemplate"].get("Networks", ()):
-        network = networks.get(attachment["Target"])
-        if network is not None:
-            attachment["Target"] = network.spec.name
-    if container := spec["TaskTemplate"].get("ContainerSpec"):
-        variables = [variable.partition("=") for variable in container.get("Env", ())]
-        container["Env"] = {name: value for name, _, value in variables}
-    return {**spec, "Shoal": msgspec.to_builtins(service.extensions)}

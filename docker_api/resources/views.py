@@ -14,6 +14,7 @@ from cluster.api.membership import ManagerView
 from cluster.api.objects import (
     Cluster,
     Config,
+    DeployedService,
     Endpoint,
     Network,
     Node,
@@ -568,3 +569,16 @@ def cluster_to_json(cluster: Cluster, *, tls_info: Json) -> Json:
         "SubnetSize": cluster.subnet_size,
         "DataPathPort": cluster.data_path_port,
     }
+
+
+def normalize_for_diff(service: DeployedService, networks: Mapping[str, Network]) -> Json:
+    """Normalize a service for diffing: networks by name, and the environment as a mapping."""
+    spec = service_spec_to_json(service.spec)
+    for attachment in spec["TaskTemplate"].get("Networks", ()):
+        network = networks.get(attachment["Target"])
+        if network is not None:
+            attachment["Target"] = network.spec.name
+    if container := spec["TaskTemplate"].get("ContainerSpec"):
+        variables = [variable.partition("=") for variable in container.get("Env", ())]
+        container["Env"] = {name: value for name, _, value in variables}
+    return {**spec, "Shoal": msgspec.to_builtins(service.extensions)}

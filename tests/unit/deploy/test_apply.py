@@ -9,8 +9,9 @@ from client.context import ClientContext
 from client.errors import ApiError, CliError, DaemonUnavailable
 from client.services.feature_gate import FEATURE_LEVEL_HEADER
 from cluster.api.deployments import MAX_DEPLOY_BYTES, DeploymentOptions
-from deploy.apply import RETRY_TIMEOUT, PendingDeployment, RenderedStack, apply_deployment, plan_deployment
+from deploy.apply import RETRY_TIMEOUT, apply_deployment, plan_deployment
 from deploy.manifest import Policies, StackFile
+from deploy.pending import PendingDeployment, RenderedStack
 from deploy.plan import DRIFT, Confirmation, Plan
 from deploy.render import StackFiles, render_stack
 from testkit.assertions import mentions

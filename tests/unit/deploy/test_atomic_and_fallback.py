@@ -11,15 +11,10 @@ from client.context import ClientContext
 from cluster.api.deployments import DeploymentOptions
 from cluster.api.objects import Network
 from cluster.api.specs import NetworkSpec
-from deploy.apply import (
-    PendingDeployment,
-    RenderedStack,
-    apply_deployment,
-    plan_deployment,
-    report_plan_warnings,
-)
+from deploy.apply import apply_deployment, plan_deployment, report_plan_warnings
 from deploy.fallback import plan_on_client
 from deploy.manifest import Policies
+from deploy.pending import PendingDeployment, RenderedStack
 from deploy.render import StackFiles, render_stack
 from testkit.cluster_rig import REPOSITORY
 from testkit.stack_objects import fetch_stack_objects
