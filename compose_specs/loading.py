@@ -54,6 +54,7 @@ class Loader:
         self._layers: dict[str, list[Layer]] = {}
         self.sources: dict[str, bytes] = {}
         """Content of each file read, by display name."""
+        self.relative_binds: set[str] = set()
         self.source_map = SourceMap()
         self.unset = UnsetVariables({})
 
@@ -65,10 +66,10 @@ class Loader:
                 project = self._merge_layer(project, layer, path, scope)
         with self._locate_errors():
             if self._skip_interpolation:
-                return as_mapping(resolve_paths(project, scope.directory))
+                return as_mapping(resolve_paths(project, scope.directory, self.relative_binds))
             # Apply defaults last, because any file may still set the value.
             project = resolve_inherited_env(apply_defaults(project), scope.env)
-            return as_mapping(resolve_paths(project, scope.directory))
+            return as_mapping(resolve_paths(project, scope.directory, self.relative_binds))
 
     def read_layers(self, path: str) -> list[Layer]:
         """Return a file's documents, reading it only once. Raises StackError."""
@@ -219,7 +220,9 @@ class Loader:
             raise StackError(
                 file=path, line=None, path=(), problem="file is empty", remedy="add a `services:` section"
             )
-        services = as_mapping(as_mapping(resolve_paths(project, directory)).get("services"))
+        services = as_mapping(
+            as_mapping(resolve_paths(project, directory, self.relative_binds)).get("services")
+        )
         return _ExtendsSource(last, path, services, scope._replace(directory=directory))
 
 

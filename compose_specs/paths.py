@@ -1,5 +1,6 @@
 """Resolves a project's relative paths against the directory of the file that declares them."""
 
+from posixpath import normpath
 from typing import NamedTuple
 
 from compose_specs.path_rules import (
@@ -37,9 +38,12 @@ class BaseDirectory(NamedTuple):
         return self._replace(path=self.absolute(path))
 
 
-def resolve_paths(project: Value, base_dir: BaseDirectory) -> Value:
-    """Return the project with all host paths made absolute."""
-    resolver = _PathResolver(base_dir)
+def resolve_paths(project: Value, base_dir: BaseDirectory, relative_binds: set[str]) -> Value:
+    """Return the project with all host paths made absolute.
+
+    The bind mount sources that were not yet absolute are added to `relative_binds`.
+    """
+    resolver = _PathResolver(base_dir, relative_binds)
     rules: RuleTree[Transform] = build_rule_tree(
         {
             "services.*.build.additional_contexts.*": on_string(resolver.resolve_context),
@@ -61,8 +65,8 @@ def resolve_paths(project: Value, base_dir: BaseDirectory) -> Value:
 class _PathResolver:
     """Transforms for the keys that contain host paths."""
 
-    def __init__(self, base_dir: BaseDirectory) -> None:
-        self._base_dir = base_dir
+    def __init__(self, base_dir: BaseDirectory, relative_binds: set[str]) -> None:
+        self._base_dir, self._relative_binds = base_dir, relative_binds
 
     def resolve_path(self, path: str) -> Value:
         """Make a path absolute. An empty path stays empty."""
@@ -82,7 +86,10 @@ class _PathResolver:
             return mount
         if "source" not in mount:
             raise ValueError("bind mount requires a host path; add `source:`")
-        return {**mount, "source": on_string(self.resolve_path)(mount["source"])}
+        source = on_string(self.resolve_path)(mount["source"])
+        if source != mount["source"]:
+            self._relative_binds.add(normpath(str(source)))
+        return {**mount, "source": source}
 
     def resolve_volume(self, volume: dict[str, Value]) -> Value:
         """Resolve the `device` option of a local volume with `o: bind`."""

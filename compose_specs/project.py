@@ -32,6 +32,8 @@ class Project(msgspec.Struct, frozen=True, kw_only=True):
     origins: SourceMap
     is_name_inferred: bool = False
     """True if the project is named after its directory."""
+    relative_binds: frozenset[str] = frozenset()
+    """Resolved bind mount sources that the files specify relative to their directory or to `~`."""
 
     def locate_error(self, error: FieldError) -> StackError:
         """Convert a FieldError to a StackError with the key's file and line."""

@@ -37,6 +37,7 @@ from compose_specs.project import Project
 from deploy.plan import UNREACHABLE_DATA
 from deploy.project import build, one_off
 from deploy.project.deployed import RUN_OF, check_manager
+from deploy.project.mount_checks import check_mounts
 from deploy.project.render import COMPOSE_POLICIES, UpOptions
 from stack_specs.convert import ServiceRequest
 from stack_specs.names import NAMESPACE_LABEL, STACK_IMAGE_LABEL
@@ -121,6 +122,7 @@ def _ensure_images(session: Session, project: Project, name: str, flags: Flags) 
     """Return the built image of each buildable service. As in Compose, only missing images are built, unless
     --build is set.
     """
+    check_mounts(session, project)  # before the builds, which can take minutes
     images: dict[str, str] = {}
     for service_name, service in build.get_buildable_services(project.model).items():
         should_rebuild = service_name == name and flags.is_enabled("build")

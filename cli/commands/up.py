@@ -43,6 +43,7 @@ from deploy.project.deployed import (
     fetch_deployed_project,
     fetch_project_tasks,
 )
+from deploy.project.mount_checks import check_mounts
 from deploy.project.render import COMPOSE_POLICIES, UpOptions, render_project
 
 _RESOLVE_IMAGE_BY_PULL: Mapping[str, ResolveImage] = {"always": "always", "never": "never"}
@@ -79,6 +80,7 @@ def _deploy(session: Session, parsed: ParsedArguments, observer: UpObserver) -> 
         )
 
     # Plan
+    check_mounts(session, project)  # before the builds, which can take minutes
     options = _build_up_options(session, project, parsed)
     images = _build_images(session, project, options.policies.only, flags)
     if flags.is_enabled("dry-run") and not all(map(build.has_build_tag, images.values())):

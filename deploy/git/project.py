@@ -34,6 +34,7 @@ from deploy.git.messages import PrepareJob, RenderJob
 from deploy.manifest import Location
 from deploy.pending import RenderedStack
 from deploy.project import build
+from deploy.project.mount_checks import check_mounts
 from deploy.project.render import COMPOSE_POLICIES, UpOptions, render_project
 from stack_specs.errors import FieldError, KeyPath, StackError, format_key_path
 
@@ -70,6 +71,7 @@ class ParsedProject(Value, frozen=True, kw_only=True):
     sources: dict[str, bytes]
     environment: dict[str, str]
     warnings: tuple[str, ...]
+    relative_binds: frozenset[str]
     locations: dict[str, Location]
     """Source locations by key path."""
 
@@ -123,6 +125,7 @@ def flatten_project(project: Project) -> ParsedProject:
         sources=project.sources,
         environment=dict(project.environment),
         warnings=project.warnings,
+        relative_binds=project.relative_binds,
         locations=locations,
     )
 
@@ -148,6 +151,7 @@ def build_commit_project(
     if not is_within(root, project.directory):
         raise CliError(f"{job.job.path} is outside the repository")
     check_builds(project, root)
+    check_mounts(context, project, is_local=False)
     read, services = _CommitTree(root, files).read, build.get_buildable_services(project.model)
     policies = replace(COMPOSE_POLICIES, prune=job.job.prune)
     if job.is_preview:

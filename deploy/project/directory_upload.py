@@ -71,11 +71,7 @@ def hash_directories(project: Project) -> tuple[Project, list[DirectoryArchive],
     Returns the project with image mounts, the archives for `upload_directory`, and plan notes.
     """
     archives, notes = [], []
-    for path in find_read_only_directories(project.model, project.directory):
-        inputs.track(inputs.TREE, path)
-        # Large directories stay in place, and their services are pinned to that node.
-        if _measure_directory(path) > MAX_UPLOAD_BYTES:
-            continue
+    for path in find_uploaded_directories(project):
         archives.append(DirectoryArchive(project.model.name, path))
         text = f"{path} is uploaded with the project; run `shoal up` again to apply local changes"
         notes.append(PlanNote(path=("volumes",), text=text))
@@ -85,6 +81,15 @@ def hash_directories(project: Project) -> tuple[Project, list[DirectoryArchive],
         mounts = tuple(_to_image_mount(mount, images) for mount in service.volumes)
         services[name] = replace(service, volumes=mounts)
     return replace(project, model=replace(project.model, services=services)), archives, notes
+
+
+def find_uploaded_directories(project: Project) -> Iterator[str]:
+    """Yield the directories that become images."""
+    for path in find_read_only_directories(project.model, project.directory):
+        inputs.track(inputs.TREE, path)
+        # Large directories stay in place, and their services are pinned to that node.
+        if _measure_directory(path) <= MAX_UPLOAD_BYTES:
+            yield path
 
 
 def _to_image_mount(mount: Mount, images: dict[str, str]) -> Mount:
@@ -147,15 +152,9 @@ def resolve_writable_directories(
         return project
     swarm_volumes = session.client.list("/shoal/volumes")
     remote_paths = find_remote_paths(project, names, swarm_volumes, local_node_id)
+    names = select_directory_volumes(project, swarm_volumes, local_node_id)
     project = _with_bind_sources(project, remote_paths)
-
     model = project.model
-    volumes_with_data = {volume["Name"] for volume in swarm_volumes if volume.get("HasData")}
-    for path in tuple(names):
-        is_volume = names[path] in volumes_with_data or not local_node_id
-        # A single file is deployed as a config and needs no volume.
-        if path in remote_paths or not is_volume or _is_file(path):
-            del names[path]
     if not names:
         return project
 
@@ -168,6 +167,21 @@ def resolve_writable_directories(
     for path, name in names.items():
         volumes[name] = Volume(name=name, labels={DIRECTORY_LABEL: os.path.relpath(path, project.directory)})
     return replace(project, model=replace(model, services=changed, volumes=volumes))
+
+
+def select_directory_volumes(
+    project: Project, volumes: Collection[Json], local_node_id: str
+) -> dict[str, str]:
+    """Map the project directories that are stored in volumes, unless they become images, to volume names."""
+    names = get_directory_volume_names(project)
+    remote_paths = find_remote_paths(project, names, volumes, local_node_id)
+    with_data = {volume["Name"] for volume in volumes if volume.get("HasData")}
+    return {
+        path: name
+        for path, name in names.items()
+        # A single file is deployed as a config and needs no volume.
+        if path not in remote_paths and (name in with_data or not local_node_id) and not _is_file(path)
+    }
 
 
 def find_unsynced_edits(

@@ -28,6 +28,7 @@ from deploy.manifest import LOCATED_KEYS, Location, Manifest, Policies, StackFil
 from deploy.pending import RenderedStack
 from deploy.project import directory_upload, mount_sources
 from deploy.project.deployed import format_project_location, list_project_services
+from deploy.project.mount_checks import check_mounts
 from deploy.stack_source import InvalidStackError, find_used_variables, redact_variables
 from stack_specs.errors import FieldError, StackError, format_key_path
 
@@ -74,6 +75,7 @@ def render_project(
     name = project.model.name
     # The console and GitOps have at most a temporary copy of the directory, which tasks must not mount.
     is_local = options.source is DeploymentSource.CLI
+    mount_notes = check_mounts(context, project, is_local=is_local)
 
     # Read-only directories are uploaded. The others need a volume or a primary node.
     project, archives, notes = directory_upload.hash_directories(apply_up_options(project, options.scale))
@@ -97,7 +99,7 @@ def render_project(
             remove_old_images=True,
         ),
         data=mount_sources.describe_data(resolved, local_node_id),
-        notes=(*notes, *converted.notes),
+        notes=(*mount_notes, *notes, *converted.notes),
         locations=_locate_keys(project),
     )
     find_edits = partial(directory_upload.find_unsynced_edits, project, resolved, deployed)
