@@ -212,7 +212,7 @@ def tenth(cluster: Cluster, first: Daemon, folder: Path) -> None:
     )
     rules = ("--web-login", "login=80/who,except=/api", "--web-allow", "10.0.0.0/8")
     site = ("--web", "app.example=8443/https", *rules, "--network", "both")
-    first.shoal(*create, "--no-resolve-image", "--name", "app", *site, IMAGE, "sleep", "100000")
+    first.shoal(*create, "--no-resolve-image", "--name", "app", *site, IMAGE, "httpd", "-f", "-p", "8443")
     first.wait_running("files", 1)
 
     with serve_registry(
@@ -254,7 +254,7 @@ def eleventh(first: Daemon) -> None:
     first.shoal("network", "create", "--driver", "overlay", "--subnet", "10.77.4.0/24", "lan")
     create = ("service", "create", "--detach", "--no-resolve-image", "--stop-grace-period", "0s")
     place = ("--network", "lan", "--network-ip", "lan=10.77.4.9", "--web", "wiki.example=80")
-    first.shoal(*create, "--name", "wiki", *place, "--web-login", "swarm", IMAGE, "sleep", "100000")
+    first.shoal(*create, "--name", "wiki", *place, "--web-login", "swarm", IMAGE, "httpd", "-f")
     first.docker("node", "update", "--label-add", "disk=fast", "m2")  # another node that could run `db`
     first.shoal("volume", "copy", "--every", "10m", "shop_data")
 

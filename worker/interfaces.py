@@ -628,7 +628,7 @@ class Sandbox(Protocol):
     async def count_connections(self, task_id: Id) -> int:
         """Return the number of open connections routed through services, or 0 if the task has exited."""
 
-    async def get_listeners(self, task_id: Id) -> Listeners | None:
+    async def get_listeners(self, task_id: Id, pid: int) -> Listeners | None:
         """Return the TCP ports that the task is listening on, or None if unknown."""
 
     async def remove(self, task_id: Id) -> None:

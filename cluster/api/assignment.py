@@ -47,7 +47,9 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     """True if the service publishes ingress ports, so the task needs an address that the node can forward to.
     """
     listen_ports: tuple[int, ...] = msgspec.field(default=(), name="Listens")
-    """TCP target ports of the service's ingress ports. The task is ready once it listens on them."""
+    """TCP target ports of the service's ingress ports and routes. Readiness waits briefly for them."""
+    required_ports: tuple[int, ...] = ()
+    """Ports that readiness waits for without a timeout, unless the task has a readiness probe."""
     service_labels: Labels = {}
     registry_auth: str = ""
     # 5 s, the default of `--drain-timeout`.

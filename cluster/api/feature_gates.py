@@ -287,8 +287,8 @@ def _feature_for_change(change: Change) -> Feature | None:  # noqa: PLR0912
             return _feature_for_network(network)
         case Put(object=Service() as service):
             return _feature_for_service(service)
-        case Put(object=Task(hostname=hostname)) if hostname:
-            return features.REPLICA_IDENTITY
+        case Put(object=Task(hostname=hostname, port_history=history)) if hostname or history:
+            return features.PORT_HISTORY if history else features.REPLICA_IDENTITY
         case Put(object=Node(status=status)) if status.restart_window or status.outage is not None:
             return features.ANNOUNCED_DOWNTIME if status.outage is None else features.FENCING
         case Put(object=Cluster() as cluster):

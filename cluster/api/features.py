@@ -276,6 +276,10 @@ REVISION_DETAILS = Feature(14, "recording the images and manual changes of revis
 """Deployment.observed_images, Revision.changed_at and RollbackStack.images. Implicit: below this level, they
 are not set.
 """
+PORT_HISTORY = Feature(14, "waiting for the published ports that a task's predecessors listened on")
+"""Task.port_history. Implicit: below this level, only the ports of ingress routes are required."""
+WEB_DEFAULTS = Feature(14, "setting safe defaults for web services")
+"""The `WEB_DEFAULTS_LABEL` cluster label. An older manager would plan deployments without the defaults."""
 
 
 def format_level_mismatch(node_name: str, level: int, cluster_level: int) -> str:

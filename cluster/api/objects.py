@@ -24,6 +24,7 @@ from cluster.api.ids import Id
 from cluster.api.image_updates import ImageUpdateState
 from cluster.api.maintenance import Maintenance
 from cluster.api.notifications import NotificationState
+from cluster.api.port_mismatch import PortHistory
 from cluster.api.recoveries import Outage, Recovery
 from cluster.api.reports import NodeDescription, TaskStatus
 from cluster.api.root_ca import JoinTokens, RootCA, RootRotation
@@ -375,6 +376,8 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
     """Shoal extension: the default hostname of a project's replica. See `manager.store.replicas`."""
     peer_count: int = 0
     """For a stateful task, the service's replica count when the task was created."""
+    port_history: PortHistory | None = None
+    """Shoal extension: see `manager.orchestrator.port_history`."""
 
     @property
     def state(self) -> TaskState:

@@ -19,6 +19,15 @@ class Listeners(Value, frozen=True, kw_only=True):
     """Ports with a socket on 127.0.0.1 or ::1."""
 
 
+class PortHistory(Value, frozen=True, kw_only=True):
+    """The exposed ports that a service's tasks had opened when a new task was created."""
+
+    served: tuple[int, ...] = ()
+    """Ports on which the new task takes over traffic."""
+    same_version: tuple[int, ...] = ()
+    """Ports that earlier tasks of the new task's own version listened on."""
+
+
 class PortMismatch(Value, frozen=True, kw_only=True):
     closed: tuple[int, ...] = ()
     """Exposed ports on which connections are refused."""
@@ -69,6 +78,10 @@ def find_port_mismatch(
         all_closed=closed == expected,
         ipv4_only=_lowest_ports(ipv4_only),
     )
+
+
+def list_open_ports(exposed: Iterable[int], listeners: Listeners) -> tuple[int, ...]:
+    return _lowest_ports(listeners.ports.intersection(exposed))
 
 
 def format_port_list(ports: tuple[int, ...]) -> str:

@@ -145,6 +145,11 @@ class TaskStatus(Value, frozen=True, kw_only=True):
     """Shoal extension: exposed ports on which the running task refuses connections. Informational only, so
     not feature gated. Older managers drop it.
     """
+    open_ports: tuple[int, ...] = ()
+    """Shoal extension: the exposed TCP ports on which the task last listened while it was ready.
+
+    Older managers drop them, and every session reports them again.
+    """
     anonymous_volumes: Mapping[str, str] = {}
     """Shoal extension: the anonymous volumes of a project's container, by mount target.
 

@@ -15,6 +15,7 @@ from cluster.api.changes import Change, Expect, Put, Remove, TaskChange
 from cluster.api.constraints import Constraint, matches_constraints
 from cluster.api.ids import Id, IdGenerator
 from cluster.api.objects import Service, Task, Template
+from cluster.api.port_mismatch import PortHistory
 from cluster.api.reports import TaskStatus
 from cluster.api.specs import replica_count
 from cluster.api.states import Kind, TaskState
@@ -35,6 +36,7 @@ from manager.orchestrator.drift import (
     satisfies_placement,
 )
 from manager.orchestrator.identity import StartGate
+from manager.orchestrator.port_history import build_port_history
 from manager.orchestrator.sidecars import find_main_task, get_sidecar_template
 from manager.orchestrator.volatile_state import ClockReading, VolatileState
 from manager.store.disruption import Budget, BudgetState, find_budget
@@ -119,6 +121,7 @@ class ReconcileContext:
         self._placement_cache: dict[tuple[Id, int], bool] = {}
         self._wait_reason_cache: dict[TemplateKey, str] = {}
         self._has_run_cache: dict[TemplateKey, bool] = {}
+        self._port_histories: dict[TemplateKey, PortHistory | None] = {}
         self._start_gates: dict[Id, StartGate] = {}
         self._release_cache: dict[Id, bool] = {}
         self._unschedulable_cache: dict[TemplateKey, bool] = {}
@@ -178,6 +181,7 @@ class ReconcileContext:
             main_task_id=main_task_id,
             hostname=choose_replica_hostname(self.snapshot, service, slot),
             peer_count=replica_count(service.spec) if self._is_stateful(service) else 0,
+            port_history=self._get_port_history(service),
         )
         self.changes.append(Put(object=task))
 
@@ -196,6 +200,12 @@ class ReconcileContext:
             job_iteration=service.job_iteration,
         )
         self.changes.append(Put(object=task))
+
+    def _get_port_history(self, service: Service) -> PortHistory | None:
+        key = (service.id, service.template_version)
+        if key not in self._port_histories:
+            self._port_histories[key] = build_port_history(self.snapshot, service)
+        return self._port_histories[key]
 
     def _is_cleared_to_start(self, service: Service) -> bool:
         """Return True if the service has dependencies or hooks, and this version has run or may start now."""

@@ -229,7 +229,9 @@ def _next_run_action(
     if container.pid != observations.attached_pid:
         return Attach(pid=container.pid)
     if record.state is TaskState.RUNNING:
-        return _build_health_report(record, container) or _next_monitor_action(task, record, observations)
+        return _build_health_report(task, record, container) or _next_monitor_action(
+            task, record, observations
+        )
     return _next_startup_action(task, record, container, observations)
 
 
@@ -273,7 +275,7 @@ def _should_fail_when_unhealthy(task: AssignedTask, record: TaskRecord) -> bool:
     return will_be_replaced and record.state is TaskState.RUNNING and record.status.ready
 
 
-def _build_health_report(record: TaskRecord, container: ContainerState) -> Report | None:
+def _build_health_report(task: AssignedTask, record: TaskRecord, container: ContainerState) -> Report | None:
     """Return a report if a running task has become unhealthy or has recovered, otherwise None."""
     was_unhealthy = record.status.err.startswith(UNHEALTHY)
     if container.health == "unhealthy" and not was_unhealthy:
@@ -281,6 +283,8 @@ def _build_health_report(record: TaskRecord, container: ContainerState) -> Repor
             state=TaskState.RUNNING, message="not ready", err=format_unhealthy_error(container), ready=False
         )
     if container.health == "healthy" and was_unhealthy:
+        if task.required_ports:
+            return Report(state=TaskState.RUNNING, message="started", ready=False)
         return Report(state=TaskState.RUNNING, message="ready")
     return None
 
@@ -288,9 +292,11 @@ def _build_health_report(record: TaskRecord, container: ContainerState) -> Repor
 def _is_ready_immediately(task: AssignedTask, container: ContainerState) -> bool:
     """Return True if a newly started task is ready without a readiness probe or port check.
 
-    A passing health check is a stronger signal than an open port.
+    A passing health check replaces the wait for ports that may be unused.
     """
-    return task.readiness is None and (bool(container.health) or not task.listen_ports)
+    if task.readiness is not None or task.required_ports:
+        return False
+    return bool(container.health) or not task.listen_ports
 
 
 def _next_monitor_action(task: AssignedTask, record: TaskRecord, observations: Observations) -> Action:

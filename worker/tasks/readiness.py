@@ -4,7 +4,7 @@ Unlike a health check, a readiness probe never stops the task. An unready task k
 from its service's VIP and DNS records. One success makes a task ready, and several consecutive failures make
 it unready.
 
-A task without a probe is ready once it listens on its published ports.
+A task without a probe is ready once it listens on its ports; see `port_watch`.
 """
 
 import re
@@ -35,14 +35,6 @@ ERROR_PREFIX = "readiness: "
 _COMMAND_NOT_RUN = (126, 127)
 """Exit codes for a command that is not executable or does not exist."""
 _STATUS_LINE = re.compile(rb"HTTP/\d(?:\.\d)? ([1-5]\d\d)(?: ([^\r\n]*))?")
-
-LISTEN_TIMEOUT = 10.0
-"""Seconds after which a task is considered ready even if it is not listening.
-
-A task may publish ports that it does not use.
-"""
-REMAINING_PORTS_TIMEOUT = 1.0
-"""Seconds to wait for a task's remaining ports after the first one opens."""
 
 
 class ReadinessState(Value, frozen=True, kw_only=True):
@@ -144,35 +136,6 @@ def format_connect_error(probe: PortProbe, error: OSError) -> str:
     return f"readiness: port {probe.port}: {(error.strerror or str(error)).lower()}"
 
 
-# -- tasks without a readiness probe -------------------------------------------------------------------------
-def is_ready_by_ports(
-    expected_ports: tuple[int, ...],
-    listening: frozenset[int] | None,
-    *,
-    elapsed: float,
-    since_first_port: float,
-) -> bool:
-    """Return True if a task without a readiness probe is ready, based on its listening ports.
-
-    `since_first_port` is the time in seconds since one of the expected ports was first seen open.
-    """
-    # Fail open if the task's ports cannot be observed.
-    if listening is None or elapsed >= LISTEN_TIMEOUT:
-        return True
-    open_ports = listening.intersection(expected_ports)
-    if len(open_ports) == len(expected_ports):
-        return True
-    return bool(open_ports) and since_first_port >= REMAINING_PORTS_TIMEOUT
-
-
-def next_port_poll_delay(elapsed: float) -> float:
-    """Return the delay until the next port poll, in seconds.
-
-    Backs off because the fallback method reads the kernel's socket tables, which takes at least 12 ms.
-    """
-    return max(0.05, elapsed / 10)
-
-
 # -- prober --------------------------------------------------------------------------------------------------
 async def run_probe(
     engine: Engine, sandbox: Sandbox, task: AssignedTask, check: Readiness, container: ContainerState
@@ -218,7 +181,6 @@ class ReadinessProber:
         self.state = state
         self._next_probe_at = 0.0
         """Monotonic time of the next probe."""
-        self._port_wait_started_at = 0.0
 
     async def probe(
         self,
@@ -274,21 +236,3 @@ class ReadinessProber:
         ):
             return None
         return results[0] if results else format_timeout_error(readiness)
-
-    async def wait_listening(self, task: AssignedTask) -> None:
-        """Wait until the task listens on its ports or the listen timeout expires."""
-        self._port_wait_started_at = self._port_wait_started_at or self._clock.monotonic()
-        first_seen: float | None = None
-        while True:
-            listeners = await self._sandbox.get_listeners(task.id)
-            ports = None if listeners is None else listeners.ports
-            now = self._clock.monotonic()
-            if first_seen is None and ports and ports.intersection(task.listen_ports):
-                first_seen = now
-            elapsed = now - self._port_wait_started_at
-            since_first_port = 0.0 if first_seen is None else now - first_seen
-            if is_ready_by_ports(
-                task.listen_ports, ports, elapsed=elapsed, since_first_port=since_first_port
-            ):
-                return
-            await self._clock.sleep(next_port_poll_delay(elapsed))

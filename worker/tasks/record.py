@@ -166,6 +166,7 @@ def build_task_status(
         new_volumes=record.status.new_volumes,
         anonymous_volumes=record.status.anonymous_volumes,
         port_mismatch=None if report.state.is_terminal else record.status.port_mismatch,
+        open_ports=record.status.open_ports,
         primary=record.status.primary and not report.state.is_terminal,
         replica=record.status.replica and not report.state.is_terminal,
         primary_error="" if report.state.is_terminal else record.status.primary_error,

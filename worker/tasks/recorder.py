@@ -84,11 +84,12 @@ class TaskRecorder:
         if not self.unassigned:
             self._context.reporter.report(self.task.id, self.record.status)
 
-    def report_ports(self, mismatch: PortMismatch | None) -> None:
+    def report_ports(self, mismatch: PortMismatch | None, open_ports: tuple[int, ...]) -> None:
         """Report the result of a port check if it has changed."""
-        if mismatch != self.record.status.port_mismatch:
-            self.save(self.record.advance(replace(self.record.status, port_mismatch=mismatch)))
-            self._context.reporter.report(self.task.id, self.record.status)
+        status = replace(self.record.status, port_mismatch=mismatch, open_ports=open_ports)
+        if status != self.record.status:
+            self.save(self.record.advance(status))
+            self._context.reporter.report(self.task.id, status)
 
     def report_role(self, role: str, error: str) -> None:
         """Report the result of the primary check."""

@@ -17,7 +17,6 @@ from cluster.aio.backoff import Backoff
 from cluster.aio.supervise import background, wait_first
 from cluster.aio.watched_value import WatchedValue
 from cluster.api.assignment import AssignedTask
-from cluster.api.port_mismatch import find_port_mismatch
 from cluster.api.reports import TaskStatus
 from cluster.api.specs import SECOND
 from cluster.api.start_on_attach import START_ON_ATTACH
@@ -44,7 +43,8 @@ from worker.tasks.health import EarlyHealthProber
 from worker.tasks.hooks import run_hooks
 from worker.tasks.hot_reload import reload_task_files
 from worker.tasks.lifecycle import Observations, next_action
-from worker.tasks.readiness import LISTEN_TIMEOUT, ReadinessProber, ReadinessState
+from worker.tasks.port_watch import PortWatcher
+from worker.tasks.readiness import ReadinessProber, ReadinessState
 from worker.tasks.record import StopStage, TaskRecord
 from worker.tasks.recorder import TaskRecorder
 from worker.tasks.role_monitor import RoleMonitor
@@ -66,8 +66,6 @@ PERSISTENT_FAILURE_THRESHOLD = 10
 """Consecutive failures after which an operation is logged as an error, and so reported as a problem."""
 LEASE_POLL_INTERVAL = 0.05
 """In seconds."""
-PORT_RECHECK_INTERVAL = 60.0
-"""Seconds between port checks of a task whose ports were all open."""
 DRAIN_POLL_INTERVAL = 0.1
 """In seconds."""
 _log = logging.getLogger(__name__)
@@ -89,7 +87,7 @@ class TaskRunner:
         self._host_restarted = is_other_boot or (context.host.runtime_was_empty and bool(record.started_at))
         self._is_just_created = False
         """True from container creation until the runner first has to wait."""
-        self._next_port_check_at = 0.0
+        self._port_watcher = PortWatcher(self._recorder, context)
         self._failures = 0
         """Consecutive failures of the current operation."""
         self._attached_pid = 0
@@ -165,7 +163,7 @@ class TaskRunner:
         if task.has_ingress_ports and not self.task.has_ingress_ports:
             self._attached_pid = 0
         if task.listen_ports != self.task.listen_ports:
-            self._next_port_check_at = 0.0
+            self._port_watcher.request_check()
         self._recorder.update(task)
         self.wake()
 
@@ -322,10 +320,7 @@ class TaskRunner:
     async def _execute(self, action: Action, container: ContainerState | None) -> None:
         match action:
             case do.Report():
-                self._recorder.report(action, container)
-                if action.state is TaskState.RUNNING and self._exit_watcher.is_exit_code_unknown:
-                    # Stop local traffic immediately. Other nodes are updated through the managers.
-                    await self._context.sandbox.deregister(self.task.id)
+                await self._report(action, container)
             case do.Pull():
                 await self._pull()
             case do.Create():
@@ -353,6 +348,14 @@ class TaskRunner:
                 await self._reload_files(container)
             case _:
                 await self._execute_shutdown_action(action)
+
+    async def _report(self, action: do.Report, container: ContainerState | None) -> None:
+        self._recorder.report(action, container)
+        if action.state is TaskState.RUNNING and self._exit_watcher.is_exit_code_unknown:
+            # Stop local traffic immediately. Other nodes are updated through the managers.
+            await self._context.sandbox.deregister(self.task.id)
+        elif action.ready:
+            await self.check_ports()  # an update may follow before the periodic check
 
     async def _execute_shutdown_action(
         self,
@@ -651,7 +654,7 @@ class TaskRunner:
             return
         # Set only on success, so that a failed attach is retried.
         self._attached_pid = container.pid
-        self._next_port_check_at = context.clock.monotonic() + LISTEN_TIMEOUT
+        self._port_watcher.start(container.pid)
         record = replace(
             self.record, started_at=self.record.started_at or container.started_at, process=process
         )
@@ -703,13 +706,11 @@ class TaskRunner:
     async def _wait_for_ports(self, container: ContainerState | None) -> None:
         """Mark the task ready once it listens on its ports. Return early on a wakeup."""
         revision = self._wakeups.revision
-        winner = await wait_first(
-            lambda: self._prober.wait_listening(self.task),
-            lambda: self._wakeups.wait_change(revision),
-        )
-        if winner == 0:
-            report = do.Report(state=TaskState.RUNNING, message=self.record.status.message)
-            self._recorder.report(report, container)
+        if container is not None:
+            await wait_first(
+                lambda: self._port_watcher.report_when_listening(container),
+                lambda: self._wakeups.wait_change(revision),
+            )
 
     async def _probe_readiness(self, container: ContainerState | None) -> None:
         """Run the readiness probe when it is due, and report any change."""
@@ -738,32 +739,12 @@ class TaskRunner:
         self._recorder.report(report, container)
 
     async def check_ports(self) -> None:
-        """Report exposed ports that the ready task is not listening on, if a check is due.
+        """Report which exposed ports the task listens on, if a check is due."""
+        await self._port_watcher.check(self._is_running)
 
-        This is informational only. The task stays ready, because it may not use all of its ports.
-        """
-        context, task, now = self._context, self.task, self._context.clock.monotonic()
-        if now < self._next_port_check_at or not self._is_serving:
-            return
-        # Sockets of sandboxed runtimes such as gVisor are not visible in the host kernel.
-        is_visible = task.run is None or task.run.runtime in ("", "runc", "crun", "nvidia")
-        listeners = await context.sandbox.get_listeners(task.id) if task.listen_ports and is_visible else None
-        if not self._is_serving or self.task.listen_ports != task.listen_ports:
-            return
-        has_ipv6 = any(network.ipv6_subnet for network in context.get_networks(task))
-        mismatch = (
-            None if listeners is None else find_port_mismatch(task.listen_ports, listeners, has_ipv6=has_ipv6)
-        )
-        self._next_port_check_at = (
-            now if mismatch is not None and mismatch.closed else now + PORT_RECHECK_INTERVAL
-        )
-        self._recorder.report_ports(mismatch)
-
-    @property
-    def _is_serving(self) -> bool:
-        is_ready = self.record.state is TaskState.RUNNING and self.record.status.ready
+    def _is_running(self) -> bool:
         return (
-            is_ready
+            self.record.state is TaskState.RUNNING
             and bool(self._attached_pid)
             and not self._is_stop_requested
             and not self._exit_watcher.is_exit_code_unknown

@@ -7,6 +7,7 @@ from msgspec import Struct
 
 from cluster.api.ids import Id
 from cluster.api.objects import Task
+from cluster.api.port_mismatch import PortMismatch
 from cluster.api.specs import SECOND
 from cluster.api.states import NodeState, TaskState
 from manager.diagnostics.explain_task import (
@@ -58,7 +59,7 @@ class SlotScan(Struct, kw_only=True):
     ready_tasks: int = 0
     services: dict[Id, TaskIssues] = {}
     port_mismatches: dict[Id, Task] = {}
-    """One ready task with a port mismatch per affected service."""
+    """One running task with a port mismatch per affected service."""
 
 
 def scan_slots(snapshot: Snapshot, now: int) -> SlotScan:
@@ -68,14 +69,13 @@ def scan_slots(snapshot: Snapshot, now: int) -> SlotScan:
     running, shutdown = TaskState.RUNNING, TaskState.SHUTDOWN
     for task in snapshot.tasks.values():
         status = task.status
+        mismatch = status.port_mismatch
+        is_refusing = mismatch is not None and (status.ready or mismatch.is_misconfigured)
+        if is_refusing and task.is_desired and task.node_id not in down_node_ids:
+            mismatches[task.service_id] = min(task, mismatches.get(task.service_id, task), key=_rank_mismatch)
         # Fast path: nearly all tasks in a healthy cluster are running and ready.
         if status.state is running and status.ready:
             ready_tasks += task.node_id not in down_node_ids
-            if status.port_mismatch is not None and task.is_desired and task.node_id not in down_node_ids:
-                # Always pick the oldest task, so that the message is stable between scans.
-                mismatches[task.service_id] = min(
-                    task, mismatches.get(task.service_id, task), key=creation_order
-                )
             if not task.quick_failures and not status.warning and not status.new_volumes:
                 continue
         if status.state in _FAILED_STATES or (task.desired_state < shutdown and not status.state.is_terminal):
@@ -94,6 +94,12 @@ def scan_slots(snapshot: Snapshot, now: int) -> SlotScan:
         if sum(max(1, successor.quick_failures) for _, successor in issues.retrying) >= CRASH_LOOP_THRESHOLD:
             issues.failing += issues.retrying
     return SlotScan(ready_tasks=ready_tasks, services=services, port_mismatches=mismatches)
+
+
+def _rank_mismatch(task: Task) -> tuple[object, ...]:
+    """Sort the worst mismatch first, then the oldest task, so that the message is stable between scans."""
+    mismatch = task.status.port_mismatch or PortMismatch()
+    return not mismatch.is_misconfigured, not mismatch.all_closed, creation_order(task)
 
 
 def _classify_slot(snapshot: Snapshot, tasks: Sequence[Task], issues: TaskIssues, now: int) -> None:

@@ -14,9 +14,9 @@ from manager.web.routes import get_allocated_routes, list_target_ports
 
 
 def check_task_ports(snapshot: Snapshot, scan: SlotScan, now: int) -> Iterator[Problem]:
-    """Yield at most one problem and one note per service.
+    """Yield the problems and notes about each service's ports.
 
-    A task with no listening sockets may still be starting, so it gets a grace period. Images may legitimately
+    A task with no listening sockets may still be starting, so at first it gets only a note. Images may
     leave some published ports unused, so only `service why` reports that case.
     """
     for service_id, task in sorted(scan.port_mismatches.items()):
@@ -32,7 +32,7 @@ def check_task_ports(snapshot: Snapshot, scan: SlotScan, now: int) -> Iterator[P
             or not mismatch.all_closed
             or now - task.updated_at > SLOW_START_THRESHOLD
         )
-        if mismatch.is_misconfigured or (has_started and (mismatch.all_closed or breaks_hostname)):
+        if mismatch.is_misconfigured or mismatch.all_closed or breaks_hostname:
             yield Problem(
                 type_key="port-closed",
                 kind=Kind.SERVICE,
@@ -40,6 +40,7 @@ def check_task_ports(snapshot: Snapshot, scan: SlotScan, now: int) -> Iterator[P
                 title=f"{name} is running but refusing connections",
                 reason=mismatch.message,
                 remediation=_suggest_port_fix(service, mismatch),
+                is_note=not (mismatch.is_misconfigured or has_started),
                 details={"service": name, "ports": [str(port) for port in mismatch.closed]},
             )
         if hint := explain_ipv6_mismatch(snapshot, task):

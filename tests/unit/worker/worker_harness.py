@@ -42,6 +42,8 @@ class Stage:
         self.told: list[tuple[Id, TaskStatus]] = []
         self.ended_at: dict[Id, int] = {}
         """How many calls the engine had taken when the manager learnt that a task had ended."""
+        self.ports: dict[Id, frozenset[int]] = {}
+        """Listening ports by task, which survive a daemon restart."""
         self.version = 0
         self.swapped: list[str] = []
         """Paths in containers that got another file in one step."""
@@ -70,6 +72,7 @@ class Daemon:
     def __init__(self, stage: Stage, kept_logs: RetainedLogs | None = None) -> None:
         self._stage = stage
         self.sandbox = MemorySandbox()
+        self.sandbox.ports = stage.ports
         self.reporter = StatusReporter(stage.clock)
         self.dependencies = TaskFileManager(stage.directory / "secrets", swap=stage.swap)
         ports = WorkerDependencies(

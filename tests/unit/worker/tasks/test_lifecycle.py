@@ -31,7 +31,7 @@ from worker.tasks.actions import (
     WaitForPropagation,
 )
 from worker.tasks.lifecycle import Observations, next_action
-from worker.tasks.readiness import is_ready_by_ports
+from worker.tasks.port_watch import is_ready_by_ports
 from worker.tasks.record import (
     StopStage,
     TaskRecord,
@@ -176,7 +176,6 @@ def test_a_health_check_says_more_than_a_listening_port() -> None:
         (frozenset({80}), 2.0, 1.0, True),
         (frozenset({9000}), 9.0, 0.0, False),
         (frozenset[int](), 10.0, 0.0, True),
-        (None, 0.0, 0.0, True),
     ],
     ids=[
         "on all ports",
@@ -184,11 +183,10 @@ def test_a_health_check_says_more_than_a_listening_port() -> None:
         "long on some",
         "elsewhere only",
         "nowhere, for long",
-        "nobody can tell",
     ],
 )
 def test_when_a_task_takes_connections(
-    listening: frozenset[int] | None, waited: float, since_first: float, ready: bool
+    listening: frozenset[int], waited: float, since_first: float, ready: bool
 ) -> None:
     assert is_ready_by_ports((80, 443), listening, elapsed=waited, since_first_port=since_first) is ready
 

@@ -28,13 +28,12 @@ from tests.unit.worker.worker_fixtures import HOST, assigned
 from tests.unit.worker.worker_harness import Stage
 from worker.interfaces import ExecResult, SandboxPlan
 from worker.tasks.container_plan import build_container_plan
+from worker.tasks.port_watch import LISTEN_TIMEOUT, next_port_poll_delay
 from worker.tasks.readiness import (
-    LISTEN_TIMEOUT,
     ReadinessState,
     apply_probe_result,
     build_probe_request,
     check_exec_result,
-    next_port_poll_delay,
     next_probe_delay,
     parse_port_probe,
     probe_command,

@@ -1,0 +1,61 @@
+"""The ports that a new task is expected to open, judging by the service's earlier tasks. Pure.
+
+An image may leave a published port unused, so a closed port proves nothing by itself. It does if the task's
+predecessors listened on it. Each new task stores that knowledge, which thereby outlives the task history.
+"""
+
+from collections.abc import Sequence
+
+from cluster.api.features import PORT_HISTORY
+from cluster.api.objects import Service, Task
+from cluster.api.port_mismatch import PortHistory
+from cluster.api.specs import STACK_LABEL
+from manager.orchestrator.dependencies import creation_order
+from manager.orchestrator.drift import list_equivalent_versions
+from manager.store.snapshot import Snapshot
+from manager.store.update_order import is_rolling_back
+
+
+def build_port_history(snapshot: Snapshot, service: Service) -> PortHistory | None:
+    """Return the history for a new task of the service's current template, or None if there is none."""
+    tasks = list(snapshot.tasks_of(service.id).values())
+    if snapshot.feature_level < PORT_HISTORY.level or not any(
+        task.status.open_ports or task.port_history for task in tasks
+    ):
+        return None
+    versions = list_equivalent_versions(snapshot, service)
+    own = _find_common_ports([task for task in tasks if task.template_version in versions])
+    serving_versions = {task.template_version for task in tasks if _is_serving(task)}
+    if service.extensions.stateful or service.extensions.primary is not None:
+        served: tuple[int, ...] = ()  # a replica's ports can depend on its role and on its peers
+    elif not serving_versions and own and max(tasks, key=creation_order).template_version in versions:
+        served = ()  # a plain restart, which has no traffic to protect
+    elif own or _is_restored(snapshot, service):
+        served = own  # an earlier version cannot open a port that a later one introduced
+    else:
+        predecessors = [task for task in tasks if task.template_version in serving_versions] or tasks
+        inherited = max(predecessors, key=creation_order).port_history or PortHistory()
+        served = _find_common_ports(predecessors) or (() if serving_versions else inherited.served)
+    return PortHistory(served=served, same_version=own) if served or own else None
+
+
+def _is_serving(task: Task) -> bool:
+    return task.is_desired and task.is_ready
+
+
+def _find_common_ports(tasks: Sequence[Task]) -> tuple[int, ...]:
+    """Return the ports that all serving tasks have open, or else those of the last task that had any."""
+    listeners = [task for task in tasks if task.status.open_ports]
+    if serving := [set(task.status.open_ports) for task in listeners if _is_serving(task)]:
+        return tuple(sorted(set.intersection(*serving)))
+    return max(listeners, key=creation_order).status.open_ports if listeners else ()
+
+
+def _is_restored(snapshot: Snapshot, service: Service) -> bool:
+    """Return True if the current template comes from a rollback of the service or of its stack."""
+    revision = snapshot.current_revision(service.spec.labels.get(STACK_LABEL, ""))
+    return is_rolling_back(service) or (
+        revision is not None
+        and bool(revision.options.rollback_to)
+        and revision.version >= service.template_version
+    )
