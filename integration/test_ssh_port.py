@@ -15,10 +15,11 @@ SERVER = ("shoal-lab", "nc", "-ll", "-p", "22", "-e", "echo", "task")
 
 
 @pytest.mark.parametrize("without", ["", pytest.param("net_admin", marks=pytest.mark.soak)])
-def test_ssh_port_is_left_free_until_the_server_moves(tmp_path, archive, without):
+def test_ssh_port_is_left_free_until_the_server_moves(tmp_path_factory, archive, without):
     if reason := engine_skip_reason() or ("" if Path(SSHD).exists() else "needs sshd"):
         pytest.skip(reason)
     Path("/run/sshd").mkdir(exist_ok=True)
+    tmp_path = tmp_path_factory.mktemp("ssh")
     program = node_disk.program(Path("/etc/ssh"), tmp_path / "etc")
     config, key = tmp_path / "etc/m1/sshd_config", tmp_path / "key"
     with Cluster("sshport", tmp_path, program=program) as cluster:
