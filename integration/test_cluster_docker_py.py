@@ -326,7 +326,7 @@ def test_networks_are_one_list_of_two_worlds(client: docker.DockerClient) -> Non
             assert "front" in container.attrs["NetworkSettings"]["Networks"]
             status, said = container.exec_run(["ip", "addr"])
             assert status == 0
-            assert b"10.0." in said
+            assert b"10.72." in said
         finally:
             container.remove(force=True)
     finally:

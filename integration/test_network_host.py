@@ -33,12 +33,12 @@ ASK = "printf 'GET /hostname HTTP/1.0\\r\\n\\r\\n' | busybox nc -w 3 {} {} | bus
 
 @pytest.fixture(scope="module")
 def pair(archive: Path) -> Iterator[Cluster]:
-    """A manager and a worker in 10.0.0.0/24, the first subnet of the default pool."""
+    """A manager and a worker in 10.0.0.0/24, the first subnet of the address pool."""
     if reason := engine_skip_reason():
         pytest.skip(reason)
     folder = Path(tempfile.mkdtemp(prefix="shoal-host-"))
     with Cluster("host", folder, network="10.0.0") as cluster:
-        manager = cluster.bring_up(managers=1, workers=1, archive=archive, image=IMAGE)
+        manager = cluster.bring_up(managers=1, workers=1, archive=archive, image=IMAGE, pools=["10.0.0.0/8"])
         manager.set_heartbeat("10s")
         yield cluster
     shutil.rmtree(folder, ignore_errors=True)
@@ -140,7 +140,7 @@ def test_no_network_meets_an_underlay_that_is_larger_than_any_subnet(archive: Pa
         daemon.host.run("ip", "route", "add", "10.1.0.0/24", "via", "10.0.0.77")
         daemon.start()
         daemon.import_image(IMAGE, archive, "ENV PATH=/bin")
-        daemon.enter("init", "--advertise-addr", daemon.address)
+        daemon.enter("init", "--advertise-addr", daemon.address, "--default-addr-pool", "10.0.0.0/8")
         for name in ("left", "right"):
             daemon.docker("network", "create", "-d", "overlay", name)
         create(daemon, "web", "--network", "left", "--network", "right")

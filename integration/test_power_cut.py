@@ -81,7 +81,7 @@ def test_a_task_that_was_ready_during_a_power_cut_starts_and_completes_the_updat
     assert statuses(manager, "slow").keys() == {old["ID"], new}
     container = running["Status"]["ContainerStatus"]["ContainerID"]
     assert manager.engine("exec", container, "cat", "/run/secrets/password").strip() == "hush"
-    assert "10.0." in manager.engine("exec", container, "nslookup", "-type=a", "slow.")
+    assert "10.72." in manager.engine("exec", container, "nslookup", "-type=a", "slow.")
     wait_until(
         lambda: manager.get("/services/slow")["UpdateStatus"]["State"] == "completed",
         what="the update completes",

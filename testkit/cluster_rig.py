@@ -451,6 +451,7 @@ class Cluster:
         archive: Path | None = None,
         image: str = "shoal-lab",
         without: str = "",
+        pools: Sequence[str] = (),
     ) -> Daemon:
         """Start a complete swarm and return its first manager.
 
@@ -470,7 +471,7 @@ class Cluster:
         with engine_start_lock():
             run_parallel(start_daemon, daemons)
         first = daemons[0]
-        first.enter_by_api("init", AdvertiseAddr=first.address)
+        first.enter_by_api("init", AdvertiseAddr=first.address, DefaultAddrPool=list(pools))
         for manager in daemons[1:managers]:
             self.join(manager, first, "manager")
         run_parallel(lambda worker: self.join(worker, first, "worker"), daemons[managers:])

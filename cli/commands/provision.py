@@ -208,9 +208,14 @@ def _plan_join(
         "probe", *(str(part) for ports in required.values() for port in ports for part in port)
     )
     unreachable = {(address, int(port)) for address, port in map(str.split, probed.get("unreachable", ()))}
+    source = next(iter(probed.get("source_address", ())), "")
+    networks = session.client.list("/networks", {"driver": ["overlay"]})
+    # A conflict explains a failed probe. After a successful one, it matters only for the address in use.
+    addresses = facts.addresses if unreachable else [source] if source and not uses_wireguard else []
+    if conflict := plan.find_subnet_conflict(addresses, networks):
+        raise conflict
     managers = plan.select_managers(required, unreachable, needs_all=role == "manager" and not uses_wireguard)
     if not uses_wireguard:
-        source = next(iter(probed.get("source_address", ())), "")
         flags = _with_advertise_address(flags, plan.choose_advertise_address(facts, source))
 
     def join() -> None:

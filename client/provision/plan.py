@@ -5,7 +5,7 @@ Each run plans from what it finds on the host, so repeating a command resumes it
 
 import enum
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from typing import Any, NamedTuple
 
 from client.errors import CliError
@@ -167,6 +167,30 @@ def list_required_ports(managers: Sequence[str], *, uses_wireguard: bool) -> dic
         offsets = (JOIN_PORT_OFFSET,) if uses_wireguard else (0, JOIN_PORT_OFFSET)
         required[manager] = [(host.strip("[]"), int(port) + offset) for offset in offsets]
     return required
+
+
+def find_subnet_conflict(addresses: Sequence[str], networks: Sequence[Mapping[str, Any]]) -> Blocked | None:
+    """Return the problem if one of the host's addresses is inside the subnet of a cluster network."""
+    for network in networks:
+        configs = (network.get("IPAM") or {}).get("Config") if network.get("Driver") == "overlay" else ()
+        for subnet in filter(None, (config.get("Subnet") for config in configs or ())):
+            for address in addresses:
+                if ip_address(address) not in ip_network(subnet, strict=False):
+                    continue
+                name = network["Name"]
+                fix = f"Remove network {name} or its stack, add the node, and then create it again"
+                if network.get("Ingress"):
+                    fix = (
+                        "Move the network to a /20 that you don't use: remove the services' published ports "
+                        f"and hostnames, run `shoal network rm {name}` and `shoal network create --driver "
+                        f"overlay --ingress --subnet SUBNET {name}`, and publish them again"
+                    )
+                return Blocked(
+                    f"the host's address {address} is inside subnet {subnet} of cluster network {name}, so "
+                    "the other nodes cannot reach that address",
+                    f"{fix}. Alternatively, use a host outside that subnet",
+                )
+    return None
 
 
 def select_managers(

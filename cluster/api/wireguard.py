@@ -135,9 +135,18 @@ def compute_mesh_address(subnet: str, number: int) -> str:
     return str(IPv4Network(subnet).network_address + number)
 
 
-def list_candidate_subnets() -> Sequence[IPv4Network]:
-    """Return the subnets that a new mesh can be allocated from."""
-    return tuple(IPv4Network("10.0.0.0/8").subnets(new_prefix=WIREGUARD_PREFIX_LENGTH))
+def list_candidate_subnets(pools: Sequence[str], seed: int) -> Sequence[IPv4Network]:
+    """Return the subnets that a new mesh can be allocated from, in an order that depends on `seed`.
+
+    The cluster's address pools come first, unless the mesh would use up much of one.
+    """
+    candidates: list[IPv4Network] = []
+    for pool in (IPv4Network(text, strict=False) for text in (*pools, "10.0.0.0/8")):
+        if 8 <= pool.prefixlen <= 16:
+            subnets = list(pool.subnets(new_prefix=WIREGUARD_PREFIX_LENGTH))
+            start = seed % len(subnets)
+            candidates += (*subnets[start:], *subnets[:start])
+    return candidates
 
 
 def select_public_address(status: WireGuardStatus, port: int) -> str:

@@ -77,9 +77,8 @@ def _find_free_subnet(snapshot: Snapshot, request_id: Id) -> str:
     The request ID determines where the search starts.
     """
     blocked = subnets.BlockedRanges(subnets.list_used_ranges(snapshot))
-    pool = list_candidate_subnets()
-    start_index = zlib.crc32(request_id.encode()) % len(pool)
-    for subnet in (*pool[start_index:], *pool[:start_index]):
+    pools = () if snapshot.cluster is None else snapshot.cluster.default_addr_pool
+    for subnet in list_candidate_subnets(pools, zlib.crc32(request_id.encode())):
         if blocked.find_overlap_end(*subnets.to_address_range(subnet)) is None:
             return str(subnet)
     raise Conflict(

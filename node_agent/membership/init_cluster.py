@@ -13,6 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.aio.clock import Clock
+from cluster.api.address_pools import choose_default_pool
 from cluster.api.changes import ChangeSet, encode_entry
 from cluster.api.contracts import Caller, ManagerReportRequest
 from cluster.api.errors import InvalidArgument
@@ -70,7 +71,8 @@ async def init_cluster(
     advertise = request.advertise_addr or advertise
     wireguard = None
     if request.spec.labels.get(WIREGUARD_LABEL) == "true":
-        wireguard = await asyncio.to_thread(bootstrap_wireguard, request, advertise)
+        pools, _ = parse_address_pools(request.default_addr_pool, request.subnet_size, read_routed_networks())
+        wireguard = await asyncio.to_thread(bootstrap_wireguard, request, advertise, pools)
         listen, advertised, data_path = wireguard.listen, wireguard.advertise, wireguard.settings.address
     else:
         listen, advertised, data_path = resolve_node_addresses(
@@ -163,7 +165,7 @@ def build_initial_state(
             field="DataPathPort",
             value=port,
         )
-    pools, subnet_size = parse_address_pools(request.default_addr_pool, request.subnet_size)
+    pools, subnet_size = parse_address_pools(request.default_addr_pool, request.subnet_size, subnets)
     cluster_id, node_id = system.generate_id(), system.generate_id()
     root = create_root_ca(
         generate_private_key(), cluster_id=cluster_id, now=now / SECOND, serial=system.generate_serial()
@@ -215,7 +217,9 @@ def build_initial_state(
     )
 
 
-def parse_address_pools(cidrs: Sequence[str], size: int) -> tuple[tuple[str, ...], int]:
+def parse_address_pools(
+    cidrs: Sequence[str], size: int, host_networks: Sequence[str] = ()
+) -> tuple[tuple[str, ...], int]:
     """Return the default address pools and the prefix length of the subnets allocated from them.
 
     Raises InvalidArgument if a pool is unusable.
@@ -229,7 +233,8 @@ def parse_address_pools(cidrs: Sequence[str], size: int) -> tuple[tuple[str, ...
             value=size,
         )
     pools: list[IPv4Network] = []
-    for cidr in cidrs or ("10.0.0.0/8",):
+    # The default pools would hold only a few very large subnets.
+    for cidr in cidrs or (choose_default_pool(host_networks) if size >= 16 else "10.0.0.0/8",):
         try:
             pool = IPv4Network(cidr, strict=False)
         except ValueError as error:

@@ -4,6 +4,7 @@ With a mesh, the node advertises its mesh address, and `--advertise-addr` specif
 """
 
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from ipaddress import IPv4Network
 from pathlib import Path
@@ -165,12 +166,12 @@ class WireGuardBootstrap(NamedTuple):
     settings: WireGuardSettings
 
 
-def bootstrap_wireguard(request: InitRequest, advertise: str) -> WireGuardBootstrap:
+def bootstrap_wireguard(request: InitRequest, advertise: str, pools: Sequence[str]) -> WireGuardBootstrap:
     """Configure a new mesh with this host as its first node. Blocking.
 
     `advertise` is the optional external address. Raises ShoalError.
     """
-    subnet = choose_mesh_subnet(request.wireguard_subnet)
+    subnet = choose_mesh_subnet(request.wireguard_subnet, pools)
     prepared = prepare_wireguard(
         subnet,
         listen=request.listen_addr,
@@ -195,7 +196,7 @@ def bootstrap_wireguard(request: InitRequest, advertise: str) -> WireGuardBootst
     )
 
 
-def choose_mesh_subnet(requested: str) -> str:
+def choose_mesh_subnet(requested: str, pools: Sequence[str] = ()) -> str:
     """Return the requested mesh subnet, or a random one that does not overlap the host's networks."""
     if requested:
         try:
@@ -217,9 +218,7 @@ def choose_mesh_subnet(requested: str) -> str:
             )
         return f"{network.network_address}/{WIREGUARD_PREFIX_LENGTH}"
     host_networks = [IPv4Network(route) for route in read_routed_networks()]
-    pool = list_candidate_subnets()
-    start = int.from_bytes(system.generate_key()[:4], "big") % len(pool)
-    for candidate in (*pool[start:], *pool[:start]):
+    for candidate in list_candidate_subnets(pools, int.from_bytes(system.generate_key()[:4], "big")):
         if not any(map(candidate.overlaps, host_networks)):
             return str(candidate)
     raise FailedPrecondition(

@@ -19,7 +19,12 @@ from tests.unit.node_agent.membership.test_lifecycle import Host
 
 
 def test_the_pools_of_networks_have_a_default() -> None:
-    assert parse_address_pools((), 0) == (("10.0.0.0/8",), 24)
+    assert parse_address_pools((), 0) == (("10.72.0.0/13",), 24)
+
+
+def test_default_pool_avoids_the_neighbors_of_host_networks() -> None:
+    assert parse_address_pools((), 0, ["10.72.16.0/20"])[0] == ("10.56.0.0/13",)
+    assert parse_address_pools((), 0, ["10.0.0.0/8"])[0] == ("198.18.0.0/15",)
 
 
 def test_pools_are_kept_as_networks() -> None:

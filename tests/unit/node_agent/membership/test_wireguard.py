@@ -81,3 +81,8 @@ def test_mesh_subnet_selection_fails_if_host_routes_cover_the_pool(monkeypatch):
     with raises_code(FailedPrecondition, "address_pool_exhausted") as caught:
         wireguard_join.choose_mesh_subnet("")
     caught.match("--wireguard-subnet")
+
+
+def test_mesh_subnet_is_taken_from_the_address_pool(monkeypatch):
+    monkeypatch.setattr(wireguard_join, "read_routed_networks", list)
+    assert wireguard_join.choose_mesh_subnet("", ["192.168.0.0/20", "172.20.0.0/16"]).startswith("172.20.")
