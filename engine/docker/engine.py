@@ -24,7 +24,7 @@ from engine.docker.commands import ExecRunner
 from engine.docker.create import Json, build_create_body, build_endpoint_settings, networks_to_connect_later
 from engine.docker.events import EventParser, build_event_filters
 from engine.docker.health_checks import HEALTH_RESULT_DELAY, SYSTEMD_RUNTIME_DIR, PodmanHealthChecker
-from engine.docker.image_mounts import IMAGE_MOUNT_API_VERSION, emulate_image_mounts, verify_emulated_mounts
+from engine.docker.image_mounts import emulate_image_mounts, needs_emulation, verify_emulated_mounts
 from engine.docker.images import DockerImages, inspect_image
 from engine.docker.log_limit import LogDriverSelector
 from engine.docker.logs import MultiplexedLogParser, TtyLogParser, build_log_query
@@ -135,8 +135,7 @@ class DockerEngine:
         """Create a container, replacing any leftover container with the same name and task."""
         versions = await self._client.get_versions()
         original_mounts: Sequence[Mount] = ()
-        # Older engines do not support image mounts.
-        if not versions.is_podman and not versions.supports(IMAGE_MOUNT_API_VERSION):
+        if needs_emulation(versions, plan.spec.mounts):
             original_mounts = plan.spec.mounts
             plan = replace(
                 plan,

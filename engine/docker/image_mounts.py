@@ -1,4 +1,4 @@
-"""Emulates image mounts with volumes on engines older than API 1.48.
+"""Emulates image mounts with volumes on engines that lack them or have a defect in them.
 
 A placeholder container, which never starts, mounts a new volume over the image's directory, so the engine
 populates the volume from the image. Tasks then mount that volume. The placeholder remains: it marks the
@@ -16,6 +16,7 @@ from cluster.api.volumes import STICKY_LABEL
 from engine.docker.client import EngineClient, quote_path_segment
 from engine.docker.create import needs_prune_protection
 from engine.docker.responses import EngineApiError
+from engine.docker.versions import EngineVersions
 from worker.interfaces import RemovedExternally
 
 IMAGE_MOUNT_API_VERSION = (1, 48)
@@ -28,6 +29,20 @@ def _is_uploaded_directory(mount: Mount) -> bool:
     return (
         mount.type == "image" and mount.image_options is not None and bool(directory_image_tag(mount.source))
     )
+
+
+def needs_emulation(versions: EngineVersions, mounts: Sequence[Mount]) -> bool:
+    """Return True if Docker cannot mount these uploaded directories as images."""
+    if versions.is_podman:
+        return False
+    if not versions.supports(IMAGE_MOUNT_API_VERSION):
+        return True
+    if versions.release_numbers < (29,):
+        # A mount's layer is named after the container and the image, so a second mount collides with it.
+        sources = [mount.source for mount in mounts if _is_uploaded_directory(mount)]
+        return len(set(sources)) < len(sources)
+    # The name also includes the target, in hexadecimal, and exceeds the maximum length of a file name.
+    return versions.release_numbers < (29, 1, 4)
 
 
 def _volume_name(mount: Mount) -> str:

@@ -160,7 +160,12 @@ class EngineVersions(NamedTuple):
         return f"{feature} is not supported on Podman{before}. Schedule the service on nodes that run Docker"
 
     @property
+    def release_numbers(self) -> tuple[int, ...]:
+        """The release as (major, minor, patch), without a distribution's suffix."""
+        return (*map(int, re.findall(r"\d+", self.release)), 0, 0, 0)[:3]
+
+    @property
     def _podman_release(self) -> PodmanRelease:
         """Podman's (major, minor) version."""
-        major, minor, *_ = (*(int(number) for number in re.findall(r"\d+", self.release)[:2]), 0, 0)
+        major, minor, _ = self.release_numbers
         return major, minor

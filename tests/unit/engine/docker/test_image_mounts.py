@@ -11,12 +11,13 @@ from cluster.api.specs import ImageOptions, Mount
 from cluster.http.protocol import Headers
 from engine.docker.image_mounts import (
     emulate_image_mounts,
+    needs_emulation,
     remove_unused_mount_volumes,
     seed_volume,
     verify_emulated_mounts,
 )
 from engine.docker.responses import EngineApiError, EngineResponse
-from engine.docker.versions import MAX_API_VERSION, MIN_API_VERSION, EngineVersions
+from engine.docker.versions import MAX_API_VERSION, MIN_API_VERSION, ApiVersion, EngineVersions
 from worker.interfaces import RemovedExternally
 
 FOLDER = Mount(
@@ -149,3 +150,20 @@ async def test_a_folder_goes_when_no_container_mounts_it() -> None:
     engine: Any = Listing()
     await remove_unused_mount_volumes(engine)
     assert removed == ["/containers/shoal-folder-old", "/volumes/shoal-folder-old"]
+
+
+@pytest.mark.parametrize(
+    ("release", "api", "once", "twice"),
+    [
+        ("26.1.5+dfsg1", 45, True, True),
+        ("28.5.2", 51, False, True),
+        ("29.0.0-rc.1", 52, True, True),
+        ("29.1.3-0ubuntu3~24.04.1", 52, True, True),
+        ("29.1.4", 52, False, False),
+        ("29.10.0", 54, False, False),
+    ],
+)
+def test_defective_image_mounts_are_emulated(release, api, once, twice):
+    versions = EngineVersions(ApiVersion(1, api), ApiVersion(1, 44), release)
+    assert needs_emulation(versions, (OTHER, FOLDER)) == once
+    assert needs_emulation(versions, (FOLDER, FOLDER)) == twice
