@@ -6,6 +6,7 @@ bucket.
 """
 
 from bisect import bisect_left, insort
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 
 from msgspec.structs import replace
@@ -23,17 +24,27 @@ from manager.store.usage import UsageDraft, counts_as_replica, holds_resources
 
 class NodeSet:
     def __init__(
-        self, snapshot: Snapshot, feasibility_cache: FeasibilityCache, *, outgoing: Collection[Task] = ()
+        self,
+        snapshot: Snapshot,
+        feasibility_cache: FeasibilityCache,
+        *,
+        outgoing: Collection[Task] = (),
+        overlapping: Collection[Task] = (),
     ) -> None:
         """`outgoing` lists running tasks that are about to be replaced.
 
-        They still hold their resources but are ignored for spreading.
+        They still hold their resources but are ignored for spreading. `overlapping` tasks keep running
+        beside their replacements for a while, so they also still count toward the replica limit.
         """
         self.feasibility_cache = feasibility_cache
         self.visits = 0
         """Number of nodes evaluated, used to bound the pass."""
         self._snapshot = snapshot
         self._outgoing_ids = {task.id for task in outgoing}
+        self._overlapping: dict[Id, Counter[Id]] = {}
+        for task in overlapping:
+            if task.id not in self._outgoing_ids:
+                self._overlapping.setdefault(task.service_id, Counter())[task.node_id] += 1
         self._usage = snapshot.indexes.usage
         if outgoing:
             usage = UsageDraft(self._usage)
@@ -53,11 +64,23 @@ class NodeSet:
         return self._loads
 
     def get_replica_counts(self, service_id: Id) -> dict[Id, int]:
-        """Return the service's task count by node."""
+        """Return the service's task count by node, for spreading.
+
+        A node with only overlapping tasks is listed with 0, so that nodes without any task are preferred.
+        """
         replica_counts = self._replica_counts.get(service_id)
         if replica_counts is None:
             replica_counts = self._replica_counts[service_id] = self._count_replicas(service_id)
+            for node_id, count in self._overlapping.get(service_id, {}).items():
+                replica_counts[node_id] -= count
         return replica_counts
+
+    def count_toward_limit(self, service_id: Id, node_id: Id) -> int:
+        """Return the number of the service's tasks that count toward its maximum replicas on the node."""
+        overlapping = self._overlapping.get(service_id)
+        return self.get_replica_counts(service_id).get(node_id, 0) + (
+            overlapping[node_id] if overlapping else 0
+        )
 
     def _count_replicas(self, service_id: Id) -> dict[Id, int]:
         """Count by scanning the service's tasks or the nodes, whichever are fewer."""

@@ -6,6 +6,7 @@ node and only go through the filters. See docs/design/scheduling.md.
 """
 
 from collections.abc import Iterable, Mapping
+from operator import attrgetter
 
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
@@ -44,7 +45,7 @@ from manager.store.unconfirmed_tasks import (
     may_have_unconfirmed_task,
 )
 from manager.store.update_order import should_start_first
-from manager.store.usage import holds_resources
+from manager.store.usage import counts_as_replica, holds_resources
 from manager.store.volumes import get_pinned_volumes_with_sidecars, has_local_volumes, may_be_pinned
 
 MAX_CHANGES_PER_PASS = 500
@@ -108,7 +109,12 @@ def schedule_tasks(
 
     outgoing = [predecessor for predecessors in predecessors_by_task.values() for predecessor in predecessors]
     node_set = NodeSet(
-        snapshot, FeasibilityCache.for_snapshot(snapshot, feasibility_cache), outgoing=outgoing
+        snapshot,
+        FeasibilityCache.for_snapshot(snapshot, feasibility_cache),
+        outgoing=outgoing,
+        overlapping=_find_overlapping(
+            snapshot, [task for task in pending if task.id not in predecessors_by_task]
+        ),
     )
     scheduling_pass = _SchedulingPass(
         snapshot, node_set, predecessors_by_task, failures=failures, limit=limit, max_visits=max_visits
@@ -141,6 +147,31 @@ def _find_predecessors(snapshot: Snapshot, task: Task) -> list[Task]:
         if holds_resources(other) and TaskState.READY < other.desired_state <= TaskState.COMPLETE:
             predecessors.append(other)
     return predecessors
+
+
+def _find_overlapping(snapshot: Snapshot, pending: Iterable[Task]) -> list[Task]:
+    """Return the tasks that start-first and canary updates are replacing, in the pending tasks' services.
+
+    This includes tasks whose replacements were scheduled in an earlier pass.
+    """
+    updating = {
+        task.service_id
+        for task in pending
+        if not task.node_id
+        and any(_is_superseded(other, task) for other in snapshot.tasks_of_slot(*slot_of(task)))
+    }
+    overlapping: list[Task] = []
+    for service_id in updating:
+        tasks = [task for task in snapshot.tasks_of(service_id).values() if task.is_desired]
+        newest = {task.slot: task for task in sorted(tasks, key=attrgetter("created_at", "template_version"))}
+        overlapping += (task for task in tasks if _is_superseded(task, newest[task.slot]))
+    return overlapping
+
+
+def _is_superseded(task: Task, newer: Task) -> bool:
+    return (
+        task.template_version != newer.template_version and holds_resources(task) and counts_as_replica(task)
+    )
 
 
 class _SchedulingPass:
@@ -392,7 +423,7 @@ class _SchedulingPass:
         failed_filter = check_node_filters(requirements.node_requirements, node)
         if failed_filter is not None or not requirements.consumes_capacity:
             return failed_filter
-        replica_count = self._node_set.get_replica_counts(task.service_id).get(node_id, 0)
+        replica_count = self._node_set.count_toward_limit(task.service_id, node_id)
         for predecessor in self._predecessors.get(task.id, ()):
             if predecessor.node_id == node_id:
                 requirements = subtract_requirements(

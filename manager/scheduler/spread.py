@@ -31,11 +31,20 @@ class NodeScorer:
     Kept separate from the group to avoid reference cycles, which would require garbage collection.
     """
 
-    __slots__ = ("consumes_capacity", "node_set", "penalties", "rejections", "replica_counts", "requirements")
+    __slots__ = (
+        "consumes_capacity",
+        "node_set",
+        "penalties",
+        "rejections",
+        "replica_counts",
+        "requirements",
+        "service_id",
+    )
 
     def __init__(
         self, service_id: Id, requirements: Requirements, node_set: NodeSet, failures: Mapping[Id, int]
     ) -> None:
+        self.service_id = service_id
         self.requirements = requirements
         self.consumes_capacity = requirements.consumes_capacity
         self.node_set = node_set
@@ -55,7 +64,7 @@ class NodeScorer:
         if not self.consumes_capacity:
             return True
         failed_filter = self.node_set.get_capacity(node_id).check_fit(
-            self.requirements, self.replica_counts.get(node_id, 0)
+            self.requirements, self.node_set.count_toward_limit(self.service_id, node_id)
         )
         if failed_filter is None:
             return True
