@@ -20,6 +20,7 @@ from manager.dispatcher.nodes import plan_absence, plan_node_updates
 from manager.maintenance.rolling import store_operation
 from manager.volumes.moves.transfer import NodeOperationError
 from manager.volumes.replication.controller import POLL_INTERVAL
+from manager.volumes.replication.failover import FENCE_MARGIN, fence_delay
 from testkit.assertions import GoldenTable, mentions
 from tests.remedies.admission import status
 from tests.unit.manager.volumes.replication.test_replication import MINUTE, STOPS, Swarm
@@ -226,3 +227,15 @@ async def test_a_node_of_an_older_version_is_reported_before_it_is_lost() -> Non
         await cluster.confirm_fence(0)
         await cluster.clock.advance(60)
         GOLDEN.check("node too old: remediation", cluster.problem().remediation.text)
+
+
+@pytest.mark.parametrize("slowest", ["data", "logs"])
+async def test_volumes_that_fail_over_together_wait_for_the_longest_fence_timeout(slowest) -> None:
+    cluster = Cluster("data", "logs")
+    async with cluster.replicated():
+        await cluster.partition()
+        snapshot = cluster.store.snapshot
+    timeouts = {"data": MINUTE, "logs": MINUTE, "unrelated": 9 * MINUTE} | {slowest: 5 * MINUTE}
+    outage = replace(snapshot.nodes["n1"].status.outage, fence_timeouts=timeouts)
+    for name in ("data", "logs"):
+        assert fence_delay(snapshot, snapshot.volumes[name], outage) == 5 * MINUTE + FENCE_MARGIN
