@@ -66,7 +66,9 @@ def test_node_add_explains_an_address_inside_a_cluster_subnet(zones, archive, tm
     laptop.trust(*NEIGHBORS, host_key=Path(f"{key}.pub").read_text())
 
     def add(address, status):
-        return laptop("-H", node.url, "node", "add", "--dry-run", f"root@{address}", status=status)
+        return " ".join(
+            laptop("-H", node.url, "node", "add", "--dry-run", f"root@{address}", status=status).splitlines()
+        )
 
     with ExitStack() as stack:
         for name in ("z0", "z1"):
