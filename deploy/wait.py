@@ -283,14 +283,19 @@ def wait_for_outcome(context: ClientContext, options: WaitOptions) -> None:
 def check_outcome(status: Json) -> None:
     """Raise ConvergenceError if the deployment did not succeed, or a service has failed or is down."""
     _check_state(status)
-    broken = [
-        f"{row['Name']}: {row['Message']}"
-        for row in status["Services"]
-        if (row["State"] == ProgressState.FAILED and row["Code"] != ProgressCode.SERVICE_REMOVED)
-        or (row.get("IsDown") and status["State"] != "running")
-    ]
+    broken = [f"{row['Name']}: {row['Message']}" for row in status["Services"] if _is_broken(row, status)]
     if broken:
         raise _failure(f"stack {status['Stack']} is not healthy: {'; '.join(broken[:_MAX_LISTED_SERVICES])}")
+
+
+def _is_broken(row: Json, status: Json) -> bool:
+    if row.get("IsDown") and status["State"] != "running":
+        return True
+    # A rollback does not depend on the jobs that it reruns, which may only work forward.
+    is_required = row["IsChanged"] or not status["RolledBackTo"]
+    return (
+        is_required and row["State"] == ProgressState.FAILED and row["Code"] != ProgressCode.SERVICE_REMOVED
+    )
 
 
 def _check_state(status: Json) -> None:

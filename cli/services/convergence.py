@@ -129,7 +129,9 @@ def format_service_problems(services: Collection[str], status: Json) -> Iterator
 
     `services` holds service IDs. `status` is the response behind `shoal status`.
     """
-    for problem in status.get("Troubles") or ():
+    # A service that listens on none of its ports gets only a note at first, because it may be starting.
+    notes = [note for note in status.get("Notes") or () if note.get("Code") == "port_not_listening"]
+    for problem in (*(status.get("Troubles") or ()), *notes):
         if problem["Kind"] == "service" and not set(problem["IDs"]).isdisjoint(services):
             remediation = (problem.get("Cure") or {}).get("Text")
             yield ". ".join(filter(None, (f"{problem['Title']}: {problem['Reason']}", remediation)))

@@ -93,6 +93,13 @@ def test_awaits_an_automatic_rollback_before_it_fails():
     assert script.paths == ["2", "3", "3"]
 
 
+def test_failed_job_fails_a_stack_but_not_its_rollback():
+    job = {"Name": "seed", "State": "failed", "Code": "task_failed", "IsChanged": False, "Message": ""}
+    assert Script(status("successful", Services=[job], RolledBackTo=1)).wait()
+    with pytest.raises(ConvergenceError, match="seed"):
+        Script(status("successful", Services=[job])).wait()
+
+
 def test_superseded_revision_did_not_succeed():
     with pytest.raises(ConvergenceError, match="superseded"):
         Script(status("superseded")).wait()

@@ -73,6 +73,8 @@ def test_what_keeps_a_running_service_from_its_work_is_said() -> None:
     assert [*format_service_problems({"s1"}, status)] == [
         "Port 80 of s1 is taken: by a. End that program there"
     ]
+    notes = [trouble("s1") | {"Code": code} for code in ("port_not_listening", "ipv4_only")]
+    assert len([*format_service_problems({"s1"}, {"Notes": notes})]) == 1
 
 
 def task(state: str, desired: str) -> ProjectTask:
