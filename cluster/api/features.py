@@ -268,6 +268,10 @@ CLUSTER_UPGRADES = Feature(13, "upgrading the cluster with one command")
 """Maintenance.upgrade, its commands, UpgradeOrder and the `Packages` RPC contract."""
 
 # -- Level 14 ------------------------------------------------------------------------------------------------
+LATE_FAILURES = Feature(14, "detecting failures soon after a rollout")
+"""Deployment.probation and Task.has_recovered. Implicit: below this level, a success is final."""
+REVISION_ADMINISTRATORS = Feature(14, "recording the team administrator who deployed a revision")
+"""AttributedCommand.user and Revision.administrator. Below this level, they are not stored."""
 PROGRESS_DEADLINES = Feature(14, "setting the progress deadline of a service")
 """Extensions.update_progress_deadline. An older manager would drop it."""
 SKIPPED_JOBS = Feature(14, "restoring a job without running it")

@@ -378,6 +378,8 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
     """For a stateful task, the service's replica count when the task was created."""
     port_history: PortHistory | None = None
     """Shoal extension: see `manager.orchestrator.port_history`."""
+    has_recovered: bool = False
+    """True once a task with `quick_failures` has run for too long to become another one."""
 
     @property
     def state(self) -> TaskState:

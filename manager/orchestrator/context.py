@@ -113,6 +113,8 @@ class ReconcileContext:
         self.timers: list[tuple[float, ReconcileKey]] = []
         self.deferred: list[ReconcileKey] = []
         self.visits = 0
+        self.recovering: dict[Id, Task] = {}
+        """The visited tasks that are running after a quick failure."""
         self._guarded_services: set[Id] = set()
         # Per-pass caches, since many tasks share a template or node.
         self._constraints_cache: dict[TemplateKey, tuple[Constraint, ...]] = {}

@@ -15,6 +15,7 @@ from cluster.api.ids import Id
 from cluster.api.objects import Config, Secret, Service
 from cluster.api.states import Kind, UpdateState
 from manager.orchestrator.canaries import update_canary_state
+from manager.orchestrator.working_version import with_rollback_target
 from manager.secrets.secret_consumers import iter_fallback_versions
 from manager.store.secret_versions import (
     get_file_references,
@@ -72,12 +73,7 @@ def _update_service(snapshot: Snapshot, service: Service) -> Service | None:
         client_version=service.client_version or service.spec_version,
     )
     if not _has_unfinished_update(service):  # an unfinished update keeps its original rollback target
-        updated = replace(
-            updated,
-            previous_spec=service.spec,
-            previous_extensions=service.extensions,
-            update_status=None,
-        )
+        updated = with_rollback_target(snapshot, service, replace(updated, update_status=None))
     return update_canary_state(snapshot, service, updated)
 
 

@@ -1,7 +1,8 @@
 """A leader's real admission and controllers on virtual time, with scripted nodes.
 
-A task behaves as its image name says: `crash`, `exit` (code 0), `unhealthy`, `unready`, `pulling` (never
-starts) or `slow` (starts when the test removes the image from `Rig.held`). Any other task runs.
+A task behaves as its image name says: `crash`, `crash-N` (after N seconds), `exit` (code 0), `unhealthy`,
+`unready`, `pulling` (never starts), `missing` (rejected at once), `unstartable` (rejected at the start) or
+`slow` (starts when the test removes the image from `Rig.held`). Any other task runs.
 """
 
 import asyncio
@@ -12,6 +13,7 @@ from msgspec.structs import replace
 
 from cluster.aio.supervise import background
 from cluster.api.changes import Put, TaskChange
+from cluster.api.cluster_spec import ClusterSpec, OrchestrationConfig
 from cluster.api.commands import AsUser, CreateService, DeployStack, UpdateService
 from cluster.api.deployments import DeploymentOptions
 from cluster.api.errors import StaleSnapshot
@@ -20,7 +22,7 @@ from cluster.api.extensions import Dependency, Extensions
 from cluster.api.features import FEATURE_LEVEL
 from cluster.api.objects import Cluster, Node, NodeStatus
 from cluster.api.project_data import RESTARTS_AFTER_LABEL
-from cluster.api.reports import NodeDescription, TaskStatus
+from cluster.api.reports import ContainerStatus, NodeDescription, TaskStatus
 from cluster.api.specs import (
     SECOND,
     STACK_LABEL,
@@ -76,7 +78,9 @@ class Rig:
         self.clock, self.store = LoopClock(), Store()
         self.proposer = MemoryProposer(self.store, self.clock)
         self.control = Control(store=self.store, proposer=self.proposer, clock=self.clock)
-        self.generate_id = map("id{:05}".format, count()).__next__
+        self._ids = count()
+        self.id_random = None
+        """If set, IDs are unordered, as real ones are."""
         self.held = {"slow"}
         self.cleanups = []
         self.cleanup_may_finish = asyncio.Event()
@@ -94,6 +98,9 @@ class Rig:
     @property
     def states(self):
         return [self.snapshot.deployments[item.id].state.value for item in self.snapshot.revisions_of("shop")]
+
+    def generate_id(self):
+        return f"id{self.id_random.randrange(10) if self.id_random else ''}{next(self._ids):05}"
 
     def get(self, name):
         return self.snapshot.get_by_name(Kind.SERVICE, f"shop_{name}")
@@ -140,6 +147,12 @@ class Rig:
             self._build_update(self.snapshot.get_by_name(Kind.SERVICE, spec.name), spec, extensions)
         )
 
+    def build_restart(self, name):
+        live = self.get(name)
+        template = replace(live.spec.task_template, force_update=self.restarts(name) + 1)
+        command = self._build_update(live, live.spec, live.extensions)
+        return replace(command, spec=replace(live.spec, task_template=template))
+
     def _build_update(self, live, spec, extensions):
         template = replace(spec.task_template, force_update=live.spec.task_template.force_update)
         return UpdateService(
@@ -148,6 +161,21 @@ class Rig:
             version=live.version,
             spec=replace(spec, task_template=template),
             extensions=extensions,
+        )
+
+    async def put(self, item, **changes):
+        await self.proposer.propose([Put(object=replace(item, **changes), base=item.version)])
+
+    async def limit_history(self, limit):
+        orchestration = OrchestrationConfig(task_history_retention_limit=limit)
+        await self.put(self.snapshot.cluster, spec=ClusterSpec(orchestration=orchestration))
+
+    async def report(self, name, state=TaskState.FAILED, err="task: non-zero exit (1)", **fields):
+        """Change the status of one of the service's running tasks. By default, the task crashes."""
+        tasks = self.snapshot.tasks_of(self.get(name).id).values()
+        task_id = min(task.id for task in tasks if task.state is TaskState.RUNNING)
+        await self.proposer.propose(
+            [TaskChange(id=task_id, status=TaskStatus(state=state, err=err, **fields))]
         )
 
     async def change_leader(self):
@@ -214,6 +242,8 @@ class Rig:
             if is_up and TaskState.ASSIGNED <= task.state <= TaskState.RUNNING:
                 status = self._next_status(task, self.snapshot.template_of(task).spec.container.image)
                 if status is not None and status.state > task.state:
+                    if task.status.container or TaskState.READY <= status.state <= TaskState.RUNNING:
+                        status = replace(status, container=ContainerStatus(container_id=task.id))
                     changes.append(TaskChange(id=task.id, status=status))
         return changes
 
@@ -222,6 +252,8 @@ class Rig:
             return TaskStatus(state=TaskState.SHUTDOWN)
         if image == "pulling":
             return TaskStatus(state=TaskState.PREPARING)
+        if image == "missing" or (image == "unstartable" and task.desired_state is not TaskState.READY):
+            return TaskStatus(state=TaskState.REJECTED, err=image)
         if task.desired_state is TaskState.READY:
             return TaskStatus(state=TaskState.READY)
         if image in self.held:
@@ -232,7 +264,8 @@ class Rig:
             return TaskStatus(state=TaskState.RUNNING, ready=False, err="not ready: connection refused")
         if task.state is not TaskState.RUNNING:
             return TaskStatus(state=TaskState.RUNNING)
-        if image == "crash":
+        name, _, uptime = image.partition("-")
+        if name == "crash" and self.clock.wall() >= task.status.timestamp + int(uptime or 0) * SECOND:
             return TaskStatus(state=TaskState.FAILED, err="task: non-zero exit (1)")
         return TaskStatus(state=TaskState.COMPLETE) if image == "exit" else None
 

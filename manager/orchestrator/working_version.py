@@ -1,0 +1,123 @@
+"""Which version of a service works, so that rollbacks and reverts skip broken ones. Pure.
+
+A service's `previous_spec` is its way back. An update normally stores the spec that it replaces there, but
+not one that never worked. After any number of broken updates, `previous_spec` is thus still the last working
+one.
+"""
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from cluster.api.features import LATE_FAILURES
+from cluster.api.objects import Service, Task
+from cluster.api.specs import SECOND
+from cluster.api.states import TaskState, UpdateState
+from manager.orchestrator.dependencies import creation_order
+from manager.orchestrator.drift import is_task_unreachable, make_up_to_date_predicate, with_template
+from manager.orchestrator.policies import is_paused, is_updating
+from manager.store.indexes import Slot, slot_of
+from manager.store.sidecars import is_orphaned_sidecar
+from manager.store.snapshot import Snapshot
+from manager.store.templates import build_task_template
+
+PROBATION_PERIOD = 60.0
+"""Seconds after its rollout within which a failure is blamed on the new version."""
+
+_KILLED = ("task: non-zero exit (137)", "task: non-zero exit (143)")
+"""Docker's errors for SIGKILL and SIGTERM. A kill by the OOM killer or a health check appends its cause."""
+
+
+# -- tasks ---------------------------------------------------------------------------------------------------
+def has_crashed(snapshot: Snapshot, task: Task) -> bool:
+    """Return True if the task's process failed, and no node, user or main task caused that."""
+    return task.state is TaskState.FAILED and not (
+        task.was_rejected
+        or task.was_stopped_by_node
+        or task.status.err in _KILLED
+        or is_orphaned_sidecar(snapshot, task)
+    )
+
+
+def is_recovering(snapshot: Snapshot, task: Task) -> bool:
+    """Return True if the task replaces one that failed quickly, and may still do the same."""
+    is_tracked = snapshot.feature_level >= LATE_FAILURES.level
+    return task.quick_failures > 0 and not task.has_recovered and (is_tracked or not task.is_ready)
+
+
+def is_working(snapshot: Snapshot, task: Task) -> bool:
+    """Return True if the task is ready, and not merely between two crashes."""
+    return task.is_desired and task.is_ready and not is_recovering(snapshot, task)
+
+
+def group_current_tasks(snapshot: Snapshot, service: Service) -> dict[Slot, list[Task]]:
+    """Return each slot's tasks that have the service's current spec, oldest first."""
+    is_current = make_up_to_date_predicate(snapshot)
+    by_slot: dict[Slot, list[Task]] = {}
+    for task in sorted(snapshot.tasks_of(service.id).values(), key=creation_order):
+        if task.desired_state is not TaskState.REMOVE and is_current(task):
+            by_slot.setdefault(slot_of(task), []).append(task)
+    return by_slot
+
+
+# -- versions ------------------------------------------------------------------------------------------------
+def is_unproven(snapshot: Snapshot, service: Service) -> bool:
+    """Return True if the service's current spec has not been rolled out, or has failed from the start.
+
+    A version that worked and fails later, for example with its database, is still the one to return to.
+    """
+    if service.job_status is not None:
+        return False
+    is_current = make_up_to_date_predicate(snapshot)
+    if any(
+        task.is_desired and not is_current(task) and not is_task_unreachable(snapshot, task)
+        for task in snapshot.tasks_of(service.id).values()
+    ):
+        return True
+    latest = [tasks[-1] for tasks in group_current_tasks(snapshot, service).values()]
+    if any(is_working(snapshot, task) for task in latest):
+        return False
+    if (is_updating(service) or is_paused(service)) and snapshot.tasks_of(service.id):
+        return True
+    # A change that replaces no tasks clears the status of the unfinished update before it.
+    is_new = (service.previous_spec or service.spec).task_template != service.spec.task_template
+    if service.update_status is None and is_new and any(task.is_desired for task in latest):
+        return True
+    return _failed_from_the_start(snapshot, service, latest)
+
+
+def _failed_from_the_start(snapshot: Snapshot, service: Service, latest: Iterable[Task]) -> bool:
+    status = service.update_status
+    rolled_out_at = service.updated_at if status is None else status.completed_at
+    for task in latest:
+        if is_recovering(snapshot, task) and task.quick_failures == task.restarts:
+            return True
+        is_failing = has_crashed(snapshot, task) or task.was_rejected or (task.restarts and not task.is_ready)
+        if is_failing and task.updated_at < rolled_out_at + PROBATION_PERIOD * SECOND:
+            return True
+    return False
+
+
+def with_rollback_target(snapshot: Snapshot, before: Service, after: Service) -> Service:
+    """Return the updated service with its previous spec set to the last one that worked."""
+    previous, status = before.previous_spec, before.update_status
+    # During a rollback, the previous spec is the abandoned one.
+    is_returning = status is not None and status.state is UpdateState.ROLLBACK_STARTED
+    if previous is None or is_returning or not is_unproven(snapshot, before):
+        return replace(after, previous_spec=before.spec, previous_extensions=before.extensions)
+    if after.spec.mode != before.spec.mode and replace(after.spec, mode=before.spec.mode) == before.spec:
+        previous = replace(previous, mode=after.spec.mode)  # the rollback must not undo scaling
+    return replace(
+        after, previous_spec=previous, previous_extensions=before.previous_extensions or before.extensions
+    )
+
+
+def find_previous_version(snapshot: Snapshot, service: Service) -> Service | None:
+    """Return the service with the template of its previous spec, or None if that is no different."""
+    if service.previous_spec is None:
+        return None
+    template = build_task_template(service.previous_spec, service.previous_extensions or service.extensions)
+    for version in snapshot.template_versions.get(service.id) or ():
+        if version != service.template_version and snapshot.templates[service.id, version] == template:
+            return with_template(snapshot, service, version)
+    return None
