@@ -13,7 +13,9 @@ from msgspec.structs import replace
 from cluster.api.changes import Change, Expect, PruneDataVersions, Put
 from cluster.api.ids import Id
 from cluster.api.objects import Config, Secret, Service
+from cluster.api.specs import ServiceSpec
 from cluster.api.states import Kind, UpdateState
+from cluster.api.update_codes import get_update_failure
 from manager.orchestrator.canaries import update_canary_state
 from manager.orchestrator.working_version import with_rollback_target
 from manager.secrets.secret_consumers import iter_fallback_versions
@@ -21,6 +23,7 @@ from manager.store.secret_versions import (
     get_file_references,
     resolve_file_reference,
     resolve_hot_reload_option,
+    with_data_versions,
     with_latest_versions,
 )
 from manager.store.snapshot import DataKey, Snapshot
@@ -74,7 +77,24 @@ def _update_service(snapshot: Snapshot, service: Service) -> Service | None:
     )
     if not _has_unfinished_update(service):  # an unfinished update keeps its original rollback target
         updated = with_rollback_target(snapshot, service, replace(updated, update_status=None))
+    elif _replaces_failed_data(service, spec):
+        updated = replace(updated, update_status=None)
     return update_canary_state(snapshot, service, updated)
+
+
+def _replaces_failed_data(service: Service, spec: ServiceSpec) -> bool:
+    """Return True if a failure paused a rollout of nothing but new data, and `spec` replaces that data.
+
+    Any other update stays paused, or each rotation would take down another replica.
+    """
+    status, previous = service.update_status, service.previous_spec
+    if status is None or previous is None or not get_update_failure(status).code:
+        return False
+    old, failed = previous.task_template, service.spec.task_template
+    suspects = set(get_file_references(failed)) - set(get_file_references(old))
+    return with_data_versions(old, {}) == with_data_versions(failed, {}) and not suspects.issubset(
+        get_file_references(spec.task_template)
+    )
 
 
 def _has_unfinished_update(service: Service) -> bool:

@@ -261,6 +261,31 @@ def test_data_that_breaks_tasks_is_gone_back_from_by_itself_and_not_tried_again(
     assert world.now.services["s1"].skipped_data_versions == {"x1": 2}
 
 
+@pytest.mark.parametrize(("image", "outcome"), [("a", "completed"), ("b", "paused")])
+def test_new_data_resumes_only_an_update_that_changed_nothing_else(renewing, image, outcome) -> None:
+    pause = replace(BACK, failure_action="pause")
+    renewing.start(pause)
+    world, working = renewing.world, renewing.world.now.services["s1"].spec
+
+    def fail_on_bad_data(task: Task) -> TaskState | None:
+        is_bad = get_task_versions(world.now, task)["x1"] == 2
+        return TaskState.FAILED if is_bad and task.state is TaskState.RUNNING else usual(task)
+
+    def run_until_settled() -> str:
+        for _ in range(30):
+            renewing.settle()
+            world.time += 1
+        return world.status()[0]
+
+    usual, world.script = world.script, fail_on_bad_data
+    renewing.renew(b"bad")
+    renewing.update(renewing.spec(pause, image=image))
+    assert run_until_settled() == "paused"
+    renewing.renew(b"fixed")
+    assert run_until_settled() == outcome
+    assert world.now.services["s1"].previous_spec == working
+
+
 def test_a_client_that_posts_back_what_it_read_keeps_the_data_and_is_not_out_of_sequence(renewing) -> None:
     renewing.start()
     read = renewing.world.now.services["s1"]
