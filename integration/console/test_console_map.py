@@ -172,6 +172,16 @@ def test_service_without_ready_tasks_does_not_look_healthy(show: Show) -> None:
     expect(page.locator(".troubles h1")).to_have_text("1 service has no ready tasks")
 
 
+def test_failures_are_attributed_to_their_version(show: Show) -> None:
+    swarm = shop(now=time.time(), well=True)
+    service, node = swarm.service("blog", 1), swarm.node("w9")
+    swarm.task(service, node, 1, spec=1)
+    swarm.task(service, node, 1, spec=2, state="failed", desired="shutdown", exit=1, since=5)
+    swarm.task(service, node, 1, spec=2, state="ready", desired="ready", since=4)
+    page, _ = show(swarm)
+    expect(page.locator(".troubles h1")).to_have_text("Retrying 1 failed task")
+
+
 def test_a_silent_daemon_does_not_look_healthy(show: Show) -> None:
     page, served = show(shop(now=time.time(), well=True))
     expect(page.locator("#page").get_by_role("heading", level=1)).to_have_text("Cluster is healthy")

@@ -109,10 +109,17 @@ function ofPlace(tasks, model) {
   const well = ended.findIndex((task) => !FAILED.has(task.state));
   const failures = well < 0 ? ended : ended.slice(0, well);
   const wanted = here.find((task) => !LEAVES.has(task.desired));
-  const tiles = here.filter((task) => task !== wanted).map((task) => tileOf(task, model, []));
+  // The failures of one version say nothing about the version before or after it.
+  const tileFor = (task) =>
+    tileOf(
+      task,
+      model,
+      failures.filter(({ spec }) => spec === task.spec),
+    );
+  const tiles = here.filter((task) => task !== wanted).map(tileFor);
   if (wanted && !failures.length && isBeingPlaced(wanted, model.heard)) return tiles;
   if (wanted) {
-    tiles.push(tileOf(wanted, model, failures));
+    tiles.push(tileFor(wanted));
   } else if (failures.length && !here.length && isLeft(failures[0], model)) {
     tiles.push(failed(failures[0], failures, model));
   }
