@@ -116,6 +116,7 @@ class ContainerState(Value, frozen=True, kw_only=True):
     id: str
     name: str = ""
     labels: Mapping[str, str] = {}
+    image_id: str = ""
     running: bool = False
     created_only: bool = False
     """True if the container has never been started."""

@@ -218,6 +218,8 @@ class RemoveSecret(_Command, frozen=True, kw_only=True, tag=10):
     id: Id
     request_id: Id = ""
     """See `RemoveService.request_id`."""
+    force: bool = False
+    """Remove it even if a stack revision needs it, as an older leader always does."""
 
     def audit_args(self) -> AuditArgs:
         return "secret rm", ObjectRef(Kind.SECRET, self.id)
@@ -246,6 +248,8 @@ class RemoveConfig(_Command, frozen=True, kw_only=True, tag=13):
     id: Id
     request_id: Id = ""
     """See `RemoveService.request_id`."""
+    force: bool = False
+    """Remove it even if a stack revision needs it, as an older leader always does."""
 
     def audit_args(self) -> AuditArgs:
         return "config rm", ObjectRef(Kind.CONFIG, self.id)
@@ -570,6 +574,8 @@ class RollbackStack(_Command, frozen=True, kw_only=True, tag=41):
     """Revision number, or 0 for the last successful revision before the current one."""
     reason: str = ""
     """For a Git stack, the reason to record for the abandoned commit."""
+    images: Mapping[str, str] = {}
+    """The original image IDs of the services whose tags have moved, by service name."""
 
     def audit_args(self) -> AuditArgs:
         action = f"stack rollback --to {self.to}" if self.to else "stack rollback"

@@ -90,6 +90,8 @@ class Revision(Value, frozen=True, kw_only=True, tag="revision", tag_field="t"):
     """The authenticated caller, as shown in the audit log."""
     team_member: str = ""
     """The user whose permissions the deploy was admitted under; empty for an administrator."""
+    changed_at: int = 0
+    """For drift, the time of the last change. `created_at` is when a deploy saved it."""
     options: DeploymentOptions = DeploymentOptions()
     rollback_from: int = 0
     """For a rollback, the number of the revision that it abandoned."""
@@ -113,6 +115,13 @@ class PendingRestart(Value, frozen=True, kw_only=True):
     """Names of the dependencies."""
 
 
+class ObservedImage(Value, frozen=True, kw_only=True):
+    """The image that a task ran. Engines compute IDs differently, so they are comparable only per node."""
+
+    node_id: Id
+    image_id: str
+
+
 class Deployment(Value, frozen=True, kw_only=True, tag="deployment", tag_field="t"):
     """The rollout status of the revision with the same ID. Removed along with that revision."""
 
@@ -134,6 +143,8 @@ class Deployment(Value, frozen=True, kw_only=True, tag="deployment", tag_field="
     """IDs of the services whose rollout decides the outcome, by name."""
     pending_restarts: tuple[PendingRestart, ...] = ()
     pending_image_cleanup: bool = False
+    observed_images: Mapping[str, ObservedImage] = {}
+    """The images of the services that have no digest, by service name. Recorded by the next deploy."""
 
 
 def revision_id(stack: str, number: int) -> Id:

@@ -111,6 +111,8 @@ class ContainerStatus(Value, frozen=True, kw_only=True):
     container_id: str = ""
     pid: int = 0
     exit_code: int = 0
+    image_id: str = ""
+    """Not feature gated: if a manager drops it, a rollback warns that it cannot verify the image's tag."""
 
 
 class TaskStatus(Value, frozen=True, kw_only=True):

@@ -72,7 +72,9 @@ def build_container_state(
     health: Health,
 ) -> ContainerState:
     """Build the container state. `process` is None if it has exited and the exit is recorded."""
-    state = ContainerState(id=container_id, name=metadata.name, labels=metadata.labels)
+    state = ContainerState(
+        id=container_id, name=metadata.name, labels=metadata.labels, image_id=metadata.image_id
+    )
     # runc may have created the process without starting it.
     if run_record is None or not run_record.pid or (process is not None and process.status == CREATED):
         return replace(state, created_only=True)

@@ -42,6 +42,7 @@ def parse_container_inspect(container: JsonObject) -> ContainerState:
         id=str(container["Id"]),
         name=str(container.get("Name") or "").lstrip("/"),
         labels=dict((container.get("Config") or {}).get("Labels") or {}),
+        image_id=_normalize_image_id(container.get("Image")),
         running=bool(state.get("Running")) or status == _STOPPING,
         created_only=status in _CREATED_STATES or (status in _REMOVING_STATES and not started_at),
         pid=int(state.get("Pid") or 0),
@@ -114,6 +115,7 @@ def parse_container_summary(container: JsonObject) -> ContainerState:
         id=str(container["Id"]),
         name=str(names[0]).lstrip("/"),
         labels=dict(container.get("Labels") or {}),
+        image_id=_normalize_image_id(container.get("ImageID")),
         # A paused container keeps its process and addresses.
         running=state in ("running", "paused", "restarting", _STOPPING),
         created_only=state == "created",
@@ -168,3 +170,8 @@ def _parse_remapped_root(data_root: str) -> tuple[int, int]:
 def is_shoal_daemon(version: JsonObject) -> bool:
     """Return True if the `GET /version` response is from a Shoal daemon, not an engine."""
     return any(component.get("Name") == "Shoal" for component in version.get("Components") or ())
+
+
+def _normalize_image_id(image_id: object) -> str:
+    """Podman can omit the algorithm."""
+    return f"sha256:{str(image_id).removeprefix('sha256:')}" if image_id else ""

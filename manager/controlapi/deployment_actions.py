@@ -18,6 +18,7 @@ from cluster.api.objects import Service
 from cluster.api.states import Kind
 from manager.access.teams.scope import get_user_scope
 from manager.controlapi.control import admit
+from manager.controlapi.rollback_images import CheckImages, check_no_images
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
@@ -25,10 +26,16 @@ from manager.store.store import Store
 
 class AdmittedActions:
     def __init__(
-        self, store: Store, proposer: Proposer, team_member_lock: asyncio.Lock, generate_id: IdGenerator
+        self,
+        store: Store,
+        proposer: Proposer,
+        team_member_lock: asyncio.Lock,
+        generate_id: IdGenerator,
+        check_images: CheckImages = check_no_images,
     ) -> None:
         """`team_member_lock` is that of the leader's `Control`."""
         self._store, self._proposer = store, proposer
+        self._check_images = check_images
         self._team_member_lock, self._generate_id = team_member_lock, generate_id
 
     async def restart(self, snapshot: Snapshot, status: Deployment, services: Sequence[Service]) -> None:
@@ -58,6 +65,7 @@ class AdmittedActions:
         rollback = RollbackStack(
             request_id=self._generate_id(), name=status.stack, to=to, reason=status.message
         )
+        rollback = replace(rollback, images=(await self._check_images(snapshot, rollback)).pins)
         scope = get_user_scope(snapshot.cluster, revision.team_member)
         is_member = bool(revision.team_member) and (scope is None or not scope.is_admin)
         command = AttributedCommand(

@@ -21,11 +21,13 @@ from cluster.api.deployments import (
     Revision,
     revision_id,
 )
+from cluster.api.features import REVISION_DETAILS
 from cluster.api.images import split_tag
 from cluster.api.objects import DeployedService, Network, Service
 from cluster.api.project_data import STOP_CONSTRAINT, STOPPED_REPLICAS
 from cluster.api.specs import STACK_LABEL, Placement, ReplicatedMode, ServiceMode, ServiceSpec, StackSpec
 from cluster.api.states import Kind, UpdateState
+from manager.deployments.images import observe_images
 from manager.deployments.migrations import list_one_shot_services, list_skipped_jobs, should_migrate
 from manager.deployments.progress import ProgressState, get_service_progress
 from manager.deployments.rollout import plan_rollout
@@ -51,7 +53,7 @@ class Author(NamedTuple):
     team_member: str = ""
 
 
-class _Entry(NamedTuple):
+class HistoryEntry(NamedTuple):
     revision: Revision
     deployment: Deployment
 
@@ -66,7 +68,9 @@ def record_revisions(before: Snapshot, after: Snapshot, command: DeployStack, au
     if is_file_only and command.services is not None:
         return []  # `service update` wrote its change back to the file, which is drift like the change itself
     stack, options = command.spec.name, _resolve_options(command)
-    history = [_Entry(revision, before.deployments[revision.id]) for revision in before.revisions_of(stack)]
+    history = [
+        HistoryEntry(revision, before.deployments[revision.id]) for revision in before.revisions_of(stack)
+    ]
     latest = history[-1] if history else None
     recorded = RevisionContent() if latest is None else unpack_content(latest.revision)
     old = capture_stack(before, stack)
@@ -90,7 +94,7 @@ def record_revisions(before: Snapshot, after: Snapshot, command: DeployStack, au
     if retried is None:
         return []
 
-    added: list[_Entry] = []
+    added: list[HistoryEntry] = []
     number = 1 if latest is None else latest.revision.number + 1
     if drift and not is_file_only and (latest is not None or is_changed):
         added.append(_record_drift(before, number, old, _summarize(recorded.services, old.services, drift)))
@@ -123,9 +127,9 @@ def record_revisions(before: Snapshot, after: Snapshot, command: DeployStack, au
         pending_image_cleanup=options.remove_old_images
         or (previous is not None and previous.pending_image_cleanup),
     )
-    added.append(_Entry(revision, deployment))
+    added.append(HistoryEntry(revision, deployment))
 
-    changes: list[Change] = [] if previous is None else [*_supersede(previous, number)]
+    changes: list[Change] = [] if previous is None else [*_supersede(before, previous, number)]
     changes += [Put(object=item) for entry in added for item in entry]
     # The revision also records the services that needed no change, so a concurrent update must not escape it.
     changes += [
@@ -138,7 +142,7 @@ def record_revisions(before: Snapshot, after: Snapshot, command: DeployStack, au
 
 
 def _find_retried_services(
-    snapshot: Snapshot, latest: _Entry, options: DeploymentOptions
+    snapshot: Snapshot, latest: HistoryEntry, options: DeploymentOptions
 ) -> dict[str, str] | None:
     """Return the services that an unchanged deploy watches, or None if it needs no revision.
 
@@ -176,9 +180,10 @@ def _get_states(snapshot: Snapshot, stack: str) -> dict[str, object]:
     }
 
 
-def _supersede(previous: Deployment, successor: int) -> Iterator[Change]:
+def _supersede(snapshot: Snapshot, previous: Deployment, successor: int) -> Iterator[Change]:
     """Yield the change that hands the previous deployment's unfinished work to its successor."""
-    ended = replace(previous, pending_restarts=(), pending_image_cleanup=False)
+    observed = observe_images(snapshot, snapshot.revisions[previous.id])
+    ended = replace(previous, observed_images=observed, pending_restarts=(), pending_image_cleanup=False)
     if previous.state is DeploymentState.RUNNING:
         message = f"superseded by revision {successor}"
         ended = replace(ended, state=DeploymentState.SUPERSEDED, code="superseded", message=message)
@@ -306,6 +311,48 @@ def _summarize(old: Services, new: Services, changed: Sequence[str]) -> ChangeSu
 
 
 # -- drift ---------------------------------------------------------------------------------------------------
+def find_pending_drift(snapshot: Snapshot, stack: str) -> HistoryEntry | None:
+    """Return the changes since the current revision, as the revision that the next deploy will save."""
+    current = snapshot.current_revision(stack)
+    if current is None:
+        return None
+    recorded, live = unpack_content(current).services, capture_stack(snapshot, stack)
+    changed = _find_drift(snapshot, stack, recorded, live.services)
+    if not changed:
+        return None
+    summary = _summarize(recorded, live.services, changed)
+    revision, deployment = _record_drift(snapshot, current.number + 1, live, summary)
+    is_settled = all(
+        get_service_progress(snapshot, service.spec.name, service.id, since=snapshot.version).state
+        is ProgressState.HEALTHY
+        for service in list_stack_services(snapshot, stack)
+        if service.spec.name in changed
+    )
+    if deployment.state is not DeploymentState.FAILED and not is_settled:
+        deployment = replace(deployment, state=DeploymentState.RUNNING)
+    changed_at, _ = _find_last_change(snapshot, revision)
+    return HistoryEntry(replace(revision, created_at=changed_at), deployment)
+
+
+def _find_last_change(snapshot: Snapshot, drift: Revision) -> tuple[int, str]:
+    """Return the time of the drift's last change, and its author if the audit log has one."""
+    current, summary = snapshot.current_revision(drift.stack), drift.summary
+    since = 0 if current is None else current.version
+    changes = {since: 0 if current is None else current.created_at}
+    for service in list_stack_services(snapshot, drift.stack):
+        if service.spec.name in (*summary.created, *summary.updated):
+            changes[service.state_version] = service.history[0].at if service.history else service.created_at
+    actions = {f"service rm {name}" for name in summary.removed}
+    actions |= {f"{file.kind} update {file.name}" for file in drift.files}
+    for index in range(snapshot.audit_log_end - 1, -1, -1):
+        record = snapshot.audit_log.get(index)
+        if record is None or record.version <= since:
+            break
+        if record.version in changes or record.action in actions:
+            return max(record.at, *changes.values()), record.actor
+    return max(changes.values()), ""
+
+
 def _find_drift(snapshot: Snapshot, stack: str, recorded: Services, live: Services) -> list[str]:
     """Return the services that changed since the current revision.
 
@@ -330,7 +377,7 @@ def _has_reverted(service: Service) -> bool:
 
 def _record_drift(
     snapshot: Snapshot, number: int, content: RevisionContent, summary: ChangeSummary
-) -> _Entry:
+) -> HistoryEntry:
     """Return the revision for a stack's drift. It is successful if the stack is fit to roll back to."""
     stack = content.spec.name
     current, stored = snapshot.current_revision(stack), snapshot.stacks.get(stack)
@@ -340,6 +387,9 @@ def _record_drift(
     elif stored is not None and stored.gitops is not None:
         options = replace(options, commit=stored.gitops.deployed)
     revision = _build_revision(number, content, summary, options)
+    changed_at, author = _find_last_change(snapshot, revision)
+    has_details = snapshot.feature_level >= REVISION_DETAILS.level
+    revision = replace(revision, author=author, changed_at=changed_at if has_details else 0)
 
     progress = [
         get_service_progress(snapshot, service.spec.name, service.id, since=snapshot.version)
@@ -358,18 +408,29 @@ def _record_drift(
     elif was_successful or all(item.state is ProgressState.HEALTHY for item in progress):
         state = DeploymentState.SUCCESSFUL
     deployment = Deployment(
-        id=revision.id, stack=stack, number=number, state=state, code=code, message=message
+        id=revision.id,
+        stack=stack,
+        number=number,
+        state=state,
+        code=code,
+        message=message,
+        observed_images=observe_images(snapshot, revision),
     )
-    return _Entry(revision, deployment)
+    return HistoryEntry(revision, deployment)
 
 
 # -- retention -----------------------------------------------------------------------------------------------
-def _find_expired(snapshot: Snapshot, history: Sequence[_Entry]) -> list[str]:
-    """Return the IDs of the oldest revisions beyond the limits. The current and last successful ones stay."""
+def _find_expired(snapshot: Snapshot, history: Sequence[HistoryEntry]) -> list[str]:
+    """Return the IDs of the oldest revisions beyond the limits. The current and last successful ones stay.
+
+    Up to half of the history is reserved for successful revisions, because a release can turn out to be
+    broken long after its rollout.
+    """
     newest_first = [entry.revision for entry in reversed(history)]
     successful = [entry.revision for entry in history if entry.deployment.state is DeploymentState.SUCCESSFUL]
     protected = [newest_first[0], *successful[-1:]]
-    ranked = [*protected, *(revision for revision in newest_first if revision not in protected)]
+    preferred = [*protected, *newest_first[:2], *reversed(successful[-MAX_REVISIONS // 2 :]), *newest_first]
+    ranked = [*{revision.id: revision for revision in preferred}.values()]
     counted: set[DataKey] = set()
     size = 0
     for position, revision in enumerate(ranked):

@@ -35,13 +35,16 @@ from cluster.api.deployments import (
 )
 from cluster.api.errors import FailedPrecondition
 from cluster.api.gitops import Commit, GitOpsState
-from cluster.api.ids import IdGenerator, id_from_bytes
+from cluster.api.ids import Id, IdGenerator, id_from_bytes
+from cluster.api.images import FROM_NODES_AUTO
 from cluster.api.objects import Config, DeployedService, Secret
 from cluster.api.specs import STACK_LABEL, service_mode
 from cluster.api.states import Kind
 from manager.controlapi.references import list_dependencies
 from manager.controlapi.revisions import (
+    Services,
     capture_stack,
+    find_pending_drift,
     get_repository,
     is_same_file,
     list_changed_services,
@@ -53,6 +56,7 @@ from manager.secrets.secret_consumers import iter_secret_consumers
 from manager.store.references import PREDEFINED_NETWORKS
 from manager.store.revisions import RevisionContent, require_revision, unpack_content
 from manager.store.secret_history import get_version_data
+from manager.store.secret_versions import get_file_references, with_data_versions
 from manager.store.snapshot import Snapshot
 from manager.web.routes import get_traefik_config_names
 
@@ -68,6 +72,8 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
     current = require_revision(snapshot, request.name)
     target = find_rollback_target(snapshot, request.name, request.to)
     content = unpack_content(target)
+    rotated = _find_rotated_secrets(snapshot, target)
+    services = _pin_images(_with_versions(content.services, rotated), request.images)
     # Derived IDs make the admission of a retry identical to the first.
     counter = count()
 
@@ -77,8 +83,8 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
     warnings: list[str] = []
     parts = (
         *_restore_networks(snapshot, target, content, generate_id),
-        *_restore_files(snapshot, target, generate_id, warnings),
-        *_restore_services(snapshot, target, content.services, generate_id, warnings),
+        *_restore_files(snapshot, target, rotated, generate_id, warnings),
+        *_restore_services(snapshot, target, services, generate_id, warnings),
     )
     if snapshot.stacks[request.name].spec.is_project and not content.spec.is_project:
         warnings.append(
@@ -114,11 +120,15 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
 
 
 def find_rollback_target(snapshot: Snapshot, stack: str, number: int = 0) -> Revision:
-    """Return the numbered revision, or by default the last successful one before the current one."""
+    """Return the numbered revision, or by default the last successful one before the latest change."""
     current = require_revision(snapshot, stack, number)
     if number:
         return current
     revisions = snapshot.revisions_of(stack)
+    if (drift := find_pending_drift(snapshot, stack)) is not None:
+        restored = _with_versions(unpack_content(current).services, _find_rotated_secrets(snapshot, current))
+        if list_changed_services(snapshot, stack, unpack_content(drift.revision).services, restored):
+            revisions.append(drift.revision)
     # A revision that only restarted or started services has nothing to undo.
     while len(revisions) > 1 and revisions[-1].summary == ChangeSummary():
         if not is_same_file(*(unpack_content(revision).spec for revision in revisions[-2:])):
@@ -137,7 +147,7 @@ def find_rollback_target(snapshot: Snapshot, stack: str, number: int = 0) -> Rev
     )
 
 
-def _unavailable(target: Revision, kind: Kind, name: str, cause: str) -> FailedPrecondition:
+def unavailable_error(target: Revision, kind: str, name: str, cause: str) -> FailedPrecondition:
     return FailedPrecondition(
         f"cannot roll back stack {target.stack} to revision {target.number}: {kind} {name} {cause}",
         code="rollback_unavailable",
@@ -177,12 +187,56 @@ def _restore_networks(
         if snapshot.get_by_name(Kind.NETWORK, name) is not None:
             continue
         if name not in content.networks:
-            raise _unavailable(target, Kind.NETWORK, name, "no longer exists. Create it and try again")
+            raise unavailable_error(target, Kind.NETWORK, name, "no longer exists. Create it and try again")
         yield CreateNetwork(id=generate_id(), spec=content.networks[name])
 
 
+def _find_rotated_secrets(snapshot: Snapshot, target: Revision) -> dict[Id, int]:
+    """Return the latest version of each external secret that has been rotated since the revision.
+
+    A rollback keeps those versions, because the old password has probably been revoked. It undoes only a
+    rotation that broke the stack.
+    """
+    rotated = {}
+    for file in target.files:
+        secret = snapshot.secrets.get(file.id)
+        if secret is None or secret.spec.labels.get(STACK_LABEL) == target.stack:
+            continue
+        latest = replace(file, number=secret.versions.number)
+        if latest != file and not _has_broken_stack(snapshot, target.stack, latest):
+            rotated[file.id] = latest.number
+    return rotated
+
+
+def _has_broken_stack(snapshot: Snapshot, stack: str, version: FileVersion) -> bool:
+    """Return True if a service was rolled back from the version, or the stack worked only until it got it."""
+    services = list_stack_services(snapshot, stack)
+    if any(service.skipped_data_versions.get(version.id) == version.number for service in services):
+        return True
+    history = [(revision, snapshot.deployments[revision.id]) for revision in snapshot.revisions_of(stack)]
+    history += filter(None, [find_pending_drift(snapshot, stack)])
+    worked = [deployment.state is DeploymentState.SUCCESSFUL for _, deployment in history]
+    users = [index for index, (revision, _) in enumerate(history) if version in revision.files]
+    return bool(users) and worked[users[0] - 1] and not any(worked[index] for index in users)
+
+
+def _with_versions(services: Services, versions: Mapping[Id, int]) -> Services:
+    """Return the services with the given secret versions. Other references keep theirs."""
+    updated = {}
+    for name, service in services.items():
+        template = service.spec.task_template
+        recorded = {file.file_id: file.data_version for file in get_file_references(template)}
+        template = with_data_versions(template, {**recorded, **versions})
+        updated[name] = replace(service, spec=replace(service.spec, task_template=template))
+    return updated
+
+
 def _restore_files(
-    snapshot: Snapshot, target: Revision, generate_id: IdGenerator, warnings: list[str]
+    snapshot: Snapshot,
+    target: Revision,
+    rotated: Mapping[Id, int],
+    generate_id: IdGenerator,
+    warnings: list[str],
 ) -> Iterator[DeployCommand]:
     """Yield commands that make the revision's data the latest version of the stack's secrets and configs.
 
@@ -196,11 +250,17 @@ def _restore_files(
         if get_version_data(snapshot, file, version.number) == file.spec.data:
             continue
         renewal = Renewal(back_to=version.number)
-        if _is_shared(snapshot, target.stack, version.kind, file):
+        if version.id in rotated:
+            warnings.append(
+                f"external secret {version.name} was rotated after revision {target.number}, and the "
+                f"services keep its current version. To restore the old data, run `shoal secret update --to "
+                f"{version.number} {version.name}`"
+            )
+        elif _is_shared(snapshot, target.stack, version.kind, file):
             warnings.append(
                 f"{version.kind} {version.name} is not exclusive to stack {target.stack}, so it stays at "
                 f"version {file.versions.number}. The stack's services use version {version.number} until "
-                f"the {version.kind} is updated again"
+                f"the {version.kind} is updated or the stack is deployed"
             )
         elif isinstance(file, Secret):
             secret = replace(file.spec, data=b"")
@@ -219,7 +279,7 @@ def _require_file(snapshot: Snapshot, target: Revision, version: FileVersion) ->
     if isinstance(file, Secret | Config) and get_version_data(snapshot, file, version.number) is not None:
         return file
     cause = "was removed, and its data with it. Choose another revision, or deploy that revision's file again"
-    raise _unavailable(target, version.kind, version.name, cause)
+    raise unavailable_error(target, version.kind, version.name, cause)
 
 
 def _is_shared(snapshot: Snapshot, stack: str, kind: Kind, file: Secret | Config) -> bool:
@@ -236,6 +296,18 @@ def _is_shared(snapshot: Snapshot, stack: str, kind: Kind, file: Secret | Config
 
 
 # -- services ------------------------------------------------------------------------------------------------
+def _pin_images(services: Services, image_ids: Mapping[str, str]) -> Services:
+    """Return the services with the named ones pinned to an image that is copied from the nodes."""
+    pinned = dict(services)
+    for name in image_ids.keys() & services.keys():
+        spec, extensions = services[name].spec, replace(services[name].extensions, image_from=FROM_NODES_AUTO)
+        container = spec.task_template.container
+        container = replace(container, image=f"{container.image}@{image_ids[name]}")
+        template = replace(spec.task_template, container_spec=container)
+        pinned[name] = DeployedService(spec=replace(spec, task_template=template), extensions=extensions)
+    return pinned
+
+
 def _restore_services(
     snapshot: Snapshot,
     target: Revision,

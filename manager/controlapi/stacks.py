@@ -10,7 +10,14 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.api.changes import Change, ChangeSet, Expect, ExpectPorts, Put, RecordRequest, Remove
-from cluster.api.commands import Command, DeployStack, RemoveStack, RollbackStack, SetStackRepository
+from cluster.api.commands import (
+    Command,
+    DeployStack,
+    RemoveStack,
+    RollbackStack,
+    SetStackRepository,
+    UpdateService,
+)
 from cluster.api.errors import FailedPrecondition, InvalidArgument, NotFound, OutOfSequence
 from cluster.api.features import DEPLOYMENTS
 from cluster.api.gitops import MIN_POLL_INTERVAL, Commit, GitLocation, Repository, validate_git_location
@@ -32,6 +39,7 @@ from manager.secrets.secret_consumers import iter_repository_consumers, require_
 from manager.store.apply import apply_change_set
 from manager.store.kinds import kind_of
 from manager.store.revisions import unpack_content
+from manager.store.secret_versions import list_held_back_files
 from manager.store.snapshot import Snapshot
 from manager.store.stack_compression import compress_services, decompress_services
 
@@ -77,10 +85,8 @@ def deploy_stack(snapshot: Snapshot, command: DeployStack, admit: Admit, author:
 def roll_back_stack(snapshot: Snapshot, command: RollbackStack, admit: Admit, author: Author) -> Admission:
     rollback = build_rollback(snapshot, command)
     confined = unpack_content(rollback.target).confined
-    is_migrating, skipped = (
-        should_migrate(snapshot, rollback.target),
-        list_skipped_jobs(snapshot, rollback.target),
-    )
+    is_migrating = should_migrate(snapshot, rollback.target)
+    skipped = list_skipped_jobs(snapshot, rollback.target)
 
     def adjust(change: Change) -> Change:
         match change:
@@ -168,7 +174,7 @@ def _admit_parts(
     written_objects: set[tuple[Kind, Id]] = set()
     next_snapshot = snapshot
     for part in parts:
-        admission = admit(next_snapshot, part)
+        admission = admit(_release_held_back_files(next_snapshot, part), part)
         warnings += admission.warnings
         if all(_has_no_effect(next_snapshot, change) for change in admission.changes):
             continue
@@ -197,6 +203,19 @@ def _admit_parts(
             raise FailedPrecondition(str(rejection), code="concurrent_modification")
         changes += part_changes
     return next_snapshot, changes, tuple(warnings)
+
+
+def _release_held_back_files(snapshot: Snapshot, part: Command) -> Snapshot:
+    """Return the state in which a deployed service gets the latest data, regardless of earlier rollbacks."""
+    if not isinstance(part, UpdateService) or part.rollback or part.id not in snapshot.services:
+        return snapshot
+    service = snapshot.services[part.id]
+    released = {reference.file_id for reference in list_held_back_files(snapshot, service)}
+    if not released:
+        return snapshot
+    skipped = {key: number for key, number in service.skipped_data_versions.items() if key not in released}
+    service = replace(service, skipped_data_versions=skipped)
+    return replace(snapshot, services=snapshot.services.set(service.id, service))
 
 
 def _has_no_effect(snapshot: Snapshot, change: Change) -> bool:

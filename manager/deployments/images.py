@@ -6,7 +6,7 @@ and the API's prune and remove routes, which clients also use to discard old bui
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -14,14 +14,17 @@ from typing import NamedTuple
 from cluster.aio.byte_stream import ByteStream
 from cluster.aio.clock import Clock
 from cluster.api.contracts import Caller
-from cluster.api.deployments import Revision
+from cluster.api.deployments import ObservedImage, Revision
 from cluster.api.errors import ShoalError
 from cluster.api.extensions import Extensions
+from cluster.api.features import REVISION_DETAILS
 from cluster.api.ids import Id
 from cluster.api.image_gc import IMAGE_GC_LABEL, NodeImage, ReferenceSet, RetentionRequest, RetentionResponse
 from cluster.api.images import FROM_NODES, FROM_NODES_AUTO, FROM_REGISTRY, directory_image_tag, image_digest
 from cluster.api.specs import ServiceSpec
-from cluster.api.states import NodeState
+from cluster.api.states import Kind, NodeState
+from manager.orchestrator.dependencies import creation_order
+from manager.store.image_versions import get_spec_image
 from manager.store.revisions import unpack_content
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
@@ -61,6 +64,27 @@ def _iter_cluster_images(snapshot: Snapshot) -> Iterator[ImageUse]:
             yield from _iter_images(past.spec, past.extensions)
     for revision in snapshot.revisions.values():
         yield from _iter_revision_images(revision)
+        for observed in snapshot.deployments[revision.id].observed_images.values():
+            yield ImageUse(observed.image_id, is_node_local=True)
+
+
+def observe_images(snapshot: Snapshot, revision: Revision) -> Mapping[str, ObservedImage]:
+    """Return the images that the tasks of the latest revision ran, for the services without a digest."""
+    observed: dict[str, ObservedImage] = {}
+    if snapshot.feature_level < REVISION_DETAILS.level or all(map(image_digest, revision.images)):
+        return observed
+    for name, recorded in unpack_content(revision).services.items():
+        service, image = snapshot.get_by_name(Kind.SERVICE, name), get_spec_image(recorded.spec)
+        if service is None or image_digest(image):
+            continue
+        for task in sorted(snapshot.tasks_of(service.id).values(), key=creation_order):
+            container = task.status.container
+            # A later template belongs to drift. A revision that is not saved yet has no version.
+            if container is None or not container.image_id or 0 < revision.version < task.template_version:
+                continue
+            if snapshot.template_of(task).spec.container.image == image:
+                observed[name] = ObservedImage(node_id=task.node_id, image_id=container.image_id)
+    return observed
 
 
 def _iter_revision_images(revision: Revision) -> Iterator[ImageUse]:

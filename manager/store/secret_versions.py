@@ -2,7 +2,7 @@
 
 A spec pins one version of each, so a replacement task gets the version in its template, and rolling back a
 spec also rolls back its data. A service tracks the latest version. After rolling back from a version, it
-skips that version and waits for a newer one.
+skips that version and waits for a newer one, or for the next deploy of its stack.
 """
 
 from collections.abc import Iterator, Mapping
@@ -15,6 +15,7 @@ from cluster.api.objects import Config, Secret, Service
 from cluster.api.secret_references import ConfigReference, FileReference, SecretReference
 from cluster.api.specs import ServiceSpec, TaskSpec
 from cluster.api.states import Kind
+from manager.store.secret_history import get_version_data
 from manager.store.snapshot import Snapshot
 
 Reference = TypeVar("Reference", SecretReference, ConfigReference)
@@ -102,6 +103,17 @@ def skip_newer_versions(snapshot: Snapshot, service: Service) -> Service:
         for reference, latest in find_outdated_references(snapshot, service.spec.task_template)
     }
     return replace(service, skipped_data_versions=skipped, client_version=0)
+
+
+def list_held_back_files(snapshot: Snapshot, service: Service) -> list[FileReference]:
+    """Return the references whose data differs from the latest version because of a rollback."""
+    return [
+        reference
+        for reference, latest in find_outdated_references(snapshot, service.spec.task_template)
+        if service.skipped_data_versions.get(reference.file_id, 0) >= latest
+        and (file := resolve_file_reference(snapshot, reference)) is not None
+        and get_version_data(snapshot, file, reference.data_version) != file.spec.data
+    ]
 
 
 def get_hot_reload_option(service: Service) -> tuple[str, ...]:

@@ -275,13 +275,24 @@ class ImageBroker:
     async def _query_node(self, reference: str, node_id: Id) -> ImageLocation | None:
         """Query one node for the image. Returns None if the node lacks it or does not respond."""
         with suppress(ShoalError):
+            if (offer := await self.inspect_image(reference, node_id)) is not None:
+                return ImageLocation(node_id, get_node_name(self._store.snapshot, node_id), offer)
+        return None
+
+    async def inspect_image(self, reference: str, node_id: Id) -> ImageOffer | None:
+        """Return a node's image, or None if it has none. Raises ShoalError if the node does not respond."""
+        try:
             async with self._send_request(
                 NodeImageRequest(reference=reference, action="tell"), node_id
             ) as reader:
                 offer = await reader.read_message(ImageOffer)
-                if offer is not None:
-                    return ImageLocation(node_id, get_node_name(self._store.snapshot, node_id), offer)
-        return None
+        except ShoalError as error:
+            if isinstance(error, NotFound) or _is_image_missing(error):
+                return None
+            raise
+        if offer is None:
+            raise self._interrupted_error(node_id)
+        return offer
 
     async def distribute_image(self, reference: str, node_id: Id) -> AsyncGenerator[ImageProgress, None]:
         """Instruct a node to fetch the image from its peers, and yield its progress. Raises Unavailable."""
@@ -290,7 +301,10 @@ class ImageBroker:
                 yield progress
                 if progress.done or progress.error:
                     return
-        raise Unavailable(
+        raise self._interrupted_error(node_id)
+
+    def _interrupted_error(self, node_id: Id) -> Unavailable:
+        return Unavailable(
             f"connection to node {get_node_name(self._store.snapshot, node_id)} was interrupted",
             code="stream_interrupted",
             node=get_node_name(self._store.snapshot, node_id),

@@ -54,8 +54,8 @@ class ImageRegistries:
         )
 
     async def resolve_digest(self, image: str, auth: str) -> str:
-        # A normalized reference always has a tag.
-        tag = normalize_reference(image).rpartition(":")[2]
+        # A normalized reference always has a tag. A registry also accepts a digest in its place.
+        tag = extract_digest(image) or normalize_reference(image).rpartition(":")[2]
 
         async def resolve_digest(client: RegistryClient) -> str:
             # Fall back to GET for registries that don't support HEAD. Docker Hub counts a GET as a pull.

@@ -30,6 +30,7 @@ from cluster.rpc.pool import ConnectionPool
 from cluster.rpc.server import RpcServer
 from manager.ca.external import CfsslSigner
 from manager.diagnostics.checks.managers import UNREACHABLE_MANAGERS_PREFIX
+from manager.image_updates.controller import RegistriesFactory
 from manager.manager import Manager, ManagerDependencies
 from manager.raft.core.configuration import MemberId
 from manager.raft.driver import Raft
@@ -219,6 +220,7 @@ def _build_manager(
             request_rejoin=rejoiner.step_down,
             open_console=partial(open_console, deps.runtime),
             probe_host=probe_host,
+            resolve_image=partial(_resolve_image, deps.open_registries),
             remove_images=OldImageRemover().remove,
         )
     )
@@ -405,3 +407,7 @@ async def _reload_certificate_on_change(bootstrap: BootstrapServer, identity: Wa
     """Reload the bootstrap server's certificate after each renewal."""
     async for _ in identity.values():
         bootstrap.reload()
+
+
+async def _resolve_image(open_registries: RegistriesFactory, image: str, auth: str) -> str:
+    return await (await open_registries()).resolve_digest(image, auth)

@@ -145,7 +145,12 @@ def build_task_status(
     if record.container_id:
         pid = container.pid if container is not None and container.running else 0
         container_status = ContainerStatus(
-            container_id=record.container_id, pid=pid, exit_code=report.exit_code
+            container_id=record.container_id,
+            pid=pid,
+            exit_code=report.exit_code,
+            image_id=container.image_id
+            if container is not None and report.state >= TaskState.RUNNING
+            else "",
         )
     ports: tuple[PortConfig, ...] = ()
     if container is not None and report.state is TaskState.RUNNING:
