@@ -56,11 +56,13 @@ from manager.controlapi.control import dry_run_command
 from manager.controlapi.maintenance import list_managers
 from manager.controlapi.revisions import (
     capture_stack,
+    find_pending_drift,
     is_same_file,
     list_changed_services,
     list_stack_services,
 )
 from manager.controlapi.rollback import find_rollback_target
+from manager.controlapi.rollback_images import CheckImages, check_no_images
 from manager.controlapi.shared_volumes import find_shared_volumes
 from manager.controlapi.stacks import MAX_STACK_FILE_BYTES, get_stack_file_size
 from manager.controlapi.teams import check_user_name
@@ -124,7 +126,7 @@ from manager.store.revisions import (
     unpack_content,
 )
 from manager.store.roles import get_role
-from manager.store.secret_versions import get_file_references
+from manager.store.secret_versions import get_file_references, list_held_back_files
 from manager.store.snapshot import AuditRecord, Changes, Snapshot
 from manager.store.stack_compression import decompress_services
 from manager.store.stateful_volumes import describe_unrelated_volume
@@ -164,6 +166,7 @@ __all__ = [
     "MAX_STACK_FILE_BYTES",
     "AuditRecord",
     "Changes",
+    "CheckImages",
     "ClusterStatus",
     "DrainPreview",
     "Forecast",
@@ -207,6 +210,7 @@ __all__ = [
     "check_container_access",
     "check_invitation_link",
     "check_log_access",
+    "check_no_images",
     "check_password_strength",
     "check_retained_log_access",
     "check_stack_access",
@@ -229,6 +233,7 @@ __all__ = [
     "filter_snapshot",
     "find_colocated_volumes",
     "find_expiring_user_certificates",
+    "find_pending_drift",
     "find_rollback_cause",
     "find_rollback_target",
     "find_shared_volumes",
@@ -282,6 +287,7 @@ __all__ = [
     "iter_shortage_warnings",
     "list_changed_services",
     "list_equivalent_versions",
+    "list_held_back_files",
     "list_managers",
     "list_node_local_images",
     "list_pending_evictions",

@@ -61,9 +61,14 @@ class Shop:
     def stack(self, *arguments):
         return self.manager.shoal("stack", *arguments, "shop")
 
+    def deploy(self, *flags):
+        return self.stack(
+            "deploy", "--detach=false", "--resolve-image", "never", "-c", str(self.file), *flags
+        )
+
     def get(self, path="/version"):
         def request():
-            with suppress(CommandFailed):
+            with suppress(RuntimeError):
                 return self.manager.host.run(
                     "curl", "-fsm2", f"http://{self.manager.address}:8080{path}"
                 ).strip()
@@ -81,9 +86,7 @@ class Shop:
 
     def wait_for_old_containers(self):
         wait_until(
-            lambda: (
-                len(self.manager.get("/containers/json?all=1")) <= 2 and len(self.manager.get("/tasks")) == 1
-            ),
+            lambda: len(self.manager.shoal("container", "ls", "-aq", "-f", "name=shop_web").split()) == 1,
             what="old containers are removed",
         )
 
@@ -165,3 +168,69 @@ def test_rollback_does_not_run_the_old_migration(manager, shop):
     shop.project("exec", "web", "rm", "/data/schema")
     manager.shoal("service", "update", "--force", "shop_migrate")
     assert observe() == ("2", "2")
+
+
+def test_missing_image_is_reported_and_stops_nothing(manager, shop):
+    def up(version):
+        shop.write(version, {"web": {**WEB, "build": "."}})
+        shop.project("up", "-d")
+
+    up("old")
+    old, saved = shop.image_id, str(shop.directory / "image.tar")
+    manager.shoal("save", "-o", saved, old)
+    up("new")
+    shop.wait_for_old_containers()
+    assert "cannot be restored" not in shop.stack("history")
+    manager.shoal("rmi", "--force", old)
+    task = shop.task["ID"]
+    assert ["cannot be restored" in row for row in shop.stack("history").splitlines()[1:3]] == [False, True]
+    for flags in (["--dry-run"], []):
+        with fails_with("shop_web", "no available node"):
+            shop.stack("rollback", *flags)
+    assert (shop.get(), shop.task["ID"]) == ("new", task)
+
+    manager.shoal("load", "-i", saved)
+    shop.stack("rollback")
+    assert shop.get() == "old"
+
+
+def test_rollback_runs_the_original_code_of_a_moved_tag(manager, shop):
+    for version in ("first", "second"):
+        shop.write(
+            version, {"web": {**WEB, "image": "localhost/moving", "environment": {"RELEASE": version}}}
+        )
+        manager.shoal("build", "-t", "localhost/moving", str(shop.directory))
+        shop.deploy()
+    shop.wait_for_old_containers()
+    manager.shoal("image", "prune", "--force")
+    shop.stack("rollback")
+    assert shop.get() == "first"
+    shop.deploy()
+    assert shop.get() == "second"
+
+
+def test_rollbacks_and_deploys_use_the_current_password(manager, shop):
+    def up(version):
+        shop.write(
+            version,
+            {"web": {**WEB, "build": ".", "secrets": ["password"]}},
+            secrets={"password": {"external": True}},
+        )
+        shop.project("up", "-d")
+
+    def observe():
+        return shop.get(), shop.get("/run/secrets/password")
+
+    manager.shoal("secret", "create", "password", "-", stdin=b"retired")
+    up(1)
+    up(2)
+    manager.shoal("secret", "update", "password", "-", stdin=b"current")
+    assert mentions(shop.stack("history"), "drift", "on m1", "updated web")
+    shop.stack("rollback")
+    assert observe() == ("1", "current")
+
+    manager.shoal("secret", "update", "--to", "1", "password")
+    assert observe() == ("1", "retired")
+    manager.shoal("service", "rollback", "shop_web")
+    up(1)
+    assert observe() == ("1", "retired")

@@ -369,7 +369,7 @@ def _build_api_loops(
         networks_resource,
         StackCheckHandlers(swarm, networks_resource.check_name_available),
         StackFileHandlers(swarm),
-        StackRevisionHandlers(swarm),
+        StackRevisionHandlers(swarm, images),
         StackDeployHandlers(swarm),
         GitOpsResource(swarm),
         GitOpsPreviewResource(gitops.preview),

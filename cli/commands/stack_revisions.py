@@ -70,6 +70,8 @@ def _get_timeout(flags: Flags) -> float | None:
 def _describe_revision(revision: Json) -> str:
     """Summarize what a revision changed, and why it failed."""
     parts = []
+    if missing := revision.get("Unavailable"):
+        parts.append(f"cannot be restored: {missing['Kind']} missing")
     if revision["RolledBackTo"]:
         kind = "automatic rollback" if revision["RollbackCause"] else "rollback"
         parts.append(f"{kind} to {revision['RolledBackTo']}")
@@ -119,7 +121,8 @@ def _history(session: Session, parsed: ParsedArguments) -> None:
         if number:
             revisions = [fetch_deployment(session, stack, number)]
         else:
-            revisions = session.client.list(f"{stack_path(stack)}/deployments")
+            query = {} if flags.is_enabled("quiet") else {"drift": True, "check": True}
+            revisions = session.client.get(f"{stack_path(stack)}/deployments", query)
     if number and not flags.is_enabled("quiet") and flags.text("format") in ("", "json"):
         diff = session.client.get(f"{stack_path(stack)}/deployments/{number}/diff")
         if is_json_format(flags):
@@ -129,6 +132,9 @@ def _history(session: Session, parsed: ParsedArguments) -> None:
         return
     fields = ("Revision", "CreatedSince", "Author", "Source", "State", "Description")
     print_objects(session, COLUMNS, fields, revisions, flags, key="Revision")
+    for revision in revisions:
+        if missing := revision.get("Unavailable"):
+            session.warn(f"WARNING: {missing['Message']}")
     if not revisions:
         session.warn(f"Stack {stack} has no revisions. Its history starts with its next deployment by Shoal.")
 
@@ -279,7 +285,7 @@ rollback = Command(
         Flag("dry-run", SWITCH, "Preview the changes without applying them"),
         Flag("quiet", SWITCH, "Suppress progress output", short="q"),
         TIMEOUT,
-        Flag("to", UINT, "Revision to restore (default: the previous successful revision)"),
+        Flag("to", UINT, "Revision to restore (default: the last successful one before the latest change)"),
     ),
     complete="stack",
 )

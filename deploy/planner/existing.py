@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from client.connection.client import Json, escape_path_segment, get_or_none
@@ -19,6 +19,8 @@ class ExistingStack(NamedTuple):
     services: Mapping[str, Json]
     network_names: Mapping[str, str]
     """Names of all swarm networks by ID, because specs reference networks by ID."""
+    held_back: Sequence[Json] = ()
+    """The secrets and configs that a rollback left at old data, which a deploy brings up to date."""
 
 
 def fetch_stack(api: PlannerApi, stack: str) -> ExistingStack:

@@ -111,7 +111,11 @@ def _plan_placed(
     # Select only now, because the selected services can depend on or share data with the others.
     services, existing = policies.select_services(manifest, services, deployed)
     prepared = _prepare(api, manifest, _adapt_to_feature_level(api, services), existing, lookups)
-    existing = existing._replace(secrets=prepared.files["secret"], configs=prepared.files["config"])
+    existing = existing._replace(
+        secrets=prepared.files["secret"],
+        configs=prepared.files["config"],
+        held_back=stored_file.get("HeldBack") or (),
+    )
 
     pinned: Sequence[ServiceRequest] = prepared.plan.services
     if policy.pulled_images and policy.resolve_image == "changed":

@@ -259,7 +259,10 @@ def _plan_service_step(
             f"keeps {strip_digest(newer)} from an automatic update; the file specifies "
             f"{strip_digest(request.image)}"
         )
-    if new_data := list(_rotation_changes(after, rotated)):
+    held_back = {
+        (file["Kind"], file["Name"]) for file in existing.held_back if file["Service"] == request.name
+    }
+    if new_data := list(_rotation_changes(after, rotated | held_back)):
         differences += new_data
         if any("Job" in mode for mode in after["Mode"]):
             note = "new data applies from the next task"

@@ -21,7 +21,7 @@ from docker_api.http.routing import Route
 from docker_api.manager_facade import Snapshot, decompress_services
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.requests import decode_body, describe_requester
-from docker_api.resources.stack_revisions import deployment_to_json, revision_to_json
+from docker_api.resources.stack_revisions import deployment_to_json, drift_to_json, revision_to_json
 from docker_api.resources.views import Json
 
 
@@ -176,6 +176,8 @@ def _history_to_json(snapshot: Snapshot, stack: str) -> Json:
     fields: Json = {"Revisions": [revision_to_json(snapshot, revision) for revision in reversed(revisions)]}
     if revisions and snapshot.deployments[revisions[-1].id].state is not DeploymentState.SUCCESSFUL:
         fields["Progress"] = deployment_to_json(snapshot, revisions[-1])
+    if drift := drift_to_json(snapshot, stack):
+        fields["Drift"] = drift
     return fields
 
 

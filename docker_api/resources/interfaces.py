@@ -18,6 +18,7 @@ from cluster.api.images import ImageProgress
 from cluster.api.membership import InitRequest, JoinRequest, LocalState, ManagerView
 from cluster.api.notifications import DeliveryTestResult
 from docker_api.manager_facade import (
+    CheckImages,
     Forecast,
     ImageLocation,
     LoadPoint,
@@ -146,6 +147,10 @@ class ManagerQueries(Protocol):
 
     async def send_test_notifications(self, team: str = "") -> Sequence[DeliveryTestResult]:
         """Send a test notification from this node to each receiver of a team, or of the swarm."""
+        ...
+
+    def create_image_check(self) -> CheckImages:
+        """Return the image check for the rollbacks of one request."""
         ...
 
     async def list_backups(self, volume: str = "") -> Sequence[RepositoryBackup]:

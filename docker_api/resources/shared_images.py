@@ -24,7 +24,7 @@ from cluster.api.specs import Placement, Platform, ServiceSpec
 from cluster.api.states import Kind
 from docker_api.http.messages import ApiRequest, ApiResponse, Response, StreamingResponse, json_response
 from docker_api.http.routing import Route
-from docker_api.manager_facade import ImageLocation
+from docker_api.manager_facade import CheckImages, ImageLocation
 from docker_api.resources.interfaces import AdminSwarm
 from docker_api.resources.requests import resolve_object
 from engine.docker.client import EngineClient
@@ -56,6 +56,9 @@ class SharedImages:
             Route("GET", "/shoal/images/{name:*}/pinned", self.inspect_pinned),
             Route("POST", "/shoal/images/{name:*}/push", self.push),
         ]
+
+    def create_rollback_check(self) -> CheckImages:
+        return self._swarm.manager().create_image_check()
 
     # -- image resolution ------------------------------------------------------------------------------------
     async def resolve(

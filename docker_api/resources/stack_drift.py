@@ -12,7 +12,13 @@ from cluster.api.images import directory_image_tag
 from cluster.api.objects import DeployedService, Network, Service, Stack
 from cluster.api.specs import STACK_LABEL
 from docker_api.http.timestamps import format_rfc3339
-from docker_api.manager_facade import Snapshot, decompress_services, has_failed, unpack_content
+from docker_api.manager_facade import (
+    Snapshot,
+    decompress_services,
+    has_failed,
+    list_held_back_files,
+    unpack_content,
+)
 from docker_api.resources.views import Json, normalize_for_diff
 from stack_specs.difference import FieldChange, diff_specs
 from stack_specs.document import Document, parse
@@ -82,11 +88,16 @@ def stack_file_to_json(snapshot: Snapshot, name: str) -> Json:
 
 
 def _compare_with_revision(snapshot: Snapshot, stack: Stack, deployed: Mapping[str, DeployedService]) -> Json:
-    """Return whether the last deploy failed, and the manual changes written to the file since then."""
+    """Return whether the last deploy failed, and what rollbacks and manual changes have left behind."""
     revision = snapshot.current_revision(stack.id)
     if revision is None:
         return {}
     fields: Json = {"LastDeployFailed": True} if has_failed(snapshot, revision) else {}
+    for service in snapshot.services_of_stack(stack.id).values():
+        for file in list_held_back_files(snapshot, service):
+            fields.setdefault("HeldBack", []).append(
+                {"Service": service.spec.name, "Kind": file.kind, "Name": file.name}
+            )
     if (
         stack.version > revision.version
         and (content := unpack_content(revision)).spec.text != stack.spec.text

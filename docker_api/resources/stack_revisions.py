@@ -8,9 +8,11 @@ import hashlib
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from cluster.api.commands import AsUser, RollbackStack
 from cluster.api.deployments import DeploymentState, Revision, revision_id
-from cluster.api.errors import FailedPrecondition, InvalidArgument
+from cluster.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from cluster.api.features import DEPLOYMENTS
 from cluster.api.ids import id_from_bytes
 from cluster.api.objects import DeployedService
@@ -19,10 +21,13 @@ from docker_api.http.messages import ApiRequest, ApiResponse, json_response, par
 from docker_api.http.routing import Route
 from docker_api.http.timestamps import format_rfc3339
 from docker_api.manager_facade import (
+    CheckImages,
     RevisionContent,
     Snapshot,
     capture_stack,
+    check_no_images,
     dry_run_command,
+    find_pending_drift,
     find_rollback_cause,
     find_rollback_target,
     get_file_references,
@@ -36,6 +41,7 @@ from docker_api.manager_facade import (
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.progress import Redact, progress_to_json, redact_rows
 from docker_api.resources.requests import convert_json
+from docker_api.resources.shared_images import SharedImages
 from docker_api.resources.views import normalize_for_diff
 from stack_specs.difference import FieldChange, diff_specs, should_restart_tasks
 from stack_specs.redact import SecretPredicate, make_secret_predicate
@@ -46,18 +52,24 @@ MASK = "(hidden)"
 
 class RollbackBody(Value, frozen=True, kw_only=True):
     to: int = 0
-    """Revision number, or 0 for the last successful revision before the current one."""
+    """Revision number, or 0 for the last successful revision before the latest change."""
     dry_run: bool = False
     idempotency_key: str = ""
 
 
 class StackRevisionHandlers:
     def __init__(
-        self, swarm: Swarm, *, unfiltered: Swarm | None = None, user: str = "", redact: Redact | None = None
+        self,
+        swarm: Swarm,
+        images: SharedImages | None = None,
+        *,
+        unfiltered: Swarm | None = None,
+        user: str = "",
+        redact: Redact | None = None,
     ) -> None:
         """For a team member, `user` is the name and `unfiltered` the whole cluster, which a dry run needs."""
         self._swarm, self._unfiltered, self._user = swarm, unfiltered or swarm, user
-        self._redact = redact
+        self._images, self._redact = images, redact
 
     def routes(self) -> Sequence[Route]:
         path = "/shoal/stacks/{name}"
@@ -69,17 +81,27 @@ class StackRevisionHandlers:
         )
 
     async def history(self, request: ApiRequest) -> ApiResponse:
-        """List the stack's revisions, newest first."""
+        """List the stack's revisions, newest first. `drift` adds unsaved changes, and `check` obstacles."""
         snapshot, stack = await self._read(), request.params["name"]
         revisions = snapshot.revisions_of(stack)
         if not revisions and stack not in snapshot.stacks and not snapshot.services_of_stack(stack):
             require_revision(snapshot, stack)  # raises NotFound
-        return json_response([revision_to_json(snapshot, revision) for revision in reversed(revisions)])
+        rows = [revision_to_json(snapshot, revision) for revision in reversed(revisions)]
+        if request.query.get_bool("check"):
+            cluster, check = await self._unfiltered.read(), self._create_image_check()
+            await asyncio.gather(*(_add_obstacle(cluster, check, row) for row in rows))
+        if request.query.get_bool("drift") and (
+            drift := await asyncio.to_thread(drift_to_json, snapshot, stack)
+        ):
+            rows.insert(0, drift)
+        return json_response(rows)
+
+    def _create_image_check(self) -> CheckImages:
+        return check_no_images if self._images is None else self._images.create_rollback_check()
 
     async def status(self, request: ApiRequest) -> ApiResponse:
         """Return a deployment and, if it is the current one, the progress of the stack's services."""
-        snapshot = await self._read()
-        revision = _get_revision(snapshot, request)
+        snapshot, revision = _get_revision(await self._read(), request)
         # A team member's view lacks the node labels that decide where tasks belong.
         full = snapshot if self._redact is None else await self._unfiltered.read()
         status = await asyncio.to_thread(deployment_to_json, snapshot, revision, full)
@@ -88,10 +110,9 @@ class StackRevisionHandlers:
 
     async def diff(self, request: ApiRequest) -> ApiResponse:
         """Compare a revision with the one in `from`, by default its predecessor."""
-        snapshot = await self._read()
-        revision = _get_revision(snapshot, request)
+        snapshot, revision = _get_revision(await self._read(), request)
         if number := request.query.get_int("from", 0):
-            base: Revision | None = require_revision(snapshot, revision.stack, number)
+            base: Revision | None = _require_listed(snapshot, revision.stack, number)[1]
         else:
             base = snapshot.revisions.get(revision_id(revision.stack, revision.number - 1))
 
@@ -121,11 +142,18 @@ class StackRevisionHandlers:
             request_id = id_from_bytes(hashlib.sha256(key.encode()).digest())
         # A retry must report the rollback that it repeats, whose target may have expired since.
         repeated = _find_by_request(before, stack, request_id)
-        to = repeated.options.rollback_to if repeated else find_rollback_target(before, stack, body.to).number
+        if not repeated and _require_listed(before, stack, body.to)[1].id not in before.revisions:
+            return _rollback_response(before, stack, body.to)  # unsaved drift is what the stack runs
+        cluster = await self._unfiltered.read() if self._user else before
+        to = (
+            repeated.options.rollback_to if repeated else find_rollback_target(cluster, stack, body.to).number
+        )
         command = RollbackStack(request_id=request_id, name=stack, to=to)
+        checked = await (check_no_images if repeated else self._create_image_check())(cluster, command)
+        command = replace(command, images=checked.pins)
         if body.dry_run:
             scoped = AsUser(person=self._user, command=command) if self._user else command
-            after, warnings = await asyncio.to_thread(dry_run_command, await self._unfiltered.read(), scoped)
+            after, warnings = await asyncio.to_thread(dry_run_command, cluster, scoped)
         else:
             warnings = (await self._swarm.execute(command)).warnings
             after = await self._swarm.read()
@@ -136,20 +164,34 @@ class StackRevisionHandlers:
             previous = before.revisions.get(revision_id(stack, revision.number - 1)) if repeated else None
             old = capture_stack(before, stack) if previous is None else unpack_content(previous)
             steps = await asyncio.to_thread(diff_contents, before, old, unpack_content(revision))
-        return json_response(
-            {
-                "Revision": (revision or require_revision(after, stack)).number,
-                "RolledBackTo": to,
-                "Changed": revision is not None,
-                "Steps": steps,
-                "Warnings": list(warnings),
-            }
+        return _rollback_response(
+            after, stack, to, revision=revision, steps=steps, warnings=(*checked.warnings, *warnings)
         )
 
     async def _read(self) -> Snapshot:
         snapshot = await self._swarm.read()
         require_deployments(snapshot)
         return snapshot
+
+
+def _rollback_response(
+    snapshot: Snapshot,
+    stack: str,
+    to: int,
+    *,
+    revision: Revision | None = None,
+    steps: Sequence[Json] = (),
+    warnings: Sequence[str] = (),
+) -> ApiResponse:
+    return json_response(
+        {
+            "Revision": (revision or require_revision(snapshot, stack)).number,
+            "RolledBackTo": to,
+            "Changed": revision is not None,
+            "Steps": steps,
+            "Warnings": warnings,
+        }
+    )
 
 
 def require_deployments(snapshot: Snapshot) -> None:
@@ -164,7 +206,7 @@ def require_deployments(snapshot: Snapshot) -> None:
         )
 
 
-def _get_revision(snapshot: Snapshot, request: ApiRequest) -> Revision:
+def _get_revision(snapshot: Snapshot, request: ApiRequest) -> tuple[Snapshot, Revision]:
     text = request.params["revision"]
     number = 0 if text == "current" else parse_int64(text)
     if number is None or (number < 1 and text != "current"):
@@ -174,7 +216,29 @@ def _get_revision(snapshot: Snapshot, request: ApiRequest) -> Revision:
             field="revision",
             value=text,
         )
-    return require_revision(snapshot, request.params["name"], number)
+    return _require_listed(snapshot, request.params["name"], number)
+
+
+def _require_listed(snapshot: Snapshot, stack: str, number: int) -> tuple[Snapshot, Revision]:
+    """Return a revision, which may be unsaved drift, and a snapshot that has its deployment."""
+    is_next = number == require_revision(snapshot, stack).number + 1
+    if is_next and (drift := find_pending_drift(snapshot, stack)) is not None:
+        deployments = snapshot.deployments.set(drift.revision.id, drift.deployment)
+        return replace(snapshot, deployments=deployments), drift.revision
+    return snapshot, require_revision(snapshot, stack, number)
+
+
+async def _add_obstacle(snapshot: Snapshot, check_images: CheckImages, row: Json) -> None:
+    """Add what a rollback to the row's revision would find missing."""
+    row["Unavailable"] = None
+    try:
+        await check_images(snapshot, RollbackStack(request_id="", name=row["Stack"], to=row["Revision"]))
+    except (FailedPrecondition, NotFound) as error:
+        row["Unavailable"] = {
+            "Kind": error.details.get("kind", "revision"),
+            "Name": error.details.get("name", ""),
+            "Message": str(error),
+        }
 
 
 def _find_by_request(snapshot: Snapshot, stack: str, request_id: str) -> Revision | None:
@@ -196,7 +260,7 @@ def revision_to_json(snapshot: Snapshot, revision: Revision) -> Json:
         "Source": revision.options.source,
         "Commit": revision.options.commit.id,
         "CommitSubject": revision.options.commit.subject,
-        "CreatedAt": format_rfc3339(revision.created_at),
+        "CreatedAt": format_rfc3339(revision.changed_at or revision.created_at),
         "FinishedAt": format_rfc3339(deployment.finished_at) if deployment.finished_at else None,
         "RolledBackTo": revision.options.rollback_to,
         "RolledBackBy": next((other.number for other in rollbacks), 0),
@@ -204,6 +268,16 @@ def revision_to_json(snapshot: Snapshot, revision: Revision) -> Json:
         "IsCurrent": revision is revisions[-1],
         "Summary": {"Created": summary.created, "Updated": summary.updated, "Removed": summary.removed},
     }
+
+
+def drift_to_json(snapshot: Snapshot, stack: str) -> Json | None:
+    """Describe the changes since the current revision, under the number that they will be saved with."""
+    try:
+        return revision_to_json(
+            *_require_listed(snapshot, stack, require_revision(snapshot, stack).number + 1)
+        )
+    except NotFound:
+        return None
 
 
 def _describe_rollback_cause(snapshot: Snapshot, revision: Revision) -> Json | None:

@@ -92,7 +92,7 @@ def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Seq
         VolumeBackupHandlers(swarm, swarm.backups),
         StackFileHandlers(swarm),
         StackRevisionHandlers(
-            swarm, unfiltered=swarm.unfiltered, user=swarm.user, redact=swarm.redact_messages
+            swarm, images, unfiltered=swarm.unfiltered, user=swarm.user, redact=swarm.redact_messages
         ),
         StackDeployHandlers(swarm),
         GitOpsResource(swarm),

@@ -848,6 +848,12 @@ paths:
       summary: List a stack's revisions and their outcomes, newest first
       tags: [stacks]
       x-role: view
+      parameters:
+        - name: drift
+          in: query
+          schema: {type: boolean}
+          description: List the changes since the current revision first, with the number that they will be saved under.
+        - {name: check, in: query, schema: {type: boolean}, description: Query nodes and registries to set `Unavailable`.}
       responses:
         '200':
           description: Empty for a stack that only Docker's client has deployed.
@@ -932,7 +938,7 @@ paths:
       operationId: rollBackStack
       summary: Restore an earlier revision as a new one
       description: >-
-        Fails with `no_previous_revision`, `revision_not_found`, `rollback_unavailable` (a secret, config or
+        Fails with `no_previous_revision`, `revision_not_found`, `rollback_unavailable` (an image, secret, config or
         external network is gone), or any error of a deploy.
       tags: [stacks]
       x-role: deploy
@@ -942,7 +948,7 @@ paths:
             schema:
               type: object
               properties:
-                To: {type: integer, description: Defaults to the previous successful revision.}
+                To: {type: integer, description: Defaults to the last successful revision before the latest change.}
                 DryRun: {type: boolean}
                 IdempotencyKey: {type: string, description: A retry with the same key changes nothing.}
       responses:
@@ -2252,6 +2258,7 @@ components:
         Repository: {$ref: '#/components/schemas/SyncStatus'}
         Deployment: {$ref: '#/components/schemas/Revision', description: 'The current revision, if any.'}
         Revisions: {type: array, items: {$ref: '#/components/schemas/Revision'}, description: Newest first.}
+        Drift: {$ref: '#/components/schemas/Revision', description: 'The changes since the current revision, if any.'}
         Progress:
           $ref: '#/components/schemas/DeploymentStatus'
           description: The current revision's progress, unless it was successful.
@@ -2560,6 +2567,10 @@ components:
           description: For an automatic rollback, the deployment that failed.
           properties: {Revision: {type: integer}, Code: {type: string}, Message: {type: string}}
         IsCurrent: {type: boolean}
+        Unavailable:
+          type: [object, 'null']
+          description: With `check`, what a rollback to this revision would find missing.
+          properties: {Kind: {type: string}, Name: {type: string}, Message: {type: string}}
         Summary:
           type: object
           description: Service names.
@@ -2663,6 +2674,10 @@ components:
           type: array
           items: {type: object, properties: {Service: {type: string}, Path: {type: string}}}
           description: Manual changes that were written to the stored file since the deploy. May be omitted.
+        HeldBack:
+          type: array
+          items: {type: object, properties: {Service: {type: string}, Kind: {type: string}, Name: {type: string}}}
+          description: Secrets and configs that a rollback left at old data. May be omitted.
         LastDeployFailed: {type: boolean, description: Present if the last deploy failed or was rolled back automatically.}
         Edits:
           type: array

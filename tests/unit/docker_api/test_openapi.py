@@ -23,6 +23,7 @@ from docker_api.http.routing import Route, Router
 from docker_api.resources.data_locations import build_node_data_routes
 from docker_api.teams.handlers import SharedDependencies, build_team_routes
 from docker_api.teams.routes import REQUIRED_ROLES
+from manager.controlapi.rollback_images import check_no_images
 from node_agent.api.metrics_endpoint import NotFoundUpstream
 from testkit.daemon_routes import daemon_routes
 from testkit.populated_objects import filled
@@ -165,6 +166,7 @@ async def test_stack_responses_match_schemas(tmp_path):
     async with sign_in_rig(tmp_path) as rig:
         store = rig.swarm
         swarm = MagicMock(node_id="n1", read=store.read, execute=store.execute, generate_id=store.generate_id)
+        swarm.manager().create_image_check.return_value = check_no_images
         async with serve_api(tmp_path, swarm) as send:
             assert await send("POST", "stacks/check", [{"Kind": "gone", "ID": "missing"}])
             await send("POST", "stacks/shop/deploy", deploy)
@@ -176,5 +178,5 @@ async def test_stack_responses_match_schemas(tmp_path):
             update = {"Kind": "service", "ID": service.id, "Version": service.version, "Spec": spec}
             await send("POST", "stacks/shop/deploy", {**deploy, "Requests": [update]})
             assert (await send("POST", "stacks/shop/rollback", {"To": 1}))["Steps"]
-            for path in ("deployments", "deployments/current", "deployments/2/diff"):
+            for path in ("deployments?check=1&drift=1", "deployments/current", "deployments/2/diff"):
                 assert await send("GET", f"stacks/shop/{path}")
