@@ -704,6 +704,8 @@ class AttributedCommand(_Command, frozen=True, kw_only=True, tag=30):
 
     by: str
     command: UnattributedCommand
+    user: str = ""
+    """The team user who issued the command. Empty on an administrative address, where roles don't apply."""
 
 
 Command = UnattributedCommand | AttributedCommand

@@ -92,6 +92,8 @@ class Revision(Value, frozen=True, kw_only=True, tag="revision", tag_field="t"):
     """The user whose permissions the deploy was admitted under; empty for an administrator."""
     changed_at: int = 0
     """For drift, the time of the last change. `created_at` is when a deploy saved it."""
+    administrator: str = ""
+    """The user who deployed with a team's `admin` role, which can be revoked."""
     options: DeploymentOptions = DeploymentOptions()
     rollback_from: int = 0
     """For a rollback, the number of the revision that it abandoned."""
@@ -138,11 +140,13 @@ class Deployment(Value, frozen=True, kw_only=True, tag="deployment", tag_field="
     deadline: int = 0
     """Time at which the deployment fails unless it makes progress; 0 until the controller sets it."""
     finished_at: int = 0
-    """Set by `apply` when the state leaves RUNNING."""
+    """Set by `apply` when the state leaves RUNNING, and when the deployment fails its probation."""
     services: Mapping[str, Id] = {}
     """IDs of the services whose rollout decides the outcome, by name."""
     pending_restarts: tuple[PendingRestart, ...] = ()
     pending_image_cleanup: bool = False
+    probation: tuple[Id, ...] = ()
+    """Services that can still fail the deployment after its success. See `manager.deployments.probation`."""
     observed_images: Mapping[str, ObservedImage] = {}
     """The images of the services that have no digest, by service name. Recorded by the next deploy."""
 

@@ -8,6 +8,8 @@ from contextvars import ContextVar
 
 AUDIT_ACTOR: ContextVar[str] = ContextVar("asker", default="")
 """Empty for changes that the daemon initiates."""
+TEAM_USER: ContextVar[str] = ContextVar("team_user", default="")
+"""The user whom the teams gateway authenticated. Empty on the administrative addresses."""
 
 
 def parse_actor_name(actor: str) -> str:

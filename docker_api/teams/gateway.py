@@ -15,7 +15,7 @@ from cluster.api.errors import Forbidden, NotFound, ShoalError, Unauthorized
 from cluster.api.objects import Cluster
 from cluster.http.connection import PeerDisconnected
 from cluster.text.escape import escape_control_chars
-from docker_api.http.audit_context import AUDIT_ACTOR, format_actor
+from docker_api.http.audit_context import AUDIT_ACTOR, TEAM_USER, format_actor
 from docker_api.http.exchange import Exchange
 from docker_api.http.messages import ApiRequest, EnginePassthrough
 from docker_api.http.routing import Route
@@ -95,6 +95,7 @@ class TeamGateway:
                 user=user,
             )
         AUDIT_ACTOR.set(format_actor(user, request.peer.address))
+        TEAM_USER.set(user)
         if request.method == "POST" and request.path.endswith("/exec"):
             # Log execs here, because the audit log covers only changes to cluster state.
             container = escape_control_chars(request.path.split("/")[-2])

@@ -66,11 +66,12 @@ class AdmittedActions:
             request_id=self._generate_id(), name=status.stack, to=to, reason=status.message
         )
         rollback = replace(rollback, images=(await self._check_images(snapshot, rollback)).pins)
-        scope = get_user_scope(snapshot.cluster, revision.team_member)
-        is_member = bool(revision.team_member) and (scope is None or not scope.is_admin)
+        user = revision.team_member or revision.administrator
+        scope = get_user_scope(snapshot.cluster, user)
+        is_member = bool(user) and (scope is None or not scope.is_admin)
         command = AttributedCommand(
             by=revision.author or "automatic rollback",
-            command=AsUser(person=revision.team_member, command=rollback) if is_member else rollback,
+            command=AsUser(person=user, command=rollback) if is_member else rollback,
         )
         # The decision to roll back holds only while nobody changes the stack's services.
         changes: list[Change] = [
@@ -82,6 +83,8 @@ class AdmittedActions:
             latest = self._store.snapshot
             if latest.deployments.get(status.id) != snapshot.deployments[status.id]:
                 raise StaleSnapshot(f"deployment {status.id} has changed")
+            if get_user_scope(latest.cluster, user) != scope:
+                raise StaleSnapshot(f"the permissions of {user} have changed")
             # The rollback must see the deployment as failed, or it would mark it as superseded.
             failed = replace(latest, deployments=latest.deployments.set(status.id, status))
             admitted = (await asyncio.to_thread(admit, failed, command)).changes

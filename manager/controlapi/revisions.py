@@ -29,9 +29,11 @@ from cluster.api.specs import STACK_LABEL, Placement, ReplicatedMode, ServiceMod
 from cluster.api.states import Kind, UpdateState
 from manager.deployments.images import observe_images
 from manager.deployments.migrations import list_one_shot_services, list_skipped_jobs, should_migrate
+from manager.deployments.probation import end_probation
 from manager.deployments.progress import ProgressState, get_service_progress
 from manager.deployments.rollout import plan_rollout
 from manager.orchestrator.autoscaled_replicas import resolve_replica_count
+from manager.orchestrator.working_version import is_unproven
 from manager.store.image_versions import get_spec_image
 from manager.store.revisions import RevisionContent, has_failed, is_revisioned, pack_content, unpack_content
 from manager.store.secret_versions import get_file_references, with_latest_versions
@@ -51,6 +53,7 @@ class Author(NamedTuple):
 
     name: str = ""
     team_member: str = ""
+    administrator: str = ""
 
 
 class HistoryEntry(NamedTuple):
@@ -69,7 +72,8 @@ def record_revisions(before: Snapshot, after: Snapshot, command: DeployStack, au
         return []  # `service update` wrote its change back to the file, which is drift like the change itself
     stack, options = command.spec.name, _resolve_options(command)
     history = [
-        HistoryEntry(revision, before.deployments[revision.id]) for revision in before.revisions_of(stack)
+        HistoryEntry(revision, end_probation(before, before.deployments[revision.id]))
+        for revision in before.revisions_of(stack)
     ]
     latest = history[-1] if history else None
     recorded = RevisionContent() if latest is None else unpack_content(latest.revision)
@@ -106,9 +110,10 @@ def record_revisions(before: Snapshot, after: Snapshot, command: DeployStack, au
         request_id=command.request_id,
         author=author.name or command.spec.author,
         team_member=author.team_member,
+        administrator=author.administrator,
         rollback_from=latest.revision.number if latest is not None and options.rollback_to else 0,
     )
-    previous = None if latest is None else latest.deployment
+    previous = None if latest is None else before.deployments[latest.revision.id]
     rollout = plan_rollout(before, after, stack, previous, options)
     watched = {**retried, **rollout.services}
     target = before.revisions.get(revision_id(stack, options.rollback_to))
@@ -123,6 +128,7 @@ def record_revisions(before: Snapshot, after: Snapshot, command: DeployStack, au
         stack=stack,
         number=number,
         services=watched,
+        probation=() if previous is None else previous.probation,
         pending_restarts=rollout.pending_restarts,
         pending_image_cleanup=options.remove_old_images
         or (previous is not None and previous.pending_image_cleanup),
@@ -183,7 +189,8 @@ def _get_states(snapshot: Snapshot, stack: str) -> dict[str, object]:
 def _supersede(snapshot: Snapshot, previous: Deployment, successor: int) -> Iterator[Change]:
     """Yield the change that hands the previous deployment's unfinished work to its successor."""
     observed = observe_images(snapshot, snapshot.revisions[previous.id])
-    ended = replace(previous, observed_images=observed, pending_restarts=(), pending_image_cleanup=False)
+    ended = end_probation(snapshot, previous)
+    ended = replace(ended, observed_images=observed, pending_restarts=(), pending_image_cleanup=False)
     if previous.state is DeploymentState.RUNNING:
         message = f"superseded by revision {successor}"
         ended = replace(ended, state=DeploymentState.SUPERSEDED, code="superseded", message=message)
@@ -397,7 +404,13 @@ def _record_drift(
     ]
     changed = {*summary.created, *summary.updated}
     failed = [item for item in progress if item.state is ProgressState.FAILED and item.name in changed]
-    was_successful = current is None or snapshot.deployments[current.id].state is DeploymentState.SUCCESSFUL
+    last = None if current is None else end_probation(snapshot, snapshot.deployments[current.id])
+    was_successful = last is None or last.state is DeploymentState.SUCCESSFUL
+    is_proven = not any(
+        is_unproven(snapshot, snapshot.services[item.id])
+        for item in progress
+        if item.name in changed or not was_successful
+    )
     state, code, message = DeploymentState.SUPERSEDED, "drift", "changes made outside a deploy"
     if failed:
         state, code, message = (
@@ -405,7 +418,7 @@ def _record_drift(
             failed[0].code,
             f"{failed[0].name}: {failed[0].message}",
         )
-    elif was_successful or all(item.state is ProgressState.HEALTHY for item in progress):
+    elif is_proven and (was_successful or all(item.state is ProgressState.HEALTHY for item in progress)):
         state = DeploymentState.SUCCESSFUL
     deployment = Deployment(
         id=revision.id,

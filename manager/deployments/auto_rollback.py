@@ -61,12 +61,12 @@ def find_outside_change(snapshot: Snapshot, deployment: Deployment) -> str:
     changed += [
         service.spec.name
         for service in services
-        if is_revisioned(service) and _was_modified(service, revision)
+        if is_revisioned(service) and was_modified(service, revision)
     ]
     return min(changed, default="")
 
 
-def _was_modified(service: Service, revision: Revision) -> bool:
+def was_modified(service: Service, revision: Revision) -> bool:
     """Return True if the service has had a spec that neither the deploy nor the orchestrator gave it."""
     if service.state_version <= revision.version:
         return False

@@ -1,4 +1,4 @@
-"""The leader's deployment controller, which stores the decisions of `outcome.py` and acts on them.
+"""The leader's deployment controller, which stores the decisions of `outcome.py` and `probation.py`.
 
 Every action shares a change set with the deployment's new status, and that change set is conditional on the
 deployment's version. A restart or rollback therefore happens exactly once, however often the leader changes.
@@ -26,6 +26,7 @@ from cluster.api.specs import STACK_LABEL
 from manager.deployments.auto_rollback import ROLLBACK_FAILED, choose_rollback, mark_commit_rejected
 from manager.deployments.images import uses_node_local_images
 from manager.deployments.outcome import NEVER, RolloutTimers, Step, mark_failed, plan_step
+from manager.deployments.probation import ProbationTimers, plan_probation
 from manager.loops.commit import try_commit
 from manager.orchestrator.volatile_state import ClockReading
 from manager.store.proposer import Proposer
@@ -61,6 +62,7 @@ class _Watch(Struct, kw_only=True):
     revision_version: int
     """Distinguishes a deployment from one of a removed stack that had the same name."""
     timers: RolloutTimers
+    probation: ProbationTimers | None = None
     due_at: float = 0.0
     not_before: float = 0.0
 
@@ -152,15 +154,19 @@ class DeploymentController:
         deployment = snapshot.deployments[key]
         watch.due_at = NEVER
         if deployment.state is DeploymentState.SUCCESSFUL:
-            if key not in self._cleaning:
+            if deployment.pending_image_cleanup and key not in self._cleaning:
                 self._cleaning.add(key)
                 cleanups.create_task(self._clean_up(deployment))
-            return
-
-        step = plan_step(
-            snapshot, deployment, watch.timers, ClockReading(monotonic=now, wall=self._clock.wall())
-        )
-        tasks = sum(1 + len(snapshot.tasks_of(service_id)) for service_id in deployment.services.values())
+            if not deployment.probation:
+                return
+            watch.probation = watch.probation or ProbationTimers(started_at=now, last_incident_at=now)
+            step = plan_probation(snapshot, deployment, watch.probation, now)
+        else:
+            step = plan_step(
+                snapshot, deployment, watch.timers, ClockReading(monotonic=now, wall=self._clock.wall())
+            )
+        services = {*deployment.services.values(), *deployment.probation}
+        tasks = sum(1 + len(snapshot.tasks_of(service_id)) for service_id in services)
         watch.not_before = now + max(MIN_PASS_INTERVAL, tasks * PASS_INTERVAL_PER_TASK)
         watch.due_at = step.wake_at
         try:
@@ -183,11 +189,11 @@ class DeploymentController:
                 for service in step.restarts:
                     watch.timers.reset_service(service.spec.name, self._clock.monotonic())
                 return
-        if before.state is DeploymentState.RUNNING and status.state is DeploymentState.FAILED:
+        if before.state is not status.state and status.state is DeploymentState.FAILED:
             log.warning("deployment %s failed: %s", status.id, status.message)
             await self._record_failure(snapshot, status)
             return
-        if status.state is DeploymentState.SUCCESSFUL and status.pending_image_cleanup:
+        if before.state is not status.state and status.pending_image_cleanup:
             status = replace(status, pending_image_cleanup=uses_node_local_images(snapshot, status.stack))
         if status != before:
             await self._proposer.propose([Put(object=status, base=status.version)])
@@ -218,9 +224,13 @@ class DeploymentController:
         """Remove old images, then clear the marker. A new leader repeats an interrupted cleanup."""
         try:
             await self._remove_old_images(deployment.stack)
-            done = Put(object=replace(deployment, pending_image_cleanup=False), base=deployment.version)
             # A successor takes over the marker.
-            while self._store.snapshot.deployments.get(deployment.id) == deployment:
+            while (
+                (latest := self._store.snapshot.deployments.get(deployment.id))
+                and latest.created_at == deployment.created_at
+                and latest.pending_image_cleanup
+            ):
+                done = Put(object=replace(latest, pending_image_cleanup=False), base=latest.version)
                 if not await try_commit([done], self._proposer):
                     await self._clock.sleep(RETRY_DELAY)
         finally:
@@ -229,7 +239,7 @@ class DeploymentController:
 
 def _is_unfinished(deployment: Deployment) -> bool:
     if deployment.state is DeploymentState.SUCCESSFUL:
-        return deployment.pending_image_cleanup
+        return deployment.pending_image_cleanup or bool(deployment.probation)
     return deployment.state is DeploymentState.RUNNING or bool(deployment.pending_restarts)
 
 

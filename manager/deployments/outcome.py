@@ -10,9 +10,11 @@ from collections.abc import Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.api.deployments import Deployment, DeploymentState, PendingRestart, Revision
+from cluster.api.deployments import Deployment, DeploymentState, PendingRestart, Revision, revision_id
+from cluster.api.features import LATE_FAILURES
+from cluster.api.ids import Id
 from cluster.api.objects import Service
-from cluster.api.progress import STABILITY_PERIOD, STABILITY_PERIOD_AFTER_FAILURE, ProgressState
+from cluster.api.progress import STABILITY_PERIOD, STABILITY_PERIOD_AFTER_FAILURE, ProgressCode, ProgressState
 from cluster.api.specs import SECOND
 from cluster.api.states import Kind
 from cluster.api.update_codes import UpdateCode
@@ -80,7 +82,7 @@ def plan_step(snapshot: Snapshot, deployment: Deployment, timers: RolloutTimers,
         return _restart_dependents(snapshot, deployment, due)
     if is_running and not unsettled:
         done = replace(deployment, state=DeploymentState.SUCCESSFUL, deadline=0, pending_restarts=())
-        return Step(deployment=done)
+        return Step(deployment=replace(done, probation=_select_for_probation(snapshot, deployment)))
     wake_at = min((stable_at[name] for name in unsettled), default=NEVER)
     if not is_running:
         return Step(deployment=deployment, wake_at=wake_at)
@@ -93,7 +95,17 @@ def mark_failed(deployment: Deployment, code: str, message: str) -> Deployment:
     text = " ".join(message.split())
     if len(text) > MAX_MESSAGE_LENGTH:
         text = text[: MAX_MESSAGE_LENGTH - 1] + "…"
-    return replace(deployment, state=DeploymentState.FAILED, code=str(code), message=text, deadline=0)
+    return replace(
+        deployment, state=DeploymentState.FAILED, code=str(code), message=text, deadline=0, probation=()
+    )
+
+
+def _select_for_probation(snapshot: Snapshot, deployment: Deployment) -> tuple[Id, ...]:
+    """Return the watched and inherited services, except for jobs."""
+    if snapshot.feature_level < LATE_FAILURES.level:
+        return ()
+    services = map(snapshot.services.get, sorted({*deployment.probation, *deployment.services.values()}))
+    return tuple(service.id for service in services if service is not None and service.job_status is None)
 
 
 # -- progress and stability ----------------------------------------------------------------------------------
@@ -122,9 +134,20 @@ def _get_stable_time(
     if service.job_status is not None or not progress.desired:
         return since  # nothing is left that could fail
     period = max(get_stability_period(snapshot, service, revision), progress.min_uptime)
-    if progress.name in timers.relapsed:
+    if progress.name in timers.relapsed or _is_retry(snapshot, revision, service):
         period = max(period, STABILITY_PERIOD_AFTER_FAILURE)
     return since + period
+
+
+def _is_retry(snapshot: Snapshot, revision: Revision, service: Service) -> bool:
+    """Return True if the revision repeats the version of a service after crashes failed the last one."""
+    previous, name = (
+        snapshot.deployments.get(revision_id(revision.stack, revision.number - 1)),
+        service.spec.name,
+    )
+    if previous is None or previous.code not in (UpdateCode.TASK_FAILED, ProgressCode.CRASH_LOOP):
+        return False
+    return name in previous.services and name not in revision.summary.updated
 
 
 def get_stability_period(snapshot: Snapshot, service: Service, revision: Revision | None) -> float:

@@ -25,13 +25,13 @@ from cluster.api.commands import (
 )
 from cluster.api.contracts import ImageRetention, VolumeNames, Volumes
 from cluster.api.errors import Conflict, ManagerStopped, ShoalError, Unavailable
-from cluster.api.features import AUDIT, FEATURE_LEVEL
+from cluster.api.features import AUDIT, FEATURE_LEVEL, REVISION_ADMINISTRATORS
 from cluster.api.ids import Id
 from cluster.api.image_gc import NodeImage, RetentionRequest, RetentionResponse
 from cluster.api.images import ImageProgress
 from cluster.api.membership import InitRequest, JoinRequest, LocalState, ManagerView
 from data_plane.web.metrics import SiteMetrics
-from docker_api.http.audit_context import AUDIT_ACTOR
+from docker_api.http.audit_context import AUDIT_ACTOR, TEAM_USER
 from docker_api.resources import views
 from docker_api.resources.errors import with_grpc_prefix
 from docker_api.resources.event_log import EventLog
@@ -328,7 +328,9 @@ class SwarmBackend:
         if snapshot is None or snapshot.feature_level < AUDIT.level:
             return command
         return AttributedCommand(
-            by=f"{requester} on {get_node_name(snapshot, self.node_id)}", command=command
+            by=f"{requester} on {get_node_name(snapshot, self.node_id)}",
+            command=command,
+            user=TEAM_USER.get() if snapshot.feature_level >= REVISION_ADMINISTRATORS.level else "",
         )
 
     async def _wait_autolock_applied(self) -> None:

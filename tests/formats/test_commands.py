@@ -25,6 +25,7 @@ from cluster.api.features import (
     PROBE_HOSTS,
     PROJECT_DIRECTORIES,
     PROJECT_FILES,
+    REVISION_ADMINISTRATORS,
     STATEFUL_SERVICES,
     STICKY_PATHS,
     STOPPED_ATTACHMENTS,
@@ -55,6 +56,7 @@ MEMBERS: dict[str, Feature | None] = {
     "command-24 is_new": DEPLOYMENTS,  # only sent as a part of DeployStack
     **dict.fromkeys(("Repository is_project", "StackSpec is_project"), PROJECT_FILES),
     "command-26 force": STATEFUL_SERVICES,
+    "command-30 user": REVISION_ADMINISTRATORS,
     "command-31 trust": BACKUP_MAINTENANCE,
     "WebRoute protocol": HTTP2_BACKENDS,
     "WebRoute to": HTTP_REDIRECTS,

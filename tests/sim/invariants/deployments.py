@@ -138,14 +138,15 @@ class DeploymentChecker:
         self._counts["dependent restarts"] += 1
 
     def _check_outcomes(self, before, after, added):
-        """An outcome is final, and a failure and its automatic rollback are one entry."""
+        """An outcome is final after probation, and a failure and its automatic rollback are one entry."""
         rolled_back = [revision.rollback_from for revision in added if revision.options.rollback_to]
         expected = []
         for key, old in before.deployments.items():
             new = after.deployments.get(key, old)
             if new.state is old.state:
                 continue
-            if old.state is not DeploymentState.RUNNING:
+            is_late = old.state is DeploymentState.SUCCESSFUL and bool(old.probation)
+            if new.state is DeploymentState.RUNNING or not (is_late or old.state is DeploymentState.RUNNING):
                 raise Violation("atomic-deployment", f"deployment {key} went from {old.state} to {new.state}")
             self._counts[f"deployments {new.state.value}"] += 1
             if new.state is DeploymentState.SUCCESSFUL and self._required_restarts:
@@ -162,6 +163,7 @@ class DeploymentChecker:
                 new.state is DeploymentState.FAILED
                 and self._should_roll_back(before, old)
                 and not is_forbidden
+                and new.finished_at != old.finished_at  # otherwise, the next revision ended its probation
             ):
                 expected.append(old.number)
         is_withheld = (
@@ -174,6 +176,13 @@ class DeploymentChecker:
                 "atomic-deployment", f"entry {after.version} rolled back {rolled_back} instead of {expected}"
             )
         self._counts["automatic rollbacks"] += len(rolled_back)
+        if any(
+            item.probation and item.id != after.current_revision(STACK).id
+            for item in after.deployments.values()
+        ):
+            raise Violation(
+                "atomic-deployment", f"an old revision is on probation after entry {after.version}"
+            )
         if sum(item.state is DeploymentState.RUNNING for item in after.deployments.values()) > 1:
             raise Violation(
                 "atomic-deployment", f"several deployments are running after entry {after.version}"
@@ -185,7 +194,7 @@ class DeploymentChecker:
             return False
         targets = (DeploymentState.SUCCESSFUL, DeploymentState.SUPERSEDED)
         return not self._has_outside_change and any(
-            item.state in targets for item in snapshot.deployments.values()
+            item.state in targets and item.id != deployment.id for item in snapshot.deployments.values()
         )
 
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from cluster.aio.supervise import background
 from cluster.api.changes import Put, TaskChange
 from cluster.api.cluster_spec import ClusterSpec, OrchestrationConfig
-from cluster.api.commands import AsUser, CreateService, DeployStack, UpdateService
+from cluster.api.commands import AsUser, AttributedCommand, CreateService, DeployStack, UpdateService
 from cluster.api.deployments import DeploymentOptions
 from cluster.api.errors import StaleSnapshot
 from cluster.api.exit_reasons import UNHEALTHY
@@ -123,7 +123,9 @@ class Rig:
     async def execute(self, command):
         await self.control.execute(None, command)
 
-    async def deploy(self, *services, parts=(), is_project=True, user="", following=None, **options):
+    async def deploy(
+        self, *services, parts=(), is_project=True, user="", admin="", following=None, **options
+    ):
         commands = list(parts)
         for spec, extensions in services:
             live = self.snapshot.get_by_name(Kind.SERVICE, spec.name)
@@ -139,6 +141,8 @@ class Rig:
             deployment=options.get("deployment")
             or DeploymentOptions(**{"restart_dependents": True, **options}),
         )
+        if admin:
+            command = AttributedCommand(by=admin, user=admin, command=command)
         await self.execute(AsUser(person=user, command=command) if user else command)
 
     async def update(self, spec, extensions):

@@ -242,6 +242,20 @@ async def test_a_rollback_needs_the_current_permissions_of_the_author(rig, case)
     assert "deployment_failed" in [problem.code for problem in seen.problems]
 
 
+@pytest.mark.parametrize("case", [TeamRole.ADMIN, TeamRole.DEPLOY, TeamRole.VIEW, None])
+@with_rig
+async def test_rollback_does_not_keep_the_rights_of_a_demoted_administrator(rig, case):
+    await set_members(rig, {"ann": TeamRole.ADMIN})
+    privileged = ContainerSpec(image="v1", mounts=(Mount(type="bind", source="/etc", target="/host"),))
+    await rig.deploy(service("app", container=privileged), admin="ann")
+    await sleep(2)
+    await rig.deploy(service("app", "crash"), admin="ann", rollback_on_failure=True)
+    await set_members(rig, {"ann": case} if case else {})
+    await sleep(60)
+    expected = ("v1", "") if case is TeamRole.ADMIN else ("crash", "rollback_failed")
+    assert (rig.image("app"), rig.deployment.code) == expected
+
+
 async def deploy_commit(rig, commit_id, *services, parts=()):
     commit = Commit(id=commit_id)
     options = build_deployment_options(rig.snapshot, commit)

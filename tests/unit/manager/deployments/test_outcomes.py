@@ -284,7 +284,7 @@ async def test_the_deadline_is_suspended_while_canaries_await_promotion(rig):
 @with_rig
 async def test_the_controller_is_idle_without_unfinished_deployments(rig):
     await rig.deploy(service("app"))
-    await sleep(1)
+    await sleep(62)
     passes = rig.controller.stall_detector.passes_started
     await rig.update(*service("app", "v2", replicas=5))
     await sleep(100)
