@@ -2,6 +2,7 @@
 
 import json
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
@@ -192,6 +193,34 @@ def test_missing_image_is_reported_and_stops_nothing(manager, shop):
     manager.shoal("load", "-i", saved)
     shop.stack("rollback")
     assert shop.get() == "old"
+
+
+@pytest.mark.soak
+def test_automatic_rollback_to_a_missing_image_stops_nothing(cluster, manager, shop):
+    shop.write("old", {"web": {**WEB, "build": "."}})
+    shop.project("up", "-d")
+    old = shop.image_id
+    # The release fails when the test kills this job.
+    job = {
+        "image": BASE,
+        "command": "sleep 1000",
+        "deploy": {"mode": "replicated-job", "placement": {"constraints": ["node.role == worker"]}},
+    }
+    shop.write("new", {"web": {**WEB, "build": "."}, "job": job})
+    with ThreadPoolExecutor() as pool:
+        up = pool.submit(shop.project, "up", "--wait", "--wait-timeout", "200", "--rollback-on-failure")
+        wait_until(lambda: shop.get() == "new", what="the new version")
+        shop.wait_for_old_containers()
+        manager.shoal("rmi", "--force", old)
+        task = shop.task["ID"]
+        worker = cluster.daemons["w1"]
+        worker.kill_container(wait_until(lambda: worker.engine("ps", "-qf", "name=shop_job"), what="the job"))
+        assert isinstance(up.exception(), CommandFailed)
+    wait_until(
+        lambda: manager.get("/shoal/stacks/shop/deployments/2")["Code"] == "rollback_failed",
+        what="the outcome",
+    )
+    assert (shop.get(), shop.task["ID"]) == ("new", task)
 
 
 def test_rollback_runs_the_original_code_of_a_moved_tag(manager, shop):

@@ -148,6 +148,27 @@ def test_a_failed_deployment_is_shown_compared_and_rolled_back(tab: Page, fake: 
     expect(oldest).to_contain_text("image: web:4 → web:1")
 
 
+def test_manual_change_is_listed_and_is_all_that_a_rollback_undoes(tab: Page, fake: FakeSwarmConsole) -> None:
+    for image in ("web:1", "web:2"):
+        deploy(fake, "edited", STACK % (image, "token"))
+        fake.shoal("stack", "status", "--wait", "edited")
+    tab.goto("/stacks/edited")
+    fake.shoal("service", "update", "--env-add", "DEBUG=1", "edited_web")
+    current = current_deployment(tab)
+    expect(table_rows(tab, "Revisions").first).to_contain_text(
+        re.compile(r"3.*Updated web\..*Manual changes")
+    )
+    expect(tab.get_by_role("button", name="Roll back, revision 2")).to_be_visible()
+    tab.get_by_role("button", name="Changes, revision 3").click()
+    expect(tab.get_by_role("dialog")).to_contain_text("environment variable DEBUG")
+    tab.keyboard.press("Escape")
+
+    current.get_by_role("button", name="Roll back").click()
+    current.get_by_role("button", name="Roll back to revision 2").click()
+    expect(current.locator(".title")).to_have_text("Revision 4Successful")
+    assert get_image(fake, "edited_web") == "web:2"
+
+
 @pytest.mark.soak
 def test_a_running_deployment_shows_what_it_waits_for(tab: Page, fake: FakeSwarmConsole) -> None:
     text = "services: {web: {image: web, deploy: {placement: {constraints: [node.labels.disk == ssd]}}}}"

@@ -16,7 +16,7 @@ import { createRollbackForm } from "./rollback.js";
 
 /** @typedef {import("./revisions.js").Revision} Revision */
 /** @typedef {import("./revision_watch.js").Progress} Progress */
-/** @typedef {Revision & {summary: string, created: unknown}} RevisionRow */
+/** @typedef {Revision & {summary: string, created: unknown, isLatest: boolean}} RevisionRow */
 
 /** @type {Record<string, [import("../ui/badge.js").Tone, string]>} In sort order, the worst first. */
 const PROGRESS_STATES = {
@@ -134,7 +134,7 @@ export function createRevisionView(context) {
     columns: REVISION_COLUMNS,
     keyOf: (row) => row.Revision,
     sort: "-revision",
-    actions: ({ Revision: number, IsCurrent: isCurrent }) => [
+    actions: ({ Revision: number, isLatest }) => [
       {
         name: "Changes",
         of: `revision ${number}`,
@@ -146,7 +146,7 @@ export function createRevisionView(context) {
             revisions.map((row) => row.Revision),
           ),
       },
-      mayRollBack && !isCurrent && { ...rollbackAction(number), of: `revision ${number}` },
+      mayRollBack && !isLatest && { ...rollbackAction(number), of: `revision ${number}` },
     ],
   });
   /** @type {HTMLElement} */
@@ -169,14 +169,15 @@ export function createRevisionView(context) {
     };
   }
 
-  const watch = watchRevisions(context, ({ revisions: latest, progress }) => {
-    revisions = latest;
-    const [revision] = revisions;
+  const watch = watchRevisions(context, ({ revisions: saved, drift, progress }) => {
+    revisions = drift ? [drift, ...saved] : saved;
+    const [revision] = saved;
     const now = Date.now();
     current.hidden = history.hidden = !revision;
     revisionTable.update(
       revisions.map((row) => ({
         ...row,
+        isLatest: row === revisions[0],
         summary: summarize(stack, row),
         created: timeOf(row.CreatedAt, now),
       })),
@@ -185,6 +186,7 @@ export function createRevisionView(context) {
     if (!revision) return;
     const age = when(Date.parse(revision.CreatedAt), now);
     const notes = progress && revision.State === "running" ? describePendingWork(progress) : [];
+    if (drift) notes.push(`Manual changes since this revision: ${summarize(stack, drift)}`);
     updateHeading = () =>
       renew(heading, [revision, age, notes, isDegraded], () =>
         renderHeading(stack, revision, age, notes, isDegraded),

@@ -33,6 +33,7 @@ const INTERVALS = { deploying: 1000, idle: 5000 };
 /**
  * @typedef {object} History
  * @property {Revision[]} revisions Newest first.
+ * @property {Revision} [drift] The manual changes since the current revision.
  * @property {Progress} [progress] Of the current revision, unless it was successful.
  */
 
@@ -56,10 +57,10 @@ export function watchRevisions({ api, model, stack }, onUpdate) {
 
   /** @returns {Promise<History>} */
   async function fetchHistory() {
-    /** @type {{Name: string, Revisions?: Revision[], Progress?: Progress}[]} */
+    /** @type {{Name: string, Revisions?: Revision[], Drift?: Revision, Progress?: Progress}[]} */
     const stacks = await api.get(path`/shoal/stacks?history=${stack}`);
     const found = stacks.find(({ Name: name }) => name === stack);
-    return { revisions: found?.Revisions ?? [], progress: found?.Progress };
+    return { revisions: found?.Revisions ?? [], drift: found?.Drift, progress: found?.Progress };
   }
 
   const polling = createAsking(
