@@ -274,6 +274,8 @@ REVISION_ADMINISTRATORS = Feature(14, "recording the team administrator who depl
 """AttributedCommand.user and Revision.administrator. Below this level, they are not stored."""
 PROGRESS_DEADLINES = Feature(14, "setting the progress deadline of a service")
 """Extensions.update_progress_deadline. An older manager would drop it."""
+DEFERRED_COMMITS = Feature(14, "retrying and skipping Git commits")
+"""GitOpsState.rejection_code and DeploymentOptions.manifest_digest. Implicit: not set below this level."""
 SKIPPED_JOBS = Feature(14, "restoring a job without running it")
 """JobStatus.skipped_iteration. Implicit: below this level, the job runs, but nothing waits for it."""
 REVISION_DETAILS = Feature(14, "recording the images and manual changes of revisions")
@@ -284,6 +286,17 @@ PORT_HISTORY = Feature(14, "waiting for the published ports that a task's predec
 """Task.port_history. Implicit: below this level, only the ports of ingress routes are required."""
 WEB_DEFAULTS = Feature(14, "setting safe defaults for web services")
 """The `WEB_DEFAULTS_LABEL` cluster label. An older manager would plan deployments without the defaults."""
+CLUSTER_BACKUPS = Feature(14, "backing up the whole cluster")
+"""Cluster.backups and restore, their commands, and the node operations for images and the cluster state."""
+BACKUP_POLICIES = Feature(14, "storing a backup policy with its volume")
+"""Volume.backup_policy, SetBackupPolicy and VolumeRequest.retention_group. Below this level, only services
+have backup settings, and the default retention policy deletes nothing.
+"""
+EARLIER_UNDO = Feature(14, "undoing a restore other than the last one")
+"""A backup ID of the form `former-ID` in RestoreVolume. An older leader would look for it in the repository.
+"""
+SERVICE_RESTORES = Feature(14, "restoring a service")
+"""A restore that spans the volumes of all replicas. An older leader would restore them on one node."""
 
 
 def format_level_mismatch(node_name: str, level: int, cluster_level: int) -> str:
