@@ -379,6 +379,8 @@ def _used_features(usage: Mapping[Feature, bool]) -> Iterable[Feature]:
 
 
 def _feature_for_stack(stack: Stack) -> Feature:
+    if stack.gitops is not None and stack.gitops.rejection_code:
+        return features.DEFERRED_COMMITS
     if stack.registry_auth:
         return features.DEPLOYMENTS
     if stack.spec.directory:

@@ -17,6 +17,10 @@ from cluster.api.values import Value
 from cluster.text.confusables import find_confusable
 
 MIN_POLL_INTERVAL, DEFAULT_POLL_INTERVAL = 10 * SECOND, 60 * SECOND
+IMAGE_MISSING = "image_missing"
+"""Rejection code of a commit that is retried until its images are available."""
+ROLLED_BACK = "rolled_back"
+"""Rejection code of a commit that renders the same stack as one that a user rolled back."""
 
 
 class Repository(Value, frozen=True, kw_only=True):
@@ -63,9 +67,11 @@ class GitOpsState(Value, frozen=True, kw_only=True):
     repository: Repository = Repository()
     deployed: Commit = msgspec.field(default=Commit(), name="Runs")
     rejected: Commit = msgspec.field(default=Commit(), name="Refused")
-    """The latest commit, if it could not be deployed. Retried only on request."""
+    """The latest commit, if it could not be deployed. Retried on request, or if an image is missing."""
     problem: str = ""
     """Reason the commit was rejected."""
+    rejection_code: str = ""
+    """IMAGE_MISSING, ROLLED_BACK, or empty for any other reason."""
     fetch_error: str = msgspec.field(default="", name="Away")
     """Set while the repository cannot be fetched."""
     warnings: tuple[str, ...] = ()

@@ -34,7 +34,7 @@ from cluster.api.deployments import (
     Revision,
 )
 from cluster.api.errors import FailedPrecondition
-from cluster.api.gitops import Commit, GitOpsState
+from cluster.api.gitops import IMAGE_MISSING, Commit, GitOpsState
 from cluster.api.ids import Id, IdGenerator, id_from_bytes
 from cluster.api.images import FROM_NODES_AUTO
 from cluster.api.objects import Config, DeployedService, Secret
@@ -96,7 +96,7 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
         following = _skip_abandoned_commit(
             gitops, commit, request.reason or f"rolled back to revision {target.number}"
         )
-    if following is not None and following.rejected.id:
+    if following is not None and following.rejected.id and not following.rejection_code:
         warnings.append(
             f"stack {request.name} skips commit {following.rejected.short_id} until its branch moves. To "
             f"deploy that commit again, run `shoal stack sync {request.name}`"
@@ -168,6 +168,10 @@ def _get_commit(snapshot: Snapshot, revision: Revision) -> Commit:
 
 def _skip_abandoned_commit(state: GitOpsState, commit: Commit, problem: str) -> GitOpsState:
     """Return the sync state in which polling does not undo a rollback to `commit`."""
+    # A newer commit that waits for its image is not the one being abandoned.
+    if state.rejection_code == IMAGE_MISSING and state.rejected.id != commit.id:
+        return replace(state, deployed=commit, warnings=())
+    state = replace(state, rejection_code="")
     # A rejected commit is the branch head, and is newer than the deployed one.
     head = state.rejected if state.rejected.id else state.deployed
     if head.id == commit.id:

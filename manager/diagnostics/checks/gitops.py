@@ -7,6 +7,7 @@ Warnings about the deployed commit are reported as notes, because a sync has no 
 from collections.abc import Iterator
 
 from cluster.api.deployments import DeploymentState
+from cluster.api.gitops import IMAGE_MISSING, ROLLED_BACK
 from cluster.api.states import Kind
 from cluster.text.humanize import format_count
 from manager.diagnostics.checks.problem import Problem, Remediation
@@ -25,7 +26,14 @@ def check_gitops_stacks(snapshot: Snapshot) -> Iterator[Problem]:
             title = f"{stack.id} failed to deploy commit {rejected.short_id}"
             if is_partial:
                 title = f"{stack.id} only partially deployed commit {rejected.short_id}"
-            if is_withdrawn := _was_rolled_back_by_user(snapshot, stack.id, rejected.id):
+            fix = "Push a fix, or deploy this commit anyway"
+            if sync.rejection_code == IMAGE_MISSING:
+                title = f"{stack.id} is waiting for an image of commit {rejected.short_id}"
+                fix = "Push the image, then wait or retry immediately"
+            is_withdrawn = sync.rejection_code == ROLLED_BACK or _was_rolled_back_by_user(
+                snapshot, stack.id, rejected.id
+            )
+            if is_withdrawn:
                 title = f"{stack.id} skips commit {rejected.short_id}"
             yield Problem(
                 type_key=f"repository {rejected.id}",
@@ -36,7 +44,7 @@ def check_gitops_stacks(snapshot: Snapshot) -> Iterator[Problem]:
                 context="" if is_partial else context,
                 remediation=Remediation(
                     code="sync_stack",
-                    text="Push a fix, or deploy this commit anyway",
+                    text=fix,
                     command=command,
                     details={"stack": stack.id},
                 ),
