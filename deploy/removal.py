@@ -69,6 +69,7 @@ def remove_stack_file(session: ClientContext, stack: str) -> bool:
 def retry_while_in_use(
     action: Callable[[], object],
     *,
+    is_in_use: Callable[[ApiError], bool] = lambda error: error.has_code("in_use", user_kind="task"),
     timeout: float = 30.0,
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
@@ -82,7 +83,7 @@ def retry_while_in_use(
         try:
             action()
         except ApiError as error:
-            if not error.has_code("in_use", user_kind="task") or clock() >= deadline:
+            if not is_in_use(error) or clock() >= deadline:
                 raise
         else:
             return

@@ -421,3 +421,41 @@ def test_a_member_pipes_data_through_project_run_over_tls(world: World, tmp_path
     assert (done.returncode, len(done.stdout)) == (0, len(data)), done.stderr
     assert done.stdout == data
     manager.shoal("user", "rm", "una")
+
+
+def test_removal_commands_wait_for_a_members_tasks(world: World, tmp_path: Path) -> None:
+    manager, file = world.manager, tmp_path / "compose.yaml"
+    manager.shoal("team", "create", "wiki", "--stack", "wiki")
+    token = manager.shoal("user", "token", "wes", "--team", "wiki", "--role", "deploy").strip()
+    (tmp_path / "config.json").write_text(json.dumps({"HttpHeaders": {"Authorization": f"Bearer {token}"}}))
+    member = Person(world.people["ann"].socket, tmp_path, token)
+    shoal = (
+        str(Path(sys.executable).with_name("shoal")),
+        "--config",
+        str(tmp_path),
+        "-H",
+        f"unix://{member.socket}",
+    )
+    # The process ignores SIGTERM, so its task outlives the service.
+    service = {
+        "image": "shoal-lab",
+        "command": "sleep 1000",
+        "stop_grace_period": "1h",
+        "volumes": ["data:/data"],
+    }
+    file.write_text(json.dumps({"name": "wiki", "services": {"web": service}, "volumes": {"data": {}}}))
+
+    run((*shoal, "up", "-d", "-f", str(file)))
+    (task,) = manager.tasks("wiki_web")
+    member.docker("service", "rm", "wiki_web")
+    kill = f"/containers/{task['Status']['ContainerStatus']['ContainerID']}/kill"
+    assert [item["ID"] for item in member.ask("GET", "/tasks").body] == [task["ID"]]
+    for path in ("/shoal/status", "/shoal/usage", "/shoal/volumes", f"/shoal/tasks/{task['ID']}/why"):
+        assert member.ask("GET", path).status == 200, path
+    assert world.people["bob"].ask("GET", f"/tasks/{task['ID']}").status == 404
+    assert world.people["bob"].ask("POST", kill).status == 404
+    assert member.ask("POST", kill).status == 204
+
+    run((*shoal, "up", "-d", "-f", str(file)))
+    run((*shoal, "down", "--volumes", "--yes", "--timeout", "1", "-f", str(file)))
+    assert "wiki" not in manager.engine("volume", "ls") + manager.engine("ps", "-a")

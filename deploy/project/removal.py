@@ -6,6 +6,7 @@ import re
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
 from client.all_nodes import query_all_nodes
@@ -29,7 +30,7 @@ from deploy.project.deployed import (
 from deploy.project.directory_upload import get_directory_volume_names
 from deploy.project.lifecycle import plan_stop_order, stop_services, wait_for_tasks_to_exit
 from deploy.project.mount_sources import collect_mount_sources
-from deploy.removal import remove_objects, remove_stack, remove_stack_file
+from deploy.removal import remove_objects, remove_stack, remove_stack_file, retry_while_in_use
 from stack_specs.names import NAMESPACE_LABEL
 
 _COMPOSE_PROJECT_LABEL = "com.docker.compose.project"
@@ -173,8 +174,10 @@ def tear_down_project(
     if volumes or wait_for_images or has_uploads:
         nodes = {str(task.task["NodeID"]) for task in tasks if task.container}
         # A stopped container keeps its volumes and image in use until the engine removes it.
-        wait_for_container_removal(session, project.name, nodes | _fetch_volume_node_ids(session, volumes))
-        results.append(remove_volumes(session, volumes))
+        is_known = wait_for_container_removal(
+            session, project.name, nodes | _fetch_volume_node_ids(session, volumes)
+        )
+        results.append(remove_volumes(session, volumes, wait=not is_known))
         if has_uploads:
             remove_uploaded_directories(session, project.name, nodes)
     return results
@@ -205,9 +208,8 @@ def remove_service_volumes(
     if not volumes:
         return
     nodes = _fetch_volume_node_ids(session, volumes)
-    for service in services:
-        wait_for_container_removal(session, project, nodes, service=service)
-    if not remove_volumes(session, volumes):
+    is_known = all(wait_for_container_removal(session, project, nodes, service=name) for name in services)
+    if not remove_volumes(session, volumes, wait=not is_known):
         raise CliError("some volumes could not be removed")
 
 
@@ -248,30 +250,33 @@ def wait_for_container_removal(
     service: str = "",
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
-) -> None:
+) -> bool:
     """Wait for the nodes to remove the project's containers, which keep volumes and images in use.
 
-    Gives up on nodes that are unreachable or time out; the subsequent removal reports the error. `service`
-    restricts the wait to one service's containers.
+    Returns False if a node's containers could not be listed, which is always so for team members. After a
+    timeout, the subsequent removal reports the error. `service` restricts the wait to one service.
     """
     label = (
         f"com.docker.swarm.service.name={project}_{service}" if service else f"{NAMESPACE_LABEL}={project}"
     )
     query = {"all": True, **encode_filters({"label": [label]})}
     deadline = clock() + _CONTAINER_REMOVAL_TIMEOUT
+    is_known = True
     for node_id in nodes:
         while clock() < deadline:
             try:
                 containers = session.client.get(f"/shoal/nodes/{node_id}/containers/json", query)
             except CliError:
+                is_known = False
                 break
             if not containers:
                 break
             sleep(_POLL_INTERVAL)
+    return is_known
 
 
-def remove_volumes(session: ClientContext, volumes: Sequence[NodeVolume]) -> bool:
-    """Remove the volumes, and return True if all were removed."""
+def remove_volumes(session: ClientContext, volumes: Sequence[NodeVolume], *, wait: bool = False) -> bool:
+    """Remove the volumes, and return True if all were removed. With `wait`, retry those that are in use."""
     # Volumes are listed by node name, but the API requires the node ID.
     node_ids: dict[str, list[str]] = {}
     for node in session.client.list("/nodes"):
@@ -290,9 +295,12 @@ def remove_volumes(session: ClientContext, volumes: Sequence[NodeVolume]) -> boo
             session.warn(f"Skipped volume {volume.name}: multiple nodes are named {volume.node}")
             continue
         session.report_progress(f"Removing volume {volume.name} on {volume.node}")
+        path = f"/shoal/nodes/{node_ids[volume.node][0]}/volumes/{escape_path_segment(volume.name)}"
         try:
-            session.client.delete(
-                f"/shoal/nodes/{node_ids[volume.node][0]}/volumes/{escape_path_segment(volume.name)}"
+            retry_while_in_use(
+                partial(session.client.delete, path),
+                is_in_use=lambda error: wait and error.status == 409,
+                timeout=_CONTAINER_REMOVAL_TIMEOUT,
             )
         except CliError as error:
             if isinstance(error, ApiError) and error.status == 404:

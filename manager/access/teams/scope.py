@@ -220,6 +220,14 @@ def get_object_stack(cluster: Cluster | None, item: StackObject) -> str:
     return resolve_stack(cluster, item.spec.name, item.spec.labels)
 
 
+def get_task_stack(snapshot: Snapshot, task: Task) -> str:
+    """Return the stack of a task's service, even if that service has been removed."""
+    if (service := snapshot.services.get(task.service_id)) is not None:
+        return get_object_stack(snapshot.cluster, service)
+    template = snapshot.template_of(task)
+    return resolve_stack(snapshot.cluster, template.service_name, template.service_labels)
+
+
 def match_object_stack(patterns: tuple[str, ...], item: StackObject) -> str:
     """Like `get_object_stack`, but with precomputed patterns for bulk lookups."""
     if isinstance(item, Stack):
@@ -261,7 +269,10 @@ def filter_snapshot(snapshot: Snapshot, scope: Scope) -> Snapshot:
 
     # Pending reasons can mention other teams' services, for example in a port conflict.
     visible_ids = services.keys()
-    tasks = {}
+    tasks = {
+        task.id: _redact_task(snapshot, visible_ids, task)
+        for task in _list_tasks_of_removed_services(snapshot, scope)
+    }
     for service in services.values():
         # Safe during iteration, because no keys are added or removed.
         if service.pending_reason:
@@ -297,6 +308,9 @@ def filter_snapshot(snapshot: Snapshot, scope: Scope) -> Snapshot:
 
     file_ids = secrets.keys() | configs.keys()
     templates = {key: template for key, template in snapshot.templates.items() if key[0] in visible_ids}
+    templates |= {
+        (task.service_id, task.template_version): snapshot.template_of(task) for task in tasks.values()
+    }
     versions = {
         service_id: history
         for service_id, history in snapshot.template_versions.items()
@@ -339,6 +353,17 @@ def filter_snapshot(snapshot: Snapshot, scope: Scope) -> Snapshot:
         # Filtered snapshots have no change history and are diffed in full.
         history_from=snapshot.version,
     )
+
+
+def _list_tasks_of_removed_services(snapshot: Snapshot, scope: Scope) -> list[Task]:
+    """Return the user's tasks that are still stopping, which `down` and `stack rm` wait for."""
+    return [
+        task
+        for service_id in snapshot.indexes.by_service
+        if service_id not in snapshot.services
+        for task in snapshot.tasks_of(service_id).values()
+        if scope.can_view(get_task_stack(snapshot, task))
+    ]
 
 
 def _redact_task(snapshot: Snapshot, visible_ids: Collection[Id], task: Task) -> Task:
@@ -388,7 +413,7 @@ def _redact_certificate(certificate: Certificate) -> Certificate:
 def _redact_node(node: Node) -> Node:
     """Reduce a node to its hostname, role, state and timestamps."""
     description = NodeDescription(hostname=node.description.hostname)
-    status = NodeStatus(state=node.status.state)
+    status = NodeStatus(state=node.status.state, message=node.status.message if node.has_left else "")
     return Node(
         id=node.id,
         spec=NodeSpec(role=node.spec.role),

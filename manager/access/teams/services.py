@@ -48,6 +48,7 @@ from manager.access.teams.scope import (
     get_literal_prefix,
     get_object_stack,
     get_stack_patterns,
+    get_task_stack,
     infer_stack,
     is_shared_network,
 )
@@ -207,9 +208,9 @@ def is_scale_down_only(before: Service | None, spec: ServiceSpec, extensions: Ex
 # them indirectly through its containers, logs, secrets or configs.
 def check_container_access(snapshot: Snapshot, scope: Scope, task: Task) -> None:
     """Raise Forbidden if the user lacks the deploy role, or the task has restricted privileges."""
-    name, service = snapshot.template_of(task).service_name, snapshot.services.get(task.service_id)
+    name = snapshot.template_of(task).service_name
     # A command run in the container has all of the service's privileges.
-    if service is None or not scope.can_modify(get_object_stack(snapshot.cluster, service)):
+    if not scope.can_modify(get_task_stack(snapshot, task)):
         raise Forbidden(
             f"service {name}: container access requires the deploy role in the team that owns the service",
             code="deploy_role_required",

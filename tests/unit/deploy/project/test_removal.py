@@ -5,8 +5,14 @@ from __future__ import annotations
 from typing import Any, cast
 
 from cli.session import Session
+from client.errors import ApiError
 from cluster.api.states import NODE_LEFT_MESSAGE
-from deploy.project.removal import NodeVolume, filter_anonymous_volumes, remove_volumes
+from deploy.project.removal import (
+    NodeVolume,
+    filter_anonymous_volumes,
+    remove_service_volumes,
+    remove_volumes,
+)
 from testkit.assertions import GoldenTable
 
 GOLDEN = GoldenTable("cli_messages")
@@ -69,3 +75,18 @@ def test_a_named_volume_is_never_taken_for_an_anonymous_one() -> None:
     of_global = f"shop_db.{'n' * 25}_data"
     names = [*(str(record["Name"]) for record in records), of_global, "shop_db.not_sticky"]
     assert filter_anonymous_volumes(names, records, {"shop_db"}) == {"shop_db.1_data", "adopted", of_global}
+
+
+def test_volume_in_use_is_retried_if_containers_cannot_be_listed() -> None:
+    class TeamMember(TwoOfOneName):
+        def get(self, *_: object) -> None:
+            raise ApiError(403, "permission denied")
+
+        def delete(self, path: str) -> None:
+            super().delete(path)
+            if len(self.removed) == 1:
+                raise ApiError(409, "volume is in use")
+
+    session = TeamMember()
+    remove_service_volumes(cast("Session", session), "shop", ["web"], [NodeVolume("cache", "nas", 1)])
+    assert (len(session.removed), session.warnings) == (2, [])
