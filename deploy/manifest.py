@@ -67,7 +67,10 @@ class Policies(Value, frozen=True, kw_only=True):
     recreate: tuple[str, ...] = ()
     """Services whose tasks are replaced even if nothing has changed."""
     restart_exited: bool = False
-    """Replace the tasks of services that have exited and will not restart by themselves."""
+    """Replace the tasks of services that have exited and will not restart by themselves.
+
+    Failed jobs and pre-start hooks are rerun regardless.
+    """
     keep_replicas: bool = False
     """Keep the replica counts of deployed services, unless either count is zero."""
     reuse_images: tuple[str, ...] = ()

@@ -41,7 +41,7 @@ from deploy.plan import (
 from deploy.planner import confirmations, images, policies, prepare
 from deploy.planner.api import PlanError, PlannerApi, is_transient
 from deploy.planner.existing import ExistingStack, fetch_repository_url, fetch_stack, fetch_stored_file
-from deploy.planner.exited_services import find_exited_services
+from deploy.planner.exited_services import find_exited_services, find_failed_updates
 from deploy.planner.images import ImageLookups
 from deploy.planner.placement import apply_placement, place
 from deploy.planner.prepare import PreparedStack
@@ -120,13 +120,14 @@ def _plan_placed(
     pinned: Sequence[ServiceRequest] = prepared.plan.services
     if policy.pulled_images and policy.resolve_image == "changed":
         pinned = images.use_pulled_images(api, pinned, existing, stored_file.get("DeployedAt") or "")
-    exited = find_exited_services(api, existing.services, pinned) if policy.restart_exited else set()
-    recreated = {*policy.recreate, *exited}
+    prepared = prepared._replace(plan=replace(prepared.plan, services=tuple(pinned)))
+    restarts = _find_restarts(api, manifest, prepared, existing)
+    recreated = {*policy.recreate, *restarts}
     prepared = prepared._replace(
         plan=replace(prepared.plan, services=policies.force_recreate(pinned, existing, recreated))
     )
 
-    steps = _build_steps(manifest, prepared, existing, recreated, exited)
+    steps = _build_steps(manifest, prepared, existing, recreated, restarts)
     planned = _describe_services(prepared.plan.services, existing, steps)
     notes = {
         service.name: f"restarts after {service.restarts_after}"
@@ -244,12 +245,29 @@ def _prepare(
 
 
 # -- steps ---------------------------------------------------------------------------------------------------
+def _find_restarts(
+    api: PlannerApi, manifest: Manifest, prepared: PreparedStack, existing: ExistingStack
+) -> dict[str, str]:
+    """Map the keys of the services that will not resume by themselves to the notes for their steps."""
+    keys = {request.name: request.stack_name for request in prepared.plan.services}
+    services = {key: existing.services[name] for name, key in keys.items() if name in existing.services}
+    restart_all = manifest.policies.restart_exited
+    if failed := find_failed_updates(services, hooks_only=not restart_all):
+        # A change starts a new update anyway. If it reverts the failed one, the old tasks can stay.
+        steps = _build_steps(manifest, prepared, existing, (), {})
+        failed &= {keys.get(step.name) for step in steps if step.kind == "service" and step.action == KEEP}
+    exited = find_exited_services(api, services, jobs_only=not restart_all)
+    return dict.fromkeys(failed, "update failed, will be retried") | dict.fromkeys(
+        exited, "exited, will be restarted"
+    )
+
+
 def _build_steps(
     manifest: Manifest,
     prepared: PreparedStack,
     existing: ExistingStack,
     recreated: Collection[str],
-    exited: Collection[str],
+    restarts: Mapping[str, str],
 ) -> list[PlanStep]:
     """Diff the requests, and turn the steps of services that only get new tasks into updates."""
     keys = {request.name: request.stack_name for request in prepared.plan.services}
@@ -257,8 +275,8 @@ def _build_steps(
     def adjust(step: PlanStep) -> PlanStep:
         if step.kind != "service" or step.action != KEEP or keys.get(step.name) not in recreated:
             return step
-        if keys[step.name] in exited:
-            return replace(step, action=UPDATE, note="exited, will be restarted")
+        if keys[step.name] in restarts:
+            return replace(step, action=UPDATE, note=restarts[keys[step.name]])
         return replace(
             step, action=UPDATE, restart_count=get_desired_task_count(existing.services[step.name])
         )

@@ -55,7 +55,7 @@ ENGINE_ROUTES = ("/distribution/{name:*}/json", "/images/json", "/images/{name:*
 _READ_ONLY_ROUTES = frozenset(
     {
         *(("GET", path) for path in ENGINE_ROUTES),
-        *(("GET", path) for path in ("/services", "/tasks", "/secrets", "/configs", "/swarm")),
+        *(("GET", path) for path in ("/services", "/tasks", "/secrets", "/configs", "/swarm", "/nodes")),
         ("GET", "/networks"),
         ("GET", "/networks/{id}"),
         ("GET", "/shoal/images/{name:*}/pinned"),
