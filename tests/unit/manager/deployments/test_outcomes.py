@@ -176,6 +176,21 @@ async def test_a_global_service_does_not_wait_for_a_down_node(rig):
     assert (rig.states, rig.progress("app").desired) == (["successful", "successful"], 1)
 
 
+@with_rig
+async def test_canary_on_a_down_node_does_not_block_promotion(rig):
+    await rig.deploy(service("app", mode=GLOBAL))
+    await sleep(1)
+    await rig.deploy(service("app", "slow", mode=GLOBAL, update_canary="1"))
+    await sleep(1)
+    (canary,) = (task for task in rig.snapshot.tasks.values() if task.canary_of)
+    await rig.put(rig.snapshot.nodes[canary.node_id], status=NodeStatus(state=NodeState.DOWN))
+    rig.held.clear()
+    await sleep(10)
+    await rig.execute(ResumeUpdate(request_id="promote", id=rig.get("app").id, promote=True))
+    await sleep(2)
+    assert rig.states == ["successful", "successful"]
+
+
 # -- progress deadline ---------------------------------------------------------------------------------------
 @with_rig
 async def test_a_stalled_deployment_fails_after_ten_minutes_and_names_the_cause(rig):
