@@ -121,3 +121,17 @@ async def test_paused_update_scales_up_with_the_version_that_worked(rig):
         await rig.update(*update)
     await sleep(10)
     assert set(rig.serving("app")) == {"v1"}
+
+
+@with_rig
+async def test_update_during_a_rollback_does_not_make_the_abandoned_version_the_target(rig):
+    await rig.deploy(service("app"))
+    await sleep(2)
+    await rig.update(*service("app", "unready"))
+    await sleep(2)
+    rig.held.add("v1")
+    await roll_back(rig)
+    await rig.update(*service("app", "missing"))
+    rig.held.clear()
+    await roll_back(rig)
+    assert rig.serving("app") == ["v1"]
