@@ -12,7 +12,9 @@ from testkit.assertions import fails_with, mentions
 from testkit.cluster_rig import Cluster
 from testkit.commands import CommandFailed
 from testkit.engine_choice import skip_without_dockerd
+from testkit.images import saved_image
 from testkit.netlab import engine_skip_reason
+from testkit.registry import REGISTRY, log_in, push, serve_registry
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -43,7 +45,7 @@ def cluster(archive):
     ):
         first = running.bring_up(managers=1, workers=1, archive=archive, image=BASE)
         first.set_heartbeat("10s")
-        first.shoal("swarm", "update", "--task-history-limit", "1")
+        first.shoal("swarm", "update", "--task-history-limit", "1", "--protect-revisions")
         yield running
 
 
@@ -125,6 +127,7 @@ def test_builds_and_prunes_spare_the_images_of_revisions(cluster, manager, shop)
     assert (shop.get(), shop.get("/site/page")) == ("1", "page 1")
 
 
+@pytest.mark.soak
 def test_rollback_does_not_run_the_old_migration(manager, shop):
     def up(version, *flags, step=""):
         script = f"test 0$$(cat /data/schema) -le {version} && {step or f'echo {version} > /data/schema'}"
@@ -263,3 +266,59 @@ def test_rollbacks_and_deploys_use_the_current_password(manager, shop):
     manager.shoal("service", "rollback", "shop_web")
     up(1)
     assert observe() == ("1", "retired")
+
+
+@pytest.mark.soak
+def test_files_of_revisions_are_removed_only_by_force(manager, shop):
+    files = {kind: {"old": {"file": "version"}} for kind in ("secrets", "configs")}
+    shop.write("data", {"web": {**WEB, "image": BASE, "secrets": ["old"], "configs": ["old"]}}, **files)
+    shop.deploy()
+    shop.write("data", {"web": {**WEB, "image": BASE}})
+    shop.deploy("--prune")
+    for kind in ("secret", "config"):
+        with fails_with("revision 1", "--force"):
+            manager.shoal(kind, "rm", "shop_old")
+    shop.stack("rollback", "--dry-run")
+    manager.shoal("secret", "rm", "--force", "shop_old")
+    manager.shoal("config", "rm", "--force", "shop_old")
+    assert mentions(shop.stack("history"), "cannot be restored", "secret")
+
+
+@pytest.mark.soak
+def test_prune_keeps_the_tag_that_a_revision_uses(manager, shop):
+    for version in ("1", "2"):
+        shop.write(version, {"web": {**WEB, "image": f"localhost/app:{version}"}})
+        tags = (f"--tag=localhost/{name}:{version}" for name in ("a", "app", "z"))
+        manager.shoal("build", "--label=tagged", *tags, str(shop.directory))
+        shop.deploy()
+    shop.wait_for_old_containers()
+    manager.shoal("image", "prune", "--all", "--force", "--filter", "label=tagged")
+    shop.stack("rollback")
+    assert shop.get() == "1"
+
+
+@pytest.mark.soak
+def test_pruned_private_image_is_verified_in_its_registry(manager, shop, tmp_path):
+    def deploy(version):
+        push(
+            manager.host,
+            saved_image(tmp_path, version, {"Env": ["PATH=/bin", f"V={version}"]}),
+            "private/shop:latest",
+        )
+        command = ["sh", "-c", f"echo $$V > /version; exec {WEB['command']}"]
+        shop.write(version, {"web": {**WEB, "image": f"{REGISTRY}/private/shop", "command": command}})
+        flags = ("--with-registry-auth", "--detach=false", "-c", str(shop.file))
+        manager.shoal("--config", str(log_in(tmp_path / "client")), "stack", "deploy", *flags, "shop")
+        return shop.image_id
+
+    with serve_registry([manager.host], tmp_path / "registry"):
+        old, _ = deploy("old"), deploy("new")
+    shop.wait_for_old_containers()
+    shop.stack("rollback", "--dry-run")
+    manager.shoal("rmi", old)
+    with fails_with("cannot be pulled"):
+        shop.stack("rollback")
+    assert shop.get() == "new"
+    with serve_registry([manager.host], tmp_path / "registry"):
+        shop.stack("rollback")
+    assert shop.get() == "old"

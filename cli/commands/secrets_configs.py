@@ -28,7 +28,7 @@ from client.connection.client import Json
 from client.errors import CliError
 from client.flags import values
 from client.flags.key_values import FILTER, LABELS, group_filters
-from client.flags.parser import TEXT, Flag, Flags, ParsedArguments
+from client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
 from client.util import humanize
 from client.util.names import natural_sort_key
 
@@ -130,6 +130,11 @@ def _make_command_group(kind: str) -> CommandGroup:
                 "rm",
                 f"DELETE /{plural}/{{}}",
                 f"Remove one or more {plural}",
+                {
+                    Flag(
+                        "force", SWITCH, f"Remove a {kind} even if a stack revision uses it", short="f"
+                    ): "force"
+                },
                 arguments=f"{name} [{name}...]",
                 aliases=("remove",),
                 complete=kind,

@@ -32,6 +32,7 @@ BOOLEAN_LABELS = {
     for name in (
         "allow-privileged",
         "image-gc",
+        "protect-revisions",
         "share-images",
         "sticky-volumes",
         "traefik-labels",
@@ -257,6 +258,11 @@ SETTINGS = (
     Flag("dispatcher-heartbeat", DURATION, "Node heartbeat interval (ns|us|ms|s|m|h)", default="1s"),
     Flag("external-ca", EXTERNAL_CA, "External certificate signing endpoints"),
     Flag("forbid-host-path", LIST, "Remove a path added with --allow-host-path"),
+    Flag(
+        "protect-revisions",
+        SWITCH,
+        "Require --force to remove a secret or config that a stack revision uses (on in new swarms)",
+    ),
     Flag("image-gc", SWITCH, "Remove unused images when a node's disk is over 85% full (on in new swarms)"),
     Flag(
         "keep-logs",

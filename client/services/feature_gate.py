@@ -53,6 +53,7 @@ SETTING_LEVELS = {
     "web-balancers": 8,
     "auto-update-at": 10,
     "image-gc": 13,
+    "protect-revisions": 14,
     "keep-logs": 10,
     "backup-repository": 7,
     "backup-keys": 7,

@@ -14,6 +14,8 @@ from cluster.api.specs import SECOND
 from cluster.api.states import Kind
 from cluster.api.values import Value
 
+PROTECT_REVISIONS_LABEL = "io.shoal.protect-revisions"
+"""Cluster label. If `true`, removing a revision's secret or config must be forced. New clusters set it."""
 DEFAULT_PROGRESS_DEADLINE = 600 * SECOND
 MAX_DEPLOY_BYTES = 32 * 1024 * 1024
 """Maximum size of an encoded request to check, plan or deploy a stack, including its secrets and configs."""

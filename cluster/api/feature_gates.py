@@ -59,7 +59,7 @@ from cluster.api.commands import (
     UpdateService,
     UpgradeCluster,
 )
-from cluster.api.deployments import Deployment, Revision
+from cluster.api.deployments import PROTECT_REVISIONS_LABEL, Deployment, Revision
 from cluster.api.endpoint import is_encrypted
 from cluster.api.extensions import Extensions, options_by_field
 from cluster.api.features import Feature
@@ -122,6 +122,7 @@ LABEL_FEATURES: Mapping[str, Feature] = {
     WIREGUARD_MTU_LABEL: features.WIREGUARD_MTU_SETTING,
     **dict.fromkeys(BACKUP_LABELS, features.BACKUPS),
     AUTO_UPDATE_AT: features.AUTO_UPDATES,
+    PROTECT_REVISIONS_LABEL: features.PROTECTED_REVISIONS,
     IMAGE_GC_LABEL: features.IMAGE_GC,
     KEEP_LOGS: features.RETAINED_LOGS,
     OIDC_PROVIDER_LABEL: features.OIDC_LOGIN,
@@ -302,7 +303,7 @@ def _feature_for_change(change: Change) -> Feature | None:  # noqa: PLR0912
         case Remove(kind=Kind.STACK):
             return features.STACK_FILES
         case Put(object=Revision() | Deployment()) | Remove(kind=Kind.REVISION | Kind.DEPLOYMENT):
-            return features.DEPLOYMENTS
+            return _feature_for_history(change)
         case Put(object=Volume() as volume):
             return _feature_for_volume(volume)
         case Remove(kind=Kind.VOLUME):
@@ -376,6 +377,16 @@ def _has_default_limits(team: Team) -> bool:
 
 def _used_features(usage: Mapping[Feature, bool]) -> Iterable[Feature]:
     return (feature for feature, is_used in usage.items() if is_used)
+
+
+def _feature_for_history(change: Change) -> Feature:
+    match change:
+        case Put(object=Revision(changed_at=changed_at)) if changed_at:
+            return features.REVISION_DETAILS
+        case Put(object=Deployment(observed_images=images)) if images:
+            return features.REVISION_DETAILS
+        case _:
+            return features.DEPLOYMENTS
 
 
 def _feature_for_stack(stack: Stack) -> Feature:

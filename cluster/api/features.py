@@ -278,6 +278,8 @@ DEFERRED_COMMITS = Feature(14, "retrying and skipping Git commits")
 """GitOpsState.rejection_code and DeploymentOptions.manifest_digest. Implicit: not set below this level."""
 SKIPPED_JOBS = Feature(14, "restoring a job without running it")
 """JobStatus.skipped_iteration. Implicit: below this level, the job runs, but nothing waits for it."""
+PROTECTED_REVISIONS = Feature(14, "protecting the secrets and configs of revisions")
+"""The `PROTECT_REVISIONS_LABEL` cluster label, which an older leader would ignore."""
 REVISION_DETAILS = Feature(14, "recording the images and manual changes of revisions")
 """Deployment.observed_images, Revision.changed_at and RollbackStack.images. Implicit: below this level, they
 are not set.

@@ -14,6 +14,7 @@ from cluster.api.cluster_spec import (
     TRAEFIK_LABELS,
     WEB_NODES_LABEL,
 )
+from cluster.api.deployments import PROTECT_REVISIONS_LABEL
 from cluster.api.image_gc import IMAGE_GC_LABEL
 from cluster.api.image_updates import AUTO_UPDATE_AT
 from cluster.api.notifications import NOTIFY_LABEL
@@ -40,6 +41,7 @@ _CLUSTER_LABELS = frozenset(
         ALLOW_PRIVILEGED_LABEL,
         ALLOW_HOST_PATHS_LABEL,
         IMAGE_GC_LABEL,
+        PROTECT_REVISIONS_LABEL,
         SHARE_IMAGES_LABEL,
         STICKY_VOLUMES_LABEL,
         TRAEFIK_FILES_LABEL,

@@ -136,7 +136,9 @@ class SecretConfigHandlers:
             ) from None
 
     async def remove(self, request: ApiRequest) -> ApiResponse:
-        await remove_object(self._swarm, self._kind, request.params["id"])
+        await remove_object(
+            self._swarm, self._kind, request.params["id"], force=request.query.get_bool("force")
+        )
         return no_content()
 
 

@@ -351,9 +351,8 @@ def _find_last_change(snapshot: Snapshot, drift: Revision) -> tuple[int, str]:
             changes[service.state_version] = service.history[0].at if service.history else service.created_at
     actions = {f"service rm {name}" for name in summary.removed}
     actions |= {f"{file.kind} update {file.name}" for file in drift.files}
-    for index in range(snapshot.audit_log_end - 1, -1, -1):
-        record = snapshot.audit_log.get(index)
-        if record is None or record.version <= since:
+    for _, record in sorted(snapshot.audit_log.items(), reverse=True):
+        if record.version <= since:
             break
         if record.version in changes or record.action in actions:
             return max(record.at, *changes.values()), record.actor

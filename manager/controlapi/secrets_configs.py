@@ -22,7 +22,15 @@ from cluster.api.commands import (
     UpdateConfigObject,
     UpdateSecret,
 )
-from cluster.api.errors import Conflict, InvalidArgument, NotFound, NotSupported, OutOfSequence
+from cluster.api.deployments import PROTECT_REVISIONS_LABEL
+from cluster.api.errors import (
+    Conflict,
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    NotSupported,
+    OutOfSequence,
+)
 from cluster.api.ids import Id
 from cluster.api.objects import Config, Secret
 from cluster.api.secret_versions import DataVersions
@@ -36,6 +44,7 @@ from manager.controlapi.admission import (
     check_secret_or_config_name,
 )
 from manager.controlapi.references import check_not_needed_for_rollback
+from manager.controlapi.revisions import list_stack_services
 from manager.controlapi.validate_extensions import check_hot_reload
 from manager.controlapi.validate_web import check_middlewares
 from manager.secrets.secret_consumers import SecretConsumer, iter_secret_consumers, validate_secret_data
@@ -114,7 +123,7 @@ def update(snapshot: Snapshot, kind: Kind, command: UpdateSecret | UpdateConfigO
 
 
 def remove(snapshot: Snapshot, kind: Kind, command: RemoveSecret | RemoveConfig) -> Admission:
-    """Remove a secret or config unless it is in use or needed to roll back an in-progress update."""
+    """Remove a secret or config unless it is in use or needed for a rollback."""
     file = _require_secret_or_config(snapshot, kind, command.id)
     name = file.spec.name
     consumers = [*_find_secret_consumers(snapshot, kind, name)]
@@ -152,7 +161,27 @@ def remove(snapshot: Snapshot, kind: Kind, command: RemoveSecret | RemoveConfig)
             kind=kind,
             name=name,
         )
+    if not command.force and snapshot.settings.get(PROTECT_REVISIONS_LABEL) == "true":
+        _check_not_in_revisions(snapshot, kind, file)
     return admit_removal(kind, file.id, command.request_id)
+
+
+def _check_not_in_revisions(snapshot: Snapshot, kind: Kind, file: Secret | Config) -> None:
+    name = file.spec.name
+    for revision in sorted(
+        snapshot.revisions.values(), key=lambda revision: (revision.stack, -revision.number)
+    ):
+        # A stack without services is being removed.
+        if any(used.id == file.id for used in revision.files) and list_stack_services(
+            snapshot, revision.stack
+        ):
+            raise FailedPrecondition(
+                f"cannot remove {kind} '{name}': a rollback of stack {revision.stack} to revision "
+                f"{revision.number} needs it. To destroy it anyway, run `shoal {kind} rm --force {name}`",
+                code="needed_for_rollback",
+                kind=kind,
+                name=name,
+            )
 
 
 def _find_secret_consumers(snapshot: Snapshot, kind: Kind, name: str) -> Iterator[SecretConsumer]:

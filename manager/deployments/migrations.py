@@ -20,12 +20,16 @@ from manager.store.snapshot import Snapshot
 
 
 def should_migrate(snapshot: Snapshot, target: Revision) -> bool:
-    """Return True if neither the revision nor a later release has succeeded."""
-    return not target.options.rollback_to and not any(
-        snapshot.deployments[revision.id].state is DeploymentState.SUCCESSFUL
+    """Return True if the revision failed, and no later release has succeeded."""
+    states = [
+        snapshot.deployments[revision.id].state
         for revision in snapshot.revisions_of(target.stack)
         if revision.number >= target.number and not revision.options.rollback_to
-    )
+    ]
+    if target.options.rollback_to or DeploymentState.SUCCESSFUL in states:
+        return False
+    # An unfinished revision counts only if it is the newest release, whose migration cannot be outdated.
+    return states[0] is DeploymentState.FAILED or len(states) == 1
 
 
 def list_skipped_jobs(snapshot: Snapshot, target: Revision) -> set[str]:

@@ -5,14 +5,15 @@ from msgspec.structs import replace
 
 from cluster.aio.clock import SystemClock
 from cluster.api.changes import Put
-from cluster.api.commands import CreateSecret, RemoveService, RollbackStack
-from cluster.api.deployments import DeploymentState
+from cluster.api.commands import CreateSecret, RemoveSecret, RemoveService, RollbackStack
+from cluster.api.deployments import PROTECT_REVISIONS_LABEL, DeploymentState
 from cluster.api.errors import FailedPrecondition, NotFound, Unavailable
 from cluster.api.images import ImageOffer
 from cluster.api.objects import Node, NodeStatus, Task
 from cluster.api.reports import ContainerStatus, TaskStatus
 from cluster.api.specs import SecretSpec
 from cluster.api.states import NodeState, TaskState
+from manager.controlapi.control import admit
 from manager.controlapi.revisions import find_pending_drift
 from manager.controlapi.rollback_images import RollbackImages
 from manager.deployments.images import list_node_local_images
@@ -92,6 +93,19 @@ def test_deploying_the_restored_data_restarts_nothing(rig):
     rig.deploy(rig.rotate("password", b"two"), web(1))
     rig.roll_back()
     assert not rig.deploy(web(1)).changes
+
+
+def test_protected_secret_of_a_revision_needs_force_while_the_stack_exists(rig):
+    cluster = rig.now.cluster
+    protected = replace(cluster.spec, labels={PROTECT_REVISIONS_LABEL: "true"})
+    rig.apply(Put(object=replace(cluster, spec=protected), base=cluster.version))
+    rig.deploy(PASSWORD, web(1))
+    rig.deploy(spec("web"))
+    with raises_code(FailedPrecondition, "needed_for_rollback", name="password"):
+        rig.run(RemoveSecret(id="password"))
+    assert admit(rig.now, RemoveSecret(id="password", force=True)).changes
+    rig.run(RemoveService(id=rig.service("web").id))
+    rig.run(RemoveSecret(id="password"))
 
 
 # -- images --------------------------------------------------------------------------------------------------
