@@ -57,6 +57,8 @@ class DeploymentOptions(Value, frozen=True, kw_only=True):
     remove_old_images: bool = False
     rollback_to: int = 0
     """For a rollback, the number of the revision that it restores."""
+    manifest_digest: str = ""
+    """For a Git commit, a hash of the rendered objects. Never exposed, because it covers secret data."""
 
 
 class FileVersion(Value, frozen=True, kw_only=True):
