@@ -518,21 +518,33 @@ class SwarmNode:
 
     async def _apply_endpoints(self) -> None:
         """Apply endpoint updates to the data plane, and acknowledge each applied version to the session."""
+        is_continuation = False
         while True:
-            message = await self._endpoints.get()
-            if self.worker_side is None:
-                continue
-            # Add WireGuard peers before routing traffic to their tasks.
-            previous = self.worker_side.plane.state.view.peers
-            peers = message.update.merge_peers(previous)
-            if peers is not previous:
-                await self._wireguard.update_peers(tuple(peers.values()))
-            version = await self.worker_side.plane.update(message.update, is_partial=message.more)
-            # A multi-part update takes effect with its last part.
-            if not message.more:
-                self.worker_side.session.mark_endpoints_applied(version)
-                if version >= message.update.version:
-                    self._apply_wireguard_plan(message.update.wireguard)
+            batch = [await self._endpoints.get()]
+            batch += [self._endpoints.get_nowait() for _ in range(self._endpoints.qsize())]
+            last = max((index for index, message in enumerate(batch) if not message.more), default=0)
+            for index, message in enumerate(batch):
+                await self._apply_endpoint_message(message, can_defer=index < last and not is_continuation)
+                is_continuation = message.more
+
+    async def _apply_endpoint_message(self, message: Endpoints, *, can_defer: bool) -> None:
+        """A deferred update is applied with the next. With one pass for each, a busy node falls behind."""
+        if self.worker_side is None:
+            return
+        update, view = message.update, self.worker_side.plane.state.view
+        # Add WireGuard peers before routing traffic to their tasks.
+        peers = update.merge_peers(view.peers)
+        if peers is not view.peers:
+            await self._wireguard.update_peers(tuple(peers.values()))
+        # A multi-part update takes effect with its last part. WireGuard needs every change of peers or plan.
+        is_partial = message.more or (
+            can_defer and peers is view.peers and update.wireguard == view.wireguard
+        )
+        version = await self.worker_side.plane.update(update, is_partial=is_partial)
+        if not is_partial:
+            self.worker_side.session.mark_endpoints_applied(version)
+            if version >= update.version:
+                self._apply_wireguard_plan(update.wireguard)
 
     def _apply_wireguard_plan(self, plan: WireGuardPlan | None) -> None:
         """Migrate the node into or out of the WireGuard mesh."""

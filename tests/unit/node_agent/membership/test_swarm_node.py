@@ -1,5 +1,6 @@
 """What a member makes of what its managers say, before and after there is a session."""
 
+import asyncio
 import errno
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,11 +12,14 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.aio.clock import ManualClock
-from cluster.api.assignment import ManagerAddr, Welcome
+from cluster.aio.supervise import background
+from cluster.api.assignment import Endpoints, ManagerAddr, Welcome
+from cluster.api.endpoint import EndpointUpdate
 from cluster.api.errors import NodeRemoved, NoLeader, Unavailable
 from cluster.api.features import FEATURE_LEVEL
 from cluster.api.states import Role
 from cluster.rpc.client import RpcError
+from data_plane.plan.node_state import NodeNetworkState
 from node_agent.dependencies import NodeDependencies
 from node_agent.membership.swarm_node import Enrollment, SwarmNode
 from node_agent.membership.worker_component import WorkerSide
@@ -142,3 +146,26 @@ async def test_a_node_whose_networks_cannot_be_cleared_stays_unless_it_is_forced
         await node.leave(force=False)
     assert mentions(str(caught.value), "interfaces change too fast", "--force")
     await node.leave(force=True)
+
+
+async def test_queued_endpoint_updates_share_a_pass(state: StateDirectory) -> None:
+    """The exceptions are a multi-part update, and one that only an incomplete update follows."""
+    node, received, passes, acknowledged = member(state, HERE), asyncio.Queue(), [], []
+
+    async def update(update: EndpointUpdate, *, is_partial: bool) -> int:
+        received.put_nowait(update.version)
+        if not is_partial:
+            passes.append(update.version)
+        return max(passes, default=0)
+
+    node.worker_side = SimpleNamespace(
+        plane=SimpleNamespace(state=NodeNetworkState(), update=update),
+        session=SimpleNamespace(mark_endpoints_applied=acknowledged.append),
+    )
+    messages = [(1, False), (2, True), (2, False), (3, False), (4, False), (5, False), (6, True)]
+    for version, more in messages:
+        node.on_endpoints(Endpoints(update=EndpointUpdate(version=version), more=more))
+    async with background(node._apply_endpoints):
+        for version, _ in messages:
+            assert await received.get() == version
+    assert passes == acknowledged == [2, 5]
