@@ -19,6 +19,7 @@ from client.flags.parser import ParsedArguments
 from client.util.humanize import format_decimal_size
 from cluster.text.humanize import format_count, humanize_future_time
 
+MAX_SERVICE_NAMES = 10
 MAX_RELAYED_PAIRS = 10
 """Maximum number of relayed node pairs to show, highest traffic first."""
 
@@ -30,7 +31,12 @@ def format_status(report: Json, now: datetime) -> Iterator[str]:
     zone.
     """
     problems, notes = report.get("Troubles") or [], report.get("Notes") or []
-    if not problems:
+    unavailable = report.get("UnavailableServices") or []
+    if unavailable and not problems:
+        names = ", ".join(unavailable[:MAX_SERVICE_NAMES]) + (", ..." if unavailable[MAX_SERVICE_NAMES:] else "")
+        verb = "has" if len(unavailable) == 1 else "have"
+        yield f"{format_count(len(unavailable), 'service')} {verb} no ready tasks: {names}"
+    elif not problems:
         yield (
             f"Cluster is healthy: {_format_field_count(report, 'Nodes', 'node')}, "
             f"{_format_field_count(report, 'Services', 'service')}, "

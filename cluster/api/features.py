@@ -299,6 +299,8 @@ EARLIER_UNDO = Feature(14, "undoing a restore other than the last one")
 """
 SERVICE_RESTORES = Feature(14, "restoring a service")
 """A restore that spans the volumes of all replicas. An older leader would restore them on one node."""
+READINESS_TIMES = Feature(14, "recording when the readiness of a task changed")
+"""Task.unchanged_since. Implicit: below this level, every change to a task restarts its grace periods."""
 
 
 def format_level_mismatch(node_name: str, level: int, cluster_level: int) -> str:

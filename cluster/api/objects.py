@@ -378,6 +378,13 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
     """For a stateful task, the service's replica count when the task was created."""
     port_history: PortHistory | None = None
     """Shoal extension: see `manager.orchestrator.port_history`."""
+    unchanged_since: int = 0
+    """`state_since` of a running task, if that is earlier than `updated_at`. Set by the store."""
+
+    @property
+    def state_since(self) -> int:
+        """The leader's time at which a running task last became ready or unready. Otherwise, `updated_at`."""
+        return self.unchanged_since or self.updated_at
     has_recovered: bool = False
     """True once a task with `quick_failures` has run for too long to become another one."""
 

@@ -132,7 +132,7 @@ def _describe_rollout(snapshot: Snapshot, service: Service, progress: ServicePro
     ]
     if progress.desired > MAX_LISTED_REPLICAS:
         replicas = [replica for replica in replicas if replica["Error"]]
-    last_change = max((task.updated_at for task in progress.tasks), default=0)
+    last_change = max((task.state_since for task in progress.tasks), default=0)
     timeout = get_progress_timeout(snapshot, service)
     if (
         status is not None

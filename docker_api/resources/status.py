@@ -149,6 +149,7 @@ def status_to_json(summary: ClusterStatus, snapshot: Snapshot) -> Json:
         "Nodes": summary.nodes,
         "Services": summary.services,
         "ServingTasks": summary.ready_tasks,
+        "UnavailableServices": list(summary.unavailable_services),
         "Troubles": [_problem_to_json(problem, snapshot) for problem in summary.problems],
         "Notes": [_problem_to_json(note, snapshot) for note in summary.notes],
         "Soon": [_problem_to_json(problem, snapshot) for problem in summary.upcoming],

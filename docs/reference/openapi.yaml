@@ -1949,6 +1949,10 @@ components:
         Nodes: {type: integer}
         Services: {type: integer}
         ServingTasks: {type: integer}
+        UnavailableServices:
+          type: array
+          items: {type: string}
+          description: Names of the services that should be running but have no ready task, also during a grace period.
         Troubles: {type: array, items: {$ref: '#/components/schemas/Problem'}, description: Current problems.}
         Notes:
           type: array

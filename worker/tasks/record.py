@@ -155,9 +155,10 @@ def build_task_status(
     ports: tuple[PortConfig, ...] = ()
     if container is not None and report.state is TaskState.RUNNING:
         ports = container.ports
+    is_unchanged = report.state is record.state is TaskState.RUNNING and report.ready == record.status.ready
     return TaskStatus(
         state=report.state,
-        timestamp=now,
+        timestamp=(record.status.timestamp or now) if is_unchanged else now,
         message=report.message,
         err=report.err,
         container=container_status,

@@ -74,5 +74,6 @@ def _find_vacancy_start(snapshot: Snapshot, service: Service) -> int:
         times.append(task.status.demoted_at)
         node = snapshot.nodes.get(task.node_id)
         if task.status.primary and node is not None:
-            times.append(node.updated_at)  # when the primary's node was marked down
+            # When the primary's node was marked down.
+            times.append(node.updated_at if node.status.outage is None else node.status.outage.at)
     return max(times)

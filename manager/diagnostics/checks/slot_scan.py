@@ -1,5 +1,6 @@
 """Single-pass scan of all tasks that finds and classifies unhealthy slots. No I/O."""
 
+from cluster.api.specs import Mode, replica_count, service_mode
 from collections.abc import Sequence
 from itertools import pairwise
 
@@ -102,6 +103,25 @@ def _rank_mismatch(task: Task) -> tuple[object, ...]:
     return not mismatch.is_misconfigured, not mismatch.all_closed, creation_order(task)
 
 
+def list_unavailable_services(snapshot: Snapshot) -> list[str]:
+    """Return the names of the services that should be running but have no ready task, even briefly."""
+    down_node_ids = {node.id for node in snapshot.nodes.values() if node.status.state is NodeState.DOWN}
+    names = []
+    for service in snapshot.services.values():
+        mode, tasks = service_mode(service.spec), snapshot.tasks_of(service.id).values()
+        if mode not in (Mode.REPLICATED, Mode.GLOBAL) or any(
+            task.is_ready and task.is_desired and task.node_id not in down_node_ids for task in tasks
+        ):
+            continue
+        should_run = any(task.is_desired and task.state is not TaskState.COMPLETE for task in tasks)
+        if mode is Mode.REPLICATED and not should_run and replica_count(service.spec):
+            # A task that exited with 0 and is not restarted has done its work.
+            should_run = not tasks or max(tasks, key=creation_order).state is not TaskState.COMPLETE
+        if should_run:
+            names.append(service.spec.name)
+    return sorted(names)
+
+
 def _classify_slot(snapshot: Snapshot, tasks: Sequence[Task], issues: TaskIssues, now: int) -> None:
     """Add the slot's task to the matching category of `issues`, if any."""
     desired = max(
@@ -148,7 +168,7 @@ def _is_unready_too_long(task: Task, now: int) -> bool:
     """Return True if the task is unhealthy, or is running but still not ready after the grace period."""
     is_unready = task.state is TaskState.RUNNING and not task.status.ready
     return task.is_unhealthy or (
-        is_unready and bool(task.status.err) and now - task.updated_at > READINESS_GRACE_PERIOD
+        is_unready and bool(task.status.err) and now - task.state_since > READINESS_GRACE_PERIOD
     )
 
 
@@ -161,7 +181,7 @@ def _has_missed_deadline(snapshot: Snapshot, task: Task, now: int) -> bool:
     if not service.extensions.update_progress_deadline or task.is_ready or task.state.is_terminal:
         return False
     deadline = task.created_at + get_progress_timeout(snapshot, service) * SECOND
-    return task.updated_at < deadline <= now
+    return task.state_since < deadline <= now
 
 
 def _is_crash_looping(desired: Task, failed: list[Task], now: int) -> bool:
@@ -174,11 +194,11 @@ def _is_crash_looping(desired: Task, failed: list[Task], now: int) -> bool:
     restart delay expires.
     """
     # All earlier failures are outside the window.
-    if desired.is_ready and now - desired.updated_at > FAILURE_WINDOW:
+    if desired.is_ready and now - desired.state_since > FAILURE_WINDOW:
         return False
     quick_failures = desired.quick_failures + desired.state.is_terminal
     if quick_failures >= CRASH_LOOP_THRESHOLD and not (
-        desired.is_ready and now - desired.updated_at > MIN_STABLE_UPTIME
+        desired.is_ready and now - desired.state_since > MIN_STABLE_UPTIME
     ):
         return True
     same_template = [task for task in failed if task.template_version == desired.template_version]

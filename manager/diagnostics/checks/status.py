@@ -32,7 +32,7 @@ from manager.diagnostics.checks.replica_identity import check_replica_identity
 from manager.diagnostics.checks.roles import check_roles
 from manager.diagnostics.checks.secrets import check_secrets
 from manager.diagnostics.checks.services import check_networks, check_services
-from manager.diagnostics.checks.slot_scan import scan_slots
+from manager.diagnostics.checks.slot_scan import list_unavailable_services, scan_slots
 from manager.diagnostics.checks.start_order import annotate_blocked_services
 from manager.diagnostics.checks.task_ports import check_task_ports
 from manager.diagnostics.checks.user_certificates import check_user_certificates
@@ -53,6 +53,8 @@ class ClusterStatus(Struct, frozen=True, kw_only=True, gc=False):
     nodes: int
     services: int
     ready_tasks: int
+    unavailable_services: tuple[str, ...]
+    """Services without a ready task. During a grace period, they are not among the problems."""
 
 
 def build_cluster_status(
@@ -118,4 +120,5 @@ def build_cluster_status(
         nodes=sum(not node.has_left for node in snapshot.nodes.values()),
         services=sum(service.hook_run is None for service in snapshot.services.values()),
         ready_tasks=scan.ready_tasks,
+        unavailable_services=tuple(list_unavailable_services(snapshot)),
     )

@@ -30,7 +30,7 @@ def check_task_ports(snapshot: Snapshot, scan: SlotScan, now: int) -> Iterator[P
         has_started = (
             bool(mismatch.listening)
             or not mismatch.all_closed
-            or now - task.updated_at > SLOW_START_THRESHOLD
+            or now - task.state_since > SLOW_START_THRESHOLD
         )
         if mismatch.is_misconfigured or mismatch.all_closed or breaks_hostname:
             yield Problem(
