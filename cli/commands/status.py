@@ -33,7 +33,9 @@ def format_status(report: Json, now: datetime) -> Iterator[str]:
     problems, notes = report.get("Troubles") or [], report.get("Notes") or []
     unavailable = report.get("UnavailableServices") or []
     if unavailable and not problems:
-        names = ", ".join(unavailable[:MAX_SERVICE_NAMES]) + (", ..." if unavailable[MAX_SERVICE_NAMES:] else "")
+        names = ", ".join(unavailable[:MAX_SERVICE_NAMES]) + (
+            ", ..." if unavailable[MAX_SERVICE_NAMES:] else ""
+        )
         verb = "has" if len(unavailable) == 1 else "have"
         yield f"{format_count(len(unavailable), 'service')} {verb} no ready tasks: {names}"
     elif not problems:

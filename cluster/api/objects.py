@@ -385,6 +385,7 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
     def state_since(self) -> int:
         """The leader's time at which a running task last became ready or unready. Otherwise, `updated_at`."""
         return self.unchanged_since or self.updated_at
+
     has_recovered: bool = False
     """True once a task with `quick_failures` has run for too long to become another one."""
 

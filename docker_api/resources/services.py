@@ -113,7 +113,7 @@ class ServiceHandlers:
         # The Shoal CLI sends the header. The Docker CLI can only set a label, and blocks until the first run.
         if extensions.schedule is not None and EXTENSIONS_HEADER not in request.headers:
             warnings.append(SCHEDULED_JOB_WARNING)
-        resolved = await self._images.resolve(spec, extensions, auth)
+        resolved = await self._images.resolve(spec, extensions, auth, visible=self._swarm.local_snapshot())
         warnings += resolved.warnings
         if not spec.name:
             resolved = resolved._replace(spec=replace(resolved.spec, name=self._generate_name(service_id)))
@@ -163,7 +163,11 @@ class ServiceHandlers:
             # The Docker CLI sends credentials only with --with-registry-auth.
             images_auth = auth or service.registry_auth
             resolved = await self._images.resolve(
-                spec, extensions or service.extensions, images_auth, current_service=service
+                spec,
+                extensions or service.extensions,
+                images_auth,
+                current_service=service,
+                visible=self._swarm.local_snapshot(),
             )
             spec = resolved.spec
             warnings += resolved.warnings

@@ -18,13 +18,14 @@ from cluster.api.constraints import matches_platform
 from cluster.api.errors import Conflict, NotFound, ShoalError
 from cluster.api.extensions import Extensions
 from cluster.api.features import SHARED_IMAGES
+from cluster.api.image_gc import normalize_image_name
 from cluster.api.images import FROM_NODES, FROM_NODES_AUTO, ImageProgress, image_digest
 from cluster.api.objects import Node, Service
 from cluster.api.specs import Placement, Platform, ServiceSpec
 from cluster.api.states import Kind
 from docker_api.http.messages import ApiRequest, ApiResponse, Response, StreamingResponse, json_response
 from docker_api.http.routing import Route
-from docker_api.manager_facade import CheckImages, ImageLocation
+from docker_api.manager_facade import CheckImages, ImageLocation, Snapshot
 from docker_api.resources.interfaces import AdminSwarm
 from docker_api.resources.requests import resolve_object
 from engine.docker.client import EngineClient
@@ -62,11 +63,19 @@ class SharedImages:
 
     # -- image resolution ------------------------------------------------------------------------------------
     async def resolve(
-        self, spec: ServiceSpec, extensions: Extensions, auth: str, *, current_service: Service | None = None
+        self,
+        spec: ServiceSpec,
+        extensions: Extensions,
+        auth: str,
+        *,
+        current_service: Service | None = None,
+        visible: Snapshot | None = None,
     ) -> ResolvedImageSpec:
         """Resolve a service's image, and pin it to an image ID if it is copied from other nodes instead of a
         registry. ¶ In that case, raises NotFound if no node has the image, or Conflict if the nodes have
         different versions.
+
+        During a registry outage, a tag resolves to the digest that a service in `visible` has for it.
         """
         image, source = spec.task_template.container.image, extensions.image_from
         snapshot = self._swarm.local_snapshot()
@@ -88,13 +97,18 @@ class SharedImages:
             image = image.partition("@")[0]  # not a registry digest
 
         if source == FROM_NODES:
-            return self._pin_image(spec, extensions, image, await self._find_unique_image(image))
+            return self._pin_image(spec, extensions, image, await self._find_unique_image(image, visible))
         # Re-evaluate an automatic choice, since a registry may have the image by now.
         if source == FROM_NODES_AUTO:
             extensions = replace(extensions, image_from="")
         images: Sequence[ImageLocation] = ()
         if self._is_sharing_enabled and not extensions.image_from:
             images = await self._find(image)
+        # Pinning an unchanged image would restart the service.
+        is_new = current_service is None or current_service.spec.task_template.container.image != image
+        known = _find_registry_pin(visible, image, current_service) if is_new and not images else None
+        if known is not None and await self._is_registry_down(image, auth) and not await self._find(image):
+            return _reuse_pin(spec, extensions, known)
         if not images or await self._exists_in_registry(image, auth):
             return ResolvedImageSpec(_with_image(spec, image), extensions)
         chosen = _require_unique(image, images)
@@ -109,9 +123,7 @@ class SharedImages:
         spec: ServiceSpec, extensions: Extensions, image: str, location: ImageLocation, *warnings: str
     ) -> ResolvedImageSpec:
         """Pin the spec to the image ID, and constrain placement to the image's platform."""
-        template = _with_image(spec, f"{image}@{location.image.id}").task_template
-        placement = replace(template.placement or Placement(), platforms=_image_platforms(location))
-        pinned = replace(spec, task_template=replace(template, placement=placement))
+        pinned = _with_pin(spec, f"{image}@{location.image.id}", _image_platforms(location))
         return ResolvedImageSpec(pinned, extensions, warnings)
 
     @property
@@ -121,12 +133,15 @@ class SharedImages:
         cluster = None if snapshot is None else snapshot.cluster
         return cluster is not None and cluster.spec.labels.get(SHARE_IMAGES_LABEL) == "true"
 
-    async def _find_unique_image(self, image: str) -> ImageLocation:
+    async def _find_unique_image(self, image: str, visible: Snapshot | None = None) -> ImageLocation:
         """Find an image on the nodes by name.
 
         Raises NotFound if no node has it, or Conflict if the nodes have different versions.
         """
         images = await self._find(image)
+        # An image that was pulled by digest has no tag on the nodes.
+        if not images and (known := _find_registry_pin(visible, image)):
+            images = await self._find(known.spec.task_template.container.image)
         if not images:
             raise NotFound(
                 f"image {image} not found on any node. Build, load or pull it on a node, or use an image "
@@ -144,6 +159,14 @@ class SharedImages:
 
     async def _exists_in_registry(self, image: str, auth: str) -> bool:
         """True if a registry has the image, in which case it is pulled from there as in Docker."""
+        return await self._query_registry(image, auth) < 300
+
+    async def _is_registry_down(self, image: str, auth: str) -> bool:
+        status = await self._query_registry(image, auth)
+        return status >= 500 or status == 429
+
+    async def _query_registry(self, image: str, auth: str) -> int:
+        """Look up an image in its registry, and return the HTTP status."""
         headers = [("X-Registry-Auth", auth)] if auth else []
         try:
             async with (
@@ -151,14 +174,14 @@ class SharedImages:
                 # Go through the engine, which applies this host's registry settings, such as mirrors.
                 self._engine.open_request("GET", f"/distribution/{image}/json", headers=headers) as response,
             ):
-                return response.head.status < 300
+                return response.head.status
         except (ShoalError, TimeoutError):
-            return False
+            return 503
 
     async def inspect_pinned(self, request: ApiRequest) -> ApiResponse:
         """Return the pinned reference and platforms that an image name resolves to on the nodes."""
         image = request.params["name"]
-        source = await self._find_unique_image(image)
+        source = await self._find_unique_image(image, self._swarm.local_snapshot())
         platforms = [msgspec.to_builtins(platform) for platform in _image_platforms(source)]
         return json_response({"Image": _pinned_reference(image, source), "Platforms": platforms})
 
@@ -251,6 +274,44 @@ def _progress_message(node: str, progress: ImageProgress) -> dict[str, object]:
 
 def _encode_message(message: dict[str, object]) -> bytes:
     return msgspec.json.encode(message) + b"\r\n"
+
+
+def _find_registry_pin(
+    snapshot: Snapshot | None, image: str, preferred: Service | None = None
+) -> Service | None:
+    """Return a service that is pinned to a registry digest of this tag: `preferred`, or the last updated."""
+    if snapshot is None or image_digest(image):
+        return None
+    name = normalize_image_name(image)
+    pinned = [
+        service
+        for service in snapshot.services.values()
+        if image_digest(reference := service.spec.task_template.container.image)
+        and service.extensions.image_from not in _NODE_SOURCES
+        and normalize_image_name(reference) == name
+    ]
+    if preferred in pinned:
+        return preferred
+    return max(
+        pinned,
+        key=lambda service: (service.update_started_at or service.created_at, service.id),
+        default=None,
+    )
+
+
+def _reuse_pin(spec: ServiceSpec, extensions: Extensions, known: Service) -> ResolvedImageSpec:
+    template = known.spec.task_template
+    image, platforms = template.container.image, (template.placement or Placement()).platforms
+    warning = (
+        f"the registry is unavailable, so the image is pinned to {image}, as in service {known.spec.name}"
+    )
+    return ResolvedImageSpec(_with_pin(spec, image, platforms), extensions, (warning,))
+
+
+def _with_pin(spec: ServiceSpec, image: str, platforms: tuple[Platform, ...]) -> ServiceSpec:
+    template = _with_image(spec, image).task_template
+    placement = replace(template.placement or Placement(), platforms=platforms)
+    return replace(spec, task_template=replace(template, placement=placement))
 
 
 def _require_unique(image: str, images: Sequence[ImageLocation]) -> ImageLocation:

@@ -232,7 +232,9 @@ class StackDeployer:
         current = snapshot.services.get(part.id)
         extensions = part.extensions or (Extensions() if current is None else current.extensions)
         auth = part.registry_auth or ("" if current is None else current.registry_auth)
-        resolved = await self._images.resolve(part.spec, extensions, auth, current_service=current)
+        resolved = await self._images.resolve(
+            part.spec, extensions, auth, current_service=current, visible=self._swarm.local_snapshot()
+        )
         warnings += resolved.warnings
         if resolved.extensions != extensions:
             part = replace(part, extensions=resolved.extensions)

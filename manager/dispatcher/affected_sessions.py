@@ -138,7 +138,13 @@ def _is_status_only_change(old: Task | None, new: Task | None) -> bool:
     # The node must still be sent a newly assigned task, and be notified when a task terminates.
     if old is None or new is None or new.state.is_terminal or not old.state >= TaskState.ASSIGNED:
         return False
-    return old == replace(new, status=old.status, version=old.version, updated_at=old.updated_at, unchanged_since=old.unchanged_since)
+    return old == replace(
+        new,
+        status=old.status,
+        version=old.version,
+        updated_at=old.updated_at,
+        unchanged_since=old.unchanged_since,
+    )
 
 
 def _has_hostname(service: Service | None) -> bool:

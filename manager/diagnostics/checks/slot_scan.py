@@ -1,6 +1,5 @@
 """Single-pass scan of all tasks that finds and classifies unhealthy slots. No I/O."""
 
-from cluster.api.specs import Mode, replica_count, service_mode
 from collections.abc import Sequence
 from itertools import pairwise
 
@@ -9,7 +8,7 @@ from msgspec import Struct
 from cluster.api.ids import Id
 from cluster.api.objects import Task
 from cluster.api.port_mismatch import PortMismatch
-from cluster.api.specs import SECOND
+from cluster.api.specs import SECOND, Mode, replica_count, service_mode
 from cluster.api.states import NodeState, TaskState
 from manager.diagnostics.explain_task import (
     explain_no_restart,

@@ -40,7 +40,7 @@ class World:
         self.have, self.registry = have, registry
         labels = {SHARE_IMAGES_LABEL: "true"} if shares else {}
         self.now = SimpleNamespace(
-            feature_level=FEATURE_LEVEL, cluster=Cluster(id="c", spec=ClusterSpec(labels=labels))
+            feature_level=FEATURE_LEVEL, services={}, cluster=Cluster(id="c", spec=ClusterSpec(labels=labels))
         )
 
     def local_snapshot(self) -> Any:
@@ -198,3 +198,25 @@ async def test_nodes_that_could_not_run_an_image_do_not_get_it_and_are_told() ->
     said = b"".join([chunk async for chunk in answer.chunks]).decode()
     assert asked == ["w2"]
     assert re.search(r"x86_64.*arm64", said)
+
+
+async def test_digest_of_a_visible_service_is_reused_only_in_an_outage() -> None:
+    world = World()
+    world.now.services = {"a": Service(id="a", spec=spec(f"web:1@{REMOTE}"))}
+
+    async def resolve(status, image="web:1", visible=world.now, **options):
+        async def query(*_):
+            return status
+
+        images = SharedImages(world, None)
+        images._query_registry = query
+        resolved = await images.resolve(spec(image), Extensions(), "", visible=visible, **options)
+        return resolved.spec.task_template.container.image
+
+    assert await resolve(500) == await resolve(429, "docker.io/library/web:1") == f"web:1@{REMOTE}"
+    assert {await resolve(status) for status in (200, 401, 404)} == {"web:1"}
+    assert await resolve(500, "web:2") == "web:2"
+    assert await resolve(500, visible=World().now) == "web:1"
+    assert await resolve(500, current_service=Service(id="b", spec=spec("web:1"))) == "web:1"
+    world.have = (found("w1", OURS),)
+    assert await resolve(500) == "web:1"
