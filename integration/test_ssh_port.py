@@ -28,8 +28,10 @@ def test_ssh_port_is_left_free_until_the_server_moves(tmp_path_factory, archive,
         client = cluster.client()
         client.run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(key))
 
-        def expect(port, greeting):
+        def expect(port, greeting, server=None):
             def is_greeted():
+                if server is not None and server.poll() is not None:
+                    pytest.fail((tmp_path / "sshd.log").read_text())
                 with client.inside(), socket.create_connection((node.address, port), 5) as connection:
                     return connection.recv(4) == greeting
 
@@ -38,7 +40,7 @@ def test_ssh_port_is_left_free_until_the_server_moves(tmp_path_factory, archive,
         def start_sshd(port, *options):
             command = (SSHD, "-De", "-f", str(config), "-h", str(key), "-oPidFile=none", *options)
             process = node.host.start(*command, log=tmp_path / "sshd.log")
-            expect(port, b"SSH-")
+            expect(port, b"SSH-", process)
             return process
 
         def create(name, *ports):
@@ -70,5 +72,5 @@ def test_ssh_port_is_left_free_until_the_server_moves(tmp_path_factory, archive,
         wait_until(lambda: node.get("/services"), what="the manager is back")
         create("later", "2300:22")
         expect(2300, b"task")
-        start_sshd(2200, "-oPort=2200")
-        expect(2022, b"SSH-")
+        start_sshd(2200, "-p2200")
+        start_sshd(2022)
