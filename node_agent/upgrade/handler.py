@@ -134,8 +134,8 @@ class UpgradeHandler:
         self._report(self._installation)
 
     async def _run_installer(self, *arguments: str) -> None:
-        installer = str(self._storage.directory / "installer.py")
-        python, *python_arguments = build_python_command(installer, *arguments, isolated=True)
+        script = str(self._storage.directory / "installer.py")
+        python, *python_arguments = build_python_command(script, *arguments, isolated=True)
         process = await asyncio.create_subprocess_exec(
             os.path.realpath(python),  # noqa: ASYNC240 - the interpreter that the venv links to
             *python_arguments,
