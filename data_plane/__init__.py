@@ -4,6 +4,7 @@
 kernel datapath, each feature is planned in `plan` and then applied:
 
   published ports     plan/published_ports.py -> kernel/rulesets.py, kernel/port_reservations.py
+  SSH ports           ssh_config.py -> ssh_ports.py (never published)
   VIPs                plan/vip.py -> kernel/rulesets.py (in each task's namespace)
   overlay networks    plan/desired.py -> kernel/overlay.py (VXLAN), bridges.py (engine bridges)
   isolation           plan/isolation.py -> kernel/rulesets.py
