@@ -231,10 +231,17 @@ def test_rollback_runs_the_original_code_of_a_moved_tag(manager, shop):
         shop.write(
             version, {"web": {**WEB, "image": "localhost/moving", "environment": {"RELEASE": version}}}
         )
-        manager.shoal("build", "-t", "localhost/moving", str(shop.directory))
+        # The containerd image store deletes an image whose only tag moves.
+        manager.shoal(
+            "build",
+            "--label=moving",
+            f"--tag=localhost/build:{version}",
+            "--tag=localhost/moving",
+            str(shop.directory),
+        )
         shop.deploy()
     shop.wait_for_old_containers()
-    manager.shoal("image", "prune", "--force")
+    manager.shoal("image", "prune", "--all", "--force", "--filter", "label=moving")
     shop.stack("rollback")
     assert shop.get() == "first"
     shop.deploy()

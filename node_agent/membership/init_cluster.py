@@ -16,8 +16,9 @@ from cluster.aio.clock import Clock
 from cluster.api.address_pools import choose_default_pool
 from cluster.api.changes import ChangeSet, encode_entry
 from cluster.api.contracts import Caller, ManagerReportRequest
+from cluster.api.deployments import PROTECT_REVISIONS_LABEL
 from cluster.api.errors import InvalidArgument
-from cluster.api.features import FEATURE_LEVEL, IMAGE_GC
+from cluster.api.features import FEATURE_LEVEL, IMAGE_GC, PROTECTED_REVISIONS
 from cluster.api.ids import Id
 from cluster.api.image_gc import IMAGE_GC_LABEL
 from cluster.api.membership import InitRequest
@@ -65,6 +66,9 @@ async def init_cluster(
     `advertise` is the default for a request without an advertise address.
     """
     lifecycle.check_not_enrolled()
+    if feature_level >= PROTECTED_REVISIONS.level:
+        labels = {PROTECT_REVISIONS_LABEL: "true", **request.spec.labels}
+        request = replace(request, spec=replace(request.spec, labels=labels))
     if feature_level >= IMAGE_GC.level:
         labels = {IMAGE_GC_LABEL: "true", **request.spec.labels}
         request = replace(request, spec=replace(request.spec, labels=labels))
