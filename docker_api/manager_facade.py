@@ -116,6 +116,7 @@ from manager.secrets.secret_consumers import (
     iter_secret_consumers,
     parse_webhook_secret,
 )
+from manager.store.backup_policies import get_backup_policy
 from manager.store.frames import encode as snapshot_frames
 from manager.store.peers import build_peer
 from manager.store.revisions import (
@@ -242,6 +243,7 @@ __all__ = [
     "format_certificate_id",
     "get_active_run",
     "get_address_usage",
+    "get_backup_policy",
     "get_default_limits",
     "get_effective_mode",
     "get_failure_action",

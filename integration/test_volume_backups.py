@@ -2,7 +2,10 @@
 place.
 """
 
+import json
+import os
 import re
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -108,18 +111,89 @@ def test_data_comes_back_from_the_repository_as_files_and_by_commands(
     assert run(manager, "cat /data/book") == "wednesday"
 
 
-def list_backups(manager: Daemon) -> list[str]:
-    return manager.shoal("volume", "backups", "--quiet", "ledger").split()
+def list_backups(manager: Daemon, *flags: str) -> list[str]:
+    return manager.shoal("volume", "backups", "--quiet", *flags, "ledger").split()
+
+
+def inspect_ledger(manager: Daemon) -> dict:
+    return next(volume for volume in manager.get("/shoal/volumes") if volume["Name"] == "ledger")
+
+
+def deploy(
+    manager: Daemon, path: Path, release: int, *flags: str, volume: str = "ledger", **options: object
+) -> None:
+    service = {
+        "image": IMAGE,
+        "command": ["sleep", "inf"],
+        "stop_grace_period": "0s",
+        "volumes": ["data:/data"],
+        "deploy": {"labels": {"release": str(release)}, "placement": {"constraints": ["node.role==worker"]}},
+        "x-shoal": options,
+    }
+    file = path / "books.yml"
+    file.write_text(json.dumps({"services": {"db": service}, "volumes": {"data": {"name": volume}}}))
+    manager.shoal("stack", "deploy", "--detach", "--resolve-image", "never", *flags, "-c", str(file), "books")
 
 
 @pytest.mark.usefixtures("ledger")
-def test_final_backup_of_a_removed_service_deletes_no_backup(manager: Daemon, tmp_path: Path) -> None:
+def test_policy_outlives_deployments_rollbacks_and_the_stack(manager: Daemon, tmp_path: Path) -> None:
     make_repository(tmp_path / "repository", "night")
-    manager.shoal("service", "update", "--detach", "--backup-keep", "all", "ledger")
-    for _ in range(11):
-        manager.shoal("volume", "backup", "ledger")
     manager.remove_services()
-    # The second backup starts only after retention has been applied for the first.
-    for _ in range(2):
-        manager.shoal("volume", "backup", "ledger")
-    assert len(list_backups(manager)) == 13
+    deploy(manager, tmp_path, 1, backup_keep="1")
+    manager.wait_running("books_db", 1)
+    flags = ("--backup-schedule", "@yearly", "--backup-keep", "all", "--backup-cmd", "echo rows")
+    manager.shoal("service", "update", "--detach", *flags, "books_db")
+    deploy(manager, tmp_path, 2)
+    assert manager.get("/services/books_db")["Shoal"]["BackupSchedule"] == "@yearly"
+    manager.shoal("stack", "rollback", "--detach", "--to", "1", "books")
+    assert mentions(manager.shoal("volume", "backup", "ledger"), "5B", "output")
+    assert inspect_ledger(manager)["BackupPolicy"] == {"Schedule": "@yearly", "Keep": "all"}
+
+    deploy(manager, tmp_path, 3, backup_schedule="off", backup_cmd="")
+    assert "NextBackup" not in inspect_ledger(manager)
+    assert mentions(manager.shoal("volume", "backup", "ledger"), "files")
+
+    deploy(manager, tmp_path, 4, backup_schedule="@every 1s")
+    manager.shoal("stack", "rm", "books")
+    before = set(list_backups(manager))
+    assert len(before) >= 2
+    wait_until(lambda: len(set(list_backups(manager)) - before) >= 2, what="the schedule continues")
+    manager.shoal("volume", "backup", "--schedule", "off", "ledger")
+    assert "NextBackup" not in inspect_ledger(manager)
+    assert before < set(list_backups(manager))
+
+
+@pytest.mark.usefixtures("ledger")
+def test_default_retention_removes_only_the_backups_made_under_it(manager: Daemon, tmp_path: Path) -> None:
+    make_repository(tmp_path / "repository", "night")
+
+    def restic(*arguments: str) -> bytes:
+        command = ("restic", "--no-cache", "--no-lock", "--repo", str(tmp_path / "repository"), *arguments)
+        return subprocess.check_output(command, env={**os.environ, "RESTIC_PASSWORD": "night"})
+
+    def add_backups(tags: list[str], count: int, hour: int = 10) -> set[str]:
+        before = set(list_backups(manager, "--all"))
+        for _ in range(count):
+            restic(
+                "backup",
+                "--tag",
+                ",".join(tags),
+                "--time",
+                f"2020-01-01 {hour}:00:00",
+                str(tmp_path / "keys"),
+            )
+        return set(list_backups(manager, "--all")) - before
+
+    manager.shoal("volume", "backup", "ledger")
+    tags = json.loads(restic("snapshots", "--json"))[0]["tags"]
+    of_older_version = add_backups([tag for tag in tags if not tag.startswith("group=")], 2)
+    of_other_cluster = add_backups([tag.replace("swarm=", "swarm=other") for tag in tags], 2)
+    own = add_backups(tags, 10, hour=12)
+    manager.shoal("volume", "backup", "ledger")
+    wait_until(lambda: own - set(list_backups(manager)), what="the default policy is applied")
+    assert of_older_version | of_other_cluster < set(list_backups(manager, "--all"))
+
+    manager.shoal("volume", "backup", "--keep", "1", "ledger")
+    manager.shoal("volume", "backup", "ledger")
+    wait_until(lambda: len(list_backups(manager)) == 1, what="the new policy is applied")
+    assert of_other_cluster < set(list_backups(manager, "--all"))

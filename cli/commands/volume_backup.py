@@ -38,6 +38,14 @@ def _backup(session: Session, parsed: ParsedArguments) -> None:
     (name,) = parsed.args
     flags = parsed.flags
     path = f"/shoal/volumes/{escape_path_segment(name)}/backup"
+    if policy := {flag.title(): flags.text(flag).strip() for flag in ("schedule", "keep") if flag in flags}:
+        if flags.is_enabled("stop") or flags.is_enabled("trust"):
+            raise CliError("--schedule and --keep cannot be combined with --stop or --trust")
+        if not all(policy.values()):
+            raise CliError("--schedule and --keep require a value, such as --schedule off or --keep all")
+        session.client.post(f"{path}/policy", policy)
+        session.print_line(name)
+        return
     if flags.is_enabled("stop"):
         session.client.delete(path)
         session.print_line(name)
@@ -267,6 +275,8 @@ backup = Command(
     arity=ONE,
     flags=(
         DETACH,
+        Flag("keep", TEXT, "Retention policy to set instead of backing up (e.g. '10 7d 4w 12m', or all)"),
+        Flag("schedule", TEXT, "Schedule to set instead of backing up (e.g. '0 3 * * *', or off)"),
         Flag("stop", SWITCH, "Cancel a running backup"),
         Flag("trust", SWITCH, "Mark the latest backup as valid even though it is suspect"),
     ),

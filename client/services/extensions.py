@@ -144,8 +144,12 @@ def parse_stack_extensions(x_shoal: Mapping[str, Any], service: str) -> dict[str
     except InvalidOptionError as error:
         key_path = ".".join((keys[error.option_path[0]], *error.option_path[1:]))
         raise CliError(f"service {service}: x-shoal.{key_path}: {error}") from error
-    # Treat an empty value as unset.
-    return {field: value for field, value in fields.items() if value not in ([], None)}
+    # Treat an empty value as unset, except where an unset option keeps its previous value.
+    return {
+        field: value
+        for field, value in fields.items()
+        if value not in ([], None) or field in ("BackupCmd", "RestoreCmd")
+    }
 
 
 def build_deploy_headers(

@@ -70,6 +70,8 @@ class CreateService(_Command, frozen=True, kw_only=True, tag=1):
     registry_auth: str = ""
     restore: bool = False
     """For a stack rollback: use the secret and config versions in `spec` instead of the latest ones."""
+    cleared_backup_options: tuple[str, ...] = ()
+    """See `UpdateService`."""
 
     def audit_args(self) -> AuditArgs:
         return "service create", self.spec
@@ -95,6 +97,8 @@ class UpdateService(_Command, frozen=True, kw_only=True, tag=2):
     """With `rollback`, the history version to restore instead of the previous spec."""
     restore: bool = False
     """For a stack rollback: with `rollback`, restore `spec` and `extensions` instead of the previous spec."""
+    cleared_backup_options: tuple[str, ...] = ()
+    """API fields of the backup options that the request turns off. Volumes keep those that it only omits."""
 
     def audit_args(self) -> AuditArgs:
         verb = "rollback" if self.rollback else "update"
@@ -459,6 +463,20 @@ class BackUpVolume(_Command, frozen=True, kw_only=True, tag=31):
         return "volume backup", ObjectRef(Kind.VOLUME, self.name)
 
 
+class SetBackupPolicy(_Command, frozen=True, kw_only=True, tag=48):
+    """Change a volume's backup schedule or retention policy. An empty field is left unchanged."""
+
+    request_id: Id
+    name: str
+    schedule: str = ""
+    keep: str = ""
+
+    def audit_args(self) -> AuditArgs:
+        settings = {"--schedule": self.schedule, "--keep": self.keep}
+        flags = "".join(f" {flag} {value!r}" for flag, value in settings.items() if value)
+        return f"volume backup{flags}", ObjectRef(Kind.VOLUME, self.name)
+
+
 class RestoreVolume(_Command, frozen=True, kw_only=True, tag=32):
     """Start an asynchronous restore of a volume from a backup, on its primary node or another node."""
 
@@ -655,6 +673,7 @@ UserCommand = (
     | RollbackStack
     | RemoveStack
     | BackUpVolume
+    | SetBackupPolicy
     | RestoreVolume
     | StopVolumeJob
     | ChangeTeams

@@ -49,6 +49,7 @@ from cluster.api.commands import (
     ResumeUpdate,
     RollbackStack,
     RunService,
+    SetBackupPolicy,
     SetStackRepository,
     SetVolumePrimary,
     StopVolumeJob,
@@ -164,6 +165,7 @@ _COMMAND_FEATURES: Mapping[type[Command], Feature] = {
     MoveVolume: features.VOLUME_PINNING,
     CancelVolumeMove: features.VOLUME_PINNING,
     BackUpVolume: features.BACKUPS,
+    SetBackupPolicy: features.BACKUP_POLICIES,
     RestoreVolume: features.BACKUPS,
     StopVolumeJob: features.BACKUPS,
     ReplicateVolume: features.VOLUME_REPLICATION,
@@ -403,6 +405,8 @@ def _feature_for_stack(stack: Stack) -> Feature:
 
 def _feature_for_volume(volume: Volume) -> Feature:
     # Check in descending level order, because only the first match is returned.
+    if volume.backup_policy is not None:
+        return features.BACKUP_POLICIES
     if volume.claim is not None:
         return features.STATEFUL_SERVICES
     if volume.backup_result is not None and volume.backup_result.code:

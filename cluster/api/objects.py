@@ -58,6 +58,7 @@ from cluster.api.teams import Teams
 from cluster.api.values import Value
 from cluster.api.volume_replicas import VolumeFailover, VolumeReplica
 from cluster.api.volumes import (
+    BackupPolicy,
     BackupRun,
     MoveResult,
     PreviousFiles,
@@ -596,6 +597,8 @@ class Volume(Value, frozen=True, kw_only=True, tag="volume", tag_field="t"):
     """Set once a replica of a stateful service is scheduled with the volume."""
     task_hostnames: Mapping[str, str] = {}
     """The stable hostname under which each service last used the data, by service name."""
+    backup_policy: BackupPolicy | None = None
+    """Read it through `manager.store.backup_policies`, which adds the services' current settings."""
 
 
 class Certificate(Value, frozen=True, kw_only=True, tag="certificate", tag_field="t"):

@@ -53,6 +53,13 @@ If `name` is empty, reclaim the space of all removed backups instead, which can 
 `OperationResult`.
 """
 
+BACKUP_OPTIONS = {
+    "backup-schedule": "BackupSchedule",
+    "backup-keep": "BackupKeep",
+    "backup-cmd": "BackupCmd",
+    "restore-cmd": "RestoreCmd",
+}
+"""The service options that make up a volume's backup policy, with their API fields."""
 DEFAULT_RETENTION = "10 7d 4w 12m"
 """Retain the last 10 backups, plus 7 daily, 4 weekly and 12 monthly backups."""
 RETAIN_ALL = "all"

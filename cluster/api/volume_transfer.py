@@ -81,6 +81,8 @@ class VolumeRequest(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=T
     backup: str = ""
     keep: str = ""
     """Retention policy; see `volume_backups.parse_retention`."""
+    retention_group: str = ""
+    """For OP_BACKUP, a group to add the backup to. For OP_PRUNE_BACKUPS, the only group to remove from."""
     restore: Id = ""
     """ID of the restore that this request belongs to. The volume's previous files are retained under this ID.
     """

@@ -4,6 +4,7 @@ Timestamps are Unix time in ns.
 """
 
 import enum
+from collections.abc import Mapping
 
 import msgspec
 
@@ -114,6 +115,20 @@ class MoveResult(Value, frozen=True, kw_only=True):
 
 
 # -- backups and restores ------------------------------------------------------------------------------------
+SCHEDULE_OFF = "off"
+"""`BackupPolicy.schedule` after a user has ended the scheduled backups."""
+
+
+class BackupPolicy(Value, frozen=True, kw_only=True):
+    """The backup settings that a volume keeps when its services no longer have them."""
+
+    schedule: str = ""
+    keep: str = ""
+    backup_cmd: Mapping[str, tuple[str, ...]] = {}
+    """By service name, because a command only works in the service that it was written for."""
+    restore_cmd: Mapping[str, tuple[str, ...]] = {}
+
+
 class VolumeBackup(Value, frozen=True, kw_only=True):
     id: str
     """ID in the backup repository."""

@@ -7,11 +7,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from client.connection.client import Json
 from cluster.api.deployments import DeploymentSource
 from cluster.api.project_data import STOPPED_REPLICAS
+from cluster.api.volume_backups import BACKUP_OPTIONS
 from deploy import plan
 from deploy.data import PlacementPlan
 from deploy.manifest import Manifest
 from deploy.plan import Confirmation, PlanStep
 from deploy.planner.existing import ExistingStack
+from deploy.planner.policies import find_omitted_backup_options
 
 
 def confirm_placement(placement: PlacementPlan) -> Iterator[Confirmation]:
@@ -49,11 +51,15 @@ def confirm_drift(
     changed = {
         step.name for step in steps if step.kind == "service" and step.action in (plan.UPDATE, plan.REMOVE)
     }
+    # A backup option that the file omits is not reverted.
+    kept = {(name, f"Shoal.{field}") for name in changed for field in BACKUP_OPTIONS.values()}
+    kept -= {(step.name, change.path) for step in steps for change in step.changes}
     drifted = dict.fromkeys(
         name.removeprefix(f"{manifest.stack}_")
         for difference in stored_file.get("Differences") or ()
         if (name := difference["Service"]) in changed
         and difference.get("Path") != "Mode.Replicated.Replicas"
+        and (name, difference.get("Path")) not in kept
         and STOPPED_REPLICAS not in (existing.services[name]["Spec"].get("Labels") or {})
     )
     if drifted:
@@ -81,6 +87,15 @@ def warn_about_written_back(
             f"this deploy reverts manual changes to {', '.join(names)} that are only in the cluster's "
             "copy of the file"
         )
+
+
+def warn_about_kept_backup_options(manifest: Manifest, existing: ExistingStack) -> Iterator[str]:
+    for request in manifest.objects.services:
+        if keys := find_omitted_backup_options(request, existing.services.get(request.name)):
+            yield (
+                f"service {request.name} keeps backup settings that the file omits ({', '.join(keys)}). Set "
+                "them under x-shoal. To end scheduled backups, set backup_schedule to off"
+            )
 
 
 def _iter_changed_paths(step: PlanStep) -> Iterator[str]:

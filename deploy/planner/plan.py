@@ -145,6 +145,7 @@ def _plan_placed(
         created = (s for s in exclude_stateful(pinned) if s.name not in existing.services)
         warnings += warn_about_unpinned(api, (s.body for s in created))
     warnings += confirmations.warn_about_written_back(manifest, stored_file, steps)
+    warnings += confirmations.warn_about_kept_backup_options(manifest, existing)
     required = [
         *confirmations.confirm_prune_all(manifest, deployed),
         *confirmations.confirm_shared_volumes(checked.shared_volumes),
@@ -195,6 +196,7 @@ def _complete_services(
         deployed = existing.services.get(request.name)
         targets = frozenset(policy.reuse_mounts.get(request.stack_name, ()))
         mounted = policies.reuse_deployed_mounts(request, deployed, targets)
+        mounted = policies.keep_backup_options(mounted, deployed)
         completed.append(policies.keep_replicas(mounted, deployed) if policy.keep_replicas else mounted)
     return completed
 

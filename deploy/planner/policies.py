@@ -5,12 +5,16 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from client.connection.client import Json
-from client.services.extensions import preserve_autoscaled_replicas
+from client.services.extensions import LABEL_PREFIX, preserve_autoscaled_replicas
 from cluster.api.project_data import RESTARTS_AFTER_LABEL
 from cluster.api.replicas import RUN_OF
+from cluster.api.specs import Mount
+from cluster.api.volume_backups import BACKUP_OPTIONS
+from cluster.api.volume_options import is_local_volume
 from deploy.manifest import Manifest
 from deploy.planner.existing import ExistingStack
 from stack_specs.errors import FieldError
@@ -132,6 +136,31 @@ def keep_replicas(request: ServiceRequest, deployed: Json) -> ServiceRequest:
         mode["Replicated"].setdefault("Replicas", 1)
     preserve_autoscaled_replicas(deployed["Spec"]["Mode"], mode)
     return replace(request, body=body)
+
+
+def find_omitted_backup_options(request: ServiceRequest, deployed: Json) -> dict[str, Any]:
+    """Return the deployed service's backup options that the request does not mention, by `x-shoal` key."""
+    current = (deployed or {}).get("Shoal") or {}
+    mentioned = {key.replace("_", "-") for key in request.extensions}
+    omitted = {
+        name.replace("-", "_"): current[field]
+        for name, field in BACKUP_OPTIONS.items()
+        if current.get(field) and name not in mentioned and LABEL_PREFIX + name not in request.body["Labels"]
+    }
+    return omitted if omitted and _has_local_volume(request) else {}
+
+
+def _has_local_volume(request: ServiceRequest) -> bool:
+    mounts = request.body["TaskTemplate"]["ContainerSpec"].get("Mounts") or []
+    try:
+        return any(map(is_local_volume, msgspec.convert(mounts, list[Mount])))
+    except msgspec.ValidationError:
+        return False  # the dry run reports it
+
+
+def keep_backup_options(request: ServiceRequest, deployed: Json) -> ServiceRequest:
+    omitted = find_omitted_backup_options(request, deployed)
+    return replace(request, extensions={**request.extensions, **omitted})
 
 
 def force_recreate(

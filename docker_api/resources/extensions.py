@@ -19,6 +19,7 @@ from cluster.api.extensions import Extensions
 from cluster.api.labels import misplaced_label_hint
 from cluster.api.objects import Service
 from cluster.api.specs import ServiceSpec
+from cluster.api.volume_backups import BACKUP_OPTIONS
 from stack_specs.service_options import (
     COMPOUND_OPTIONS,
     LABELS,
@@ -73,6 +74,15 @@ def resolve_extensions(
             continue
         options[key] = from_labels.get(key)
     return _unflatten(options)
+
+
+def find_cleared_backup_options(header: str | None, spec: ServiceSpec) -> tuple[str, ...]:
+    """Return the API fields of the backup options that a valid request turns off instead of omitting."""
+    labels = _get_extension_labels(spec)
+    fields = parse_service_options({name: labels[name] for name in BACKUP_OPTIONS if name in labels})
+    if header:
+        fields |= msgspec.json.decode(base64.b64decode(header))
+    return tuple(field for field in BACKUP_OPTIONS.values() if fields.get(field) in ("", []))
 
 
 def parse_extension_labels(labels: Mapping[str, str]) -> Extensions:

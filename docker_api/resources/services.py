@@ -25,7 +25,12 @@ from docker_api.http.routing import Route
 from docker_api.manager_facade import iter_shortage_warnings
 from docker_api.resources import views
 from docker_api.resources.existing_volumes import VolumeAdopter
-from docker_api.resources.extensions import EXTENSIONS_HEADER, REPLACE_ALL_HEADER, resolve_extensions
+from docker_api.resources.extensions import (
+    EXTENSIONS_HEADER,
+    REPLACE_ALL_HEADER,
+    find_cleared_backup_options,
+    resolve_extensions,
+)
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.lists import encode_list_response
 from docker_api.resources.random_names import generate_service_name
@@ -120,7 +125,11 @@ class ServiceHandlers:
         if self._volumes is not None:
             await self._volumes.assign_primaries(resolved.spec, is_stateful=extensions.stateful)
         command = CreateService(
-            id=service_id, spec=resolved.spec, extensions=resolved.extensions, registry_auth=auth
+            id=service_id,
+            spec=resolved.spec,
+            extensions=resolved.extensions,
+            registry_auth=auth,
+            cleared_backup_options=find_cleared_backup_options(request.headers.get(EXTENSIONS_HEADER), spec),
         )
         outcome = await self._swarm.execute(command)
         response = {"ID": outcome.id, "Warnings": (*outcome.warnings, *warnings) or None}
@@ -189,6 +198,7 @@ class ServiceHandlers:
             registry_auth_from=auth_from,
             rollback=is_rollback,
             rollback_to=rollback_to,
+            cleared_backup_options=find_cleared_backup_options(header, spec),
         )
         outcome = await self._swarm.execute(command)
         return json_response({"Warnings": (*outcome.warnings, *warnings) or None})

@@ -8,12 +8,12 @@ from shlex import quote
 
 from msgspec import Struct
 
-from cluster.api.commands import BackUpVolume, RestoreVolume, StopVolumeJob
+from cluster.api.commands import BackUpVolume, RestoreVolume, SetBackupPolicy, StopVolumeJob
 from cluster.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
 from cluster.api.ids import Id
 from cluster.api.objects import Volume
 from cluster.api.states import Kind
-from cluster.api.volumes import PREVIOUS_FILES_ID, RestorePhase, VolumeBackup, VolumeJobResult
+from cluster.api.volumes import PREVIOUS_FILES_ID, SCHEDULE_OFF, RestorePhase, VolumeBackup, VolumeJobResult
 from docker_api.http.messages import ApiRequest, ApiResponse, Json, json_response, no_content
 from docker_api.http.routing import Route
 from docker_api.manager_facade import (
@@ -38,6 +38,11 @@ class _RestoreBody(Struct, frozen=True, kw_only=True, rename="pascal"):
     """Name or ID of the node to restore to. Defaults to the volume's primary node."""
 
 
+class _PolicyBody(Struct, frozen=True, kw_only=True, rename="pascal"):
+    schedule: str = ""
+    keep: str = ""
+
+
 class VolumeBackupHandlers:
     """Handlers for the volume backup and restore endpoints."""
 
@@ -53,6 +58,7 @@ class VolumeBackupHandlers:
             Route("POST", "/shoal/volumes/{name}/backup", self.start_backup),
             Route("GET", "/shoal/volumes/{name}/backup", self.inspect_backup),
             Route("DELETE", "/shoal/volumes/{name}/backup", self.cancel_backup),
+            Route("POST", "/shoal/volumes/{name}/backup/policy", self.set_policy),
             Route("POST", "/shoal/volumes/{name}/restore", self.start_restore),
             Route("GET", "/shoal/volumes/{name}/restore", self.inspect_restore),
             Route("DELETE", "/shoal/volumes/{name}/restore", self.cancel_restore),
@@ -92,6 +98,19 @@ class VolumeBackupHandlers:
     async def cancel_backup(self, request: ApiRequest) -> ApiResponse:
         request_id = self._swarm.generate_id()
         await self._swarm.execute(StopVolumeJob(request_id=request_id, name=request.params["name"]))
+        return no_content()
+
+    async def set_policy(self, request: ApiRequest) -> ApiResponse:
+        """Change the volume's backup schedule or retention policy."""
+        body, name = await decode_body(request, _PolicyBody), request.params["name"]
+        schedule = body.schedule.strip()
+        if schedule.lower() == SCHEDULE_OFF:
+            schedule = SCHEDULE_OFF
+        await self._swarm.execute(
+            SetBackupPolicy(
+                request_id=self._swarm.generate_id(), name=name, schedule=schedule, keep=body.keep
+            )
+        )
         return no_content()
 
     async def start_restore(self, request: ApiRequest) -> ApiResponse:

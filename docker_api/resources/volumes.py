@@ -7,6 +7,7 @@ nodes.
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from shlex import quote
+from typing import Any
 
 import msgspec
 
@@ -22,7 +23,14 @@ from cluster.api.volumes import StaleCopy, VolumeBackup, VolumeJobResult
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response, no_content
 from docker_api.http.routing import Route
 from docker_api.http.timestamps import format_rfc3339
-from docker_api.manager_facade import ListedVolume, Snapshot, get_node_name, list_volumes, next_backup_time
+from docker_api.manager_facade import (
+    ListedVolume,
+    Snapshot,
+    get_backup_policy,
+    get_node_name,
+    list_volumes,
+    next_backup_time,
+)
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.node_paths import fetch_host_paths
 from docker_api.resources.requests import resolve_object
@@ -161,8 +169,19 @@ def _volume_state_to_json(snapshot: Snapshot, volume: Volume) -> Json:
         view["Beside"] = volume.project_path
     if volume.missing_since:
         view["Missing"] = True
+    for name, result in (("LastMove", volume.last_move), ("LastRestore", volume.restore_result)):
+        if result is not None:
+            view[name] = {"At": format_rfc3339(result.at) if result.at else "", "Error": result.error}
+    return {**view, **_backup_state_to_json(snapshot, volume)}
+
+
+def _backup_state_to_json(snapshot: Snapshot, volume: Volume) -> Json:
+    view: dict[str, Any] = {}
     if volume.backup is not None:
         view["Backup"] = backup_to_json(volume.backup)
+    policy = get_backup_policy(snapshot, volume.id)
+    if policy.schedule or policy.keep:
+        view["BackupPolicy"] = {"Schedule": policy.schedule, "Keep": policy.keep}
     due = next_backup_time(snapshot, volume)
     if due is not None:
         view["NextBackup"] = format_rfc3339(due)
@@ -186,9 +205,6 @@ def _volume_state_to_json(snapshot: Snapshot, volume: Volume) -> Json:
         }
     if volume.previous_files and volume.previous_files[-1].node_id == volume.primary_node:
         view["Former"] = {"At": format_rfc3339(volume.previous_files[-1].at)}
-    for name, result in (("LastMove", volume.last_move), ("LastRestore", volume.restore_result)):
-        if result is not None:
-            view[name] = {"At": format_rfc3339(result.at) if result.at else "", "Error": result.error}
     return view
 
 

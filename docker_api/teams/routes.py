@@ -46,7 +46,7 @@ _DEPLOY_ROUTES = """
     POST /shoal/stacks/{name}/plan /shoal/stacks/{name}/deployments
     POST /shoal/services/{id}/file /shoal/stacks/{name}/rollback
     DELETE /shoal/stacks/{name}/file
-    POST /shoal/volumes/{name}/backup /shoal/volumes/{name}/restore
+    POST /shoal/volumes/{name}/backup /shoal/volumes/{name}/backup/policy /shoal/volumes/{name}/restore
     DELETE /shoal/volumes/{name}/backup /shoal/volumes/{name}/restore
     DELETE /volumes/{name} /shoal/nodes/{id}/volumes/{name}
     HEAD /containers/{id}/archive

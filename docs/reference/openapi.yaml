@@ -1277,6 +1277,18 @@ paths:
       responses:
         '204': {$ref: '#/components/responses/Empty'}
         default: {$ref: '#/components/responses/Error'}
+  /shoal/volumes/{name}/backup/policy:
+    parameters: [{$ref: '#/components/parameters/name'}]
+    post:
+      operationId: setBackupPolicy
+      summary: Change the backup policy, except for the fields that are empty
+      tags: [volumes]
+      x-role: deploy
+      requestBody:
+        content: {application/json: {schema: {$ref: '#/components/schemas/BackupPolicy'}}}
+      responses:
+        '204': {$ref: '#/components/responses/Empty'}
+        default: {$ref: '#/components/responses/Error'}
   /shoal/volumes/{name}/restore:
     parameters: [{$ref: '#/components/parameters/name'}]
     post:
@@ -2770,6 +2782,7 @@ components:
           properties: {At: {type: string, format: date-time}}
           description: Data from before the last restore, retained for one day.
         Backup: {$ref: '#/components/schemas/Backup', description: The latest backup.}
+        BackupPolicy: {$ref: '#/components/schemas/BackupPolicy'}
         NextBackup: {type: string, format: date-time}
         BackupError: {type: string}
     NodeRef:
@@ -2844,6 +2857,11 @@ components:
         IsDump: {type: boolean, description: True for the output of a backup command.}
         StoodStill: {type: number, description: Seconds for which the tasks were frozen.}
         Doubt: {type: string, description: 'Reason that the backup is suspect, or empty.'}
+    BackupPolicy:
+      type: object
+      properties:
+        Schedule: {type: string, description: 'A cron expression, `off`, or empty if unset.'}
+        Keep: {type: string, description: 'A retention policy, `all`, or empty if unset.'}
     RepositoryBackup:
       type: object
       allOf: [{$ref: '#/components/schemas/Backup'}]

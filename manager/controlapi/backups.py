@@ -21,6 +21,7 @@ from manager.controlapi.admission import Admission, admit_update
 from manager.controlapi.backup_repository import require_backup_repository
 from manager.controlapi.volume_moves import resolve_pinned_volume
 from manager.controlapi.volumes import check_volume_idle, check_volume_name
+from manager.store.backup_policies import get_restore_command
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import (
     VolumeUsers,
@@ -77,7 +78,7 @@ def restore(snapshot: Snapshot, command: RestoreVolume) -> Admission:
         volume = _get_volume_or_placeholder(snapshot, name)
         _check_restore_target(snapshot, volume, target)
         if backup.is_dump and not any(
-            service.extensions.restore_cmd for _, service in find_dump_tasks(snapshot, name)
+            get_restore_command(snapshot, service, name) for _, service in find_dump_tasks(snapshot, name)
         ):
             raise FailedPrecondition(
                 f"cannot restore backup {backup.id}: {_format_restore_hint(snapshot, name)}",
@@ -121,7 +122,7 @@ def _warn_lost_writer(snapshot: Snapshot, name: str) -> Iterator[str]:
 def _format_restore_hint(snapshot: Snapshot, name: str) -> str:
     """Return a hint on how to provide a task that can restore the volume from a dump."""
     for service in snapshot.services.values():
-        if service.extensions.restore_cmd and service_mounts_volume(snapshot, service, name):
+        if get_restore_command(snapshot, service, name) and service_mounts_volume(snapshot, service, name):
             service_name = service.spec.name
             return (
                 f"service {service_name} has no running task to load the dump. Start one with `shoal "

@@ -1,29 +1,39 @@
-"""Volume backup schedules, derived from service options. No I/O."""
+"""Volume backup schedules. No I/O."""
 
-from cluster.api.objects import Service, Volume
+from cluster.api.objects import Volume
+from cluster.api.volumes import SCHEDULE_OFF
 from manager.jobs.cron import parse_schedule_or_never
+from manager.store.backup_policies import get_stored_policy
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import get_movable_volumes
+from manager.store.volumes import VolumeUsers, get_movable_volumes, service_mounts_volume
 
 
-def find_scheduled_backups(snapshot: Snapshot) -> dict[str, Service]:
-    """Map each volume with a backup schedule to the service that defines the schedule."""
-    by_volume: dict[str, Service] = {}
+def find_scheduled_backups(snapshot: Snapshot) -> dict[str, str]:
+    """Return the schedule of each volume that is being backed up. Scaling to 0 pauses a schedule."""
+    by_volume: dict[str, str] = {}
     for service in sorted(snapshot.services.values(), key=lambda service: service.id):
         if not service.extensions.backup_schedule:
             continue
         for task in snapshot.tasks_of(service.id).values():
             if task.is_desired:
                 for name in get_movable_volumes(snapshot, task):
-                    by_volume.setdefault(name, service)
+                    by_volume.setdefault(name, service.extensions.backup_schedule)
+    users: VolumeUsers | None = None
+    for name, volume in snapshot.volumes.items():
+        schedule = get_stored_policy(snapshot, name).schedule
+        if name in by_volume or schedule in ("", SCHEDULE_OFF) or not volume.has_data:
+            continue
+        users = users or VolumeUsers(snapshot)
+        if any(task.is_desired for task in users.find_tasks(name)) or not any(
+            service_mounts_volume(snapshot, service, name) for service in snapshot.services.values()
+        ):
+            by_volume[name] = schedule
     return by_volume
 
 
 def next_backup_time(snapshot: Snapshot, volume: Volume) -> int | None:
     """Return the time of the volume's next scheduled backup, or None."""
-    service = find_scheduled_backups(snapshot).get(volume.id)
-    if service is None or not volume.scheduled_through:
+    schedule = find_scheduled_backups(snapshot).get(volume.id) if volume.scheduled_through else None
+    if schedule is None:
         return None
-    return parse_schedule_or_never(service.extensions.backup_schedule, "").next_after(
-        volume.scheduled_through
-    )
+    return parse_schedule_or_never(schedule, "").next_after(volume.scheduled_through)

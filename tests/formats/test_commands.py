@@ -67,6 +67,7 @@ MEMBERS: dict[str, Feature | None] = {
     "WebRoute to": HTTP_REDIRECTS,
     **dict.fromkeys(("WebRoute rules", "Web login", "Web allow"), WEB_RULES),
     **dict.fromkeys(("WebLogin accounts", "WebLogin teams"), CONSOLE_FORWARD_AUTH),
+    **dict.fromkeys(("command-1 cleared_backup_options", "command-2 cleared_backup_options"), None),
     "WebRoute matches": None,  # the leader reads it from labels
     **dict.fromkeys(
         ("VolumeBackup freeze_duration", "VolumeBackup used", "VolumeBackup suspect_reason"), None

@@ -297,6 +297,11 @@ async def back_up_volume(world, volume):
     await _send(world, api.BackUpVolume, name=volume)
 
 
+@step(api.SetBackupPolicy)
+async def end_scheduled_backups(world, volume):
+    await _send(world, api.SetBackupPolicy, name=volume, schedule="off")
+
+
 @step(api.RestoreVolume, weight=2)
 async def restore_volume(world, volume, host):
     snapshot, target = await world.read(), find_host(world, host).id

@@ -33,6 +33,7 @@ from cluster.api.commands import (
     DeployStack,
     ObjectRef,
     RestoreVolume,
+    SetBackupPolicy,
     SetVolumePrimary,
     StopVolumeJob,
     UpdateService,
@@ -113,7 +114,12 @@ def authorize_command(snapshot: Snapshot, scope: Scope, command: UserCommand) ->
                 authorize_command(snapshot, scope, part)
                 if isinstance(part, CreateSecret | CreateConfig | CreateNetwork):
                     snapshot = _with_new_object(snapshot, _build_object(part))
-        case BackUpVolume(name=name) | RestoreVolume(name=name) | StopVolumeJob(name=name):
+        case (
+            BackUpVolume(name=name)
+            | RestoreVolume(name=name)
+            | StopVolumeJob(name=name)
+            | SetBackupPolicy(name=name)
+        ):
             check_volume_access(snapshot, scope, name)
         case ChangeTeams(change=change):
             authorize_team_change(scope, change)

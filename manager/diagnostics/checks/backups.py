@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from cluster.api.errors import ShoalError
 from cluster.api.ids import Id
-from cluster.api.objects import Service, Volume
+from cluster.api.objects import Volume
 from cluster.api.specs import SECOND
 from cluster.api.states import Kind
 from cluster.api.volumes import CANCELED_BY_USER, RestorePhase
@@ -42,13 +42,13 @@ def check_backups(snapshot: Snapshot, now: int) -> Iterator[Problem]:
             "no-repository", sorted(scheduled_volumes), "is not being backed up", reason, remediation
         )
         scheduled_volumes = {}
-    for name, service in sorted(scheduled_volumes.items()):
+    for name, schedule in sorted(scheduled_volumes.items()):
         try:
             volume = resolve_pinned_volume(snapshot, name)
         except ShoalError as error:
             yield _make_problem("backup-unclear", [name], "is not being backed up", str(error), None)
             continue
-        yield from _check_schedule(volume, service, now)
+        yield from _check_schedule(volume, schedule, now)
     for volume in sorted(snapshot.volumes.values(), key=lambda volume: volume.id):
         yield from _check_last_results(volume, scheduled_volumes.get(volume.id), now)
         if volume.restore is not None and volume.restore.phase is RestorePhase.UNDOING:
@@ -95,10 +95,10 @@ def _check_retention(snapshot: Snapshot) -> Iterator[Problem]:
 
 
 # -- scheduled backups ---------------------------------------------------------------------------------------
-def _check_schedule(volume: Volume, service: Service, now: int) -> Iterator[Problem]:
+def _check_schedule(volume: Volume, schedule: str, now: int) -> Iterator[Problem]:
     """Yield a problem if a scheduled backup failed or is overdue."""
     if volume.backup_result is not None and volume.backup_result.error:
-        yield _failed_backup_problem(volume, volume.backup_result.error, service)
+        yield _failed_backup_problem(volume, volume.backup_result.error, schedule)
         return
     last_backup_at = 0 if volume.backup is None else volume.backup.at
     active_backup = volume.backup_run
@@ -108,10 +108,10 @@ def _check_schedule(volume: Volume, service: Service, now: int) -> Iterator[Prob
         and active_backup.wait_reason
         and now - active_backup.due > MAX_BACKUP_DELAY
     )
-    if not is_stuck and not _has_missed_two_backups(volume, service, now):
+    if not is_stuck and not _has_missed_two_backups(volume, schedule, now):
         return
     if last_backup_at:
-        reason = f"last backup: {_format_time(last_backup_at, service)}"
+        reason = f"last backup: {_format_time(last_backup_at, schedule)}"
     else:
         reason = "no backup has completed yet"
     if active_backup is not None:
@@ -129,31 +129,31 @@ def _check_schedule(volume: Volume, service: Service, now: int) -> Iterator[Prob
     yield _make_problem("backup-old", [volume.id], "has no recent backup", reason, remediation)
 
 
-def _has_missed_two_backups(volume: Volume, service: Service, now: int) -> bool:
+def _has_missed_two_backups(volume: Volume, schedule: str, now: int) -> bool:
     """Return True if two backups have come due since the last backup, or since the schedule was set."""
     # Tolerate one missed backup, which may be in progress or delayed by a host reboot.
     if volume.backup is None:
         since = volume.scheduled_through
     else:
         since = volume.backup.at or volume.scheduled_through
-    schedule = parse_schedule_or_never(service.extensions.backup_schedule, "")
-    first_due = schedule.next_after(since) if since else None
-    second_due = None if first_due is None else schedule.next_after(first_due)
+    times = parse_schedule_or_never(schedule, "")
+    first_due = times.next_after(since) if since else None
+    second_due = None if first_due is None else times.next_after(first_due)
     return second_due is not None and second_due < now
 
 
 # -- backup and restore results ------------------------------------------------------------------------------
-def _check_last_results(volume: Volume, service: Service | None, now: int) -> Iterator[Problem]:
+def _check_last_results(volume: Volume, schedule: str | None, now: int) -> Iterator[Problem]:
     """Yield problems with the volume's most recent backup and restore.
 
-    `service` is the service that schedules the backups, if any. Failures of manual operations expire after a
+    `schedule` is the volume's backup schedule, if any. Failures of manual operations expire after a
     day, because they are not retried and the user has already seen the error.
     """
     if volume.backup is not None and volume.backup.suspect_reason:
-        yield _suspect_backup_problem(volume, volume.backup.suspect_reason, service)
+        yield _suspect_backup_problem(volume, volume.backup.suspect_reason, schedule)
     backup_result, restore_result = volume.backup_result, volume.restore_result
     if (
-        service is None
+        schedule is None
         and backup_result is not None
         and backup_result.error
         and now - backup_result.at < FAILURE_REPORT_PERIOD
@@ -161,7 +161,7 @@ def _check_last_results(volume: Volume, service: Service | None, now: int) -> It
         yield _failed_backup_problem(volume, backup_result.error, None)
     # Scheduled backups are unattended, and a dump script can skip a database yet exit 0, so surface its
     # stderr.
-    if service is not None and backup_result is not None and backup_result.stderr:
+    if schedule is not None and backup_result is not None and backup_result.stderr:
         stderr_tail = "; ".join(backup_result.stderr.splitlines()[-_STDERR_TAIL_LINES:])
         yield replace(
             _make_problem("backup-said", [volume.id], _STDERR_WARNING, stderr_tail, None), is_note=True
@@ -181,10 +181,10 @@ def _check_last_results(volume: Volume, service: Service | None, now: int) -> It
         )
 
 
-def _suspect_backup_problem(volume: Volume, reason: str, service: Service | None) -> Problem:
+def _suspect_backup_problem(volume: Volume, reason: str, schedule: str | None) -> Problem:
     last_good_note = "no known good backup exists"
     if volume.last_good_backup is not None:
-        last_good_note = f"last good backup: {_format_time(volume.last_good_backup.at, service)}"
+        last_good_note = f"last good backup: {_format_time(volume.last_good_backup.at, schedule)}"
     return _make_problem(
         "backup-doubt",
         [volume.id],
@@ -200,10 +200,10 @@ def _suspect_backup_problem(volume: Volume, reason: str, service: Service | None
     )
 
 
-def _failed_backup_problem(volume: Volume, reason: str, service: Service | None) -> Problem:
+def _failed_backup_problem(volume: Volume, reason: str, schedule: str | None) -> Problem:
     previous_note = "no previous backup exists"
     if volume.backup is not None:
-        previous_note = f"previous backup: {_format_time(volume.backup.at, service)}"
+        previous_note = f"previous backup: {_format_time(volume.backup.at, schedule)}"
     remediation = Remediation(
         code="back_up_volume",
         text="Fix the error, then retry the backup",
@@ -215,13 +215,9 @@ def _failed_backup_problem(volume: Volume, reason: str, service: Service | None)
     )
 
 
-def _format_time(timestamp: int, service: Service | None) -> str:
-    """Format a timestamp in the time zone of the service's backup schedule."""
-    timezone = (
-        UTC
-        if service is None
-        else load_timezone_or_utc(parse_timezone_prefix(service.extensions.backup_schedule))
-    )
+def _format_time(timestamp: int, schedule: str | None) -> str:
+    """Format a timestamp in the time zone of the backup schedule."""
+    timezone = UTC if schedule is None else load_timezone_or_utc(parse_timezone_prefix(schedule))
     return datetime.fromtimestamp(timestamp // SECOND, UTC).astimezone(timezone).strftime("%Y-%m-%d %H:%M %Z")
 
 

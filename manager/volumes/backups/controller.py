@@ -242,7 +242,13 @@ class BackupController:
         if volume is None:
             return
         settings, source = get_backup_settings(snapshot), plan.resolve_backup_source(snapshot, volume)
-        request = self._build_request(name, OP_BACKUP, task_id=source.task_id, command=source.command)
+        request = self._build_request(
+            name,
+            OP_BACKUP,
+            task_id=source.task_id,
+            command=source.command,
+            retention_group=plan.get_retention_group(snapshot, volume),
+        )
 
         def report(progress: BackupProgress) -> Sequence[Change]:
             volume = _get_volume_if_running(self._store.snapshot, name, run)
@@ -280,7 +286,11 @@ class BackupController:
         volume = snapshot.volumes[name]
         latest_id = "" if volume.backup is None else volume.backup.id
         request = self._build_request(
-            name, OP_PRUNE_BACKUPS, keep=plan.get_retention_policy(snapshot, name), backup=latest_id
+            name,
+            OP_PRUNE_BACKUPS,
+            keep=plan.get_retention_policy(snapshot, name),
+            backup=latest_id,
+            retention_group=plan.get_retention_group(snapshot, volume),
         )
         try:
             await self._nodes.execute(volume.primary_node, request)
@@ -346,7 +356,7 @@ class BackupController:
                 await self._jobs.propose(restores.plan_switch(snapshot, volumes, at=self._clock.wall()))
             case LoadDumps(tasks=tasks):
                 for name, task_id in tasks:
-                    command = restores.get_load_command(snapshot, task_id)
+                    command = restores.get_load_command(snapshot, name, task_id)
                     stderr += filter(None, [await self._load_dump(snapshot.volumes[name], task_id, command)])
             case RollBack():
                 for volume in volumes:

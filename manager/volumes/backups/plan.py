@@ -1,8 +1,7 @@
 """Backup planning: when each volume is backed up, and from which source. No I/O.
 
-Schedules are a service option. The store records the time up to which each volume's schedule has been
-processed, so a new leader neither skips nor repeats a backup. An overdue backup runs immediately, or as soon
-as its node is back.
+The store records the time up to which each volume's schedule has been processed, so a new leader neither
+skips nor repeats a backup. An overdue backup runs immediately, or as soon as its node is back.
 """
 
 from collections.abc import Sequence
@@ -12,17 +11,19 @@ from msgspec.structs import replace
 
 from cluster.api.changes import Change, Put
 from cluster.api.errors import FailedPrecondition, NotFound, ShoalError
+from cluster.api.features import BACKUP_POLICIES
 from cluster.api.ids import Id, IdGenerator
 from cluster.api.objects import Volume
 from cluster.api.specs import SECOND
 from cluster.api.states import NodeState, TaskState
-from cluster.api.volume_backups import RETAIN_ALL, merge_retention
+from cluster.api.volume_backups import DEFAULT_RETENTION, RETAIN_ALL
 from cluster.api.volumes import BackupRun, VolumeBackup, VolumeJobResult
 from manager.controlapi.volume_moves import resolve_pinned_volume
 from manager.jobs.cron import parse_schedule_or_never
 from manager.scheduler.explain import format_size
+from manager.store.backup_policies import get_backup_command, get_backup_policy
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import find_dump_tasks, format_node_name, is_volume_blocked, service_mounts_volume
+from manager.store.volumes import find_dump_tasks, format_node_name, is_volume_blocked
 from manager.volumes.backups.commands import build_dump_command
 from manager.volumes.schedules import find_scheduled_backups
 
@@ -41,7 +42,7 @@ CLOCK_RESET_THRESHOLD = 3 * 3600 * SECOND
 def start_due_backups(snapshot: Snapshot, wall_time: int, generate_id: IdGenerator) -> Sequence[Change]:
     """Return changes that start the scheduled backups that are due."""
     changes = []
-    for name, service in find_scheduled_backups(snapshot).items():
+    for name, expression in find_scheduled_backups(snapshot).items():
         try:
             volume = resolve_pinned_volume(snapshot, name)
         except ShoalError:
@@ -52,7 +53,7 @@ def start_due_backups(snapshot: Snapshot, wall_time: int, generate_id: IdGenerat
         if not volume.scheduled_through or volume.scheduled_through - wall_time > CLOCK_RESET_THRESHOLD:
             changes.append(Put(object=replace(volume, scheduled_through=wall_time), base=volume.version))
             continue
-        schedule = parse_schedule_or_never(service.extensions.backup_schedule, "")
+        schedule = parse_schedule_or_never(expression, "")
         first = schedule.next_after(volume.scheduled_through)
         if first is not None and first <= wall_time:
             # Coalesce missed runs into one backup.
@@ -95,13 +96,15 @@ def resolve_backup_source(snapshot: Snapshot, volume: Volume) -> BackupSource:
     dump_tasks = [
         (task, service)
         for task, service in find_dump_tasks(snapshot, volume.id)
-        if service.extensions.backup_cmd
+        if get_backup_command(snapshot, service, volume.id)
     ]
     if not dump_tasks:
         return BackupSource(volume.primary_node)
     for task, service in dump_tasks:
         if task.state is TaskState.RUNNING and task.is_desired:
-            return BackupSource(task.node_id, task.id, build_dump_command(service.extensions.backup_cmd))
+            return BackupSource(
+                task.node_id, task.id, build_dump_command(get_backup_command(snapshot, service, volume.id))
+            )
     raise FailedPrecondition(
         f"cannot run the backup command: service {dump_tasks[0][1].spec.name} has no running task",
         code="no_running_task",
@@ -132,12 +135,25 @@ def should_apply_retention(snapshot: Snapshot, name: str) -> bool:
 
 def get_retention_policy(snapshot: Snapshot, name: str) -> str:
     """Return the volume's retention policy. A missing setting never causes a deletion."""
-    policies = (
-        service.extensions.backup_keep
-        for service in snapshot.services.values()
-        if service.extensions.backup_keep and service_mounts_volume(snapshot, service, name)
-    )
-    return merge_retention(policies) or RETAIN_ALL
+    if keep := get_backup_policy(snapshot, name).keep:
+        return keep
+    volume = snapshot.volumes.get(name)
+    return DEFAULT_RETENTION if volume is not None and get_retention_group(snapshot, volume) else RETAIN_ALL
+
+
+def get_retention_group(snapshot: Snapshot, volume: Volume) -> str:
+    """Return the group of backups that the default policy applies to, or "" if it does not apply.
+
+    It only removes backups that were made under it, and only while this record shows that no other policy was
+    set. An older version, a removed volume of the same name or a recovered cluster may have lost a policy.
+    """
+    node = snapshot.nodes.get(volume.primary_node)
+    # An older node would ignore the group.
+    if node is None or min(snapshot.feature_level, node.description.feature_level) < BACKUP_POLICIES.level:
+        return ""
+    if get_backup_policy(snapshot, volume.id).keep:
+        return ""
+    return f"default-{volume.created_at}-{snapshot.recovered_at}"
 
 
 # -- progress and results ------------------------------------------------------------------------------------

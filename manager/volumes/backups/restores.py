@@ -36,6 +36,7 @@ from cluster.api.volumes import (
 from manager.controlapi.volumes import reassign_primary_node
 from manager.orchestrator.drift import is_node_down
 from manager.scheduler.explain import format_size
+from manager.store.backup_policies import get_restore_command
 from manager.store.disruption import find_budgets
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import VolumeUsers, find_dump_tasks, format_node_name, without_replica_on
@@ -280,7 +281,9 @@ def _find_loader_tasks(snapshot: Snapshot, volume: Volume) -> Sequence[Task]:
     If no service has a restore command, returns all dump tasks so that the load fails with that error.
     """
     dump_tasks = list(find_dump_tasks(snapshot, volume.id))
-    loaders = [(task, service) for task, service in dump_tasks if service.extensions.restore_cmd]
+    loaders = [
+        (task, service) for task, service in dump_tasks if get_restore_command(snapshot, service, volume.id)
+    ]
     return [task for task, _ in loaders or dump_tasks if task.is_desired]
 
 
@@ -317,16 +320,17 @@ def select_volumes_to_populate(volumes: Iterable[Volume]) -> Sequence[Volume]:
     return selected
 
 
-def get_load_command(snapshot: Snapshot, task_id: Id) -> tuple[str, ...]:
+def get_load_command(snapshot: Snapshot, name: str, task_id: Id) -> tuple[str, ...]:
     """Return the argv of the task's restore command."""
     task = snapshot.tasks.get(task_id)
     service = None if task is None else snapshot.services.get(task.service_id)
-    if service is None or not service.extensions.restore_cmd:
+    command = () if service is None else get_restore_command(snapshot, service, name)
+    if not command:
         raise FailedPrecondition(
             "cannot load the dump: the service no longer has a restore command",
             code="restore_command_missing",
         )
-    return build_load_command(service.extensions.restore_cmd)
+    return build_load_command(command)
 
 
 # -- store updates -------------------------------------------------------------------------------------------

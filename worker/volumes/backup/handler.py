@@ -175,6 +175,7 @@ class BackupRequestHandler:
             root=await self._fetch_container_root(),
             path=str(files.directory),
             backup=backup,
+            retention_group=request.retention_group,
         )
         started_at, freeze_duration = self._clock.wall(), 0
         for window in _CHANGE_WINDOWS:
@@ -217,7 +218,13 @@ class BackupRequestHandler:
         await self._restic.open(store, on_progress)  # open first, so that the command is not kept waiting
         done_bytes = 0
         backup = VolumeBackup(id="", is_dump=True)
-        entry = BackupEntry(swarm=request.swarm, volume=request.name, path=f"/{request.name}", backup=backup)
+        entry = BackupEntry(
+            swarm=request.swarm,
+            volume=request.name,
+            path=f"/{request.name}",
+            backup=backup,
+            retention_group=request.retention_group,
+        )
         async with self._restic.back_up_stream(store, entry, on_progress) as output:
 
             async def write_chunk(chunk: bytes) -> None:
@@ -261,7 +268,14 @@ class BackupRequestHandler:
         await self._restic.check_version()
         if request.name:
             store = _require_store(request)
-            await self._restic.forget(store, request.swarm, request.name, request.keep, request.backup)
+            await self._restic.forget(
+                store,
+                request.swarm,
+                request.name,
+                request.keep,
+                request.backup,
+                group=request.retention_group,
+            )
         else:
             await self._restic.prune(_require_store(request))
         return OperationResult()

@@ -5,7 +5,7 @@ appear in error messages.
 
 Backups are tagged `shoal`, `swarm=ID` and `volume=NAME`. File backups add `size=BYTES` (apparent size) and
 `used=BYTES` (disk usage), because restic 0.14, as in Debian 12, cannot report the size later. Backups of
-command output add `dump`.
+command output add `dump`, and those that the default retention policy may remove add `group=NAME`.
 """
 
 import asyncio
@@ -101,6 +101,7 @@ class BackupEntry(Struct, frozen=True, kw_only=True):
     backup: VolumeBackup
     path: str
     """The directory or file that was backed up."""
+    retention_group: str = ""
 
 
 BackupProgressCallback = Callable[[int, int, str], None]
@@ -357,21 +358,22 @@ class Restic:
         return _parse_snapshots(await self._run(store, "snapshots", "--json", "--no-lock", "--tag", tags))
 
     async def forget(
-        self, store: BackupStore, swarm: Id, volume: str, retention: str, latest_id: str
+        self, store: BackupStore, swarm: Id, volume: str, retention: str, latest_id: str, *, group: str = ""
     ) -> None:
         """Remove a volume's backups that fall outside the retention policy. `prune` frees their data.
 
         `latest_id` is always kept, even if clock skew gave other backups a later timestamp. Raises
         EngineError.
         """
+        tags = _build_tag_filter(swarm, volume) + (f",group={group}" if group else "")
         # Disable restic's default grouping by host, because a volume can move between hosts.
-        arguments = ["forget", "--tag", _build_tag_filter(swarm, volume), "--group-by", ""]
+        arguments = ["forget", "--tag", tags, "--group-by", ""]
         for period, count in parse_retention(retention).items():
             arguments += f"--keep-{period}", str(count)
         arguments += "--dry-run", "--json"
         output = await self._retry_on_lock(store, lambda: self._run(store, *arguments), _ignore_progress)
         groups = msgspec.json.decode(output.strip() or b"[]", type=tuple[_ForgetGroup, ...])
-        expired_ids = [snapshot.id for group in groups for snapshot in group.remove or ()]
+        expired_ids = [snapshot.id for result in groups for snapshot in result.remove or ()]
         expired_ids = [backup_id for backup_id in expired_ids if backup_id[:SHORT_ID_LENGTH] != latest_id]
         if expired_ids:
             await self._retry_on_lock(
@@ -575,6 +577,8 @@ def _ignore_progress(*_: object) -> None:
 
 def _build_tags(entry: BackupEntry) -> Sequence[str]:
     tags = [SHOAL_TAG, f"swarm={entry.swarm}", f"volume={entry.volume}"]
+    if entry.retention_group:
+        tags.append(f"group={entry.retention_group}")
     if entry.backup.is_dump:
         return [*tags, "dump"]
     tags += f"size={entry.backup.size}", f"used={entry.backup.used}"

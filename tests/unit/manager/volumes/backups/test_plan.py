@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.api.changes import Put
-from cluster.api.commands import BackUpVolume, CreateService, StopVolumeJob
+from cluster.api.commands import BackUpVolume, CreateService, StopVolumeJob, UpdateService
 from cluster.api.errors import FailedPrecondition, NotFound
 from cluster.api.extensions import Extensions
 from cluster.api.specs import SECOND, ServiceSpec
@@ -109,13 +109,13 @@ def test_the_command_of_a_service_stands_for_its_first_volume() -> None:
         plan.resolve_backup_source(world.now, world.volume())
 
 
-def test_a_service_that_gave_up_the_volume_no_longer_decides_about_it() -> None:
+def test_a_service_that_gave_up_the_volume_no_longer_dumps_it() -> None:
     world = Saving(Extensions(backup_cmd=("CMD-SHELL", "dump all"), backup_keep="3"))
     assert plan.get_retention_policy(world.now, "data") == "3"
-    world.update(database("other"))
+    world.ask(UpdateService(request_id="u", id="s1", version=world.now.version, spec=database("other")))
     world.settle()
     assert plan.resolve_backup_source(world.now, world.volume()) == BackupSource(world.home())
-    assert plan.get_retention_policy(world.now, "data") == "all"
+    assert plan.get_retention_policy(world.now, "data") == "3"
 
 
 @pytest.mark.parametrize(("mounted", "name"), [("data", "data"), ("data-{{.Task.Slot}}", "data-2")])

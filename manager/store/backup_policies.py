@@ -1,0 +1,62 @@
+"""The backup policy in effect for each volume. Pure.
+
+Services set the policy through their options. The volume's record supplies whatever they no longer set, so a
+deployment, a rollback or the removal of a service never ends a schedule or shortens the retention.
+`manager.controlapi.backup_policies` writes that record.
+"""
+
+from cluster.api.objects import Service
+from cluster.api.volume_backups import merge_retention
+from cluster.api.volumes import BackupPolicy
+from manager.store.snapshot import Snapshot
+from manager.store.volumes import service_mounts_volume
+
+_NO_POLICY = BackupPolicy()
+
+
+def get_backup_policy(snapshot: Snapshot, name: str) -> BackupPolicy:
+    return with_service_settings(snapshot, name, get_stored_policy(snapshot, name))
+
+
+def get_stored_policy(snapshot: Snapshot, name: str) -> BackupPolicy:
+    """Return the policy in the volume's record. A new replica's volume has the policy of replica 1."""
+    volume = snapshot.volumes.get(name)
+    if volume is None:
+        return _NO_POLICY
+    if volume.backup_policy is None and volume.claim is not None and volume.claim.slot > 1:
+        volume = snapshot.volumes.get(name.removesuffix(f".{volume.claim.slot}"), volume)
+    return volume.backup_policy or _NO_POLICY
+
+
+def with_service_settings(snapshot: Snapshot, name: str, policy: BackupPolicy) -> BackupPolicy:
+    """Return the policy with the settings of the volume's services. They can only extend its retention."""
+    for service in reversed(find_policy_services(snapshot, name)):
+        options, key = service.extensions, service.spec.name
+        policy = BackupPolicy(
+            schedule=options.backup_schedule or policy.schedule,
+            keep=merge_retention((options.backup_keep, policy.keep)),
+            backup_cmd={**policy.backup_cmd, **({key: options.backup_cmd} if options.backup_cmd else {})},
+            restore_cmd={**policy.restore_cmd, **({key: options.restore_cmd} if options.restore_cmd else {})},
+        )
+    return policy
+
+
+def find_policy_services(snapshot: Snapshot, name: str) -> list[Service]:
+    """Return the services that mount the volume and have backup options, in order of precedence."""
+    services = sorted(filter(has_backup_options, snapshot.services.values()), key=lambda service: service.id)
+    return [service for service in services if service_mounts_volume(snapshot, service, name)]
+
+
+def has_backup_options(service: Service) -> bool:
+    options = service.extensions
+    return bool(options.backup_schedule or options.backup_keep or options.backup_cmd or options.restore_cmd)
+
+
+def get_backup_command(snapshot: Snapshot, service: Service, name: str) -> tuple[str, ...]:
+    stored = get_stored_policy(snapshot, name).backup_cmd
+    return service.extensions.backup_cmd or stored.get(service.spec.name, ())
+
+
+def get_restore_command(snapshot: Snapshot, service: Service, name: str) -> tuple[str, ...]:
+    stored = get_stored_policy(snapshot, name).restore_cmd
+    return service.extensions.restore_cmd or stored.get(service.spec.name, ())

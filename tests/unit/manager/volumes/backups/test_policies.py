@@ -1,0 +1,131 @@
+"""A volume keeps its backup policy until a user changes it."""
+
+import pytest
+from msgspec.structs import replace
+
+from cluster.api.changes import Put
+from cluster.api.commands import CreateService, DeployStack, RemoveService, SetBackupPolicy, UpdateService
+from cluster.api.errors import Conflict, InvalidArgument
+from cluster.api.extensions import Extensions
+from cluster.api.specs import StackSpec
+from cluster.api.volume_backups import DEFAULT_RETENTION
+from manager.store.backup_policies import get_backup_policy
+from manager.volumes.backups import plan, restores
+from manager.volumes.schedules import find_scheduled_backups
+from testkit.assertions import raises_code
+from tests.unit.manager.volumes.backups.test_plan import HOUR, Saving
+from tests.unit.manager.volumes.volume_world import database
+
+PROTECTED = Extensions(
+    backup_schedule="@daily", backup_keep="all", backup_cmd=("CMD", "dump"), restore_cmd=("CMD", "load")
+)
+
+
+def update(world, extensions=None, **fields):
+    service = world.now.services["s1"]
+    fields.setdefault("spec", service.spec)
+    world.ask(
+        UpdateService(
+            request_id=f"u{world.now.version}",
+            id="s1",
+            version=service.version,
+            extensions=extensions,
+            **fields,
+        )
+    )
+    world.settle()
+
+
+@pytest.mark.parametrize("fields", [{}, {"rollback": True, "restore": True}], ids=["update", "rollback"])
+def test_policy_outlives_settings_that_an_older_version_stored_only_in_the_service(fields):
+    world = Saving(PROTECTED)
+    assert world.volume().backup_policy is None
+    update(world, Extensions(), **fields)
+    assert find_scheduled_backups(world.now) == {"data": "@daily"}
+    assert plan.get_retention_policy(world.now, "data") == "all"
+    source = plan.resolve_backup_source(world.now, world.volume())
+    assert "dump" in source.command
+    assert "load" in restores.get_load_command(world.now, "data", source.task_id)
+
+
+def test_policy_outlives_the_service_until_it_is_ended():
+    world = Saving(PROTECTED)
+    world.look(HOUR)
+    end = SetBackupPolicy(request_id="p", name="data", schedule="off", keep="2")
+    with raises_code(Conflict, "backup_policy_set_by_service", service="db"):
+        world.ask(end)
+    world.ask(RemoveService(id="s1", request_id="r"))
+    world.settle()
+    assert world.look(25 * HOUR) == ["data"]
+    assert plan.get_retention_policy(world.now, "data") == "all"
+    world.ask(end)
+    assert not find_scheduled_backups(world.now)
+    assert plan.get_retention_policy(world.now, "data") == "2"
+
+
+def test_renamed_service_gets_the_policy_but_not_the_commands():
+    world = Saving(PROTECTED)
+    renamed = CreateService(id="s2", spec=database(name="pg"), extensions=Extensions(backup_keep="5"))
+    parts = (RemoveService(id="s1", request_id="r"), renamed)
+    world.ask(DeployStack(request_id="d", spec=StackSpec(name="shop", text="x"), parts=parts))
+    world.settle()
+    assert find_scheduled_backups(world.now) == {"data": "@daily"}
+    assert plan.get_retention_policy(world.now, "data") == "5"
+    assert not plan.resolve_backup_source(world.now, world.volume()).command
+
+
+def test_settings_can_be_turned_off_after_the_service_has_lost_them():
+    world = Saving(PROTECTED)
+    update(world, Extensions())
+    update(world, Extensions(), cleared_backup_options=("BackupSchedule", "BackupCmd"))
+    assert not find_scheduled_backups(world.now)
+    assert not plan.resolve_backup_source(world.now, world.volume()).command
+    assert plan.get_retention_policy(world.now, "data") == "all"
+
+
+def test_only_a_new_setting_shortens_the_retention():
+    world = Saving(Extensions(backup_keep="3"))
+    update(world, Extensions(backup_keep="all"))
+    update(world, Extensions(backup_keep="3"), rollback=True, restore=True)
+    update(world, Extensions(backup_keep="3"), spec=database(image="b"))
+    assert plan.get_retention_policy(world.now, "data") == "all"
+    update(world, Extensions(backup_keep="4"))
+    assert plan.get_retention_policy(world.now, "data") == "4"
+
+
+def test_new_replica_gets_the_stored_policy_and_scaling_to_zero_pauses_it():
+    world = Saving(replace(PROTECTED, stateful=True))
+    update(world, Extensions(stateful=True), spec=database(replicas=2))
+    assert find_scheduled_backups(world.now).keys() == {"data", "data.2"}
+    assert get_backup_policy(world.now, "data.2").keep == "all"
+    update(world, spec=database(replicas=0))
+    assert not find_scheduled_backups(world.now)
+
+
+@pytest.mark.parametrize("fields", [{"schedule": "nightly"}, {"keep": "0"}, {"keep": " "}])
+def test_invalid_policy_is_rejected(fields):
+    with raises_code(InvalidArgument, "invalid_value"):
+        Saving(Extensions()).ask(SetBackupPolicy(request_id="p", name="data", **fields))
+
+
+@pytest.mark.parametrize("older", ["managers", "node"])
+def test_default_retention_deletes_nothing_in_a_mixed_cluster(older):
+    world = Saving(Extensions(backup_schedule="@daily"))
+    assert plan.get_retention_policy(world.now, "data") == DEFAULT_RETENTION
+    node = world.now.nodes[world.home()]
+    item = replace(node, description=replace(node.description, feature_level=13))
+    if older == "managers":
+        item = replace(world.now.cluster, feature_level=13)
+    world.do(Put(object=item, base=item.version))
+    world.ask(RemoveService(id="s1", request_id="r"))
+    assert plan.get_retention_policy(world.now, "data") == "all"
+    assert (world.volume().backup_policy is None) == (older == "managers")
+
+
+def test_recreated_volume_has_its_own_retention_group():
+    world = Saving(Extensions())
+    recreated = replace(world.volume(), created_at=world.volume().created_at + 1)
+    assert world.volume().created_at
+    assert plan.get_retention_group(world.now, recreated) != plan.get_retention_group(
+        world.now, world.volume()
+    )
