@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from testkit.assertions import mentions
+from testkit.assertions import fails_with, mentions
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.restic_repository import make_repository
 from testkit.waits import wait_until
@@ -109,6 +109,22 @@ def test_data_comes_back_from_the_repository_as_files_and_by_commands(
     )
     manager.shoal("volume", "restore", "--force", "--backup", "former", "ledger")
     assert run(manager, "cat /data/book") == "wednesday"
+
+
+@pytest.mark.usefixtures("ledger")
+def test_original_data_can_be_restored_after_two_restores(manager: Daemon, tmp_path: Path) -> None:
+    make_repository(tmp_path / "repository", "night")
+    run(manager, "echo saved > /data/book")
+    manager.shoal("volume", "backup", "ledger")
+    for text in ("original", "later"):
+        run(manager, f"echo {text} > /data/book")
+        manager.shoal("volume", "restore", "--force", "ledger")
+    _, later, original = list_backups(manager)
+    manager.shoal("volume", "restore", "--force", "--backup", original, "ledger")
+    assert run(manager, "cat /data/book") == "original"
+    assert later in list_backups(manager)
+    with fails_with(original, "volume backups"):
+        manager.shoal("volume", "restore", "--force", "--backup", original, "ledger")
 
 
 def list_backups(manager: Daemon, *flags: str) -> list[str]:

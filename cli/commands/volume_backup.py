@@ -116,16 +116,28 @@ def _format_bytes_done(status: Mapping[str, Any]) -> str:
 
 def _format_size(backup: Mapping[str, Any]) -> str:
     """Format a backup's size. restic does not report the size of a command's output."""
-    if backup["IsDump"] and not backup["Size"]:
+    if _is_pre_restore(backup) or (backup["IsDump"] and not backup["Size"]):
         return "N/A"
     return humanize.format_decimal_size(backup["Size"])
+
+
+def _is_pre_restore(backup: Mapping[str, Any]) -> bool:
+    return str(backup["ID"]).startswith(PRE_RESTORE_ID)
+
+
+def _format_content(backup: Mapping[str, Any]) -> str:
+    if _is_pre_restore(backup):
+        return "pre-restore files"
+    return "command's output" if backup["IsDump"] else "files"
 
 
 COLUMNS = (
     Column(
         "ID",
         "BACKUP ID",
-        lambda backup, look: backup["ID"] if look.no_trunc else backup["ID"][:SHORT_ID_LENGTH],
+        lambda backup, look: (
+            backup["ID"] if look.no_trunc or _is_pre_restore(backup) else backup["ID"][:SHORT_ID_LENGTH]
+        ),
     ),
     Column("Volume", "VOLUME", lambda backup, _: backup["Volume"]),
     Column(
@@ -135,7 +147,7 @@ COLUMNS = (
     ),
     Column("CreatedAt", "CREATED AT", lambda backup, _: backup["At"]),
     Column("Size", "SIZE", lambda backup, _: _format_size(backup)),
-    Column("Content", "CONTENT", lambda backup, _: "command's output" if backup["IsDump"] else "files"),
+    Column("Content", "CONTENT", lambda backup, _: _format_content(backup)),
     Column("Node", "MADE ON", lambda backup, _: backup["Node"]),
     Column("Swarm", "SWARM", lambda backup, _: "this" if backup["IsOurs"] else backup["Swarm"]),
 )
@@ -143,7 +155,8 @@ COLUMNS = (
 
 @with_first_replica_hint
 def _list_backups(session: Session, parsed: ParsedArguments) -> None:
-    backups = session.client.get("/shoal/backups", {"volume": parsed.args[0]} if parsed.args else {})
+    query = {"volume": parsed.args[0]} if parsed.args else {}
+    backups = available = session.client.get("/shoal/backups", {**query, "former": "1"})
     visible_columns = ["ID", "Volume", "CreatedSince", "Size", "Content", "Node"]
     if parsed.flags.is_enabled("all"):
         visible_columns.append("Swarm")
@@ -151,6 +164,8 @@ def _list_backups(session: Session, parsed: ParsedArguments) -> None:
         # Several clusters can share a repository.
         backups = [backup for backup in backups if backup["IsOurs"]]
     print_objects(session, COLUMNS, visible_columns, backups, parsed.flags)
+    if len(available) > len(backups) and all(map(_is_pre_restore, backups)):
+        session.warn("The repository has backups from other swarms. To list them, add --all")
 
 
 # -- restores ------------------------------------------------------------------------------------------------
@@ -165,12 +180,16 @@ def _restore(session: Session, parsed: ParsedArguments) -> None:
         return
     volumes = {volume["Name"]: volume for volume in session.client.list("/shoal/volumes")}
     if warning := _describe_data_loss(name, volumes.get(name, {}), flags.text("node")):
+        if not flags.is_enabled("force") and (
+            source := _fetch_source_volume(session, flags.text("backup"))
+        ) not in ("", name):
+            warning += f" The backup was made from another volume, {escape_control_chars(source)}."
         confirm(session, parsed, "volume", warning, verb="restore")
     response = session.client.post(path, {"Backup": flags.text("backup"), "Node": flags.text("node")})
     session.report_warnings(response)
     for backup in response["Backups"]:
         created_at = humanize.parse_rfc3339(backup["At"]).strftime("%Y-%m-%d %H:%M UTC")
-        if backup["ID"] == PRE_RESTORE_ID:
+        if _is_pre_restore(backup):
             session.print_line(f"{backup['Volume']}: pre-restore files from {created_at}")
         else:
             session.print_line(
@@ -199,6 +218,15 @@ def _restore(session: Session, parsed: ParsedArguments) -> None:
         result = {"Starting": (), **fetch_with_retry(session, path, time.sleep)}
     _print_hook_stderr(session, "restore-cmd", result)
     session.print_line(name)
+
+
+def _fetch_source_volume(session: Session, reference: str) -> str:
+    """Return the volume that the backup with this ID prefix was made from, or "" if it is not known."""
+    if not reference or reference.startswith(PRE_RESTORE_ID):
+        return ""
+    backups = session.client.get("/shoal/backups")
+    sources = {str(backup["Volume"]) for backup in backups if backup["ID"].startswith(reference)}
+    return sources.pop() if len(sources) == 1 else ""
 
 
 def _describe_data_loss(name: str, volume: Mapping[str, Any], node: str) -> str:

@@ -103,7 +103,7 @@ from cluster.api.teams import (
     Token,
 )
 from cluster.api.volume_backups import RETAIN_ALL
-from cluster.api.volumes import DRAIN_VOLUMES, STICKY_LABEL, VolumeBackup
+from cluster.api.volumes import DRAIN_VOLUMES, PREVIOUS_FILES_ID, STICKY_LABEL, VolumeBackup
 from cluster.api.web import CONSOLE_LABEL, TRUSTED_PROXIES_LABEL, Web, WebRoute
 from cluster.api.wireguard import WIREGUARD_LABEL, WIREGUARD_MTU_LABEL
 from cluster.text.hostnames import HTTPS
@@ -212,6 +212,10 @@ def _feature_for_command_fields(command: Command, current: Object | None) -> Fea
             return features.DATA_VERSIONS
         case SetVolumePrimary() | MoveVolume() | BackUpVolume():
             return _feature_for_volume_command(command)
+        case RestoreVolume(backups=backups) | AsUser(command=RestoreVolume(backups=backups)) if any(
+            backups[name].id.startswith(f"{PREVIOUS_FILES_ID}-") for name in backups
+        ):
+            return features.EARLIER_UNDO
         case DeployStack():
             return _feature_for_deploy(command)
         case SetStackRepository(following=GitOpsState(repository=Repository(is_project=True))):

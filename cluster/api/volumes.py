@@ -4,7 +4,7 @@ Timestamps are Unix time in ns.
 """
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import msgspec
 
@@ -179,6 +179,17 @@ class PreviousFiles(Value, frozen=True, kw_only=True):
     """Time at which the files were replaced."""
     until: int = 0
     """Time at which the node deletes them."""
+
+    @property
+    def backup_id(self) -> str:
+        """The ID that selects these files for a restore."""
+        return f"{PREVIOUS_FILES_ID}-{self.id[:8]}"
+
+
+def find_previous_files(retained: Sequence[PreviousFiles], backup_id: str) -> PreviousFiles | None:
+    """Return the pre-restore files that a backup ID selects, if any."""
+    matching = (files for files in reversed(retained) if backup_id in (PREVIOUS_FILES_ID, files.backup_id))
+    return next(matching, None)
 
 
 class BackupRun(Value, frozen=True, kw_only=True):

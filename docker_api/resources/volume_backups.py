@@ -13,7 +13,15 @@ from cluster.api.errors import Conflict, FailedPrecondition, InvalidArgument, No
 from cluster.api.ids import Id
 from cluster.api.objects import Volume
 from cluster.api.states import Kind
-from cluster.api.volumes import PREVIOUS_FILES_ID, SCHEDULE_OFF, RestorePhase, VolumeBackup, VolumeJobResult
+from cluster.api.volumes import (
+    PREVIOUS_FILES_ID,
+    SCHEDULE_OFF,
+    PreviousFiles,
+    RestorePhase,
+    VolumeBackup,
+    VolumeJobResult,
+    find_previous_files,
+)
 from docker_api.http.messages import ApiRequest, ApiResponse, Json, json_response, no_content
 from docker_api.http.routing import Route
 from docker_api.manager_facade import (
@@ -32,7 +40,7 @@ class _RestoreBody(Struct, frozen=True, kw_only=True, rename="pascal"):
     backup: str = ""
     """Backup ID or ID prefix. Defaults to the volume's latest backup.
 
-    `former` selects the data that the volume had before its last restore.
+    `former` selects the data that the volume had before its last restore, and `former-ID` an earlier one.
     """
     node: str = ""
     """Name or ID of the node to restore to. Defaults to the volume's primary node."""
@@ -65,9 +73,19 @@ class VolumeBackupHandlers:
         )
 
     async def list(self, request: ApiRequest) -> ApiResponse:
-        """List the backups of `volume`, or of all volumes, newest first."""
-        backups = await self._list_backups(request.query.get("volume", ""))
+        """List the backups of `volume`, or of all volumes, newest first. ¶ With `former=1`, the retained
+        pre-restore files follow.
+        """
+        name = request.query.get("volume", "")
+        backups = [*await self._list_backups(name)]
         snapshot = await self._swarm.read()
+        if request.query.get_bool("former"):
+            backups += (
+                RepositoryBackup(volume.id, snapshot.cluster_id, _as_backup(snapshot, files, files.backup_id))
+                for _, volume in sorted(snapshot.volumes.items())
+                if name in ("", volume.id)
+                for files in reversed(volume.previous_files)
+            )
         return json_response([backup_entry_to_json(snapshot, backup) for backup in backups])
 
     async def start_backup(self, request: ApiRequest) -> ApiResponse:
@@ -129,10 +147,11 @@ class VolumeBackupHandlers:
                 volume=name,
             )
         backups: Mapping[str, VolumeBackup]
-        if body.backup == PREVIOUS_FILES_ID:
-            backups = {name: pre_restore_backup(snapshot, name, target)}
+        warnings: Sequence[str] = ()
+        if body.backup.startswith(PREVIOUS_FILES_ID):
+            backups = {name: pre_restore_backup(snapshot, name, target, body.backup)}
         else:
-            backups = await self._resolve_backups(snapshot, name, target, body.backup)
+            backups, warnings = await self._resolve_backups(snapshot, name, target, body.backup)
         request_id = self._swarm.generate_id()
         outcome = await self._swarm.execute(
             RestoreVolume(request_id=request_id, name=name, target=target, backups=backups)
@@ -140,19 +159,24 @@ class VolumeBackupHandlers:
         response = {
             "ID": outcome.id,
             "Backups": [{"Volume": volume, **backup_to_json(backup)} for volume, backup in backups.items()],
-            "Warnings": [*outcome.warnings, *suspect_backup_warnings(snapshot, backups)],
+            "Warnings": [*outcome.warnings, *warnings, *suspect_backup_warnings(snapshot, backups)],
         }
         return json_response(response, status=201)
 
     async def _resolve_backups(
         self, snapshot: Snapshot, name: str, target: Id, reference: str
-    ) -> Mapping[str, VolumeBackup]:
-        """Resolve the requested or latest backup, plus those of other volumes used by the same tasks."""
+    ) -> tuple[Mapping[str, VolumeBackup], Sequence[str]]:
+        """Return the requested or latest backup with those of the tasks' other volumes, and warnings."""
         related_volumes = find_colocated_volumes(snapshot, name, target)
         # List all backups if an ID is given or other volumes are involved.
         available = await self._list_backups("" if reference or related_volumes else name)
         reference = reference or last_recorded_backup_id(snapshot, name, available)
-        return select_backups(available, name, related_volumes, reference, cluster_id=snapshot.cluster_id)
+        backups = select_backups(available, name, related_volumes, reference, cluster_id=snapshot.cluster_id)
+        return backups, [
+            f"backup {entry.backup.id} was made from volume {entry.volume}, not from {name}"
+            for entry in available
+            if entry.backup == backups[name] and entry.volume != name
+        ]
 
     async def inspect_restore(self, request: ApiRequest) -> ApiResponse:
         """Return the status of the current or most recent restore."""
@@ -176,13 +200,23 @@ class VolumeBackupHandlers:
 
 
 # -- backup selection ----------------------------------------------------------------------------------------
-def pre_restore_backup(snapshot: Snapshot, name: str, target: Id) -> VolumeBackup:
-    """Return a pseudo-backup for the data that the volume had before its last restore. Pure.
+def pre_restore_backup(
+    snapshot: Snapshot, name: str, target: Id, reference: str = PREVIOUS_FILES_ID
+) -> VolumeBackup:
+    """Return a pseudo-backup for the data that the volume had before a restore. Pure.
 
     Raises NotFound, or FailedPrecondition if restoring it would overwrite the only copy of newer data.
     """
     volume, target_name = snapshot.volumes.get(name, Volume(id=name)), get_node_name(snapshot, target)
-    previous = volume.previous_files[-1] if volume.previous_files else None
+    previous = find_previous_files(volume.previous_files, reference)
+    if reference != PREVIOUS_FILES_ID and (previous is None or previous.node_id != target):
+        raise NotFound(
+            f"node {target_name} has no pre-restore copy {reference} of volume {name}. List the copies and "
+            f"their nodes with `shoal volume backups {quote(name)}`, and select a node with --node",
+            code="no_previous_data",
+            volume=name,
+            node=target_name,
+        )
     # Only the target node of the last restore retains the previous data.
     if previous is None or previous.node_id != target:
         command = f"shoal volume set-primary {quote(name)} NODE"
@@ -203,7 +237,12 @@ def pre_restore_backup(snapshot: Snapshot, name: str, target: Id) -> VolumeBacku
             volume=name,
             node=target_name,
         )
-    return VolumeBackup(id=PREVIOUS_FILES_ID, at=previous.at, node=target_name)
+    is_last = previous == volume.previous_files[-1]  # older leaders can restore only this one
+    return _as_backup(snapshot, previous, PREVIOUS_FILES_ID if is_last else reference)
+
+
+def _as_backup(snapshot: Snapshot, files: PreviousFiles, backup_id: str) -> VolumeBackup:
+    return VolumeBackup(id=backup_id, at=files.at, node=get_node_name(snapshot, files.node_id))
 
 
 def suspect_backup_warnings(snapshot: Snapshot, backups: Mapping[str, VolumeBackup]) -> Iterator[str]:

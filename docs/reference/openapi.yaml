@@ -1235,7 +1235,9 @@ paths:
       summary: List the backups in the repository, newest first
       tags: [volumes]
       x-role: view
-      parameters: [{name: volume, in: query, schema: {type: string}, description: Defaults to all volumes.}]
+      parameters:
+        - {name: volume, in: query, schema: {type: string}, description: Defaults to all volumes.}
+        - {name: former, in: query, schema: {type: boolean}, description: Append the retained pre-restore copies.}
       responses:
         '200':
           description: Success.

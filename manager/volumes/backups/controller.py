@@ -31,7 +31,7 @@ from cluster.api.volume_backups import (
     BackupProgress,
 )
 from cluster.api.volume_transfer import OP_INSPECT, OP_PREPARE, OP_REMOVE, VolumeInfo, VolumeRequest
-from cluster.api.volumes import PREVIOUS_FILES_ID, BackupRun, PreviousFiles
+from cluster.api.volumes import BackupRun, PreviousFiles, find_previous_files
 from manager.controlapi.backup_repository import (
     get_backup_settings,
     is_backup_repository_unused,
@@ -392,9 +392,9 @@ class BackupController:
             await self._nodes.inspect(
                 restore.target, self._build_request(volume.id, OP_PREPARE)
             )  # creates an empty volume
-        if restore.backup.id == PREVIOUS_FILES_ID:
+        if previous := find_previous_files(volume.previous_files, restore.backup.id):
             request = self._build_request(
-                volume.id, OP_RESTORE_PREVIOUS, backup=volume.previous_files[-1].id, restore=staging_id
+                volume.id, OP_RESTORE_PREVIOUS, backup=previous.id, restore=staging_id
             )
             await self._nodes.execute(restore.target, request)
         elif restore.backup.is_dump:

@@ -26,12 +26,12 @@ from cluster.api.objects import Task, Volume
 from cluster.api.states import NodeState
 from cluster.api.volume_transfer import VolumeInfo
 from cluster.api.volumes import (
-    PREVIOUS_FILES_ID,
     PreviousFiles,
     RestorePhase,
     StaleCopy,
     VolumeJobResult,
     VolumeRestore,
+    find_previous_files,
 )
 from manager.controlapi.volumes import reassign_primary_node
 from manager.orchestrator.drift import is_node_down
@@ -426,7 +426,8 @@ def _build_previous_files(volume: Volume, *, at: int) -> tuple[PreviousFiles, ..
     A set that this restore reinstates is dropped.
     """
     restore = require_restore(volume)
-    earlier = volume.previous_files[:-1] if restore.backup.id == PREVIOUS_FILES_ID else volume.previous_files
+    reinstated = find_previous_files(volume.previous_files, restore.backup.id)
+    earlier = tuple(files for files in volume.previous_files if files != reinstated)
     staging_id = get_staging_id(volume)
     if not staging_id:
         return earlier
