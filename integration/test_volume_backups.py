@@ -168,6 +168,12 @@ def test_policy_outlives_deployments_rollbacks_and_the_stack(manager: Daemon, tm
     deploy(manager, tmp_path, 3, backup_schedule="off", backup_cmd="")
     assert "NextBackup" not in inspect_ledger(manager)
     assert mentions(manager.shoal("volume", "backup", "ledger"), "files")
+    (note,) = (
+        note for note in manager.get("/shoal/status")["Notes"] if note["Code"] == "backup_not_scheduled"
+    )
+    assert mentions(note["Title"], "ledger")
+    manager.shoal("volume", "backup", "--schedule", "@daily", "ledger")
+    wait_until(lambda: "NextBackup" in inspect_ledger(manager), what="backups are scheduled")
 
     deploy(manager, tmp_path, 4, backup_schedule="@every 1s")
     manager.shoal("stack", "rm", "books")

@@ -12,6 +12,8 @@ assignment and removes the container.
 from collections.abc import Iterator, Sequence
 from shlex import quote
 
+from msgspec.structs import replace
+
 from cluster.api.changes import Change, Expect, Put, RecordRequest
 from cluster.api.commands import RebuildReplica
 from cluster.api.errors import FailedPrecondition, InvalidArgument, NotFound, ShoalError
@@ -84,6 +86,10 @@ def rebuild_replica(snapshot: Snapshot, command: RebuildReplica) -> Admission:
     abandoned = []
     for volume in volumes:
         after, task_changes = reassign_primary_node(snapshot, volume, None, retired=tasks.keys())
+        if volume.missing_since:
+            # Nothing is left on the node, so the replica can start there again instead of next to a peer.
+            copies = tuple(copy for copy in after.stale_copies if copy.node_id != volume.primary_node)
+            after = replace(after, stale_copies=copies, missing_since=0)
         changes += [change for change in task_changes if change not in changes]
         changes.append(Put(object=after, base=volume.version))
         abandoned.append(after)

@@ -440,7 +440,7 @@ def is_awaiting_volume_move(snapshot: Snapshot, task: Task) -> bool:
             for other in snapshot.tasks_of_slot(service_id, task.slot)
         )
         for name in _get_sidecar_volumes(
-            snapshot, task.service_id, service_id, task.slot, _get_slot_movable_volumes
+            snapshot, task.service_id, service_id, task.slot, get_slot_movable_volumes
         ):
             volume = snapshot.volumes.get(name)
             if is_running_here or (volume is not None and volume.has_data and volume.primary_node == node.id):
@@ -450,10 +450,10 @@ def is_awaiting_volume_move(snapshot: Snapshot, task: Task) -> bool:
 
 def get_movable_volumes(snapshot: Snapshot, task: Task) -> tuple[str, ...]:
     """Return the volumes that move with the task, whether or not they currently pin it."""
-    return _get_slot_movable_volumes(snapshot, snapshot.template_of(task), task.service_id, task.slot)
+    return get_slot_movable_volumes(snapshot, snapshot.template_of(task), task.service_id, task.slot)
 
 
-def _get_slot_movable_volumes(
+def get_slot_movable_volumes(
     snapshot: Snapshot, template: Template, service_id: Id, slot: int
 ) -> tuple[str, ...]:
     if not slot:
@@ -494,7 +494,7 @@ class VolumeUsers:
                 for slot in {task.slot for task in snapshot.tasks_of(key[0]).values()}:
                     names = {*get_anonymous_volumes(snapshot, template, (key[0], slot, "")).values()}
                     if is_stateful:
-                        names.update(_get_slot_movable_volumes(snapshot, template, key[0], slot))
+                        names.update(get_slot_movable_volumes(snapshot, template, key[0], slot))
                     for name in names:
                         self._owners.setdefault(name, []).append((key, slot))
 
@@ -514,7 +514,7 @@ class VolumeUsers:
             for task in candidates[service_id, version]:
                 if task.template_version != version or not task.slot:
                     continue
-                if name in _get_slot_movable_volumes(self._snapshot, template, service_id, task.slot):
+                if name in get_slot_movable_volumes(self._snapshot, template, service_id, task.slot):
                     yield task
 
     def find_suspect_tasks(self, volume: Volume) -> Sequence[Task]:
@@ -598,11 +598,11 @@ class VolumeUsers:
             sidecars = find_sidecars(self._snapshot, service.id)
             # Templated names can give each slot different volumes.
             for slot in slots or {1}:
-                names = {*_get_slot_movable_volumes(self._snapshot, template, service.id, slot)}
+                names = {*get_slot_movable_volumes(self._snapshot, template, service.id, slot)}
                 for sidecar_id in sidecars:
                     names.update(
                         _get_sidecar_volumes(
-                            self._snapshot, service.id, sidecar_id, slot, _get_slot_movable_volumes
+                            self._snapshot, service.id, sidecar_id, slot, get_slot_movable_volumes
                         )
                     )
                 yield names
@@ -642,7 +642,7 @@ def service_mounts_volume(snapshot: Snapshot, service: Service, name: str) -> bo
     volume = snapshot.volumes.get(name)
     if volume is not None and volume.owner is not None:
         slots.add(volume.owner.slot)
-    return any(name in _get_slot_movable_volumes(snapshot, template, service.id, slot) for slot in slots)
+    return any(name in get_slot_movable_volumes(snapshot, template, service.id, slot) for slot in slots)
 
 
 # -- updates -------------------------------------------------------------------------------------------------

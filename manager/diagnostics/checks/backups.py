@@ -1,22 +1,25 @@
-"""Health checks for failed or overdue volume backups and failed restores. No I/O."""
+"""Health checks for missing, failed or overdue volume backups and failed restores. No I/O."""
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from datetime import UTC, datetime
 from shlex import quote
 
 from msgspec.structs import replace
 
 from cluster.api.errors import ShoalError
+from cluster.api.features import BACKUP_POLICIES
 from cluster.api.ids import Id
 from cluster.api.objects import Volume
 from cluster.api.specs import SECOND
 from cluster.api.states import Kind
-from cluster.api.volumes import CANCELED_BY_USER, RestorePhase
+from cluster.api.volumes import CANCELED_BY_USER, SCHEDULE_OFF, RestorePhase
 from manager.controlapi.backup_repository import BACKUP_SETUP_COMMAND, get_backup_settings
 from manager.controlapi.volume_moves import resolve_pinned_volume
 from manager.diagnostics.checks.problem import Problem, Remediation, format_name_list
 from manager.jobs.cron import load_timezone_or_utc, parse_schedule_or_never, parse_timezone_prefix
+from manager.store.backup_policies import get_backup_policy, get_stored_policy
 from manager.store.snapshot import Snapshot
+from manager.store.volume_data import find_data_in_use
 from manager.store.volumes import format_node_name
 from manager.volumes.schedules import find_scheduled_backups
 
@@ -25,6 +28,10 @@ FAILURE_REPORT_PERIOD = 24 * 3600 * SECOND
 MAX_BACKUP_DELAY = 1800 * SECOND
 """How long a due backup may be blocked, for example by a host reboot, before it is reported."""
 
+_NO_REPOSITORY = "no backup repository is configured"
+_CONFIGURE_REPOSITORY = Remediation(
+    code="configure_backups", text="Configure a backup repository", command=BACKUP_SETUP_COMMAND
+)
 _STDERR_TAIL_LINES = 3
 _STDERR_WARNING = "was backed up, but the backup command wrote to stderr"
 
@@ -32,14 +39,15 @@ _STDERR_WARNING = "was backed up, but the backup command wrote to stderr"
 def check_backups(snapshot: Snapshot, now: int) -> Iterator[Problem]:
     yield from _check_retention(snapshot)
     scheduled_volumes = find_scheduled_backups(snapshot)
+    yield from _check_unscheduled(snapshot, scheduled_volumes)
     # Report all volumes together, because a single setting fixes them.
     if scheduled_volumes and get_backup_settings(snapshot) is None:
-        remediation = Remediation(
-            code="configure_backups", text="Configure a backup repository", command=BACKUP_SETUP_COMMAND
-        )
-        reason = "no backup repository is configured"
         yield _make_problem(
-            "no-repository", sorted(scheduled_volumes), "is not being backed up", reason, remediation
+            "no-repository",
+            sorted(scheduled_volumes),
+            "is not being backed up",
+            _NO_REPOSITORY,
+            _CONFIGURE_REPOSITORY,
         )
         scheduled_volumes = {}
     for name, schedule in sorted(scheduled_volumes.items()):
@@ -92,6 +100,63 @@ def _check_retention(snapshot: Snapshot) -> Iterator[Problem]:
             title="the backup repository cannot be pruned",
             reason=f"space used by removed backups is not being reclaimed: {prune_failure.error}",
         )
+
+
+def _check_unscheduled(snapshot: Snapshot, scheduled: Collection[str]) -> Iterator[Problem]:
+    """Report data in use that has no backup schedule. `forecasts` reports manual backups as they age."""
+    is_configured = get_backup_settings(snapshot) is not None
+    has_policies = snapshot.feature_level >= BACKUP_POLICIES.level
+    unprotected = []
+    for name in sorted(find_data_in_use(snapshot).difference(scheduled)):
+        volume = snapshot.volumes.get(name) or Volume(id=name)
+        # Turning a schedule off resets `scheduled_through`, so an older version has dropped this one.
+        if volume.scheduled_through and is_configured and has_policies and _can_schedule(snapshot, name):
+            yield _make_problem(
+                "backup-ended",
+                [name],
+                "is no longer backed up",
+                "its backup schedule was removed",
+                _suggest_schedule(name, "Set a schedule, or confirm the end with --schedule off"),
+                context=""
+                if volume.backup is None
+                else f"last backup: {_format_time(volume.backup.at, None)}",
+            )
+        elif (
+            volume.backup is None
+            or volume.scheduled_through
+            or get_stored_policy(snapshot, name).schedule == SCHEDULE_OFF
+        ):
+            unprotected.append(name)
+    if not unprotected:
+        return
+    reason, remediation = "no backup schedule is set", None
+    if not is_configured:
+        reason, remediation = _NO_REPOSITORY, _CONFIGURE_REPOSITORY
+    elif has_policies:
+        names = (name for name in unprotected if _can_schedule(snapshot, name))
+        remediation = next(
+            (_suggest_schedule(name, "Schedule backups for each volume") for name in names), None
+        )
+    yield replace(
+        _make_problem("backup-none", unprotected, "is not being backed up", reason, remediation), is_note=True
+    )
+
+
+def _can_schedule(snapshot: Snapshot, name: str) -> bool:
+    try:
+        resolve_pinned_volume(snapshot, name)
+    except ShoalError:
+        return False
+    return get_backup_policy(snapshot, name).schedule in ("", SCHEDULE_OFF)
+
+
+def _suggest_schedule(name: str, text: str) -> Remediation:
+    return Remediation(
+        code="schedule_backups",
+        text=text,
+        command=f"shoal volume backup --schedule @daily {quote(name)}",
+        details={"volume": name},
+    )
 
 
 # -- scheduled backups ---------------------------------------------------------------------------------------

@@ -71,6 +71,8 @@ PROBLEM_CODES: Mapping[str, str] = {
     "backup-unclear": "backup_source_unknown",
     "backup-failed": "backup_failed",
     "backup-old": "backup_overdue",
+    "backup-ended": "backup_schedule_ended",
+    "backup-none": "backup_not_scheduled",
     "backup-doubt": "backup_suspect",
     "backup-said": "backup_warning",
     "backups-stay": "backup_retention_failed",

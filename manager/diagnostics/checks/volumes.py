@@ -5,13 +5,15 @@ from shlex import quote
 
 from cluster.api.objects import Node, Volume
 from cluster.api.states import Kind
-from cluster.api.sticky_paths import describe_volume
+from cluster.api.sticky_paths import describe_volume, is_host_path
+from manager.controlapi.rebuild import can_rebuild
 from manager.diagnostics.admission import can_set_primary
 from manager.diagnostics.checks.problem import Problem, Remediation
 from manager.orchestrator.drift import is_node_down
 from manager.scheduler.volume_affinity import format_primary_node
+from manager.store.disruption import get_main_service
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import has_replica_on, has_stale_copy
+from manager.store.volumes import VolumeUsers, has_replica_on, has_stale_copy
 from manager.volumes.moves.plan import explain_blocked_evacuation, list_volumes_to_evacuate
 
 
@@ -79,8 +81,27 @@ def _is_missing(volume: Volume) -> bool:
     return bool(volume.missing_since) and volume.has_data and volume.restore is None
 
 
+def _suggest_rebuild(snapshot: Snapshot, volume: Volume) -> Remediation | None:
+    for task in () if is_host_path(volume.id) else VolumeUsers(snapshot).find_tasks(volume.id):
+        service = snapshot.services.get(task.service_id)
+        if service is None or not task.is_desired:
+            continue
+        main = get_main_service(snapshot, service)
+        if can_rebuild(snapshot, main.id, task.slot):
+            return Remediation(
+                code="rebuild_replica",
+                text="Start the replica empty, so that it copies the data from its peers",
+                command=f"shoal service rebuild {main.spec.name} {task.slot}",
+                details={"service": main.spec.name, "replica": task.slot},
+            )
+    return None
+
+
 def _suggest_missing_volume_recovery(snapshot: Snapshot, volume: Volume) -> Remediation:
     """Suggest another copy of the data, and an empty volume only if there is none."""
+    # Peers are more recent than any copy, and a member of a quorum must not return with older data.
+    if rebuild := _suggest_rebuild(snapshot, volume):
+        return rebuild
     holders = []
     if volume.replica is not None and volume.replica.at:
         holders.append(volume.replica.node_id)

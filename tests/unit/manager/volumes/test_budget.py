@@ -139,4 +139,6 @@ def test_status_reports_a_restore_while_its_rollback_keeps_the_tasks_stopped():
     for phase, expected in ((RestorePhase.HOLDING, []), (RestorePhase.UNDOING, ["restore_failed"])):
         failed = replace(volume, restore=replace(restore, phase=phase, error="no space left"))
         world.do(Put(object=failed, base=world.volume().version))
-        assert [problem.code for problem in check_backups(world.now, world.time)] == expected
+        assert [
+            problem.code for problem in check_backups(world.now, world.time) if not problem.is_note
+        ] == expected

@@ -4,7 +4,14 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.api.changes import Put
-from cluster.api.commands import CreateService, DeployStack, RemoveService, SetBackupPolicy, UpdateService
+from cluster.api.commands import (
+    CreateService,
+    DeployStack,
+    RebuildReplica,
+    RemoveService,
+    SetBackupPolicy,
+    UpdateService,
+)
 from cluster.api.errors import Conflict, InvalidArgument
 from cluster.api.extensions import Extensions
 from cluster.api.specs import StackSpec
@@ -13,8 +20,9 @@ from manager.store.backup_policies import get_backup_policy
 from manager.volumes.backups import plan, restores
 from manager.volumes.schedules import find_scheduled_backups
 from testkit.assertions import raises_code
-from tests.unit.manager.volumes.backups.test_plan import HOUR, Saving
-from tests.unit.manager.volumes.volume_world import database
+from tests.remedies.admission import status
+from tests.unit.manager.volumes.backups.test_plan import HOUR, MADE, Saving
+from tests.unit.manager.volumes.volume_world import VolumeWorld, database
 
 PROTECTED = Extensions(
     backup_schedule="@daily", backup_keep="all", backup_cmd=("CMD", "dump"), restore_cmd=("CMD", "load")
@@ -129,3 +137,43 @@ def test_recreated_volume_has_its_own_retention_group():
     assert plan.get_retention_group(world.now, recreated) != plan.get_retention_group(
         world.now, world.volume()
     )
+
+
+def list_findings(world):
+    report = status(world.now, at=HOUR)
+    return [[item.code for item in items] for items in (report.problems, report.notes)]
+
+
+@pytest.mark.parametrize(("sticky", "is_listed"), [("true", True), ("", True), ("false", False)])
+def test_data_is_noted_if_backups_were_never_configured(sticky, is_listed):
+    world = VolumeWorld()
+    world.create(database(sticky=sticky))
+    world.settle()
+    assert list_findings(world) == [[], ["backup_not_scheduled"] * is_listed]
+
+
+def test_schedule_that_an_older_version_dropped_is_a_problem_until_a_user_decides():
+    world = Saving(PROTECTED)
+    world.look(HOUR)
+    assert list_findings(world) == [[], []]
+    world.update(database(), extensions=Extensions())
+    assert list_findings(world) == [["backup_schedule_ended"], []]
+    world.ask(SetBackupPolicy(request_id="p", name="data", schedule="off"))
+    assert list_findings(world) == [[], ["backup_not_scheduled"]]
+
+
+@pytest.mark.parametrize(("replicas", "remedy"), [(3, "service rebuild db 1"), (1, "volume restore data")])
+def test_missing_volume_is_rebuilt_from_ready_peers_instead_of_its_backup(replicas, remedy):
+    world = Saving(Extensions(stateful=True), database(replicas=replicas))
+    world.do(Put(object=replace(world.volume(), missing_since=1, backup=MADE), base=world.volume().version))
+    (problem,) = status(world.now, at=HOUR).problems
+    assert problem.remediation.command == f"shoal {remedy}"
+
+
+def test_replica_with_a_missing_volume_is_rebuilt_on_its_own_node():
+    world = Saving(Extensions(stateful=True), database(replicas=3))
+    node = world.home()
+    world.do(Put(object=replace(world.volume(), missing_since=1), base=world.volume().version))
+    world.ask(RebuildReplica(request_id="r", id="s1", slot=1))
+    world.settle()
+    assert world.home() == node

@@ -1,0 +1,39 @@
+"""The volumes in which services keep their data. Pure.
+
+Read-only mounts, caches (volumes labeled as not sticky) and uploaded project directories hold no such data.
+"""
+
+from cluster.api.ids import Id
+from cluster.api.images import directory_image_tag
+from cluster.api.objects import Template
+from cluster.api.sticky_paths import is_host_path, is_subpath
+from manager.store.replicas import get_replica_mounts, keeps_anonymous_volumes
+from manager.store.snapshot import Snapshot
+from manager.store.volumes import get_slot_movable_volumes, resolve_volume_name
+
+
+def get_data_volumes(snapshot: Snapshot, template: Template, service_id: Id, slot: int) -> set[str]:
+    """Return the local volumes and sticky host paths that a slot writes to."""
+    sources = {
+        resolve_volume_name(mount, template, service_id, slot)
+        for mount in get_replica_mounts(snapshot, template, (service_id, slot, ""))
+        if not mount.read_only and not directory_image_tag(mount.source)
+    }
+    return {
+        name
+        for name in get_slot_movable_volumes(snapshot, template, service_id, slot)
+        if name in sources or (is_host_path(name) and any(is_subpath(source, name) for source in sources))
+    }
+
+
+def find_data_in_use(snapshot: Snapshot) -> set[str]:
+    """Return the data volumes of the tasks that have a container and are meant to keep running."""
+    names = set[str]()
+    for (service_id, version), template in snapshot.templates.items():
+        if not template.spec.container.mounts and not keeps_anonymous_volumes(snapshot, template, service_id):
+            continue
+        for task in snapshot.tasks_of(service_id).values():
+            is_live = task.is_desired and not task.state.is_terminal and task.status.container is not None
+            if is_live and task.template_version == version:
+                names |= get_data_volumes(snapshot, template, service_id, task.slot)
+    return names
