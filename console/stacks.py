@@ -242,6 +242,7 @@ def _remove_stack_and_volumes(session: ClientContext, stack: str, names: Sequenc
     """Remove a stack and its data, like `shoal down --volumes`. Returns True on success."""
     # Team members are not allowed to list node volumes, and send no names.
     volumes = removal.fetch_project_volumes(session, stack, names) if names else []
+    removal.check_replicas_reachable(session, volumes)
     # An unreachable node may store one of the volumes.
     is_missing = session.is_partial and not {*names} <= {volume.name for volume in volumes}
     project = fetch_deployed_project(session, stack)

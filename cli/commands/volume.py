@@ -240,7 +240,11 @@ def _rm(session: Session, parsed: ParsedArguments) -> None:
             try:
                 client.request("DELETE", f"{path}/{escape_path_segment(name)}", query)
             except ApiError as error:
-                if error.status == 404 and parsed.flags.is_enabled("force"):
+                if (
+                    error.status == 404
+                    and error.details.get("kind") != "node"
+                    and parsed.flags.is_enabled("force")
+                ):
                     raise SkipItem from error
                 raise
 

@@ -8,11 +8,12 @@ from cli.cmdutil.prune import confirm_destructive_action
 from cli.session import Session
 from client.util import humanize
 from cluster.text.escape import escape_control_chars
-from deploy.project.removal import NodeVolume
+from deploy.project.removal import NodeVolume, check_replicas_reachable
 
 
 def confirm_data_loss(session: Session, volumes: Sequence[NodeVolume], *, assume_yes: bool) -> None:
     """Prompt before deleting non-empty volumes. Raises CliError if declined or there is no terminal."""
+    check_replicas_reachable(session, volumes)
     if assume_yes or not any(volume.size for volume in volumes):
         return
     descriptions = []

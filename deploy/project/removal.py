@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
+from shlex import quote
 from typing import NamedTuple
 
 from client.all_nodes import query_all_nodes
@@ -144,6 +145,28 @@ def filter_anonymous_volumes(
         return match is not None and match["service"] in owners
 
     return {name for name in names if name in owned or (name not in with_primary and looks_anonymous(name))}
+
+
+def check_replicas_reachable(session: ClientContext, volumes: Sequence[NodeVolume]) -> None:
+    """Raise CliError if deleting the volumes would leave another replica's data on an unreachable node.
+
+    That replica would later return with the old data, next to empty peers.
+    """
+    if not volumes or not session.is_partial:
+        return
+    nodes, names = {volume.node for volume in volumes}, {volume.name for volume in volumes}
+    records = [record for record in session.client.list("/shoal/volumes") if record.get("Claim")]
+    services = {record["Claim"]["ServiceName"] for record in records if record["Name"] in names}
+    for record in records:
+        name, primary = record["Name"], record.get("Home")
+        if not primary or not record["HasData"] or record["Claim"]["ServiceName"] not in services:
+            continue
+        if primary["Node"] not in nodes:
+            raise CliError(
+                f"cannot delete the volumes: volume {name} is on node {primary['Node']}, which is unreachable. "
+                "No changes were made. Try again when the node is available, or give up that volume with "
+                f"`shoal volume forget {quote(name)}`"
+            )
 
 
 def tear_down_project(

@@ -30,6 +30,8 @@ from docker_api.manager_facade import (
     has_copy_on,
     has_replica_on,
     has_stale_copy,
+    is_held_only_by_history,
+    is_mounted,
     list_node_local_images,
 )
 from docker_api.passthrough import image_prune, log_sizes
@@ -98,7 +100,7 @@ class NodeResourceHandlers:
         _check_removable(snapshot, name, node_id)
         if is_host_path(name):
             return await self._remove_path(name, node_id, force=force)
-        if _is_stale(snapshot, name, node_id):
+        if _is_releasable(snapshot, name, node_id):
             return await self._remove_stale(snapshot, name, node_id)
         on_reply = partial(self._deregister_copy, name, node_id)
         return EnginePassthrough(
@@ -108,7 +110,7 @@ class NodeResourceHandlers:
         )
 
     async def _remove_stale(self, snapshot: Snapshot, name: str, node_id: Id) -> ApiResponse:
-        """Remove a stale copy, along with the terminated tasks whose containers still reference it."""
+        """Remove a stale copy or unused volume, and the terminated tasks whose containers reference it."""
         await self._swarm.execute(
             ReleaseVolumeCopy(request_id=self._swarm.generate_id(), name=name, node_id=node_id)
         )
@@ -119,8 +121,11 @@ class NodeResourceHandlers:
         reply = await engine.request("DELETE", f"/volumes/{quote_path_segment(name)}")
         while reply.status == 409 and self._clock.monotonic() < deadline:
             await self._clock.sleep(0.25)
-            # The copy may have become the primary in the meantime.
-            if not _is_stale(await self._swarm.read(), name, node_id):
+            # The copy may have become the primary, or a service may mount the volume again.
+            latest = await self._swarm.read()
+            if not _is_stale(latest, name, node_id) and (
+                _is_stale(snapshot, name, node_id) or is_mounted(latest, name)
+            ):
                 break
             reply = await engine.request("DELETE", f"/volumes/{quote_path_segment(name)}")
         return await self._deregister_copy(name, node_id, reply)
@@ -170,7 +175,7 @@ class NodeResourceHandlers:
             return EnginePassthrough()
         name, node_id = request.params["name"], self._swarm.node_id
         _check_removable(snapshot, name, node_id)
-        if not is_host_path(name) and _is_stale(snapshot, name, node_id):
+        if not is_host_path(name) and _is_releasable(snapshot, name, node_id):
             return await self._remove_stale(snapshot, name, node_id)
         return EnginePassthrough(transform_response=partial(self._deregister_copy, name, node_id))
 
@@ -188,6 +193,16 @@ class NodeResourceHandlers:
         )
         if has_copy_on(snapshot, name, node_id):
             return no_content()
+        volume = snapshot.volumes[name]
+        if not reply.ok and volume.has_data and volume.primary_node in snapshot.nodes:
+            node = get_node_name(snapshot, volume.primary_node)
+            raise NotFound(
+                f"no such volume on this node: volume {name} is on node {node}. To delete its data, run "
+                f"`shoal volume rm --node {shlex.quote(node)} {shlex.quote(name)}`",
+                kind="volume",
+                name=name,
+                node=node,
+            )
         return to_api_response(reply)
 
     async def _proxy(
@@ -221,6 +236,12 @@ class NodeResourceHandlers:
             partial(self._swarm.connect, "", node_id=node_id),
             self._hangups,
         )
+
+
+def _is_releasable(snapshot: Snapshot, name: str, node_id: Id) -> bool:
+    if _is_stale(snapshot, name, node_id):
+        return True
+    return snapshot.feature_level >= VOLUME_RELEASE.level and is_held_only_by_history(snapshot, name)
 
 
 def _is_stale(snapshot: Snapshot, name: str, node_id: Id) -> bool:

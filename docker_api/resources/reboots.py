@@ -59,7 +59,7 @@ class RebootHandlers:
         leader_id = next((node_id for node_id, view in self._swarm.managers().items() if view.leader), "")
         command = RebootNodes(
             request_id=self._swarm.generate_id(),
-            nodes=tuple(order_nodes(dict.fromkeys(node.id for node in nodes), leader_id)),
+            nodes=tuple(order_nodes(snapshot, dict.fromkeys(node.id for node in nodes), leader_id)),
             timeout=body.timeout,
             allow_outage=body.allow_outage,
             force=body.force,

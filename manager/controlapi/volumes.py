@@ -35,6 +35,7 @@ from manager.store.identity import is_on_down_node
 from manager.store.sidecars import can_host_sidecars
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
+from manager.store.volume_data import is_held_only_by_history
 from manager.store.volumes import (
     VolumeUsers,
     find_canary_conflict,
@@ -427,12 +428,12 @@ def remove_terminated_tasks(snapshot: Snapshot, volume: Volume, node_id: Id) -> 
 
 
 def release_volume_copy(snapshot: Snapshot, command: ReleaseVolumeCopy) -> Admission:
-    """Remove the terminated tasks that reference a stale copy.
+    """Remove the terminated tasks that reference a stale copy or an unused volume.
 
-    Tasks on the primary node are left in place, because they protect its data from removal.
+    While a service mounts the volume, tasks on the primary node stay, to protect its data from removal.
     """
-    volume = snapshot.volumes.get(command.name)
-    if volume is None or volume.primary_node == command.node_id:
+    volume = snapshot.volumes.get(command.name) or Volume(id=command.name, primary_node=command.node_id)
+    if volume.primary_node == command.node_id and not is_held_only_by_history(snapshot, volume.id):
         return Admission(id=command.name)
     return Admission(id=volume.id, changes=tuple(remove_terminated_tasks(snapshot, volume, command.node_id)))
 

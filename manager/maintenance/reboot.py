@@ -47,7 +47,9 @@ def build_drained_spec(spec: NodeSpec) -> NodeSpec:
 def plan_reboot(snapshot: Snapshot, operation: Maintenance, view: LeaderView, *, is_overdue: bool) -> Plan:
     """Return the next transition. `is_overdue` is True if the current step has used up its timeout."""
     current = operation.reboot.current
-    node_id = current.node_id if current else rolling.order_nodes(operation.pending, view.leader_id)[0]
+    node_id = (
+        current.node_id if current else rolling.order_nodes(snapshot, operation.pending, view.leader_id)[0]
+    )
     operation = rolling.halt_after_recovery(snapshot, operation, node_id)
     if current is None and operation.state is MaintenanceState.HALTED:
         return Plan(operation=operation)

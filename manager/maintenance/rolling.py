@@ -18,6 +18,7 @@ from cluster.api.specs import SECOND
 from cluster.api.states import NodeState
 from cluster.api.upgrades import InstallationState
 from cluster.text.humanize import humanize_duration, join_names
+from manager.store.roles import list_primaries
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import format_node_name
 
@@ -57,9 +58,18 @@ def store_operation(snapshot: Snapshot, operation: Maintenance) -> tuple[Change,
 
 
 # -- order and quorum ----------------------------------------------------------------------------------------
-def order_nodes(node_ids: Iterable[Id], leader_id: Id) -> list[Id]:
-    """Put the leader last, so that leadership moves only once."""
-    return sorted(node_ids, key=lambda node_id: node_id == leader_id)
+def order_nodes(snapshot: Snapshot, node_ids: Iterable[Id], leader_id: Id) -> list[Id]:
+    """Put the nodes of primary replicas last and the leader before them, so that each role moves rarely.
+
+    A switchover interrupts the application's writes, which a change of leader does not.
+    """
+    primaries = {
+        task.node_id
+        for service in snapshot.services.values()
+        if service.extensions.primary is not None
+        for task in list_primaries(snapshot, service.id)
+    }
+    return sorted(node_ids, key=lambda node_id: (node_id in primaries, node_id == leader_id))
 
 
 def interrupts_control_plane(node_id: Id, voters: Set[Id]) -> bool:

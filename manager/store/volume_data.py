@@ -9,7 +9,12 @@ from cluster.api.objects import Template
 from cluster.api.sticky_paths import is_host_path, is_subpath
 from manager.store.replicas import get_replica_mounts, keeps_anonymous_volumes
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import get_slot_movable_volumes, resolve_volume_name
+from manager.store.volumes import (
+    VolumeUsers,
+    get_slot_movable_volumes,
+    resolve_volume_name,
+    service_mounts_volume,
+)
 
 
 def get_data_volumes(snapshot: Snapshot, template: Template, service_id: Id, slot: int) -> set[str]:
@@ -37,3 +42,19 @@ def find_data_in_use(snapshot: Snapshot) -> set[str]:
             if is_live and task.template_version == version:
                 names |= get_data_volumes(snapshot, template, service_id, task.slot)
     return names
+
+
+def is_mounted(snapshot: Snapshot, name: str) -> bool:
+    """Return True if the current spec of any service mounts the volume, even if it has no tasks."""
+    named_by = snapshot.indexes.mount_users.get(name, ())
+    return any(
+        service.id in named_by or service_mounts_volume(snapshot, service, name)
+        for service in snapshot.services.values()
+        if service.hook_run is None
+    )
+
+
+def is_held_only_by_history(snapshot: Snapshot, name: str) -> bool:
+    """Return True if no service mounts the volume anymore, but the containers of stopped tasks do."""
+    tasks = [*VolumeUsers(snapshot).find_tasks(name)]
+    return bool(tasks) and all(task.state.is_terminal for task in tasks) and not is_mounted(snapshot, name)

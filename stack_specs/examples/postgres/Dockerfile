@@ -1,5 +1,7 @@
 ARG BASE=debian:13-slim
 FROM $BASE
+# Existing volumes belong to these IDs, so they must not depend on the list of packages.
+RUN id postgres 2>/dev/null || { groupadd -r -g 102 postgres && useradd -r -u 100 -g postgres -d /var/lib/postgresql postgres; }
 RUN apt-get update \
     && apt-get install -y --no-install-recommends postgresql-17 patroni python3-etcd \
     && rm -rf /var/lib/apt/lists/* /var/lib/postgresql/17 /etc/postgresql/17 \
