@@ -12,9 +12,19 @@ from cluster.text.escape import escape_control_chars
 from deploy.apply import describe_ambiguous_data, plan_deployment, report_plan_warnings
 from deploy.data import ANY_SOURCE
 from deploy.pending import PendingDeployment, RenderedStack
-from deploy.plan import DRIFT, LOST_VARIABLES, SHARED_VOLUME, UNREACHABLE_DATA, Plan
+from deploy.plan import (
+    DRIFT,
+    LOST_VARIABLES,
+    REPLICA_OUTAGE,
+    SHARED_VOLUME,
+    UNREACHABLE_DATA,
+    UNUSED_DATA,
+    Plan,
+)
 
 _PROMPTS = {
+    UNUSED_DATA: ("Continue without this data?", "use --yes to continue without this data"),
+    REPLICA_OUTAGE: ("Scale down anyway?", "use --yes to scale down anyway"),
     DRIFT: ("Continue?", "use --yes to confirm"),
     LOST_VARIABLES: (
         "Continue without these variables?",

@@ -24,7 +24,16 @@ from cluster.api.deployments import DeploymentOptions, DeploymentSource
 from deploy import apply
 from deploy.manifest import Manifest, Policies
 from deploy.pending import RenderedStack
-from deploy.plan import AMBIGUOUS_DATA, PRUNE_ALL, UNREACHABLE_DATA, Plan, Precondition, Rejection
+from deploy.plan import (
+    AMBIGUOUS_DATA,
+    PRUNE_ALL,
+    REPLICA_OUTAGE,
+    UNREACHABLE_DATA,
+    UNUSED_DATA,
+    Plan,
+    Precondition,
+    Rejection,
+)
 from deploy.planner.steps import step_to_json
 from deploy.project import console_deploy, removal
 from deploy.project.deployed import check_manager, fetch_deployed_project, fetch_project_tasks
@@ -46,7 +55,7 @@ _RESTORABLE_KINDS, _FILE_KINDS = ("service", "network"), ("secret", "config")
 
 It cannot restore secrets or configs, because it never receives their contents.
 """
-_EXPLICIT_CONFIRMATIONS = (UNREACHABLE_DATA, PRUNE_ALL)
+_EXPLICIT_CONFIRMATIONS = (UNREACHABLE_DATA, UNUSED_DATA, REPLICA_OUTAGE, PRUNE_ALL)
 """Codes that a deploy request must list. The page shows the other consequences next to the Deploy button."""
 Json = dict[str, Any]
 

@@ -53,6 +53,7 @@ from manager.ca.user_ca import (
 from manager.controlapi.backups import find_colocated_volumes, get_primary_node_id
 from manager.controlapi.clusters import check_cluster_spec
 from manager.controlapi.control import dry_run_command
+from manager.controlapi.data_risks import check_no_outage, find_unused_data, predict_outage
 from manager.controlapi.maintenance import list_managers
 from manager.controlapi.revisions import (
     capture_stack,
@@ -131,6 +132,7 @@ from manager.store.secret_versions import get_file_references, list_held_back_fi
 from manager.store.snapshot import AuditRecord, Changes, Snapshot
 from manager.store.stack_compression import decompress_services
 from manager.store.stateful_volumes import describe_unrelated_volume
+from manager.store.volume_data import is_held_only_by_history, is_mounted
 from manager.store.volumes import (
     get_pinned_volumes,
     get_stale_cutoff,
@@ -212,6 +214,7 @@ __all__ = [
     "check_invitation_link",
     "check_log_access",
     "check_no_images",
+    "check_no_outage",
     "check_password_strength",
     "check_retained_log_access",
     "check_stack_access",
@@ -238,6 +241,7 @@ __all__ = [
     "find_rollback_cause",
     "find_rollback_target",
     "find_shared_volumes",
+    "find_unused_data",
     "find_update_wait",
     "find_upgrade_obstacle",
     "format_certificate_id",
@@ -278,6 +282,8 @@ __all__ = [
     "interrupts_control_plane",
     "is_at_max_replicas",
     "is_canary",
+    "is_held_only_by_history",
+    "is_mounted",
     "is_same_file",
     "is_sticky_by_default",
     "is_upgraded",
@@ -310,6 +316,7 @@ __all__ = [
     "place_task_groups",
     "plan_group_sync",
     "plan_root_rotation",
+    "predict_outage",
     "preview_drain",
     "preview_reboot",
     "redact_hints",

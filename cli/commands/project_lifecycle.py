@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from cli.commands.project import (
@@ -19,6 +20,7 @@ from cli.framework.command import ONE_OR_MORE, Command
 from cli.project import identity
 from cli.project.failures import wait_until_running
 from cli.services import shared_volumes
+from cli.services.outages import YES, send_confirmed
 from cli.session import Session
 from cli.stack_file_sync import sync_change_to_stack_file
 from client.connection.client import Json
@@ -257,7 +259,9 @@ def _scale(session: Session, parsed: ParsedArguments) -> None:
     for name, spec in (dependency_specs | specs).items():
         service = project.services[name]
         if name in specs:
-            lifecycle.update_service_spec(session, service, spec)
+            send_confirmed(
+                session, parsed.flags, partial(lifecycle.update_service_spec, session, service, spec), service
+            )
             sync_change_to_stack_file(session, service)
         elif spec != service["Spec"]:
             lifecycle.update_service_spec(session, service, spec)
@@ -418,7 +422,7 @@ scale = Command(
     help="Scale services until the next `up`",
     arguments="SERVICE=REPLICAS...",
     arity=ONE_OR_MORE,
-    flags=(*PROJECT_FLAGS, Flag("no-deps", SWITCH, "Do not start dependencies")),
+    flags=(*PROJECT_FLAGS, Flag("no-deps", SWITCH, "Do not start dependencies"), YES),
 )
 kill = Command(
     "kill",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from cli.framework.command import Command
 from cli.services import shared_volumes
 from cli.services.convergence import wait_for_convergence
+from cli.services.outages import YES, send_confirmed
 from cli.session import Session
 from cli.stack_file_sync import WRITE_FILE, sync_change_to_stack_file
 from client.connection.client import Json
@@ -59,10 +60,12 @@ def _scale_service(session: Session, name: str, replicas: str, flags: Flags) -> 
     spec = service["Spec"]
     set_replicas(spec, count)
     shared_volumes.warn_about_shared_volumes(session, spec, service)
-    response = session.client.post(
+    path, query = (
         f"/services/{service['ID']}/update",
-        spec,
         {"version": service["Version"]["Index"], "registryAuthFrom": "spec"},
+    )
+    response = send_confirmed(
+        session, flags, lambda guard: session.client.post(path, spec, {**query, **guard}), service
     )
     session.report_warnings(response)
     has_warnings = bool(response and response.get("Warnings"))
@@ -95,6 +98,6 @@ scale = Command(
     _scale,
     help="Set the replica count of one or more services",
     arguments="SERVICE=REPLICAS [SERVICE=REPLICAS...]",
-    flags=(DETACH, WRITE_FILE),
+    flags=(DETACH, WRITE_FILE, YES),
     complete="service",
 )

@@ -10,6 +10,7 @@ from __future__ import annotations
 from cli.framework.command import Command
 from cli.services import shared_volumes
 from cli.services.convergence import wait_for_convergence
+from cli.services.outages import YES, send_confirmed
 from cli.session import Session
 from cli.stack_file_sync import WRITE_FILE, sync_change_to_stack_file
 from client.connection.client import Json
@@ -34,7 +35,7 @@ def _update(session: Session, parsed: ParsedArguments) -> None:
     service = client.get(f"/services/{name}")
     for flag, handler in _ACTION_FLAGS.items():
         if flags.is_enabled(flag):
-            if any(other not in {flag, "detach", "quiet", "write-file"} for other in flags.names()):
+            if any(other not in {flag, "detach", "quiet", "write-file", "yes"} for other in flags.names()):
                 raise CliError(f"other flags may not be combined with --{flag}")
             handler(session, parsed, service)
             return
@@ -70,7 +71,14 @@ def _update(session: Session, parsed: ParsedArguments) -> None:
         client, headers, added_labels=feature_gate.find_added_sticky_labels(spec, current_spec)
     )
     shared_volumes.warn_about_shared_volumes(session, spec, service, headers)
-    response = client.post(f"/services/{service['ID']}/update", spec, query, headers=headers)
+    response = send_confirmed(
+        session,
+        flags,
+        lambda guard: session.client.post(
+            f"/services/{service['ID']}/update", spec, {**query, **guard}, headers=headers
+        ),
+        service,
+    )
     session.report_warnings(response)
     for flag, value in update_spec.find_noop_removals(current_spec, flags, resolved_ids=resolved_ids):
         value_suffix = f" {value}" if isinstance(value, str) else ""
@@ -122,7 +130,14 @@ def _roll_back_service(session: Session, parsed: ParsedArguments, service: Json)
     }
     if "to" in parsed.flags:
         query["rollbackTo"] = parsed.flags.number("to")
-    response = session.client.post(f"/services/{service['ID']}/update", service["Spec"], query)
+    response = send_confirmed(
+        session,
+        parsed.flags,
+        lambda guard: session.client.post(
+            f"/services/{service['ID']}/update", service["Spec"], {**query, **guard}
+        ),
+        service,
+    )
     session.report_warnings(response)
     session.print_line(parsed.args[0])
     sync_change_to_stack_file(session, service, parsed.flags)
@@ -150,7 +165,7 @@ update = Command(
     _update,
     help="Update a service",
     arguments="SERVICE",
-    flags=(*UPDATE, WRITE_FILE),
+    flags=(*UPDATE, WRITE_FILE, YES),
     complete="service",
     hints=RUN_FLAG_HINTS,
 )
@@ -171,6 +186,7 @@ rollback = Command(
         DETACH,
         QUIET_PROGRESS,
         WRITE_FILE,
+        YES,
         Flag("to", UINT, "Version to roll back to, from `service history` (default: the previous version)"),
     ),
     complete="service",

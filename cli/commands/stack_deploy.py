@@ -19,6 +19,7 @@ from cli.commands.stack_gitops import GIT, GITOPS_FLAGS, ROLLBACK_FLAG, enable_g
 from cli.confirmations import check_plan, confirm_plan
 from cli.framework.command import Command
 from cli.services.convergence import wait_for_convergence
+from cli.services.outages import YES
 from cli.services.stack_rollout import wait_for_stack
 from cli.session import Session
 from client.errors import CliError, SilentExit
@@ -28,7 +29,7 @@ from cluster.api.deployments import DeploymentOptions, DeploymentSource
 from deploy.apply import apply_deployment, check_swarm_manager, plan_deployment, with_registry_auth
 from deploy.manifest import Policies, ResolveImage
 from deploy.pending import PendingDeployment, RenderedStack
-from deploy.plan import REJECTED, REMOVE, SHARED_VOLUME, Plan
+from deploy.plan import REJECTED, REMOVE, REPLICA_OUTAGE, SHARED_VOLUME, UNUSED_DATA, Plan
 from deploy.planner.steps import format_plan
 from deploy.render import StackFiles, render_stack
 from deploy.stack_name import validate_stack_name
@@ -89,8 +90,9 @@ def _deploy(session: Session, parsed: ParsedArguments) -> None:
             f"{plan.stack}`"
         )
     check_plan(session, plan)
+    prompts = () if flags.is_enabled("yes") else (SHARED_VOLUME, UNUSED_DATA, REPLICA_OUTAGE)
     # As in Docker, the last deploy wins, so there is no precondition.
-    result = apply_deployment(session, pending, confirm_plan(session, plan, (SHARED_VOLUME,)))
+    result = apply_deployment(session, pending, confirm_plan(session, plan, prompts))
     if flags.value("detach", default=True):
         return
     timeout = flags.value("timeout")
@@ -243,6 +245,7 @@ deploy = Command(
         ROLLBACK_FLAG,
         Flag("timeout", POSITIVE_DURATION, "Maximum time to wait with --detach=false (ms|s|m|h)"),
         REGISTRY_AUTH_FLAG,
+        YES,
         *GITOPS_FLAGS,
     ),
     aliases=("up",),

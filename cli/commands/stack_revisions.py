@@ -16,6 +16,7 @@ from cli.formatting.render import FORMAT, JSON_FORMAT, NO_TRUNC, QUIET, format_t
 from cli.framework.command import Command
 from cli.services.convergence import wait_for_convergence
 from cli.services.deployment_progress import build_service_table, format_headline, watch_deployment
+from cli.services.outages import YES, send_confirmed
 from cli.session import Session
 from client.connection.client import Json
 from client.errors import ApiError, CliError, DaemonUnavailable
@@ -222,7 +223,11 @@ def _rollback(session: Session, parsed: ParsedArguments) -> None:
     body = {"To": _get_revision_number(flags, "to"), "DryRun": is_dry_run}
     try:
         with _explain_unsupported(session):
-            response = session.client.post(f"{stack_path(stack)}/rollback", body)
+            response = send_confirmed(
+                session,
+                flags,
+                lambda guard: session.client.post(f"{stack_path(stack)}/rollback", body, guard),
+            )
     except DaemonUnavailable as error:
         if is_dry_run:
             raise
@@ -285,6 +290,7 @@ rollback = Command(
         Flag("dry-run", SWITCH, "Preview the changes without applying them"),
         Flag("quiet", SWITCH, "Suppress progress output", short="q"),
         TIMEOUT,
+        YES,
         Flag("to", UINT, "Revision to restore (default: the last successful one before the latest change)"),
     ),
     complete="stack",

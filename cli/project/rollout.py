@@ -14,7 +14,7 @@ from client.errors import ApiError, CliError, ConvergenceError
 from compose_specs.project import Project
 from deploy.apply import apply_deployment, describe_conflict
 from deploy.pending import PendingDeployment, upload
-from deploy.plan import UNREACHABLE_DATA, ApplyResult, Plan
+from deploy.plan import REPLICA_OUTAGE, UNREACHABLE_DATA, UNUSED_DATA, ApplyResult, Plan
 from deploy.progress import Target, WaitOptions
 from deploy.project.render import UpOptions, render_project
 
@@ -28,7 +28,7 @@ def deploy_and_wait(
     )
     if pending.plan.has_changes or pending.plan.rejection is not None:
         check_plan(session, pending.plan)
-        confirmations = confirm_plan(session, pending.plan, (UNREACHABLE_DATA,))
+        confirmations = confirm_plan(session, pending.plan, (UNREACHABLE_DATA, UNUSED_DATA, REPLICA_OUTAGE))
         wait_for_rollout(session, pending, apply_plan(session, pending, confirmations))
 
 

@@ -149,6 +149,7 @@ def _plan_placed(
     required = [
         *confirmations.confirm_prune_all(manifest, deployed),
         *confirmations.confirm_shared_volumes(checked.shared_volumes),
+        *checked.confirmations,
         *confirmations.confirm_lost_variables(manifest, stored_file, steps),
         *confirmations.confirm_drift(manifest, stored_file, existing, steps),
         *confirmations.confirm_placement(placement),

@@ -18,7 +18,7 @@ from client.errors import ApiError
 from client.images import auto_updates, digests
 from client.services import extensions, feature_gate
 from deploy.manifest import Manifest, ResolveImage
-from deploy.plan import Rejection
+from deploy.plan import Confirmation, Rejection
 from deploy.planner.api import HttpApi, PlanError, PlannerApi, is_transient
 from deploy.planner.existing import ExistingStack
 from deploy.planner.images import ImageLookups
@@ -221,6 +221,7 @@ class DryRun(NamedTuple):
     warnings: Sequence[str] = ()
     shared_volumes: Sequence[Json] = ()
     """The findings among the warnings that are about volumes with several writers."""
+    confirmations: Sequence[Confirmation] = ()
 
 
 def dry_run(
@@ -254,7 +255,14 @@ def dry_run(
     if rejections:
         action, request = planned[rejections[0]["Request"]]
         rejection = _build_rejection(rejections[0], action, request, prepared)
-    return DryRun(rejection, warnings, [finding for finding in findings if finding.get("SharedVolume")])
+    confirmations = [
+        Confirmation(code=finding["Confirmation"], message=finding["Message"])
+        for finding in findings
+        if finding.get("Confirmation")
+    ]
+    return DryRun(
+        rejection, warnings, [finding for finding in findings if finding.get("SharedVolume")], confirmations
+    )
 
 
 def _build_rejection(

@@ -134,9 +134,11 @@ def find_deployed_restart_dependents(recreated: Collection[str], project: Deploy
 # Requests
 
 
-def update_service_spec(session: ClientContext, service: Json, spec: Mapping[str, Any]) -> None:
+def update_service_spec(
+    session: ClientContext, service: Json, spec: Mapping[str, Any], options: Mapping[str, str] = {}
+) -> None:
     """Update a service's spec, preserving its registry credentials."""
-    query = {"version": service["Version"]["Index"], "registryAuthFrom": "spec"}
+    query = {"version": service["Version"]["Index"], "registryAuthFrom": "spec", **options}
     response = session.client.post(f"/services/{service['ID']}/update", spec, query)
     session.report_warnings(response)
 

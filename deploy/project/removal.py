@@ -163,9 +163,9 @@ def check_replicas_reachable(session: ClientContext, volumes: Sequence[NodeVolum
             continue
         if primary["Node"] not in nodes:
             raise CliError(
-                f"cannot delete the volumes: volume {name} is on node {primary['Node']}, which is unreachable. "
-                "No changes were made. Try again when the node is available, or give up that volume with "
-                f"`shoal volume forget {quote(name)}`"
+                f"cannot delete the volumes: volume {name} is on node {primary['Node']}, which is "
+                "unreachable. No changes were made. Try again when the node is available, or give up that "
+                f"volume with `shoal volume forget {quote(name)}`"
             )
 
 

@@ -7,13 +7,14 @@ that Docker's spec lacks arrive in a header or in labels (see `extensions`).
 import base64
 import json
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 
 from msgspec.structs import replace
 
 from cluster.aio.clock import Clock
 from cluster.api.commands import CreateService, UpdateService
-from cluster.api.errors import InvalidArgument
+from cluster.api.errors import InvalidArgument, ShoalError
 from cluster.api.extensions import Extensions
 from cluster.api.ids import Id
 from cluster.api.objects import Service
@@ -22,7 +23,7 @@ from cluster.api.states import Kind
 from docker_api.http.filters import Filters
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response, parse_int64
 from docker_api.http.routing import Route
-from docker_api.manager_facade import iter_shortage_warnings
+from docker_api.manager_facade import check_no_outage, dry_run_command, iter_shortage_warnings
 from docker_api.resources import views
 from docker_api.resources.existing_volumes import VolumeAdopter
 from docker_api.resources.extensions import (
@@ -200,6 +201,11 @@ class ServiceHandlers:
             rollback_to=rollback_to,
             cleared_backup_options=find_cleared_backup_options(header, spec),
         )
+        if request.query.get_bool("rejectOutage"):
+            after = snapshot
+            with suppress(ShoalError):  # the leader reports it, after authorizing the request
+                after, _ = dry_run_command(snapshot, command)
+            check_no_outage(snapshot, after)
         outcome = await self._swarm.execute(command)
         return json_response({"Warnings": (*outcome.warnings, *warnings) or None})
 

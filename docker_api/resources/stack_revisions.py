@@ -26,6 +26,7 @@ from docker_api.manager_facade import (
     Snapshot,
     capture_stack,
     check_no_images,
+    check_no_outage,
     dry_run_command,
     find_pending_drift,
     find_rollback_cause,
@@ -151,8 +152,13 @@ class StackRevisionHandlers:
         command = RollbackStack(request_id=request_id, name=stack, to=to)
         checked = await (check_no_images if repeated else self._create_image_check())(cluster, command)
         command = replace(command, images=checked.pins)
+        scoped = AsUser(person=self._user, command=command) if self._user else command
+        is_stateful = any(service.extensions.stateful for service in before.services_of_stack(stack).values())
+        if is_stateful and not body.dry_run and request.query.get_bool("rejectOutage"):
+            current = await self._unfiltered.read()
+            after, _ = await asyncio.to_thread(dry_run_command, current, scoped)
+            check_no_outage(current, after)
         if body.dry_run:
-            scoped = AsUser(person=self._user, command=command) if self._user else command
             after, warnings = await asyncio.to_thread(dry_run_command, cluster, scoped)
         else:
             warnings = (await self._swarm.execute(command)).warnings

@@ -936,6 +936,11 @@ paths:
     parameters: [{$ref: '#/components/parameters/name'}]
     post:
       operationId: rollBackStack
+      parameters:
+        - name: rejectOutage
+          in: query
+          schema: {type: boolean}
+          description: Fail with `confirmation_required` if a stateful service would lose its primary or majority.
       summary: Restore an earlier revision as a new one
       description: >-
         Fails with `no_previous_revision`, `revision_not_found`, `rollback_unavailable` (an image, secret, config or
@@ -2377,6 +2382,7 @@ components:
         Warning: {type: boolean}
         Stops: {type: boolean, description: 'The service would stop, because no node can run its new tasks.'}
         SharedVolume: {type: boolean, description: The change adds writers to a volume.}
+        Confirmation: {type: string, description: 'Code of the confirmation that a plan requires, if any.'}
         EndsExclusiveUse: {type: boolean, description: That volume had a single writer.}
     ManifestObject:
       type: object
@@ -2527,7 +2533,8 @@ components:
             type: object
             properties:
               Code:
-                enum: [drift, lost_variables, ambiguous_data, unreachable_data, shared_volume, prune_all, override_git]
+                enum: [drift, lost_variables, ambiguous_data, unreachable_data, shared_volume, unused_data, replica_outage,
+                  prune_all, override_git]
                 description: '`ambiguous_data` requires an entry in the request''s `Choices`.'
               Message: {type: string}
               Names: {type: array, items: {type: string}}

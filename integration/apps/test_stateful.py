@@ -23,6 +23,7 @@ from integration.apps.examples import ETCD, POSTGRES, REDIS, REDIS_CLI, REPLICAS
 from integration.apps.image_builder import read_tagged_name
 from integration.apps.rig import Rig, boot_node, kill_node, start_rig
 from integration.apps.writer import WRITER_IMAGE
+from testkit.assertions import fails_with
 from testkit.cluster_rig import Daemon
 from testkit.engine_choice import skip_without_dockerd
 from testkit.netlab import Engine
@@ -271,6 +272,37 @@ def test_the_node_of_the_primary_is_killed(database: Database, record: Record) -
         assert delay < 2
 
 
+def test_etcd_is_scaled_down_as_in_the_guide(database: Database) -> None:
+    if database.example is not ETCD:
+        pytest.skip("only etcd counts stopped members")
+    manager, service = database.manager, database.service
+    manager.shoal("service", "scale", f"{service}=4")
+    wait_until(lambda: database.count_ready(service) == 4, what="the new member votes")
+    with fails_with("majority", "--yes"):
+        manager.shoal("service", "scale", f"{service}=1")
+    manager.shoal("service", "scale", f"{service}=3")
+    database.exec(1, 'etcdctl member remove $(etcdctl member list | grep " etcd-4," | cut -d, -f1)')
+    (volume,) = (volume for volume in manager.get("/shoal/volumes") if volume["Name"] == "etcd_data.4")
+    manager.remove_volumes(volume["Name"], node=volume["Home"]["Node"])
+    assert len(database.exec(1, "etcdctl member list").splitlines()) == 3
+    database.check_no_write_lost()
+
+
+def test_remedy_for_a_missing_volume_recovers_the_replica_from_its_peers(database: Database) -> None:
+    manager, node, volume = database.manager, database.get_node(2), f"{database.name}_data.2"
+    set_availability(database, SPARE, "pause")
+    manager.shoal("node", "update", "--detach=false", "--availability", "drain", node.name)
+    node.engine("container", "prune", "--force")
+    node.engine("volume", "rm", volume)
+    set_availability(database, node.name, "active")
+    command = f"service rebuild {database.service} 2"
+    wait_until(lambda: command in json.dumps(manager.problems("volume_missing")), what="status has a remedy")
+    manager.shoal(*command.split(), "--yes")
+    database.wait_healthy()
+    assert database.get_node(2) is node
+    database.check_no_write_lost()
+
+
 def test_rebuild_replaces_a_replica_whose_node_never_returns(database: Database, record: Record) -> None:
     """Loses replica 1, which is the one that would create a new cluster. It is last: it uses up the spare node."""
     node = database.get_node(1)
@@ -282,6 +314,8 @@ def test_rebuild_replaces_a_replica_whose_node_never_returns(database: Database,
     }
     address = database.exec(2, f"getent hosts {database.example.service}-1")
     kill_and_wait(database, node)
+    with fails_with(node.name, "volume forget"):
+        database.manager.shoal("down", "--project-name", database.name, "--volumes", "--yes")
     with measure(database, record, "A lost replica is rebuilt on another node"):
         for service, replica in lost.items():
             database.manager.shoal("service", "rebuild", "--yes", service, str(replica))

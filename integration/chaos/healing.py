@@ -145,7 +145,7 @@ class Healing:
                 self._user.run(*command)
                 yield f"{name} does not exist"
             elif not _get_replicas(services[name]):
-                self._user.run("service", "scale", "--detach", f"{name}={workloads.REPLICAS[name]}")
+                self._user.run("service", "scale", "--detach", "--yes", f"{name}={workloads.REPLICAS[name]}")
                 yield f"{name} is stopped"
             elif workloads.has_failing_hook(services[name]):
                 self._try_remedies(services[name])

@@ -16,6 +16,7 @@ from cluster.api.specs import Mode, replica_count, service_mode
 from cluster.api.stateful import replica_volume_name
 from cluster.api.stateful_mounts import is_numbered_per_replica
 from cluster.api.states import TaskState
+from cluster.api.volume_options import is_local_volume
 from cluster.text.humanize import join_names
 from manager.store.indexes import fold_name
 from manager.store.replicas import get_project_id, has_replica_volumes
@@ -110,6 +111,7 @@ def find_data_conflicts(snapshot: Snapshot, before: Service | None, after: Servi
         if before is not None and not was_stateful:
             yield from _find_unadoptable_volumes(snapshot, after)
             yield from _find_unlocated_volumes(snapshot, before, after)
+        yield from _find_claimed_volumes(snapshot, before if was_stateful else None, after)
         yield from _find_unrelated_volumes(snapshot, after, find_main_service(snapshot, template) or after)
     elif was_stateful or (before is None and _is_standalone(snapshot, after, template)):
         yield from _find_hidden_named_volumes(snapshot, before, after)
@@ -175,6 +177,37 @@ def _is_writing(snapshot: Snapshot, task: Task, name: str) -> bool:
         not mount.read_only and resolve_volume_name(mount, template, task.service_id, task.slot) == name
         for mount in template.spec.container.mounts
     )
+
+
+def _find_claimed_volumes(
+    snapshot: Snapshot, before: Service | None, after: Service
+) -> Iterator[DataConflict]:
+    """Yield the volumes that the service starts to write to, although another stateful service does."""
+    existing = set() if before is None else _list_written_volumes(before)
+    for name in sorted(_list_written_volumes(after) - existing):
+        for other in find_volume_mounters(snapshot, name):
+            if other.id != after.id and name in _list_written_volumes(other):
+                yield DataConflict(
+                    name,
+                    f"the replicas of stateful service {other.spec.name} already write to volume {name}",
+                    f"Use another volume, or remove {other.spec.name}. To rename a service, deploy with "
+                    "--remove-orphans (a project) or --prune (a stack)",
+                    code="volume_has_multiple_writers",
+                )
+
+
+def _list_written_volumes(service: Service) -> set[str]:
+    if not service.extensions.stateful or not replica_count(service.spec):
+        return set()
+    mounts = service.spec.task_template.container.mounts
+    return {
+        mount.source
+        for mount in mounts
+        if is_local_volume(mount)
+        and not mount.read_only
+        and ".Service." not in mount.source
+        and get_sticky_label(mount) != "false"
+    }
 
 
 def _find_unrelated_volumes(snapshot: Snapshot, service: Service, main: Service) -> Iterator[DataConflict]:

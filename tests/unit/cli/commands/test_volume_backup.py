@@ -89,3 +89,10 @@ def test_lost_data_needs_no_question(volumes: tuple[Any, ...]) -> None:
     here = Asked(RESTORED, volumes=volumes)
     assert typed(here, volume_backup.restore, "--node", "w3", "data")[-1] == "data"
     assert here.asked == [("/shoal/volumes/data/restore", {"Backup": "", "Node": "w3"})]
+
+
+def test_prompt_names_the_volume_of_a_foreign_backup() -> None:
+    session = Asked([{**MADE, "Volume": "uploads"}], volumes=({**HOME, "Tasks": ()},), typed=b"n\n")
+    with pytest.raises(CliError):
+        typed(session, volume_backup.restore, "--backup", "1a2b", "data")
+    assert "uploads" in session.out.getvalue()

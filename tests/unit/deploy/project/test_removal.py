@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any, cast
 
+import pytest
+
+from cli.project.data_loss import confirm_data_loss
 from cli.session import Session
-from client.errors import ApiError
+from client.errors import ApiError, CliError
 from cluster.api.states import NODE_LEFT_MESSAGE
 from deploy.project.removal import (
     NodeVolume,
@@ -90,3 +94,17 @@ def test_volume_in_use_is_retried_if_containers_cannot_be_listed() -> None:
     session = TeamMember()
     remove_service_volumes(cast("Session", session), "shop", ["web"], [NodeVolume("cache", "nas", 1)])
     assert (len(session.removed), session.warnings) == (2, [])
+
+
+def test_no_replica_volume_is_deleted_while_another_is_unreachable() -> None:
+    volumes = [NodeVolume("data", "w1", 1), NodeVolume("data.2", "w2", 1)]
+    records = [
+        {"Name": name, "Home": {"Node": node}, "HasData": True, "Claim": {"ServiceName": "db"}}
+        for name, node, _ in volumes
+    ]
+    session = cast(
+        "Session", SimpleNamespace(is_partial=True, client=SimpleNamespace(list=lambda _: records))
+    )
+    confirm_data_loss(session, volumes, assume_yes=True)
+    with pytest.raises(CliError, match=r"volume forget data\.2"):
+        confirm_data_loss(session, volumes[:1], assume_yes=True)

@@ -1,0 +1,39 @@
+"""Confirmation of a change that the managers expect to take a stateful service down."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import TypeVar
+
+from cli.cmdutil.prune import confirm_destructive_action
+from cli.session import Session
+from client.connection.client import Json
+from client.errors import ApiError
+from client.flags.parser import SWITCH, Flag, Flags
+from cluster.text.escape import escape_control_chars
+
+YES = Flag("yes", SWITCH, "Assume yes for all prompts", short="y")
+T = TypeVar("T")
+
+
+def send_confirmed(
+    session: Session, flags: Flags, send: Callable[[Mapping[str, str]], T], service: Json = None
+) -> T:
+    """Send a change to a stack or to `service`, asking first if it would cause an outage. Raises CliError.
+
+    `send` receives additional query parameters.
+    """
+    is_stateless = service is not None and not (service.get("Shoal") or {}).get("Stateful")
+    if is_stateless or flags.is_enabled(YES.name):
+        return send({})
+    try:
+        return send({"rejectOutage": "1"})
+    except ApiError as error:
+        if error.error_code != "confirmation_required":
+            raise
+        warning = escape_control_chars(error.cause)
+    confirm_destructive_action(
+        session, warning, "Scale down anyway?", non_interactive_hint="use --yes to scale down anyway"
+    )
+    session.close()  # the connection may have timed out during the prompt
+    return send({})
