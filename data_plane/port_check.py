@@ -54,6 +54,8 @@ async def _exchange(
     with await _connect(pid, address, port) as connection:
         loop = asyncio.get_running_loop()
         await loop.sock_sendall(connection, request)
+        if not request:
+            connection.shutdown(socket.SHUT_WR)  # the server closes the connection once it has accepted it
         response = b""
         while not is_complete(response):
             data = await loop.sock_recv(connection, MAX_LINE_LENGTH)

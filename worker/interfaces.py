@@ -624,7 +624,10 @@ class Sandbox(Protocol):
     async def fetch_response(
         self, task: AssignedTask, container: ContainerState, port: int, request: bytes
     ) -> bytes:
-        """Like `probe`, but return the whole response, up to about 64 KiB. Raises OSError."""
+        """Like `probe`, but return the whole response, up to about 64 KiB. Raises OSError.
+
+        An empty request half-closes the connection, and waits for the server to close it.
+        """
 
     async def count_connections(self, task_id: Id) -> int:
         """Return the number of open connections routed through services, or 0 if the task has exited."""

@@ -50,6 +50,8 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     """TCP target ports of the service's ingress ports and routes. Readiness waits briefly for them."""
     required_ports: tuple[int, ...] = ()
     """Ports that readiness waits for without a timeout, unless the task has a readiness probe."""
+    route_ports: tuple[int, ...] = ()
+    """Ports of ingress routes, on which readiness also waits for the process to accept a connection."""
     service_labels: Labels = {}
     registry_auth: str = ""
     # 5 s, the default of `--drain-timeout`.

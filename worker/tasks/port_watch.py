@@ -6,12 +6,13 @@ may be unused. It is decided once: a task that closes a port later is reported, 
 
 from collections.abc import Callable
 
+from cluster.aio.supervise import background
 from cluster.api.port_mismatch import Listeners, find_port_mismatch, list_open_ports
 from cluster.api.states import TaskState
 from worker.interfaces import ContainerState
 from worker.tasks.actions import Report
 from worker.tasks.context import RunnerContext
-from worker.tasks.readiness import ERROR_PREFIX
+from worker.tasks.readiness import ERROR_PREFIX, wait_accepted
 from worker.tasks.recorder import TaskRecorder
 
 LISTEN_TIMEOUT = 10.0
@@ -54,6 +55,7 @@ class PortWatcher:
         self._recorder = recorder
         self._context = context
         self._pid = 0
+        self._has_new_ports = False
         self._started_at = 0.0
         self._next_check_at = 0.0
 
@@ -63,20 +65,30 @@ class PortWatcher:
         self._started_at = self._context.clock.monotonic()
 
     def request_check(self) -> None:
+        """Make a check due, because the service's ports have changed."""
+        self._has_new_ports = True
         self._next_check_at = 0.0
 
     async def report_when_listening(self, container: ContainerState) -> None:
         """Report the task as ready once it listens, and until then, which required ports are closed."""
         recorder, clock = self._recorder, self._context.clock
         first_seen: float | None = None
+        accepted = set[int]()
         while (listeners := await self._read_listeners()) is not None:
             task, now = recorder.task, clock.monotonic()
             if first_seen is None and listeners.ports.intersection(task.listen_ports):
                 first_seen = now
             elapsed = now - self._started_at
-            if self._is_observable and not listeners.ports.issuperset(task.required_ports):
+            closed = set(task.required_ports) - listeners.ports if self._is_observable else ()
+            if mismatch := find_port_mismatch(closed, listeners, has_ipv6=False):
+                accepted.clear()
                 if elapsed >= ERROR_DELAY:
-                    self._report_unready(listeners, container)
+                    self._report_unready(mismatch.message, container)
+            elif not accepted.issuperset(routes := set(task.route_ports).intersection(task.required_ports)):
+                accepted.add(port := min(routes - accepted))
+                if await self._wait_accepted(port, container):
+                    continue
+                # The next poll shows whether the server has closed its socket, or only this connection.
             # A passing health check shows that the task has opened all the ports that it is going to.
             elif container.health or is_ready_by_ports(
                 task.listen_ports,
@@ -115,18 +127,29 @@ class PortWatcher:
         host_ports = (port.target_port for port in task.host_ports if port.protocol in ("", "tcp"))
         return {*task.listen_ports, *host_ports}
 
-    def _report_unready(self, listeners: Listeners, container: ContainerState) -> None:
+    async def _wait_accepted(self, port: int, container: ContainerState) -> bool:
+        async def report_delay() -> None:
+            while True:
+                await self._context.clock.sleep(ERROR_DELAY)
+                self._report_unready(f"port {port} is open, but no process accepts connections", container)
+
+        if not self._is_observable:
+            return True
+        async with background(report_delay):
+            return await wait_accepted(self._context.sandbox, self._recorder.task, container, port)
+
+    def _report_unready(self, reason: str, container: ContainerState) -> None:
         status = self._recorder.record.status
-        closed = set(self._recorder.task.required_ports) - listeners.ports
-        mismatch = find_port_mismatch(closed, listeners, has_ipv6=False)
-        if mismatch is not None and (err := ERROR_PREFIX + mismatch.message) != status.err:
+        if (err := ERROR_PREFIX + reason) != status.err:
             report = Report(state=TaskState.RUNNING, message=status.message, err=err, ready=False)
             self._recorder.report(report, container)
 
     def _report_ports(self, listeners: Listeners) -> None:
         task, status, now = self._recorder.task, self._recorder.record.status, self._context.clock.monotonic()
         exposed = self._list_exposed_ports()
-        has_started = now - self._started_at >= LISTEN_TIMEOUT
+        has_started = now - self._started_at >= LISTEN_TIMEOUT or (
+            self._has_new_ports and bool(status.open_ports)
+        )
         mismatch = status.port_mismatch
         # A task that fails its own checks is not expected to listen.
         if has_started and (status.ready or (task.required_ports and task.readiness is None)):

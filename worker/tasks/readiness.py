@@ -137,8 +137,27 @@ def format_connect_error(probe: PortProbe, error: OSError) -> str:
 
 
 # -- prober --------------------------------------------------------------------------------------------------
+async def wait_accepted(sandbox: Sandbox, task: AssignedTask, container: ContainerState, port: int) -> bool:
+    """Connect to a web server, and wait until its process takes the connection. Return False on an error.
+
+    The kernel completes connections as soon as a socket listens. Servers such as Gunicorn open it before they
+    load the application, which may still fail. No request is sent, so this works with TLS and HTTP/2 as well.
+    """
+    try:
+        await sandbox.fetch_response(task, container, port, b"")
+    except OSError:
+        return False
+    return True
+
+
 async def run_probe(
-    engine: Engine, sandbox: Sandbox, task: AssignedTask, check: Readiness, container: ContainerState
+    engine: Engine,
+    sandbox: Sandbox,
+    task: AssignedTask,
+    check: Readiness,
+    container: ContainerState,
+    *,
+    await_accept: bool = False,
 ) -> ProbeResult:
     """Run an exec or port probe, without a timeout. Raises EngineUnavailable."""
     probe = parse_port_probe(check)
@@ -154,6 +173,8 @@ async def run_probe(
             error=check_exec_result(result), is_answered=result.exit_code not in _COMMAND_NOT_RUN
         )
     try:
+        if await_accept and not probe.path and probe.port in task.route_ports:
+            await wait_accepted(sandbox, task, container, probe.port)
         response = await sandbox.probe(task, container, probe.port, build_probe_request(probe))
     except OSError as error:
         # A closed port is the only way to say "no" to a TCP probe.
@@ -228,7 +249,11 @@ class ReadinessProber:
         results: list[str] = []
 
         async def run() -> None:
-            results.append((await run_probe(self._engine, self._sandbox, task, readiness, container)).error)
+            # A ready server that is merely busy must not lose its traffic.
+            result = await run_probe(
+                self._engine, self._sandbox, task, readiness, container, await_accept=not self.state.ready
+            )
+            results.append(result.error)
 
         if (
             await wait_first(run, lambda: self._clock.sleep(probe_timeout(readiness)), wait_stop_requested)

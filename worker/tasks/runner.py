@@ -227,6 +227,7 @@ class TaskRunner:
                 return False
             if isinstance(action, do.Wait):
                 self._is_just_created = False
+                await self.check_ports()  # a deployment can end before the next periodic check
                 await self._wakeups.wait_change(revision)
             else:
                 await self._execute(action, container)
@@ -354,8 +355,6 @@ class TaskRunner:
         if action.state is TaskState.RUNNING and self._exit_watcher.is_exit_code_unknown:
             # Stop local traffic immediately. Other nodes are updated through the managers.
             await self._context.sandbox.deregister(self.task.id)
-        elif action.ready:
-            await self.check_ports()  # an update may follow before the periodic check
 
     async def _execute_shutdown_action(
         self,

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from cluster.api.extensions import Readiness
 from cluster.api.specs import PortConfig
 from cluster.api.states import TaskState
 from testkit.assertions import mentions
@@ -38,6 +39,20 @@ async def test_required_port_is_awaited_without_timeout(stage: Stage, health: st
         await stage.clock.advance(1.1)
         status = stage.last("t1")
         assert (status.ready, status.err, status.open_ports) == (True, "", (80,))
+
+
+@pytest.mark.parametrize("readiness", [None, Readiness(test=("TCP", "80"))])
+@pytest.mark.parametrize("is_accepted", [True, False])
+async def test_route_needs_a_process_that_accepts(
+    stage: Stage, readiness: Readiness | None, is_accepted: bool
+) -> None:
+    async with stage.daemon() as daemon:
+        daemon.sandbox.ports["t1"] = frozenset({80})
+        daemon.sandbox.answers[80] = b""
+        daemon.sandbox.unaccepted_ports = set() if is_accepted else {80}
+        await daemon.complete(replace(ROUTED, route_ports=(80,), readiness=readiness))
+        await stage.clock.advance(2 * LISTEN_TIMEOUT)
+        assert (stage.last("t1").ready, not stage.last("t1").err) == (is_accepted, is_accepted)
 
 
 async def test_task_with_only_unused_ports_becomes_ready_and_is_reported(stage: Stage) -> None:
