@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from cluster.api.features import PORT_HISTORY
 from cluster.api.objects import Service, Task
 from cluster.api.port_mismatch import PortHistory
-from cluster.api.specs import STACK_LABEL
 from manager.orchestrator.dependencies import creation_order
 from manager.orchestrator.drift import list_equivalent_versions
 from manager.store.snapshot import Snapshot
@@ -30,7 +29,7 @@ def build_port_history(snapshot: Snapshot, service: Service) -> PortHistory | No
         served: tuple[int, ...] = ()  # a replica's ports can depend on its role and on its peers
     elif not serving_versions and own and max(tasks, key=creation_order).template_version in versions:
         served = ()  # a plain restart, which has no traffic to protect
-    elif own or _is_restored(snapshot, service):
+    elif own or is_rolling_back(service):
         served = own  # an earlier version cannot open a port that a later one introduced
     else:
         predecessors = [task for task in tasks if task.template_version in serving_versions] or tasks
@@ -49,13 +48,3 @@ def _find_common_ports(tasks: Sequence[Task]) -> tuple[int, ...]:
     if serving := [set(task.status.open_ports) for task in listeners if _is_serving(task)]:
         return tuple(sorted(set.intersection(*serving)))
     return max(listeners, key=creation_order).status.open_ports if listeners else ()
-
-
-def _is_restored(snapshot: Snapshot, service: Service) -> bool:
-    """Return True if the current template comes from a rollback of the service or of its stack."""
-    revision = snapshot.current_revision(service.spec.labels.get(STACK_LABEL, ""))
-    return is_rolling_back(service) or (
-        revision is not None
-        and bool(revision.options.rollback_to)
-        and revision.version >= service.template_version
-    )

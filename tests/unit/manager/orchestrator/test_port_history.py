@@ -71,6 +71,20 @@ def test_served_port_is_required_across_broken_releases(order: str, serving: lis
     assert world.deploy(published("both", order=order)) == ["both"]
 
 
+@pytest.mark.parametrize(("ready_for", "state"), [(None, "paused"), (3, "paused"), (6, "completed")])
+def test_monitor_period_starts_when_the_task_is_ready(ready_for: int | None, state: str) -> None:
+    world = ListeningWorld()
+    world.deploy(published("good"))
+    world.deploy(published("slow"))
+    (task,) = world.running()
+    if ready_for is not None:
+        world.report(task.id, TaskState.RUNNING)
+        world.wait(ready_for)
+    world.report(task.id, TaskState.FAILED)
+    world.settle()
+    assert world.status()[0] == state
+
+
 def test_replicas_added_by_a_broken_release_are_not_ready() -> None:
     world = ListeningWorld()
     world.deploy(published("good", order="start-first"))
