@@ -26,6 +26,7 @@ class ProgressCode(enum.StrEnum):
     """Reasons that a service is not healthy, in addition to the failures in `UpdateCode`."""
 
     CRASH_LOOP = "crash_loop"
+    PORT_NOT_LISTENING = "port_not_listening"
     TASK_UNHEALTHY = "task_unhealthy"
     ROLLED_BACK = "update_rolled_back"
     SERVICE_REMOVED = "service_removed"

@@ -359,6 +359,8 @@ def _check_replica(
     last = replica.current[-1]
     if last.is_desired and last.is_unhealthy:
         return _fail(progress, ProgressCode.TASK_UNHEALTHY, f"running, but {last.status.err}", last.id)
+    if reason := _explain_wrong_routes(service, last):
+        return _fail(progress, ProgressCode.PORT_NOT_LISTENING, f"running, but {reason}", last.id)
     # During an update, the orchestrator applies the service's failure action first.
     if _is_failure(snapshot, last) and not _has_desired_task(replica) and not is_updating(service):
         message = f"{_name_replica(snapshot, last)} failed and will not be restarted{_format_error(last)}"
@@ -386,6 +388,24 @@ def _is_failure(snapshot: Snapshot, task: Task) -> bool:
         and not task.was_stopped_by_node
         and not is_orphaned_sidecar(snapshot, task)
     )
+
+
+def _explain_wrong_routes(service: Service, task: Task) -> str:
+    """Return the reason if a ready task listens, but on none of the ports that its routes name.
+
+    Changing a route replaces no task, so readiness does not cover it.
+    """
+    mismatch = task.status.port_mismatch
+    if (
+        mismatch is None
+        or not (task.is_ready and task.is_desired)
+        or service.extensions.readiness is not None
+    ):
+        return ""
+    routes = () if service.extensions.web is None else service.extensions.web.routes
+    ports = {route.port for route in routes if route.port}
+    is_listening = mismatch.is_misconfigured or not mismatch.all_closed
+    return mismatch.message if ports and is_listening and ports.issubset(mismatch.closed) else ""
 
 
 def _name_replica(snapshot: Snapshot, task: Task) -> str:
@@ -419,6 +439,8 @@ def _describe_pending(
             code = ProgressCode.NO_ELIGIBLE_NODE if is_task_unschedulable(task) else ""
             return replace(progress, code=str(code), message=task.status.err, task_id=task.id)
     message = pending[0].state.api_name if pending else f"{progress.healthy} out of {progress.desired} tasks"
+    if pending and pending[0].state is TaskState.RUNNING:
+        message = "running, not ready yet"
     if service.canaries is not None and service.update_status is not None:
         message = service.update_status.message
     return replace(progress, message=service.pending_reason or message)
