@@ -19,6 +19,7 @@ from testkit.cluster_rig import Cluster, Daemon
 from testkit.console_rig import FakeSwarmConsole, console, fake_swarm_console
 from testkit.images import busybox_archive
 from testkit.netlab import engine_skip_reason
+from testkit.traffic import Traffic
 from testkit.waits import wait_until
 
 IMAGE = "localhost/app"
@@ -130,6 +131,30 @@ def test_the_container_receives_variables_secrets_and_the_url(page: Page, manage
     expect(page.locator(".planned")).to_contain_text("No changes")
 
 
+@pytest.mark.soak
+def test_editing_an_app_causes_no_failed_request(
+    page: Page, swarm: Cluster, first: Daemon, archive: Path
+) -> None:
+    script = "sleep 2; echo -n $VERSION >/index.html; exec httpd -f -h /"
+    changes = ("ENV PATH=/bin", f"CMD {json.dumps(['sh', '-c', script])}", "STOPSIGNAL SIGKILL")
+    swarm.daemons["w1"].import_image("localhost/server", archive, *changes)
+    page.goto("/run")
+    fill(page, {"Name": "edited", "Image": "localhost/server", "Container port": "80"})
+    page.get_by_label("Node", exact=True).select_option(label="w1")
+    add_variable(page, "VERSION", "one")
+    deploy(page)
+    try:
+        expect(page.get_by_text("is running.")).to_be_visible()
+        port = first.get("/services/edited_app")["Endpoint"]["Ports"][0]["PublishedPort"]
+        with Traffic(swarm.client("editor"), [first.address], port=port, target="/", pause=0.1) as traffic:
+            wait_until(lambda: traffic.answered, what="the app responds")
+            traffic.samples.clear()
+            first.shoal("service", "update", "--env-add", "VERSION=two", "edited_app")
+        assert (traffic.failures, traffic.samples[-1].body) == ([], "two")
+    finally:
+        first.shoal("stack", "rm", "--detach=false", "edited")
+
+
 @pytest.fixture
 def team_cluster() -> Iterator[Daemon]:
     """A single node with a team listener, and a team that has a quota."""
@@ -156,7 +181,7 @@ def test_a_team_member_deploys_within_the_quota(browser: Browser, team_cluster: 
         page = context.new_page()
         sign_in(page, served.address)
         page.goto(f"{served.origin}/run")
-        fill(page, {"Name": "bank", "Image": IMAGE, "CPU limit": "2"})
+        fill(page, {"Name": "bank", "Image": IMAGE, "Container port": "", "CPU limit": "2"})
         choose_postgres(page)
         fill(page, {"Database image": IMAGE})
         add_secret(page, "token", "new")

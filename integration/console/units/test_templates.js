@@ -28,6 +28,15 @@ export function test_a_domain_replaces_the_published_port() {
   equal(files, { "index.html": "<b>" });
 }
 
+export function test_only_a_server_without_data_is_updated_start_first() {
+  for (const setting of ["update_config: {order: start-first", "rollback_config: {order", '{tcp: "80"}']) {
+    const counts = [{ database: "postgres" }, { directory: "/data" }, { port: "" }].map(
+      (values) => renderStack({ ...APP, ...values }, CONTEXT).text.split(setting).length - 1,
+    );
+    equal(counts, [1, 0, 0]);
+  }
+}
+
 export function test_backups_are_scheduled_only_with_a_repository() {
   const values = { template: "database", name: "a", database: "postgres" };
   const texts = [true, false].map((hasBackups) => renderStack(values, { ...CONTEXT, hasBackups }).text);

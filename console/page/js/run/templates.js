@@ -193,6 +193,7 @@ export function renderStack(values, context) {
   const usesPassword = services.some((service) => service.usesPassword);
   const secrets = renderSecrets(values.secrets ?? [], usesPassword ? context.password : undefined);
   const { host, html, network } = values;
+  const isStatelessServer = Boolean(main.port) && !main.directory;
   const mainExtras = {
     environment,
     secrets: secrets.mounts,
@@ -201,8 +202,13 @@ export function renderStack(values, context) {
       network && "networks: [default, shared]",
       !host && main.port && `ports: ${list([`${context.publishedPort}:${main.port}`])}`,
     ],
+    deploy: [
+      isStatelessServer && "update_config: {order: start-first, failure_action: rollback, monitor: 5s}",
+      isStatelessServer && "rollback_config: {order: start-first}",
+    ],
     options: [
       host && `web: ${list([`${host}=${main.port}`])}`,
+      isStatelessServer && `readiness: {tcp: ${quote(main.port ?? "")}}`,
       database && "depends_on: {db: {condition: service_healthy}}",
     ],
   };
@@ -232,7 +238,7 @@ export function renderStack(values, context) {
  * @param {Service} service
  * @param {Values} values
  * @param {Context} context
- * @param {{environment?: Lines, secrets?: string[], keys?: Lines, options?: Lines}} extras
+ * @param {{environment?: Lines, secrets?: string[], keys?: Lines, deploy?: Lines, options?: Lines}} extras
  * @returns {Lines}
  */
 function renderService(service, { cpus, memory }, { constraint, hasBackups }, extras) {
@@ -258,6 +264,7 @@ function renderService(service, { cpus, memory }, { constraint, hasBackups }, ex
     ...block("deploy", [
       constraint && `placement: {constraints: ${list([constraint])}}`,
       limits.length > 0 && `resources: {limits: {${limits.join(", ")}}}`,
+      ...(extras.deploy ?? []),
     ]),
     ...block("x-shoal", [
       ...(extras.options ?? []),
