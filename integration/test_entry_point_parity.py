@@ -66,6 +66,7 @@ services:
     networks: [default, back]
     ports: ["8081:80"]
     configs: [motd, inline]
+    x-shoal: {web: [shop.example=80]}
     depends_on: {db: {condition: service_started, restart: true}}
     deploy: {replicas: 2}
   db:
@@ -224,6 +225,7 @@ def test_same_files_give_the_same_objects_and_warnings(entry_points, name, text,
         }
         objects = deploy_everywhere(entry_points, name, files, variables, is_project=is_project)
         assert f"service {name}_{extra}" in objects
+        assert ("start-first" in str(objects)) == (text is SHOP_PROJECT)
         assert objects["warnings"] or version == 2
     assert f"service {name}_removed" not in objects
     # The API hides secret data, but a plan compares it with the files.

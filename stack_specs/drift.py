@@ -76,6 +76,12 @@ _COMPOSE_SHORTHANDS: Mapping[KeyPath, str] = {
     ("deploy", "resources", "reservations", "memory"): "mem_reservation",
 }
 """Compose shorthands for keys under `deploy`."""
+_EXPLICIT_DEFAULTS: Mapping[KeyPath, Value] = {
+    ("deploy", "update_config", "order"): "stop-first",
+    ("deploy", "update_config", "failure_action"): "pause",
+    ("deploy", "rollback_config", "order"): "stop-first",
+}
+"""Values to write instead of removing their keys, because a Compose web service has other defaults."""
 
 
 class FileChange(NamedTuple):
@@ -124,7 +130,9 @@ def compute_file_changes(
                     service,
                     keys,
                     _format_memory_size(keys, value_before),
-                    _format_memory_size(keys, value_after),
+                    _EXPLICIT_DEFAULTS.get(keys)
+                    if value_after is None
+                    else _format_memory_size(keys, value_after),
                     _find_new_declarations(old_file, new_file, keys) if value_after is not None else {},
                 )
             )

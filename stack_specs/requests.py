@@ -58,6 +58,8 @@ class ServiceRequest(Request, frozen=True, kw_only=True):
     """Line of the service definition in `file`."""
     awaited_by: tuple[str, ...] = ()
     """For a job, the keys of the services whose changes make it run again. See `reruns`."""
+    omits_restart: bool = False
+    """True if a Compose file sets no restart policy, so that the one in the body is only a default."""
 
 
 class StackRequests(msgspec.Struct, frozen=True, kw_only=True, rename=wire_name):

@@ -19,6 +19,7 @@ import msgspec
 from cluster.aio.clock import SystemClock
 from cluster.aio.supervise import background
 from cluster.api.changes import ChangeSet, encode_entry
+from cluster.api.cluster_spec import WEB_DEFAULTS_LABEL, ClusterSpec
 from cluster.api.errors import Forbidden
 from cluster.api.ids import Id
 from cluster.api.states import Role
@@ -62,7 +63,7 @@ class StandaloneLeader:
         self._storage = open_storage(directory / "raft", key=generate_key(), cluster=CLUSTER_ID)
         init_params = BootstrapConfig(
             cluster_id=CLUSTER_ID, node_id=self.node_id, ingress_id=generate_id(), root=self._root, worker_secret="w", manager_secret="m",
-            addr=self.address, data_path_addr="127.0.0.1",
+            addr=self.address, data_path_addr="127.0.0.1", spec=ClusterSpec(labels={WEB_DEFAULTS_LABEL: "true"}),
         )  # fmt: skip
         entry = ChangeSet(at=clock.wall(), changes=tuple(build_bootstrap_changes(init_params)))
         bootstrap(

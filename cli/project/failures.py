@@ -24,12 +24,17 @@ from deploy.project.deployed import fetch_deployed_project, format_slot
 from deploy.wait import ServicesFailed, stack_path, wait_for_services
 
 _RETRY_HINT = "Fix the problem, then run `shoal up` again"
+_STOP_FIRST_HINT = (
+    "The new task does not fit beside the old one. To accept downtime instead, set "
+    "`deploy: {update_config: {order: stop-first}}`"
+)
 _LOG_TAIL_LINES = 10
 _FAILED_STATES = ("failed", "rejected")
 _MAX_NODE_REASONS = 3
 """Maximum number of per-node reasons in a message."""
 _RUNTIME_ERROR_PREFIXES = (
     "failed: starting container failed: ",
+    "starting container failed: ",
     "failed to create task for container: ",
     "failed to create shim task: ",
     "OCI runtime create failed: ",
@@ -142,8 +147,14 @@ def _diagnose_service(session: Session, service: Json, name: str, row: Progress)
     if service is None or row.code == ProgressCode.SERVICE_REMOVED:
         return "removed by another client"
     explanation = get_or_none(session.client, f"/shoal/services/{service['ID']}/why")
-    if explanation is None or row.is_rolled_back or row.code == ProgressCode.NO_TASKS:
+    if (
+        explanation is None
+        or row.is_rolled_back
+        or row.code in (ProgressCode.NO_TASKS, ProgressCode.PORT_NOT_LISTENING)
+    ):
         _print_task_log(session, Failure("", row.task_id), name, service)
+        if row.is_rolled_back and row.update_state == "rollback_completed" and row.task_id:
+            return f"{_shorten_reason(row.message)}; the service was rolled back"
         return explain_failure(session.client, row)
     hook_job = pre_start_job_name(explanation["Name"])
     # If the pre-start hook failed, the service is merely pending, so report the hook's failure.
@@ -161,7 +172,16 @@ def _diagnose_service(session: Session, service: Json, name: str, row: Progress)
         explanation = {**explanation, "Tasks": [task]}
     failure = extract_failure(explanation)
     _print_task_log(session, failure, name, service)
+    if _lacks_room_for_start_first(explanation):
+        return f"{failure.reason}. {_STOP_FIRST_HINT}"
     return failure.reason or row.message
+
+
+def _lacks_room_for_start_first(explanation: Json) -> bool:
+    return any(
+        (cause.get("Details") or {}).get("LacksCapacity") and cause["Code"] == "updating"
+        for cause in explanation.get("Causes") or ()
+    )
 
 
 def _has_pre_start_failed(explanation: Json, job: str) -> bool:

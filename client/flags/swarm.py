@@ -36,6 +36,7 @@ BOOLEAN_LABELS = {
         "share-images",
         "sticky-volumes",
         "traefik-labels",
+        "web-defaults",
         "wireguard",
     )
 }
@@ -264,6 +265,11 @@ SETTINGS = (
         "Require --force to remove a secret or config that a stack revision uses (on in new swarms)",
     ),
     Flag("image-gc", SWITCH, "Remove unused images when a node's disk is over 85% full (on in new swarms)"),
+    Flag(
+        "web-defaults",
+        SWITCH,
+        "Update Compose web services start-first and restart them after a crash (on in new swarms)",
+    ),
     Flag(
         "keep-logs",
         TEXT,

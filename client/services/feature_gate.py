@@ -54,6 +54,7 @@ SETTING_LEVELS = {
     "auto-update-at": 10,
     "image-gc": 13,
     "protect-revisions": 14,
+    "web-defaults": 14,
     "keep-logs": 10,
     "backup-repository": 7,
     "backup-keys": 7,

@@ -15,6 +15,9 @@ ALLOW_HOST_PATHS_LABEL = "io.shoal.allow-host-paths"
 WEB_NODES_LABEL = "io.shoal.web-nodes"
 """Comma-separated constraints that select the HTTP ingress nodes. Defaults to all nodes."""
 
+WEB_DEFAULTS_LABEL = "io.shoal.web-defaults"
+"""If `true`, Compose web services get the defaults in `deploy.planner.web_defaults`. New clusters set it."""
+
 TRAEFIK_LABELS = "io.shoal.traefik-labels"
 """Set to `true` to serve the hostnames in services' Traefik labels, unless a service runs Traefik."""
 

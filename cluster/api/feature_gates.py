@@ -19,6 +19,7 @@ from cluster.api.cluster_spec import (
     STICKY_VOLUMES_LABEL,
     TRAEFIK_FILES_LABEL,
     TRAEFIK_LABELS,
+    WEB_DEFAULTS_LABEL,
     WEB_NODES_LABEL,
 )
 from cluster.api.commands import (
@@ -125,6 +126,7 @@ LABEL_FEATURES: Mapping[str, Feature] = {
     AUTO_UPDATE_AT: features.AUTO_UPDATES,
     PROTECT_REVISIONS_LABEL: features.PROTECTED_REVISIONS,
     IMAGE_GC_LABEL: features.IMAGE_GC,
+    WEB_DEFAULTS_LABEL: features.WEB_DEFAULTS,
     KEEP_LOGS: features.RETAINED_LOGS,
     OIDC_PROVIDER_LABEL: features.OIDC_LOGIN,
 }

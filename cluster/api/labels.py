@@ -12,6 +12,7 @@ from cluster.api.cluster_spec import (
     STICKY_VOLUMES_LABEL,
     TRAEFIK_FILES_LABEL,
     TRAEFIK_LABELS,
+    WEB_DEFAULTS_LABEL,
     WEB_NODES_LABEL,
 )
 from cluster.api.deployments import PROTECT_REVISIONS_LABEL
@@ -42,6 +43,7 @@ _CLUSTER_LABELS = frozenset(
         ALLOW_HOST_PATHS_LABEL,
         IMAGE_GC_LABEL,
         PROTECT_REVISIONS_LABEL,
+        WEB_DEFAULTS_LABEL,
         SHARE_IMAGES_LABEL,
         STICKY_VOLUMES_LABEL,
         TRAEFIK_FILES_LABEL,

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 import msgspec
 
 from cluster.api.system_paths import is_system_path
-from compose_specs.model import Mount, Service
+from compose_specs.model import Deploy, Mount, Service
 from compose_specs.project import Project
 from compose_specs.swarm.hooks import add_rerun_labels, convert_hooks
 from compose_specs.swarm.host_paths import PathInspector, bind_mounts, should_embed_file
@@ -141,6 +141,7 @@ def _convert_service(
         extensions=extensions,
         file=location.file or "",
         line=location.line,
+        omits_restart=not service.restart and (service.deploy or Deploy()).restart_policy is None,
     )
 
 

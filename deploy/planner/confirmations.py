@@ -54,6 +54,8 @@ def confirm_drift(
     # A backup option that the file omits is not reverted.
     kept = {(name, f"Shoal.{field}") for name in changed for field in BACKUP_OPTIONS.values()}
     kept -= {(step.name, change.path) for step in steps for change in step.changes}
+    if stored_file.get("LastDeployFailed"):
+        changed = {name for name in changed if not _was_rolled_back_automatically(existing.services[name])}
     drifted = dict.fromkeys(
         name.removeprefix(f"{manifest.stack}_")
         for difference in stored_file.get("Differences") or ()
@@ -65,6 +67,12 @@ def confirm_drift(
     if drifted:
         message = f"this will revert manual changes made to {', '.join(drifted)} since the last deploy"
         yield Confirmation(code=plan.DRIFT, message=message, names=tuple(drifted))
+
+
+def _was_rolled_back_automatically(service: Json) -> bool:
+    """Unlike a manual rollback, an automatic one leaves no previous spec."""
+    state: str = (service.get("UpdateStatus") or {}).get("State", "")
+    return state.startswith("rollback_") and not service.get("PreviousSpec")
 
 
 def warn_about_written_back(

@@ -28,6 +28,7 @@ from cluster.text.escape import escape_control_chars
 from deploy.data import PlacementPlan
 from deploy.manifest import Manifest
 from deploy.plan import (
+    CREATE,
     KEEP,
     REJECTED,
     UPDATE,
@@ -48,6 +49,7 @@ from deploy.planner.prepare import PreparedStack
 from deploy.planner.steps import compute_steps, get_desired_task_count
 from deploy.planner.unpinned_volumes import exclude_stateful, warn_about_unpinned
 from deploy.planner.validation import validate_manifest
+from deploy.planner.web_defaults import apply_web_defaults
 from stack_specs.errors import FieldError, StackError, format_field_error
 from stack_specs.requests import MissingReferenceError, ServiceRequest, StackRequests, copy_body
 from stack_specs.reruns import add_rerun_labels
@@ -108,6 +110,7 @@ def _plan_placed(
     stack, policy = manifest.stack, manifest.policies
     with _rejecting(manifest, code="needs_project_directory"):
         services = _complete_services(manifest, deployed, placement)
+    services, defaults = apply_web_defaults(api, services) if manifest.file.is_project else (services, {})
     # Select only now, because the selected services can depend on or share data with the others.
     services, existing = policies.select_services(manifest, services, deployed)
     prepared = _prepare(api, manifest, _adapt_to_feature_level(api, services), existing, lookups)
@@ -138,6 +141,7 @@ def _plan_placed(
         replace(step, note=notes[step.name]) if step.kind == "service" and step.name in notes else step
         for step in steps
     ]
+    steps = [_mention_defaults(step, defaults) for step in steps]
 
     checked = prepare.dry_run(api, prepared, existing, prune=policy.prune, strict=policy.strict)
     warnings = [*prepared.warnings, *map(escape_control_chars, checked.warnings)]
@@ -287,6 +291,12 @@ def _build_steps(
     requests = prepare.bind_plan_ids(prepared)
     steps = compute_steps(requests, existing, prune=manifest.policies.prune, rotated=prepared.rotated)
     return [*map(adjust, steps)]
+
+
+def _mention_defaults(step: PlanStep, defaults: Mapping[str, str]) -> PlanStep:
+    if step.kind != "service" or step.action not in (CREATE, UPDATE) or step.name not in defaults:
+        return step
+    return replace(step, note="; ".join(filter(None, (step.note, defaults[step.name]))))
 
 
 def _describe_services(

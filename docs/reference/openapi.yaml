@@ -780,7 +780,9 @@ paths:
           description: Success.
           content:
             application/json:
-              schema: {type: object, properties: {MostBytes: {type: integer}, DefaultLimits: {type: object}}}
+              schema:
+                type: object
+                properties: {MostBytes: {type: integer}, DefaultLimits: {type: object}, WebDefaults: {type: boolean}}
         default: {$ref: '#/components/responses/Error'}
     post:
       operationId: checkDeploy
@@ -2398,6 +2400,7 @@ components:
         Extensions: {type: object, description: A service's `x-shoal` options.}
         File: {type: string}
         Line: {type: [integer, 'null']}
+        OmitsRestart: {type: boolean, description: True if a Compose file sets no restart policy.}
         AwaitedBy:
           type: array
           items: {type: string}

@@ -2,14 +2,20 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
+from subprocess import CompletedProcess
 
 import pytest
+import yaml
 
 from integration.conftest import IMAGE
+from testkit.assertions import mentions
 from testkit.cluster_rig import Cluster, Daemon
+from testkit.forked_cli import shoal
 from testkit.netlab import Host
 from testkit.traffic import HOST_NAME, Traffic
 from testkit.waits import wait_until
+from worker.tasks.port_watch import LISTEN_TIMEOUT
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.usefixtures("tidy")]
 
@@ -46,6 +52,114 @@ def visit(client: Host, manager: Daemon, port: int) -> Iterator[Traffic]:
 def wait_past_listen_timeout(manager: Daemon) -> None:
     """Nodes report a wrong port only after the wait for unused ports has expired."""
     wait_until(lambda: manager.problems("port_not_listening"), what="the closed port is reported")
+
+
+def up(manager: Daemon, directory: Path, script: str, **keys: object) -> CompletedProcess[bytes]:
+    """Deploy a project whose only service has a hostname and runs the script."""
+    options = {"web": {"routes": [f"{HOST_NAME}=80"], "plain": True}}
+    web = {"image": IMAGE, "pull_policy": "never", "init": True, "command": ["sh", "-c", script]}
+    network = {"ipam": {"config": [{"subnet": "10.77.70.0/24"}]}}
+    project = {
+        "name": "releases",
+        "services": {"web": {**web, "x-shoal": options, **keys}},
+        "networks": {"default": network},
+    }
+    (directory / "compose.yaml").write_text(yaml.safe_dump(project))
+    done = shoal("-H", manager.url, "up", "-d", cwd=directory, timeout=300)
+    print(done.stdout.decode(), done.stderr.decode())
+    return done
+
+
+@pytest.fixture
+def project(manager: Daemon, tmp_path: Path) -> Iterator[Path]:
+    yield tmp_path
+    manager.shoal("stack", "rm", "releases")
+
+
+def test_releases_that_fail_to_start_cause_no_failed_request(
+    manager: Daemon, client: Host, project: Path
+) -> None:
+    assert up(manager, project, serve("one")).returncode == 0
+    with visit(client, manager, 80) as traffic:
+        # The first outlasts the wait for unused ports, and the monitor period.
+        for script in (f"sleep {LISTEN_TIMEOUT + 2:.0f}; exit 7", "exit 7"):
+            failed = up(manager, project, script)
+            assert (failed.returncode, mentions(failed.stderr.decode(), 7)) == (2, True)
+        assert up(manager, project, serve("two")).returncode == 0
+        wait_for_version(traffic, "two")
+        manager.shoal("stack", "rollback", "releases")
+        wait_for_version(traffic, "one")
+    assert traffic.failures == []
+
+
+@pytest.mark.soak
+def test_site_recovers_from_a_crashing_release_and_from_a_crash(
+    manager: Daemon, client: Host, project: Path
+) -> None:
+    address = {"default": {"ipv4_address": "10.77.70.9"}}
+    assert up(manager, project, serve("one"), networks=address).returncode == 0
+    with visit(client, manager, 80) as traffic:
+        up(manager, project, f"sleep 6; ({serve('crashing')}) & sleep 3; exit 7", networks=address)
+        wait_until(lambda: any(sample.body == "crashing" for sample in traffic.answered), what="it responds")
+        wait_for_version(traffic, "one")
+        assert up(manager, project, serve("one"), networks=address).returncode == 0
+        manager.shoal("project", "-p", "releases", "kill")
+        wait_for_version(traffic, "one")
+
+
+@pytest.mark.soak
+def test_existing_cluster_opts_in_without_a_failed_request(
+    manager: Daemon, client: Host, project: Path
+) -> None:
+    manager.shoal("swarm", "update", "--web-defaults=false")
+    try:
+        for _ in range(2):  # the second run is cached
+            assert b"start-first" not in up(manager, project, serve("one")).stdout
+    finally:
+        manager.shoal("swarm", "update", "--web-defaults")
+    with visit(client, manager, 80) as traffic:
+        assert b"start-first" in up(manager, project, serve("one")).stdout
+        assert manager.shoal("project", "-f", str(project / "compose.yaml"), "run", "web", "echo", "a") == "a"
+        assert up(manager, project, "exit 7").returncode == 2
+        wait_for_version(traffic, "one")
+    assert traffic.failures == []
+
+
+@pytest.mark.soak
+def test_manual_order_is_written_to_the_stored_file(manager: Daemon, project: Path) -> None:
+    assert up(manager, project, serve("one")).returncode == 0
+    assert manager.get("/shoal/stacks/releases/file")["Differences"] == []
+    manager.shoal("service", "update", "--detach", "--update-order=stop-first", "releases_web")
+    stored = yaml.safe_load(manager.get("/shoal/stacks/releases/file")["Text"])
+    assert stored["services"]["web"]["deploy"]["update_config"]["order"] == "stop-first"
+
+
+@pytest.mark.soak
+def test_route_to_a_wrong_port_fails_until_it_is_corrected(manager: Daemon, project: Path) -> None:
+    assert up(manager, project, serve("one")).returncode == 0
+    failed = shoal("-H", manager.url, "service", "update", "--web", f"{HOST_NAME}=3000", "releases_web")
+    assert (failed.returncode, mentions(failed.stderr.decode(), 3000, "refused")) == (2, True)
+    assert up(manager, project, serve("one")).returncode == 0
+    assert up(manager, project, serve("one"), **{"x-shoal": {"web": [f"{HOST_NAME}=3000"]}}).returncode == 2
+
+
+@pytest.mark.soak
+def test_update_without_room_for_a_second_task_names_the_fix(
+    manager: Daemon, client: Host, project: Path
+) -> None:
+    memory = manager.get("/nodes/m1")["Description"]["Resources"]["MemoryBytes"]
+    deploy = {
+        "placement": {"constraints": ["node.hostname==m1"]},
+        "resources": {"reservations": {"memory": str(memory * 2 // 3)}},
+    }
+    assert up(manager, project, serve("one"), deploy=deploy).returncode == 0
+    with visit(client, manager, 80) as traffic:
+        failed = up(manager, project, serve("two"), deploy=deploy)
+        assert (failed.returncode, traffic.failures) == (2, [])
+        assert b"order: stop-first" in failed.stderr
+        deploy["update_config"] = {"order": "stop-first"}
+        assert up(manager, project, serve("two"), deploy=deploy).returncode == 0
+        wait_for_version(traffic, "two")
 
 
 @pytest.mark.soak

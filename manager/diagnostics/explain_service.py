@@ -294,11 +294,12 @@ def _collect_service_causes(
     """Yield service-level causes in order: desired state, dependencies, then networking."""
     status = service.update_status
     if status is not None and status.state not in (UpdateState.COMPLETED, UpdateState.ROLLBACK_COMPLETED):
+        shortage = {"lacks_capacity": True} if explain_insufficient_capacity(snapshot, service) else {}
         yield Cause(
             get_update_code(service),
             _UPDATE_SUBJECT,
             _describe_update_progress(snapshot, service, at) or status.state.value.replace("_", " "),
-            {"update_state": status.state.value},
+            {"update_state": status.state.value, **shortage},
         )
     yield from _explain_budget_waits(snapshot, service)
     if (

@@ -15,10 +15,11 @@ from msgspec.structs import replace
 from cluster.aio.clock import Clock
 from cluster.api.address_pools import choose_default_pool
 from cluster.api.changes import ChangeSet, encode_entry
+from cluster.api.cluster_spec import WEB_DEFAULTS_LABEL
 from cluster.api.contracts import Caller, ManagerReportRequest
 from cluster.api.deployments import PROTECT_REVISIONS_LABEL
 from cluster.api.errors import InvalidArgument
-from cluster.api.features import FEATURE_LEVEL, IMAGE_GC, PROTECTED_REVISIONS
+from cluster.api.features import FEATURE_LEVEL, IMAGE_GC, PROTECTED_REVISIONS, WEB_DEFAULTS
 from cluster.api.ids import Id
 from cluster.api.image_gc import IMAGE_GC_LABEL
 from cluster.api.membership import InitRequest
@@ -66,12 +67,13 @@ async def init_cluster(
     `advertise` is the default for a request without an advertise address.
     """
     lifecycle.check_not_enrolled()
-    if feature_level >= PROTECTED_REVISIONS.level:
-        labels = {PROTECT_REVISIONS_LABEL: "true", **request.spec.labels}
-        request = replace(request, spec=replace(request.spec, labels=labels))
-    if feature_level >= IMAGE_GC.level:
-        labels = {IMAGE_GC_LABEL: "true", **request.spec.labels}
-        request = replace(request, spec=replace(request.spec, labels=labels))
+    settings = {
+        IMAGE_GC_LABEL: IMAGE_GC,
+        PROTECT_REVISIONS_LABEL: PROTECTED_REVISIONS,
+        WEB_DEFAULTS_LABEL: WEB_DEFAULTS,
+    }
+    defaults = {label: "true" for label, feature in settings.items() if feature_level >= feature.level}
+    request = replace(request, spec=replace(request.spec, labels={**defaults, **request.spec.labels}))
     advertise = request.advertise_addr or advertise
     wireguard = None
     if request.spec.labels.get(WIREGUARD_LABEL) == "true":
