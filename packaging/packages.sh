@@ -121,9 +121,8 @@ for group in ${groups:-node}; do
             install_test_servers
             ;;
         apps)
-            install $NETWORK $FEATURES busybox-static mmdebstrap
+            install $NETWORK $FEATURES busybox-static mmdebstrap pebble sudo
             install_docker
-            TEST_SERVERS=docker-registry
             install_test_servers
             ;;
         bench)
