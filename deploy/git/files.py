@@ -9,8 +9,11 @@ encrypted with other tools are rejected.
 from __future__ import annotations
 
 import errno
+import os
 import subprocess
+from functools import cached_property
 
+from cluster.api.sticky_paths import is_subpath
 from stack_specs.encrypted_files import AGE_HEADERS, detect_encryption_tool
 
 CHECKOUT_DIRECTORY = "files"
@@ -18,6 +21,7 @@ CHECKOUT_DIRECTORY = "files"
 MAX_FILE_SIZE = 16 * 1024 * 1024
 """In bytes. Secrets, configs and stack files are much smaller."""
 _LFS_POINTER_PREFIX = b"version https://git-lfs.github.com/spec/"
+_SUBMODULE_MODE = "160000 "
 
 
 class RepositoryFiles:
@@ -32,9 +36,25 @@ class RepositoryFiles:
         self._git.kill()
         self._git.communicate()
 
+    @cached_property
+    def submodules(self) -> list[str]:
+        """The paths of the commit's submodules, whose files are not fetched."""
+        listing = subprocess.run(("git", "ls-tree", "-rz", self._commit), capture_output=True, check=True)
+        entries = os.fsdecode(listing.stdout).split("\0")
+        return [entry.partition("\t")[2] for entry in entries if entry.startswith(_SUBMODULE_MODE)]
+
     def read(self, path: str) -> bytes:
         """Return a file's contents, decrypted if necessary. Raises OSError."""
-        data = self._read_blob(path)
+        try:
+            data = self._read_blob(path)
+        except FileNotFoundError:
+            for name in self.submodules:
+                if is_subpath(path.lstrip("/"), name):
+                    message = (
+                        f"file is in Git submodule {name}, which is not fetched. Commit the file directly"
+                    )
+                    raise OSError(errno.EINVAL, message) from None
+            raise
         if data.startswith(_LFS_POINTER_PREFIX):
             raise OSError(
                 errno.EINVAL, "file is stored in Git LFS, which is not supported. Commit the file directly"

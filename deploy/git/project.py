@@ -11,7 +11,8 @@ import errno
 import os
 import re
 import subprocess
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import product
 from pathlib import Path
 
 import msgspec
@@ -20,8 +21,9 @@ from msgspec.structs import replace
 from client.archive.tar import extract_tar
 from client.builder.context import is_remote_context
 from client.context import ClientContext
-from client.errors import CliError
+from client.errors import ApiError, CliError, DaemonUnavailable
 from cluster.api.deployments import DeploymentSource
+from cluster.api.sticky_paths import is_subpath
 from cluster.api.values import Value
 from compose_specs.files import ProjectOptions
 from compose_specs.model import Build, Model, Service
@@ -29,6 +31,7 @@ from compose_specs.project import Project
 from compose_specs.project_loader import read_project
 from compose_specs.selecting import build_dependencies
 from compose_specs.source_map import SourceMap
+from compose_specs.swarm.host_paths import bind_mounts
 from deploy.git.files import CHECKOUT_DIRECTORY, RepositoryFiles
 from deploy.git.messages import PrepareJob, RenderJob
 from deploy.manifest import Location
@@ -151,6 +154,9 @@ def build_commit_project(
     if not is_within(root, project.directory):
         raise CliError(f"{job.job.path} is outside the repository")
     check_builds(project, root)
+    warnings = check_submodules(project, root, files.submodules)
+    for warning in warnings:
+        context.warn_once(warning)
     check_mounts(context, project, is_local=False)
     read, services = _CommitTree(root, files).read, build.get_buildable_services(project.model)
     policies = replace(COMPOSE_POLICIES, prune=job.job.prune)
@@ -160,9 +166,35 @@ def build_commit_project(
             # An image that has not been built cannot be pulled.
             policies = replace(policies, resolve_image="never")
     else:
-        images = build.build_all(context, project, services, read=read)
+        try:
+            images = build.build_all(context, project, services, read=read)
+        except CliError as error:
+            if not warnings or isinstance(error, ApiError | DaemonUnavailable):
+                raise
+            # A rejected commit has no warnings, and the missing files may be the cause.
+            raise CliError(f"{error.message}\n{'; '.join(warnings)}") from error
     options = UpOptions(policies, source=DeploymentSource.GIT)
     return render_project(context, project, images, options, read), list(services)
+
+
+def check_submodules(project: Project, root: str, submodules: Sequence[str]) -> list[str]:
+    """Reject a mount or build context in a submodule. Return warnings for those that only contain one."""
+    warnings = []
+    for name, service in project.model.services.items():
+        paths = [("volumes", mount.source) for mount in bind_mounts(service)]
+        if service.build is not None:
+            contexts = (service.build.context, *service.build.additional_contexts.values())
+            dockerfile = os.path.join(service.build.context, service.build.dockerfile)
+            paths += [("build", path) for path in (*contexts, dockerfile) if os.path.isabs(path)]
+        for (key, path), submodule in product(paths, submodules):
+            used, missing = os.path.realpath(path), os.path.join(root, submodule)
+            problem = f"Git submodule {submodule} is not fetched"
+            if is_subpath(used, missing):
+                error = FieldError(("services", name, key), problem, "commit its files directly")
+                raise CliError(str(project.locate_error(error)))
+            if is_subpath(missing, used) and is_subpath(used, root):
+                warnings.append(f"{problem}, so its directory is empty in services.{name}.{key}")
+    return [*dict.fromkeys(warnings)]
 
 
 def check_builds(project: Project, root: str) -> None:

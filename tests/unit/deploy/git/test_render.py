@@ -4,12 +4,15 @@ import subprocess
 import sys
 
 import msgspec
+import pytest
 
+from client.errors import CliError
 from deploy.git.messages import RenderedCommit, RenderJob
-from deploy.git.project import ParsedProject, restore_project
+from deploy.git.project import ParsedProject, check_submodules, restore_project
 from deploy.git.render import MAX_MEMORY
 from stack_specs.errors import FieldError
 from testkit.git_server import Repository
+from tests.unit.compose_specs.compose_projects import FOLDER, project
 
 
 def render(repository, commit, **options):
@@ -37,3 +40,27 @@ def test_file_that_needs_too_much_memory_is_rejected(tmp_path):
     commit = repository.push("Large", compose__yaml=text)
     rendered = render(repository, commit, variables={"BIG": "x" * (MAX_MEMORY // 1024)})
     assert f"{MAX_MEMORY >> 20} MiB" in rendered.refusal
+
+
+def push_with_submodule(repository, text):
+    (repository.tree / "theme").mkdir()
+    repository.git("update-index", "--add", "--cacheinfo", f"160000,{'1' * 40},theme")
+    return repository.push("First", compose__yaml=text)
+
+
+@pytest.mark.parametrize("is_project", [False, True])
+def test_file_in_a_submodule_is_rejected_by_name(tmp_path, is_project):
+    repository = Repository(tmp_path)
+    commit = push_with_submodule(repository, "services: {web: {image: a, env_file: theme/env}}")
+    assert "submodule theme" in render(repository, commit, is_project=is_project).refusal
+
+
+def test_directories_that_overlap_a_submodule_are_reported():
+    def check(keys):
+        return check_submodules(project(f"services: {{web: {{image: a, {keys}}}}}"), FOLDER, ["theme"])
+
+    for keys in ("volumes: ['./theme/css:/a']", "build: theme", "build: {additional_contexts: {a: ./theme}}"):
+        with pytest.raises(CliError, match="submodule theme"):
+            check(keys)
+    assert len(check("build: ., volumes: ['.:/a']")) == 2
+    assert check("build: app, volumes: ['./themes:/a', '/:/host']") == []
