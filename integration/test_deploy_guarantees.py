@@ -178,7 +178,7 @@ def test_git_deploy_restarts_the_dependent_once(cluster, follower, tmp_path):
         follower.shoal("stack", "status", "--wait", "git")
         write_project(repository.tree, f"{GATE}; {READY}", follower)
         repository.push("Second")
-        follower.shoal("stack", "sync", "git")
+        follower.shoal("stack", "sync", "--detach", "git")
         open_gate(follower, wait_for_gate(follower, "git"))
         follower.shoal("stack", "status", "--wait", "git")
         follower.shoal("stack", "sync", "git")

@@ -98,9 +98,14 @@ def enable_gitops(session: Session, stack: str, flags: Flags, *, is_project: boo
     if flags.is_enabled("dry-run"):
         _show_preview(session, stack, body)
         return
-    session.client.post(f"/shoal/stacks/{stack}/repository", body)
     # The first sync validates the URL, the credentials and the file.
-    _wait_for_sync(session, stack)
+    revision = _sync_and_wait(session, stack, "repository", body)
+    # As without --git, `up` always waits for the rollout, and `stack deploy` only on request.
+    if is_project:
+        _wait_for_rollout(session, stack, revision, flags.number("wait-timeout"))
+    elif not flags.value("detach", default=True):
+        timeout = flags.value("timeout")
+        _wait_for_rollout(session, stack, revision, None if timeout is None else timeout / 1e9)
 
 
 def _show_preview(session: Session, stack: str, repository: Json) -> None:
@@ -125,12 +130,21 @@ def _parse_variables(env: Mapping[str, str], entries: list[str]) -> dict[str, st
     return variables
 
 
-def _wait_for_sync(session: Session, stack: str, *, sleep: Callable[[float], None] = time.sleep) -> None:
-    """Wait for the current sync to finish. Raises CliError if the latest commit was not deployed."""
-    repository = _fetch_repository_status(session, stack)
-    while repository["Looking"]:
-        sleep(0.3)
-        repository = _fetch_repository_status(session, stack)
+def _sync_and_wait(session: Session, stack: str, action: str, body: Json = None) -> int:
+    """Request a sync and return the resulting revision, or 0 if the cluster records none.
+
+    Raises CliError if the latest commit was not deployed.
+    """
+    previous = _fetch_stack(session, stack).get("Deployment", {}).get("Revision", 0)
+    session.client.post(f"/shoal/stacks/{stack}/{action}", body)
+    while (row := _fetch_stack(session, stack)).get("Repository", {}).get("Looking"):
+        time.sleep(0.3)
+    if "Repository" not in row:
+        raise CliError(f"stack {stack} was removed during the sync")
+    repository, deployment = row["Repository"], row.get("Deployment", {})
+    # The commit may have been deployed and rolled back between two polls.
+    if (cause := deployment.get("RollbackCause")) and cause["Revision"] > previous:
+        _wait_for_rollout(session, stack, cause["Revision"])
     # The repository is unreachable, or its latest commit cannot be deployed.
     if repository["Away"] or repository["Problem"]:
         raise CliError(f"{stack}: {describe_sync_problem(repository)}")
@@ -138,14 +152,22 @@ def _wait_for_sync(session: Session, stack: str, *, sleep: Callable[[float], Non
         session.warn(warning)
     commit = repository["Runs"]
     session.print_line(f"{stack} is synced to commit {commit['ID'][:7]}: {commit['Subject']}")
+    return int(deployment.get("Revision", 0))
 
 
-def _fetch_repository_status(session: Session, name: str) -> Json:
-    """Fetch the stack's sync status. Raises CliError if the stack was removed."""
-    for stack in session.client.get("/shoal/stacks"):
-        if stack["Name"] == name and "Repository" in stack:
-            return stack["Repository"]
-    raise CliError(f"stack {name} was removed during the sync")
+def _fetch_stack(session: Session, name: str) -> Json:
+    return next((stack for stack in session.client.get("/shoal/stacks") if stack["Name"] == name), {})
+
+
+def _wait_for_rollout(session: Session, stack: str, revision: int, timeout: float | None = None) -> None:
+    """Raise ConvergenceError unless the revision succeeds within `timeout` seconds."""
+    from deploy.wait import wait_for_deployment  # noqa: PLC0415 - `stack ls` imports this module
+
+    try:
+        if revision:
+            wait_for_deployment(session, stack, revision, timeout=timeout, until_promotion=True)
+    except KeyboardInterrupt:
+        session.print_line(f"The deployment continues. Check its progress with `shoal stack status {stack}`")
 
 
 # -- status formatting ---------------------------------------------------------------------------------------
@@ -207,9 +229,10 @@ def _unfollow(session: Session, parsed: ParsedArguments) -> None:
 
 def _sync(session: Session, parsed: ParsedArguments) -> None:
     (stack,) = parsed.args
-    session.client.post(f"/shoal/stacks/{stack}/sync")
-    if not parsed.flags.is_enabled("detach"):
-        _wait_for_sync(session, stack)
+    if parsed.flags.is_enabled("detach"):
+        session.client.post(f"/shoal/stacks/{stack}/sync")
+    else:
+        _wait_for_rollout(session, stack, _sync_and_wait(session, stack, "sync"))
 
 
 sync = Command(
@@ -217,7 +240,7 @@ sync = Command(
     _sync,
     help="Sync a stack with its Git repository and deploy the latest commit",
     arguments="STACK",
-    flags=(Flag("detach", SWITCH, "Do not wait for the sync to finish", short="d"),),
+    flags=(Flag("detach", SWITCH, "Do not wait for the sync and the deployment to finish", short="d"),),
     complete="stack",
 )
 pause = Command(

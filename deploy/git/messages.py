@@ -47,12 +47,16 @@ class PrepareJob(Value, frozen=True, kw_only=True):
     """Location of the registry credentials."""
     registry_auth: bool = False
     is_preview: bool = False
+    is_retry: bool = False
+    """True if the commit has been waiting for an image."""
 
 
 class PreparedCommit(Value, frozen=True, kw_only=True):
     """Output of `deploy.git.prepare`."""
 
     refusal: str = ""
+    is_image_missing: bool = False
+    """True if the refusal lasts only until an image is available."""
     warnings: tuple[str, ...] = ()
     manifest: Manifest | None = None
     digests: Mapping[str, ResolvedImage] = {}

@@ -16,16 +16,20 @@ from contextlib import closing
 import msgspec
 from msgspec.structs import replace
 
+from client.connection.client import get_or_none
 from client.context import ClientContext
 from client.errors import ApiError, CliError, DaemonUnavailable
+from client.images import digests
 from deploy import apply
 from deploy.git.files import CHECKOUT_DIRECTORY, RepositoryFiles
 from deploy.git.messages import PreparedCommit, PrepareJob
 from deploy.manifest import Manifest
 from deploy.pending import PendingDeployment, RenderedStack, upload
 from deploy.plan import Plan
+from deploy.planner.images import get_image
 from deploy.planner.steps import format_plan, step_to_json
 from deploy.project.change_summary import format_project_plan
+from stack_specs.names import STACK_IMAGE_LABEL
 
 
 def prepare_commit(context: ClientContext, job: PrepareJob) -> PreparedCommit:
@@ -33,11 +37,12 @@ def prepare_commit(context: ClientContext, job: PrepareJob) -> PreparedCommit:
     rendered, builds = _render(context, job)
     pending = apply.plan_deployment(context, rendered)
     apply.report_plan_warnings(context, pending.plan)
-    refusal = _explain_refusal(pending.plan)
+    missing_image = _find_missing_image(context, pending, job)
+    refusal = missing_image or _explain_refusal(pending.plan)
     if job.is_preview:
         return PreparedCommit(refusal=refusal, preview=_format_preview(pending, builds))
     if refusal:
-        return PreparedCommit(refusal=refusal)
+        return PreparedCommit(refusal=refusal, is_image_missing=bool(missing_image))
     requests = None
     if pending.fallback is None:
         upload(context, pending)
@@ -61,6 +66,58 @@ def _render(context: ClientContext, job: PrepareJob) -> tuple[RenderedStack, Seq
 
     with closing(RepositoryFiles(job.job.commit, job.job.age_key)) as files:
         return build_commit_project(context, job, files)
+
+
+def _find_missing_image(context: ClientContext, pending: PendingDeployment, job: PrepareJob) -> str:
+    """Describe a new image that is neither in its registry nor on a node, or return an empty string.
+
+    CI often pushes an image after its commit. Deploying earlier would stop tasks that cannot be replaced.
+    """
+    plan, client = pending.plan, context.client
+    if plan.rejection is not None and plan.rejection.code != "image_unavailable":
+        return ""
+    # The planner rejects a missing image only in a Compose project.
+    rejected_service = "" if plan.rejection is None else plan.rejection.service
+    unresolved = {image for image, resolved in plan.digests.items() if not resolved.digest}
+    for request in pending.manifest.objects.services:
+        image = digests.with_default_tag(request.image)
+        is_rejected = request.stack_name == rejected_service
+        if not is_rejected and image not in unresolved:
+            continue
+        deployed = (get_or_none(client, f"/services/{request.name}") or {}).get("Spec")
+        is_deployed = deployed and (deployed.get("Labels") or {}).get(STACK_IMAGE_LABEL) == request.image
+        if not is_rejected and (is_deployed or _is_on_a_node(context, image)):
+            continue
+        path, headers = digests.build_distribution_request(
+            image, pending.manifest.registry_auth.get(request.stack_name)
+        )
+        try:
+            client.get(path, headers=headers)
+            cause = "it could not be resolved during planning"
+        except ApiError as error:
+            # Workers may be able to pull from a registry that has never been accessible to the managers.
+            is_certain = (
+                is_rejected
+                or job.is_retry
+                or error.status == 404
+                or (deployed and "@" in get_image(deployed))
+            )
+            if error.status == 400 or not is_certain:
+                continue
+            cause = error.daemon_message
+        return (
+            f"services.{request.stack_name}.image: image {request.image} is not available ({cause}). "
+            "Push it, or check its name and the managers' registry credentials"
+        )
+    return ""
+
+
+def _is_on_a_node(context: ClientContext, image: str) -> bool:
+    try:
+        context.client.get(f"/shoal/images/{image}/pinned")
+    except ApiError as error:
+        return error.status != 404  # on 409, nodes have different images with this name
+    return True
 
 
 def _explain_refusal(plan: Plan) -> str:

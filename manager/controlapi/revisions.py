@@ -155,10 +155,7 @@ def _find_retried_services(
     Without a new revision, the stack would keep reporting an earlier failure. The deploy watches the same
     services as its predecessor, so it succeeds only if they are healthy now.
     """
-    is_same_commit = (
-        options.source is DeploymentSource.GIT and options.commit.id == latest.revision.options.commit.id
-    )
-    if options.rollback_to or is_same_commit or not has_failed(snapshot, latest.revision):
+    if options.rollback_to or not has_failed(snapshot, latest.revision):
         return None
     services = {
         service.spec.name: service.id

@@ -21,7 +21,7 @@ from cluster.aio.backoff import Backoff
 from cluster.aio.clock import Clock
 from cluster.api.commands import DeployStack, SetStackRepository
 from cluster.api.errors import OutOfSequence, ShoalError
-from cluster.api.gitops import Commit, GitOpsState
+from cluster.api.gitops import IMAGE_MISSING, ROLLED_BACK, Commit, GitOpsState
 from cluster.api.objects import Stack
 from cluster.api.specs import SECOND, StackSpec
 from cluster.text.escape import escape_control_chars
@@ -35,8 +35,11 @@ from docker_api.resources.stack_plans import StackDeployer
 from node_agent.gitops.git import Checkout, RepositoryError, temporary_checkout
 from node_agent.gitops.plan import (
     build_deployment_options,
+    explain_abandoned_version,
     explain_total_removal,
     find_omitted_services,
+    has_failure_to_retry,
+    hash_manifest,
     is_only_sync_request,
     is_permanent_rejection,
 )
@@ -55,6 +58,8 @@ RETRY_DELAY = 5.0
 """Seconds to wait before retrying after a result could not be stored."""
 MAX_BACKOFF = 900.0
 """Maximum seconds between polls of an unreadable repository."""
+MAX_IMAGE_BACKOFF = 60.0
+"""Maximum seconds between attempts to deploy a commit whose image is missing."""
 MAX_WARNINGS = 10
 _IMPLIED_CONFIRMATIONS = (DRIFT, PRUNE_ALL, SHARED_VOLUME)
 """The repository is the source of truth. `explain_total_removal` guards against pruning everything."""
@@ -81,6 +86,7 @@ class GitOpsController:
         self._next_poll: dict[str, float] = {}
         """Monotonic time of each stack's next poll."""
         self._backoffs: dict[str, Backoff] = {}
+        self._image_backoffs: dict[str, Backoff] = {}
         self._retry_at: dict[str, float] = {}
         """Monotonic time until which a stack is skipped after a failed write."""
         self._in_progress: set[str] = set()
@@ -123,7 +129,7 @@ class GitOpsController:
         if sync.sync_request_id:
             return True
         # Retry an unreadable repository even without a poll interval, because it may have new commits.
-        should_poll = sync.repository.every or sync.fetch_error
+        should_poll = sync.repository.every or sync.fetch_error or sync.rejection_code == IMAGE_MISSING
         if not should_poll or sync.paused_by:
             return False
         return self._next_poll.get(stack.id, 0) <= self._clock.monotonic()
@@ -188,6 +194,13 @@ class GitOpsController:
             updated = replace(cleared, fetch_error=str(error))
         else:
             self._backoffs.pop(stack.id, None)
+            if updated is not None and updated.rejection_code == IMAGE_MISSING:
+                backoff = Backoff(first=RETRY_DELAY, cap=MAX_IMAGE_BACKOFF, rng=self._rng)
+                delay = min(
+                    self._image_backoffs.setdefault(stack.id, backoff).next(), delay or MAX_IMAGE_BACKOFF
+                )
+            else:
+                self._image_backoffs.pop(stack.id, None)
         self._next_poll[stack.id] = self._clock.monotonic() + delay
         if updated is not None and updated != sync:
             await self._save_sync_state(stack, updated)
@@ -200,15 +213,18 @@ class GitOpsController:
         Returns the sync state for the caller to store, or None if a deployment already stored it.
         """
         head, ref = await repo.fetch_head()
-        # A rejected commit is retried only on a forced sync.
-        if head == sync.rejected.id and not force:
+        is_retry = head == sync.rejected.id and sync.rejection_code == IMAGE_MISSING
+        # Any other rejected commit is retried only on a forced sync.
+        if head == sync.rejected.id and not (force or is_retry):
             return sync
         # The branch was reset to the deployed commit, so clear any earlier rejection.
-        if head == sync.deployed.id:
-            return replace(sync, problem="", rejected=Commit())
+        if head == sync.deployed.id and not (
+            (force or is_retry) and has_failure_to_retry(snapshot, stack.id)
+        ):
+            return _clear_rejection(sync)
         commit = await repo.fetch(ref)
         # History can be large, so fetch it only if the timestamps suggest a rewind.
-        may_be_older = bool(sync.deployed.id) and commit.at <= sync.deployed.at and not force
+        may_be_older = bool(sync.deployed.id) and commit.at <= sync.deployed.at and not (force or is_retry)
         if may_be_older and not await repo.descends_from(sync.deployed, ref):
             problem = (
                 f"the branch was reset to a commit older than the deployed commit {sync.deployed.short_id}"
@@ -216,17 +232,24 @@ class GitOpsController:
             return _mark_rejected(sync, commit, problem)
 
         try:
-            prepared = await self._planner.plan(snapshot, stack.id, sync.repository, commit, repo.directory)
+            prepared = await self._planner.plan(
+                snapshot, stack.id, sync.repository, commit, repo.directory, is_retry=is_retry
+            )
             if prepared.manifest is None or prepared.manifest.stack != stack.id:
                 raise CommitRejected(f"the commit did not produce a manifest for stack {stack.id}")
             missing = find_omitted_services(snapshot, prepared.manifest)
             # Only a forced sync of an already rejected commit counts as confirmation. Otherwise the user may
             # not know what the commit contains.
-            is_confirmed = force and head == sync.rejected.id
+            is_confirmed = force and head == sync.rejected.id and not is_retry
             if not is_confirmed and (rejection := explain_total_removal(snapshot, stack.id, missing)):
                 raise CommitRejected(rejection)
+            digest = hash_manifest(prepared.manifest)
+            if not is_confirmed and (
+                rejection := explain_abandoned_version(snapshot, stack.id, sync, digest)
+            ):
+                raise CommitRejected(rejection, ROLLED_BACK)
         except CommitRejected as rejection:
-            return _mark_rejected(sync, commit, str(rejection))
+            return _mark_rejected(sync, commit, str(rejection), rejection.code)
 
         warnings: list[str] = []
         # With `prune`, the deployment removes the missing services instead.
@@ -235,11 +258,11 @@ class GitOpsController:
                 f"service {ref} was removed from the stack file but is still running" for ref in missing
             ]
         try:
-            command, apply_warnings = await self._build_command(prepared, commit)
+            command, apply_warnings = await self._build_command(prepared, commit, digest)
             warnings += [*prepared.warnings, *(" ".join(text.split()) for text in apply_warnings)]
             escaped = tuple(dict.fromkeys(map(escape_control_chars, warnings)))[:MAX_WARNINGS]
             # The deployment and the new sync state are stored in one transaction.
-            updated = replace(sync, deployed=commit, rejected=Commit(), problem="", warnings=escaped)
+            updated = replace(_clear_rejection(sync), deployed=commit, warnings=escaped)
             await self._save_result(stack, replace(command, following=updated))
         except ShoalError as error:
             if not is_permanent_rejection(error, stack, self._swarm.local_snapshot()):
@@ -249,14 +272,14 @@ class GitOpsController:
         return None
 
     async def _build_command(
-        self, prepared: PreparedCommit, commit: Commit
+        self, prepared: PreparedCommit, commit: Commit, digest: str
     ) -> tuple[DeployStack, Sequence[str]]:
         """Plan and validate the manifest like any client's. Return the command and its warnings."""
         manifest, request_id = prepared.manifest, self._swarm.generate_id()
         assert manifest is not None
         author, options = (
             f"commit {commit.short_id}",
-            build_deployment_options(await self._swarm.read(), commit),
+            build_deployment_options(await self._swarm.read(), commit, digest),
         )
         if prepared.requests is None and options is not None:
             request = ApplyRequest(
@@ -281,8 +304,12 @@ class GitOpsController:
         return DeployStack(request_id=request_id, spec=spec, parts=parts, deployment=options), ()
 
 
-def _mark_rejected(sync: GitOpsState, commit: Commit, problem: str) -> GitOpsState:
-    return replace(sync, rejected=commit, problem=summarize_rejection(problem))
+def _mark_rejected(sync: GitOpsState, commit: Commit, problem: str, code: str = "") -> GitOpsState:
+    return replace(sync, rejected=commit, problem=summarize_rejection(problem), rejection_code=code)
+
+
+def _clear_rejection(sync: GitOpsState) -> GitOpsState:
+    return replace(sync, rejected=Commit(), problem="", rejection_code="")
 
 
 def _strip_rpc_prefix(error: ShoalError) -> str:

@@ -1,21 +1,31 @@
 """Side-effect-free GitOps logic: the options and checks for a commit's deployment."""
 
+import hashlib
 from collections.abc import Sequence
 
+import msgspec
 from msgspec.structs import replace
 
 from cluster.api.deployments import DeploymentOptions, DeploymentSource
 from cluster.api.errors import OutOfSequence, ShoalError, Unavailable
-from cluster.api.features import DEPLOYMENTS
-from cluster.api.gitops import Commit
+from cluster.api.features import DEFERRED_COMMITS, DEPLOYMENTS
+from cluster.api.gitops import Commit, GitOpsState
 from cluster.api.objects import Service, Stack
 from cluster.api.specs import STACK_LABEL
 from deploy.manifest import Manifest
-from docker_api.manager_facade import Snapshot
+from docker_api.manager_facade import (
+    ProgressState,
+    Snapshot,
+    find_rollback_cause,
+    get_service_progress,
+    has_failed,
+)
 from manager.diagnostics.checks.problem import format_name_list
 
 
-def build_deployment_options(snapshot: Snapshot, commit: Commit) -> DeploymentOptions | None:
+def build_deployment_options(
+    snapshot: Snapshot, commit: Commit, digest: str = ""
+) -> DeploymentOptions | None:
     """Return the policies for a commit's deployment, or None until all managers can carry them out."""
     if snapshot.feature_level < DEPLOYMENTS.level:
         return None
@@ -25,6 +35,56 @@ def build_deployment_options(snapshot: Snapshot, commit: Commit) -> DeploymentOp
         rollback_on_failure=True,
         restart_dependents=True,
         remove_old_images=True,
+        manifest_digest=digest if snapshot.feature_level >= DEFERRED_COMMITS.level else "",
+    )
+
+
+def hash_manifest(manifest: Manifest) -> str:
+    """Hash the rendered objects. Comments and unrelated files of a commit do not affect the result."""
+    objects = manifest.objects
+    content = (
+        {request.name: (request.body, request.extensions) for request in objects.services},
+        {request.name: request.body for request in objects.networks},
+        {request.name: request.body for request in objects.secrets},
+        {request.name: request.body for request in objects.configs},
+    )
+    return hashlib.sha256(msgspec.json.encode(content, order="deterministic")).hexdigest()
+
+
+def explain_abandoned_version(snapshot: Snapshot, stack: str, sync: GitOpsState, digest: str) -> str:
+    """Return a rejection message if deploying this digest would undo a user's rollback, else an empty string.
+
+    After an automatic rollback, any new commit is another attempt.
+    """
+    if not sync.rejected.id:  # the branch and the stack have agreed since any rollback
+        return ""
+    revisions, is_abandoned = snapshot.revisions_of(stack), False
+    if any(
+        (item.options.commit.id, item.options.manifest_digest) == (sync.deployed.id, digest)
+        for item in revisions
+    ):
+        return ""
+    for revision in reversed(revisions):
+        options = revision.options
+        if options.rollback_to and options.commit.id == sync.deployed.id:
+            is_abandoned |= find_rollback_cause(snapshot, revision) is None
+        elif options.source is DeploymentSource.GIT:
+            if is_abandoned and options.manifest_digest == digest:
+                return (
+                    f"the stack is unchanged since commit {options.commit.short_id}, which was rolled back. "
+                    f"To deploy it anyway, run `shoal stack sync {stack}`"
+                )
+            break
+    return ""
+
+
+def has_failure_to_retry(snapshot: Snapshot, stack: str) -> bool:
+    """Return True if the stack's last deployment or one of its services has failed."""
+    revision = snapshot.current_revision(stack)
+    return (revision is not None and has_failed(snapshot, revision)) or any(
+        get_service_progress(snapshot, service.spec.name, service.id, since=snapshot.version).state
+        is ProgressState.FAILED
+        for service in _stack_services(snapshot, stack)
     )
 
 

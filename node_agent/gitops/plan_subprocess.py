@@ -15,7 +15,8 @@ from msgspec.structs import replace
 
 from cluster.aio.clock import Clock
 from cluster.api.errors import Unavailable
-from cluster.api.gitops import Commit, Repository, normalize_path
+from cluster.api.features import DEFERRED_COMMITS
+from cluster.api.gitops import IMAGE_MISSING, Commit, Repository, normalize_path
 from cluster.system.python import build_python_command, build_python_environment
 from cluster.text.escape import escape_control_chars
 from deploy.git.messages import PreparedCommit, PrepareJob, RenderedCommit, RenderJob
@@ -38,7 +39,11 @@ Result = TypeVar("Result")
 
 
 class CommitRejected(Exception):
-    """The commit cannot be deployed."""
+    """The commit cannot be deployed. `code` is its `GitOpsState.rejection_code`."""
+
+    def __init__(self, message: str, code: str = "") -> None:
+        super().__init__(message)
+        self.code = code
 
 
 class DeployPlanner:
@@ -48,14 +53,25 @@ class DeployPlanner:
         self._clock, self._socket = clock, socket
 
     async def plan(
-        self, snapshot: Snapshot, stack: str, repository: Repository, commit: Commit, directory: Path
+        self,
+        snapshot: Snapshot,
+        stack: str,
+        repository: Repository,
+        commit: Commit,
+        directory: Path,
+        *,
+        is_retry: bool,
     ) -> PreparedCommit:
         """Build and upload what the commit needs, and return its manifest.
 
         Raises CommitRejected, or RepositoryError on timeout.
         """
         job = _build_job(snapshot, stack, repository, commit)
-        _, prepared = await self._render_and_prepare(job, repository, directory, is_preview=False)
+        _, prepared = await self._render_and_prepare(
+            job, repository, directory, is_preview=False, is_retry=is_retry
+        )
+        if prepared.is_image_missing and snapshot.feature_level >= DEFERRED_COMMITS.level:
+            raise CommitRejected(f"{prepared.refusal}. The commit is retried automatically", IMAGE_MISSING)
         if prepared.refusal:
             raise CommitRejected(prepared.refusal)
         return prepared
@@ -83,7 +99,13 @@ class DeployPlanner:
         }
 
     async def _render_and_prepare(
-        self, job: RenderJob, repository: Repository, directory: Path, *, is_preview: bool
+        self,
+        job: RenderJob,
+        repository: Repository,
+        directory: Path,
+        *,
+        is_preview: bool,
+        is_retry: bool = False,
     ) -> tuple[RenderedCommit, PreparedCommit]:
         rendered = await self._run_module("deploy.git.render", job, RenderedCommit, directory)
         if rendered.refusal:
@@ -96,6 +118,7 @@ class DeployPlanner:
             config_dir=os.environ.get("DOCKER_CONFIG", "/root/.docker"),
             registry_auth=repository.registry_auth,
             is_preview=is_preview,
+            is_retry=is_retry,
         )
         prepared = await self._run_module("deploy.git.prepare", prepare_job, PreparedCommit, directory)
         warnings = (*(" ".join(text.split()) for text in rendered.warnings), *prepared.warnings)

@@ -1,0 +1,184 @@
+"""Git commands exit with the outcome of their deployment, and an unattended sync keeps the site working."""
+
+import json
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from testkit.assertions import mentions
+from testkit.cluster_rig import Cluster, Daemon
+from testkit.commands import run
+from testkit.forked_cli import shoal
+from testkit.git_server import Repository, serve_repository
+from testkit.images import saved_image
+from testkit.registry import REGISTRY, push, serve_registry
+from testkit.waits import wait_until
+
+pytestmark = [pytest.mark.root, pytest.mark.engine]
+COMMANDS = {"stack": ("stack", "deploy", "--detach=false", "site"), "project": ("up", "-p", "site")}
+SERVE = "echo $$VERSION > /version; exec httpd -f -p 80 -h /"
+
+
+@dataclass
+class Site:
+    node: Daemon
+    repository: Repository
+    kind: str
+
+    def commit(self, version, script=SERVE, **options):
+        timing = {"monitor": "500ms"}
+        web = {
+            "image": "shoal-lab",
+            "command": ["sh", "-c", script],
+            "environment": {"VERSION": version},
+            "stop_grace_period": "0s",
+            "ports": ["8080:80"],
+            "x-shoal": {"readiness": {"http": "80/version"}},
+            "deploy": {"update_config": timing, "rollback_config": timing},
+        }
+        return self.repository.push(version, compose__yaml=json.dumps({"services": {"web": web | options}}))
+
+    def expect(self, code, *arguments):
+        done = shoal("-H", self.node.url, *arguments)
+        output = (done.stdout + done.stderr).decode()
+        assert done.returncode == code, output
+        return output
+
+    def deploy(self, code):
+        source = f"{self.repository.url}#main:compose.yaml"
+        return self.expect(code, *COMMANDS[self.kind], "--every", "0s", "--git", source)
+
+    def sync(self, code):
+        return self.expect(code, "stack", "sync", "site")
+
+    def wait_for(self, version):
+        request = self.node.host.command(
+            "busybox", "wget", "-qO-", f"http://{self.node.address}:8080/version"
+        )
+        wait_until(lambda: run(request) == version, what=f"the site serves {version}")
+
+
+@pytest.fixture(scope="module")
+def node(archive):
+    with (
+        tempfile.TemporaryDirectory(prefix="go-") as directory,
+        Cluster("gitout", Path(directory), network="10.76.2") as cluster,
+    ):
+        node = cluster.bring_up(managers=1, workers=0, archive=archive)
+        node.set_heartbeat("30s")
+        with serve_registry([node.host], Path(directory, "registry")):
+            yield node
+
+
+@pytest.fixture(params=["stack", pytest.param("project", marks=pytest.mark.soak)])
+def site(request, node, tmp_path):
+    repository = Repository(tmp_path)
+    with serve_repository(repository, host=node.host):
+        yield Site(node, repository, request.param)
+    node.shoal("stack", "rm", "site")
+
+
+def test_commit_waits_for_its_image_and_stays_rolled_back(site, tmp_path):
+    site.commit("v1")
+    site.deploy(0)
+    (task,) = site.node.tasks("site_web")
+    image = f"library/{site.kind}:2"
+    site.commit("v2", image=f"{REGISTRY}/{image}")
+    assert mentions(site.sync(1), image, "Push it", "retried automatically")
+    assert [item["ID"] for item in site.node.tasks("site_web")] == [task["ID"]]
+    push(site.node.host, saved_image(tmp_path, "any", {"Env": ["PATH=/bin"]}), image)
+    site.wait_for("v2")
+
+    site.expect(0, "stack", "rollback", "site")
+    readme = site.repository.push("Document", README="text")
+    assert "`shoal stack sync site`" in site.sync(1)
+    assert mentions(site.expect(0, "status"), "skips", readme[:7])
+    site.wait_for("v1")
+    site.sync(0)
+    site.wait_for("v2")
+
+    site.commit("v3", "exit 3")
+    assert mentions(site.sync(2), "exit", "3", "rollback")
+    site.wait_for("v2")
+
+
+@pytest.mark.soak
+def test_repeated_commands_report_the_same_outcome(site):
+    site.commit("v0", "exit 3")
+    site.deploy(2)
+    site.deploy(2)
+    site.sync(2)
+    good = site.commit("v1")
+    site.deploy(0)
+    site.deploy(0)
+    site.sync(0)
+    site.commit("v2", "exit 3")
+    site.sync(2)
+    site.sync(2)
+    site.deploy(2)
+    site.repository.git("push", "--quiet", "--force", str(site.repository.bare), f"{good}:main")
+    site.sync(0)
+    site.wait_for("v1")
+
+
+@pytest.mark.soak
+def test_sync_reruns_a_failed_job(site, tmp_path):
+    job = {"mode": "replicated-job", "restart_policy": {"condition": "none"}}
+    site.commit("v1", "rm /state/ok", deploy=job, ports=[], volumes=[f"{tmp_path}:/state"], **{"x-shoal": {}})
+    site.deploy(2)
+    (tmp_path / "ok").touch()
+    site.sync(0)
+    assert not (tmp_path / "ok").exists()
+    site.sync(0)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("site", ["project"], indirect=True)
+def test_polls_skip_a_rolled_back_project_until_its_files_change(site):
+    tree = site.repository.tree
+    for name in ("app", "html"):
+        (tree / name).mkdir()
+    (tree / "app" / "Dockerfile").write_text("FROM shoal-lab\nRUN touch /built\n")
+    (tree / "conf").write_text("setting")
+
+    def commit(version):
+        (tree / "html" / "version").write_text(version)
+        mounts = ["./html:/www:ro", "./conf:/conf:ro", "./data:/data"]
+        site.commit("any", "exec httpd -f -p 80 -h /www", image="localhost/site", build="app", volumes=mounts)
+
+    for version in ("v1", "v2"):
+        commit(version)
+        site.deploy(0)
+    site.expect(0, "stack", "rollback", "site")
+    for text in ("one", "two"):
+        readme = site.repository.push("Document", README=text)[:7]
+        site.expect(0, "stack", "unpause", "site")  # polls now
+        wait_until(
+            lambda at=readme: mentions(site.expect(0, "stack", "ls"), at, "rolled back"), what="it is skipped"
+        )
+    site.wait_for("v1")
+    commit("v3")
+    site.expect(0, "stack", "unpause", "site")
+    site.wait_for("v3")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("site", ["project"], indirect=True)
+def test_submodule_is_reported_until_its_files_are_committed(site):
+    repository, mount = site.repository, ["./theme:/www:ro"]
+    (repository.tree / "theme").mkdir()
+    repository.git("update-index", "--add", "--cacheinfo", f"160000,{'1' * 40},theme")
+    site.commit("v1", volumes=mount)
+    assert "submodule theme" in site.deploy(1)
+    for source, code in (("theme/version", 1), (".", 0)):
+        (repository.tree / "Dockerfile").write_text(f"FROM shoal-lab\nCOPY {source} /site\n")
+        site.commit("v1", image="localhost/site", build=".")
+        assert "submodule theme" in site.sync(code)
+        assert "submodule theme" in site.expect(0, "stack", "ls")
+    repository.git("rm", "--cached", "theme")
+    (repository.tree / "theme" / "version").write_text("theme")
+    site.commit("v2", "exec httpd -f -p 80 -h /www", volumes=mount)
+    assert "submodule" not in site.sync(0)
+    site.wait_for("theme")
