@@ -12,7 +12,7 @@ PYTHONS ?= 3.13 3.14
 ON_ENGINE = $(if $(ENGINE),export PATH="$(CURDIR)/.engines/$(ENGINE)/bin:$$PATH" SHOAL_TEST_ENGINE=$(ENGINE);)
 unexport PYTHONDONTWRITEBYTECODE  # see conftest.py
 
-.PHONY: help setup engines other-engines lint format docs test js-tools beside-lint beside-fast test-fast test-newest test-pythons test-integration test-apps test-vm safety-lists sim chaos soak test-upgrade release-check demo console-demo console-picture console-pages bench clients deb dist clean
+.PHONY: help setup engines other-engines lint format docs test js-tools beside-lint beside-fast test-fast test-newest test-pythons test-integration test-apps test-rollouts test-vm safety-lists sim chaos soak test-upgrade release-check demo console-demo console-picture console-pages bench clients deb dist clean
 
 help:  ## This list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 20
@@ -80,6 +80,10 @@ test-apps: setup-apps  ## Real applications, and a comparison with Docker Compos
 	@$(PY) -m integration.apps.image_builder >/dev/null
 	APP_SEEDS=$(APP_SEEDS) $(PY) -m pytest -q integration/apps
 
+test-rollouts: setup-test  ## Check every kind of rollout against an outside observer (needs root); some of them: CELLS="git and good"
+	@packaging/engines.sh 28 || echo "The installed Docker will be used."
+	ROLLOUTS=all SHOAL_TEST_TMPFS=1 $(PY) -m pytest -v integration/rollouts -k "$(CELLS)"
+
 safety-lists: setup-demo  ## Compare the containers that we make on containerd with those of the newest Docker and containerd (needs root)
 	@packaging/engines.sh newest
 	$(PY) -m pytest -q integration/test_containerd_bundle.py
@@ -121,7 +125,7 @@ chaos: setup-apps  ## Random operations and faults on a real cluster (needs root
 test-upgrade: setup-test  ## Upgrades from older versions, and rolling restarts under load (needs root)
 	$(PY) -m pytest -q integration/test_cluster_upgrade*.py
 
-RELEASE_CHECKS ?= test-apps chaos sim soak test-vm test-upgrade
+RELEASE_CHECKS ?= test-apps test-rollouts chaos sim soak test-vm test-upgrade
 
 release-check:  ## All long tests, with a summary; continues after a failure (needs root, takes hours)
 	@failed=0; summary=; for target in $(RELEASE_CHECKS); do \

@@ -27,6 +27,7 @@ collect_ignore = ["apps"]  # only `make test-apps` names that directory
 IMAGE = "shoal-lab"
 LONGEST = (
     "console", "cluster", "planes", "faults", "extensions", "proxy", "test_cluster_recovery", "test_gitops",
+    "test_rollouts",
     "test_cli_swarm", "test_node_lifecycle", "test_adopt_migration", "test_cluster_orchestration",
     "test_cluster_containerd", "test_worker_tasks", "test_daemon_startup_errors", "test_multi_site",
     "test_builds", "test_network_host", "test_web_proxy", "test_doctor", "test_network_drain",

@@ -1,0 +1,317 @@
+"""The ways to roll out a release, and to go back. Each step waits for its outcome and returns an exit code."""
+
+import os
+import shlex
+import time
+from collections.abc import Mapping
+from contextlib import ExitStack
+from subprocess import CompletedProcess
+from typing import ClassVar
+
+from integration.rollouts.releases import IMAGE, ON_MANAGER, RELEASES, UNPUSHED_IMAGE, Release, Version
+from integration.rollouts.rig import Rig
+from testkit.forked_cli import shoal
+from testkit.git_server import Repository, serve_repository
+from testkit.waits import scale_for_load, wait_until
+
+FILE = "compose.yaml"
+DEADLINE = 15
+SUCCESS, REJECTED, FAILED = 0, 1, 2
+
+
+class EntryPoint:
+    """One application, which goes from the working version `old` to the version `new` and back."""
+
+    impossible: ClassVar[Mapping[str, str]] = {}
+    """Why a release can't be rolled out in this way, by its name."""
+    is_stack = False
+    reverts = False
+    """A failed release is rolled back automatically."""
+    monitors = True
+    """The command watches new tasks for longer than three seconds."""
+    shares_deadline = False
+    """The working version has the release's short progress deadline too, and must start within it."""
+    rejects_repeat = False
+    checks_image = False
+    """A missing image is rejected before anything changes."""
+    reports_undone_release = True
+    """`status` reports a failed release even after it was rejected or rolled back."""
+
+    def __init__(self, rig: Rig, app: str, release: Release, cleanup: ExitStack) -> None:
+        self.rig, self.app, self.cleanup = rig, app, cleanup
+        self.service = f"{app}_web" if self.is_stack else app
+        self.old = Version(app, 1, release.repair())
+        deadline = round(min(60, scale_for_load(DEADLINE))) if self.shares_deadline else DEADLINE
+        self.new = Version(app, 2, release, deadline if release.stalls else 0)
+        self.directory = rig.directory / app
+        self.directory.mkdir()
+        self.log: list[tuple[float, str]] = []
+
+    @property
+    def responses(self) -> set[str]:
+        """What visitors see if the release works."""
+        return {self.new.response}
+
+    @property
+    def restored(self) -> Version:
+        return self.old
+
+    @property
+    def is_rejected(self) -> bool:
+        return self.checks_image and self.new.release.image != IMAGE
+
+    def prepare(self) -> None:
+        assert self.deploy(self.old) == SUCCESS
+
+    def deploy(self, version: Version) -> int:
+        raise NotImplementedError
+
+    def roll_out(self) -> int:
+        return self.deploy(self.new)
+
+    def roll_back(self) -> int:
+        if self.is_rejected or (self.reverts and not self.new.release.works):
+            return self.deploy(self.restored)  # only the user's own copy is left to revert
+        return self.run("stack" if self.is_stack else "service", "rollback", self.app)
+
+    def remove(self) -> None:
+        self.query("stack" if self.is_stack else "service", "rm", self.app)
+
+    def record(self, text: str) -> None:
+        self.log.append((time.monotonic(), text))
+
+    def query(self, *arguments: str, stdin: str = "") -> CompletedProcess[bytes]:
+        env = {**os.environ, "HOME": str(self.directory)}
+        return shoal(
+            "-H", self.rig.manager.url, *arguments, stdin=stdin.encode(), env=env, cwd=self.directory
+        )
+
+    def run(self, *arguments: str, stdin: str = "") -> int:
+        self.record(f"$ shoal {shlex.join(arguments)}")
+        done = self.query(*arguments, stdin=stdin)
+        output = (done.stdout + done.stderr).decode()
+        self.record("\n".join((f"exit {done.returncode}", *output.splitlines()[-8:])))
+        assert "Traceback" not in output
+        return done.returncode
+
+
+# -- services ------------------------------------------------------------------------------------------------
+class ServiceUpdate(EntryPoint):
+    flags: tuple[str, ...] = ()
+
+    def create(self, version: Version, *flags: str, script: str = "", image: str = "") -> int:
+        command = (image or version.release.image, "sh", "-c", script or version.script)
+        return self.run("service", "create", *version.build_flags(), *self.flags, *flags, *command)
+
+    def prepare(self) -> None:
+        assert self.create(self.old) == SUCCESS
+
+    def deploy(self, version: Version) -> int:
+        flags = version.build_flags(is_update=True)
+        if self.new.release.constraint and not version.release.constraint:
+            flags += ["--constraint-rm", self.new.release.constraint]
+        return self.run("service", "update", *flags, self.app)
+
+
+class ServiceAutoRollback(ServiceUpdate):
+    flags = ("--update-failure-action", "rollback")
+    reverts = True
+
+    @property
+    def restored(self) -> Version:
+        """`status` reports an automatic rollback until the service is updated with a fix."""
+        return self.old if self.new.release.works else self.old._replace(number=3)
+
+
+class ServiceCreate(ServiceUpdate):
+    shares_deadline = True
+    rejects_repeat = True  # the name is taken
+
+    def prepare(self) -> None:
+        self.old = self.old._replace(number=3)
+
+    def roll_out(self) -> int:
+        return self.create(self.new)
+
+    def roll_back(self) -> int:
+        """There is no previous version, so the way back is an update."""
+        assert super().roll_back() == REJECTED
+        return self.deploy(self.old)
+
+
+class ServiceScale(ServiceUpdate):
+    """Adds a second replica, which behaves like the release."""
+
+    shares_deadline = True
+    impossible: ClassVar = {"failing_migration": "scaling runs no migration"}
+
+    @property
+    def responses(self) -> set[str]:
+        return {self.old.response, self.new.response}
+
+    def prepare(self) -> None:
+        code = self.create(
+            self.old._replace(deadline=self.new.deadline),
+            *("--env", "SLOT={{.Task.Slot}}", "--replicas-max-per-node", "1"),
+            *(("--constraint", ON_MANAGER) if self.new.release.constraint else ()),
+            script=f'if [ "$SLOT" = 1 ]; then {self.old.script}; else {self.new.script}; fi',
+            image=IMAGE if self.new.release.image == IMAGE else UNPUSHED_IMAGE,
+        )
+        assert code == SUCCESS
+
+    def roll_out(self) -> int:
+        return self.run("service", "scale", f"{self.app}=2")
+
+
+class SecretUpdate(ServiceUpdate):
+    """The secret contains the script that the service runs."""
+
+    shares_deadline = True
+    impossible: ClassVar = {
+        "missing_image": "a secret doesn't select the image",
+        "unschedulable": "a secret doesn't affect placement",
+        "failing_migration": "rotating a secret runs no migration",
+    }
+
+    def prepare(self) -> None:
+        assert self.run("secret", "create", self.app, "-", stdin=self.old.script) == SUCCESS
+        version = self.old._replace(deadline=self.new.deadline)
+        assert self.create(version, "--secret", self.app, script=f". /run/secrets/{self.app}") == SUCCESS
+
+    def roll_out(self) -> int:
+        return self.run("secret", "update", self.app, "-", stdin=self.new.script)
+
+    def roll_back(self) -> int:
+        return self.run("secret", "update", "--to", "1", self.app)
+
+
+class ServiceRollback(ServiceUpdate):
+    """Returns to the release from a later version."""
+
+    shares_deadline = True
+
+    def prepare(self) -> None:
+        _put_release_first(self)
+        assert self.create(self.new, f"--detach={not self.new.migration}") == SUCCESS
+        assert self.deploy(self.old) == SUCCESS
+        history = self.query("service", "history", "--format", "{{.Version}}", self.app)
+        self._target = min(history.stdout.decode().split(), key=int)
+
+    def roll_out(self) -> int:
+        return self.run("service", "rollback", "--to", self._target, self.app)
+
+
+def _put_release_first(entry: EntryPoint) -> None:
+    """Make the release precede the working version. Its migration then fails only if it is run again."""
+    entry.old = entry.old._replace(number=3)
+    if entry.new.release == RELEASES["failing_migration"]:
+        entry.new = entry.new._replace(release=entry.old.release)
+
+
+# -- stacks and projects -------------------------------------------------------------------------------------
+class StackDeploy(EntryPoint):
+    is_stack = True
+
+    def deploy(self, version: Version, *, detach: bool = False) -> int:
+        text = version.render_file(is_project=False)
+        return self.run("stack", "deploy", f"--detach={detach}", "-c", "-", self.app, stdin=text)
+
+
+class StackRollback(StackDeploy):
+    """Returns to the release from a later revision."""
+
+    def prepare(self) -> None:
+        _put_release_first(self)
+        assert self.deploy(self.new, detach=not self.new.migration) == SUCCESS
+        super().prepare()
+
+    def roll_out(self) -> int:
+        return self.run("stack", "rollback", "--to", "1", self.app)
+
+    def roll_back(self) -> int:
+        return self.run("stack", "rollback", "--to", "2", self.app)
+
+
+class Up(EntryPoint):
+    is_stack = checks_image = True
+    monitors = reports_undone_release = False
+    has_safeguards = True
+    flags: tuple[str, ...] = ()
+
+    def deploy(self, version: Version) -> int:
+        (self.directory / FILE).write_text(
+            version.render_file(is_project=True, has_safeguards=self.has_safeguards)
+        )
+        return self.run("up", "-d", *self.flags)
+
+
+class UpStopFirst(Up):
+    has_safeguards = False
+
+
+class UpAutoRollback(Up):
+    flags = ("--rollback-on-failure",)
+    reverts = monitors = True
+
+
+class Git(EntryPoint):
+    is_stack = reverts = checks_image = True
+
+    def prepare(self) -> None:
+        self._repository, self._pushed = Repository(self.directory), None
+        self.cleanup.enter_context(serve_repository(self._repository, host=self.rig.client))
+        self._push(self.old)
+        source = f"{self._repository.url}#main:{FILE}"
+        assert self.run("up", "-d", "-p", self.app, "--every", "0s", "--git", source) == SUCCESS
+
+    def _push(self, version: Version) -> None:
+        if version != self._pushed:
+            self._repository.push(version.response, **{FILE: version.render_file(is_project=True)})
+            self._pushed = version
+
+    def deploy(self, version: Version) -> int:
+        self._push(version)
+        return self.run("stack", "sync", self.app)
+
+
+class Console(EntryPoint):
+    """Sends the requests of the console's pages. The revision's outcome stands for the exit code."""
+
+    is_stack = True
+
+    def deploy(self, version: Version) -> int:
+        return self._submit("/stacks/deploy", stack=self.app, text=version.render_file(is_project=False))
+
+    def roll_back(self) -> int:
+        return self._submit(f"/shoal/stacks/{self.app}/rollback", To=0)
+
+    def _submit(self, path: str, **body: object) -> int:
+        def fetch_outcome() -> str:
+            stacks = self.rig.console.request(f"/shoal/stacks?history={self.app}")
+            states = (stack["Revisions"][0]["State"] for stack in stacks if stack["Name"] == self.app)
+            return next(states, "removed").replace("running", "")
+
+        response = self.rig.console.request(path, body)
+        self.record(f"POST {path}: {response}")
+        if "refusal" in response:
+            return REJECTED
+        outcome = wait_until(fetch_outcome, what="the deployment ends", every=1)
+        self.record(outcome)
+        return SUCCESS if outcome == "successful" else FAILED
+
+
+ENTRY_POINTS: Mapping[str, type[EntryPoint]] = {
+    "service_create": ServiceCreate,
+    "service_update": ServiceUpdate,
+    "service_scale": ServiceScale,
+    "secret_update": SecretUpdate,
+    "stack_deploy": StackDeploy,
+    "compose_up": Up,
+    "compose_stop_first": UpStopFirst,
+    "git_sync": Git,
+    "console_api": Console,
+    "service_rollback": ServiceRollback,
+    "stack_rollback": StackRollback,
+    "service_auto_rollback": ServiceAutoRollback,
+    "compose_auto_rollback": UpAutoRollback,
+}

@@ -1,0 +1,122 @@
+"""The releases of a small web application that responds with its version, as flags and as Compose files."""
+
+import json
+import shlex
+from typing import Any, NamedTuple
+
+from testkit.registry import REGISTRY
+
+IMAGE = f"{REGISTRY}/app:1"
+UNPUSHED_IMAGE = f"{REGISTRY}/app:unpushed"
+"""Exists only on the manager."""
+ON_MANAGER = "node.role==manager"
+_SERVE = "httpd -f -p 80 -h /tmp"
+
+
+class Release(NamedTuple):
+    script: str = f"exec {_SERVE}"
+    works: bool = False
+    seconds: float = 0
+    """How long the outcome stays open on an idle machine, apart from the progress deadline."""
+    stalls: bool = False
+    """Only the progress deadline ends the rollout. The other releases keep the default of ten minutes."""
+    serves_briefly: bool = False
+    has_readiness_check: bool = False
+    image: str = IMAGE
+    constraint: str = ""
+    migration_exit_code: int | None = None
+
+    def repair(self) -> "Release":
+        """Return a working release of the same application."""
+        return Release(
+            works=True,
+            has_readiness_check=self.has_readiness_check,
+            migration_exit_code=None if self.migration_exit_code is None else 0,
+        )
+
+
+RELEASES = {
+    "listens_late": Release(f"sleep 40; exec {_SERVE}", works=True, seconds=40),
+    "never_listens": Release("exec sleep 9999", stalls=True),
+    "never_ready": Release(f"rm /tmp/ready; exec {_SERVE}", stalls=True, has_readiness_check=True),
+    "unschedulable": Release(constraint="node.labels.missing==true", stalls=True),
+    "crashes_later": Release(f"{_SERVE} & sleep 3; exit 1", seconds=20, serves_briefly=True),
+    "exits_at_once": Release("exit 1", seconds=10),
+    "missing_image": Release(image=f"{REGISTRY}/app:missing", seconds=10),
+    "failing_migration": Release(migration_exit_code=1),
+    "good": Release(works=True),
+}
+"""The slowest come first, which shortens a concurrent run."""
+
+
+class Version(NamedTuple):
+    app: str
+    number: int
+    release: Release
+    deadline: int = 0
+    """The progress deadline in seconds, or 0 for the default."""
+
+    @property
+    def response(self) -> str:
+        return f"{self.app}-v{self.number}"
+
+    @property
+    def hostname(self) -> str:
+        return f"{self.app}.example"
+
+    @property
+    def script(self) -> str:
+        return f"printf {self.response} >/tmp/index.html; touch /tmp/ready; {self.release.script}"
+
+    @property
+    def migration(self) -> tuple[str, ...]:
+        """Like a real migration, this fails once the next version has changed the schema."""
+        if (code := self.release.migration_exit_code) is None:
+            return ()
+        return ("sh", "-c", f"test ! -e /db/{self.number + 1} && touch /db/{self.number} && exit {code}")
+
+    def build_flags(self, *, is_update: bool = False) -> list[str]:
+        """Return the flags of `service create` or `service update`."""
+        flags = []
+        if self.deadline:
+            flags += ["--update-progress-deadline", f"{self.deadline}s"]
+        if self.release.constraint:
+            flags += ["--constraint-add" if is_update else "--constraint", self.release.constraint]
+        if self.migration:
+            flags += ["--pre-start", shlex.join(self.migration)]
+        if is_update:
+            return [*flags, "--image", self.release.image, "--args", shlex.join(("sh", "-c", self.script))]
+        if self.release.has_readiness_check:
+            flags += ["--readiness-http", "80/ready"]
+        if self.migration:
+            flags += ["--constraint", ON_MANAGER, "--mount", f"source={self.app},target=/db"]
+        return [*flags, "--name", self.app, "--init", "--web", f"{self.hostname}=80"]
+
+    def render_file(self, *, is_project: bool, has_safeguards: bool = True) -> str:
+        """Return a Compose or stack file. The safeguards are the default update order and restart policy."""
+        options: dict[str, Any] = {"web": [f"{self.hostname}=80"]}
+        web: dict[str, Any] = {
+            "image": self.release.image,
+            "command": ["sh", "-c", self.script],
+            "init": True,
+            "x-shoal": options,
+        }
+        if self.deadline:
+            options["update_progress_deadline"] = f"{self.deadline}s"
+        if self.release.has_readiness_check:
+            options["readiness"] = {"http": "80/ready"}
+        if self.release.constraint:
+            web["deploy"] = {"placement": {"constraints": [self.release.constraint]}}
+        if not has_safeguards:
+            web["restart"] = "no"
+            web.setdefault("deploy", {})["update_config"] = {"order": "stop-first"}
+        if not self.migration:
+            return json.dumps({"services": {"web": web}})
+        deploy: dict[str, Any] = {"placement": {"constraints": [ON_MANAGER]}}
+        if not is_project:
+            deploy |= {"mode": "replicated-job", "restart_policy": {"condition": "none"}}
+        job = {"image": IMAGE, "command": self.migration, "volumes": ["db:/db"], "deploy": deploy}
+        (web if is_project else options)["depends_on"] = {
+            "migrate": {"condition": "service_completed_successfully"}
+        }
+        return json.dumps({"services": {"web": web, "migrate": job}, "volumes": {"db": {}}})
