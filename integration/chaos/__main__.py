@@ -66,6 +66,7 @@ def print_summary(run: Run, world: World) -> None:
         f"acknowledged: {records} ledger records, {len(world.etcd.acknowledged)} etcd keys, "
         f"{counts['store write']} store writes\n"
         f"{len(world.traffic.answered)} of {len(world.traffic.samples)} HTTP requests answered; "
+        f"{counts['exit code']} exit codes checked; "
         f"{counts['failover']} failovers; {counts['restore']} restores; {counts['remedy']} remedies\n"
         f"ledgers: {exercised}, {counts['budgeted stop']} stops checked against the budget",
         show=True,

@@ -17,6 +17,7 @@ class Invariant(enum.StrEnum):
     ATOMIC_DEPLOYMENT = "atomic-deployment"
     CONVERGENCE = "convergence"
     ACCURATE_STATUS = "accurate-status"
+    ACCURATE_EXIT_CODE = "accurate-exit-code"
     ACCEPTED_REMEDY = "accepted-remedy"
     NO_TRACEBACK = "no-traceback"
     NO_LEAK = "no-leak"

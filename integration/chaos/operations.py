@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from random import Random
 
 from integration.chaos import etcd, workloads
+from integration.chaos.exit_codes import release_web
 from integration.chaos.user import Result
 from integration.chaos.world import World
 from testkit.waits import scale_for_load
@@ -21,8 +22,8 @@ _UPDATE = ("service", "update", "--detach", "--no-resolve-image")
 class Operations:
     """Each method runs one random command. It returns None if the operation does not apply right now."""
 
-    def __init__(self, world: World, rng: Random) -> None:
-        self._world, self._rng = world, rng
+    def __init__(self, world: World, rng: Random, *, is_calm: bool) -> None:
+        self._world, self._rng, self._is_calm = world, rng, is_calm
         self._drained: set[str] = set()
 
     def _run(self, *arguments: str, stdin: bytes = b"") -> Result:
@@ -56,6 +57,11 @@ class Operations:
     def bad_update(self) -> Result:
         action = ("--update-failure-action", self._rng.choice(("pause", "rollback")))
         return self._update(self._pick_service(), *self._rng.choice(workloads.BAD_FLAGS), *action)
+
+    def release(self) -> Result:
+        flags = self._rng.choice(((), self._rng.choice(workloads.BAD_FLAGS)))
+        node = self._world.user.pick_manager(self._rng)
+        return release_web(self._world, flags, node=node, is_calm=self._is_calm)
 
     def rollback(self) -> Result:
         if self._rng.random() < 0.3:

@@ -15,6 +15,7 @@ from pathlib import Path
 from random import Random
 
 from integration.chaos import checkpoints, etcd, growth, leaks, workloads
+from integration.chaos.exit_codes import release_web
 from integration.chaos.healing import Healing, wait_for_none
 from integration.chaos.history import Invariant, format_time
 from integration.chaos.ledger import check_budget, check_ledgers
@@ -72,6 +73,9 @@ class Run:
                     measured += 1
                 if elapsed >= seconds:
                     break
+            # Not every seed enables the `release` operation.
+            for flags in (Random(self._seed).choice(workloads.BAD_FLAGS), ()):
+                release_web(self._world, flags, is_calm=True)
             self._finish()
 
     def _take_checkpoint(self) -> None:
@@ -144,7 +148,7 @@ class Run:
 
     def _operate(self, planned: Round, stop: threading.Event) -> None:
         rng = Random(f"{planned.seed}/operations")
-        operations = Operations(self._world, rng)
+        operations = Operations(self._world, rng, is_calm=planned.kind is RoundKind.CALM)
         if planned.kind is RoundKind.CALM:
             # Without this, most calm rounds would stop no replica, and the budget would go unchecked.
             self._user.run("service", "update", "--detach", "--force", "kv")

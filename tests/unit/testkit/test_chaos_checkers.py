@@ -4,6 +4,7 @@ from itertools import islice
 
 import pytest
 
+from integration.chaos.exit_codes import find_disagreement
 from integration.chaos.growth import Usage, find_growth
 from integration.chaos.history import Invariant
 from integration.chaos.ledger import Event, Rewind, check_budget, check_ledgers, count_exercised
@@ -128,3 +129,19 @@ def test_a_seed_determines_its_rounds_and_the_seeds_cover_every_feature():
     assert {fault for one in features for fault in one.faults} == set(Fault)
     first, again, other = (list(islice(draw_rounds(seed, features[0]), 6)) for seed in (1, 1, 2))
     assert first == again != other
+
+
+@pytest.mark.parametrize(
+    ("code", "during", "after", "agrees"),
+    [
+        (0, {"v1", "v2"}, {"v2"}, True),
+        (0, {"v1", "v2"}, {"v1", "v2"}, False),
+        (0, {"v1", "v2"}, None, True),
+        (0, {"v1"}, None, False),
+        (2, {"v1"}, {"v1"}, True),
+        (2, {"v1", "v2"}, {"v2"}, False),
+        (None, {"v1"}, {"v1"}, False),
+    ],
+)
+def test_exit_code_must_match_the_responses(code, during, after, agrees):
+    assert (not find_disagreement(code, "v2", during, after)) == agrees
