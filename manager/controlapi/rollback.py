@@ -52,6 +52,7 @@ from manager.controlapi.revisions import (
     with_runtime_state,
 )
 from manager.deployments.migrations import list_one_shot_services, list_skipped_jobs, should_migrate
+from manager.deployments.probation import end_probation
 from manager.secrets.secret_consumers import iter_secret_consumers
 from manager.store.references import PREDEFINED_NETWORKS
 from manager.store.revisions import RevisionContent, require_revision, unpack_content
@@ -135,7 +136,7 @@ def find_rollback_target(snapshot: Snapshot, stack: str, number: int = 0) -> Rev
             break
         revisions.pop()
     for revision in reversed(revisions[:-1]):
-        if snapshot.deployments[revision.id].state is DeploymentState.SUCCESSFUL:
+        if end_probation(snapshot, snapshot.deployments[revision.id]).state is DeploymentState.SUCCESSFUL:
             return revision
     cause = "it has only one revision"
     if len(snapshot.revisions_of(stack)) > 1:

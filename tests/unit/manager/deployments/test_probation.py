@@ -103,6 +103,15 @@ async def test_manual_rollback_of_a_crashing_revision_is_not_reported_as_automat
 
 
 @with_rig
+async def test_rollback_of_drift_skips_a_current_revision_that_is_crashing(rig):
+    await release(rig, service("app", "crash-7"), service("db"))
+    await rig.update(*service("db", replicas=2))
+    await sleep(10)
+    await roll_back(rig)
+    assert rig.serving("app") == ["v1"]
+
+
+@with_rig
 async def test_next_revision_inherits_the_probation(rig):
     await release(rig, service("app", "crash-8"))
     await sleep(10)
