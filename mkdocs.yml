@@ -128,3 +128,4 @@ nav:
           - adr/0007-builds-with-buildx.md
           - adr/0008-framed-transport.md
           - adr/0009-one-planner.md
+          - adr/0010-cluster-backups.md

@@ -25,6 +25,7 @@ from client.errors import CliError
 from cluster.text.escape import escape_control_chars
 
 if TYPE_CHECKING:
+    from client.connection.client import Client
     from client.flags.parser import Flags
 
 
@@ -85,6 +86,12 @@ class Session(ClientContext):
             context=self._context,
             headers=self._headers,
         )
+
+    def with_client(self, client: Client) -> Session:
+        """Return a session with the same streams that sends its requests through `client`."""
+        session = self.clone(out=self.out, err=self.err, stdin=self._stdin)
+        session._client = client  # noqa: SLF001 - same class
+        return session
 
     @property
     def stdin(self) -> BinaryIO:

@@ -50,7 +50,9 @@ from manager.ca.user_ca import (
     issue_user_certificate,
     verify_user_certificate,
 )
+from manager.controlapi.backup_repository import get_backup_settings
 from manager.controlapi.backups import find_colocated_volumes, get_primary_node_id
+from manager.controlapi.cluster_backups import build_backup_store
 from manager.controlapi.clusters import check_cluster_spec
 from manager.controlapi.control import dry_run_command
 from manager.controlapi.data_risks import check_no_outage, find_unused_data, predict_outage
@@ -119,6 +121,7 @@ from manager.secrets.secret_consumers import (
 )
 from manager.store.backup_policies import get_backup_policy
 from manager.store.frames import encode as snapshot_frames
+from manager.store.manifest import build_manifest
 from manager.store.peers import build_peer
 from manager.store.revisions import (
     RevisionContent,
@@ -155,6 +158,16 @@ from manager.streams.logs.selection import (
 from manager.streams.port_targets import TaskFilter, select_port_targets
 from manager.streams.stream_broker import NodeStream, get_node_name
 from manager.volumes.backups.nodes import RepositoryBackup
+from manager.volumes.cluster_backups.coverage import find_uncovered_data, list_covered_volumes
+from manager.volumes.cluster_backups.plan import list_awaited_volumes
+from manager.volumes.cluster_backups.restore_plan import (
+    explain_unrestored,
+    find_unplaced_services,
+    is_restore_finished,
+    list_hostnames,
+    list_ingress_addresses,
+    list_target_nodes,
+)
 from manager.volumes.listing import ListedVolume, list_volumes
 from manager.volumes.moves.plan import explain_blocked_evacuation, list_volumes_to_evacuate
 from manager.volumes.schedules import next_backup_time
@@ -203,7 +216,9 @@ __all__ = [
     "TaskFilter",
     "TaskGroup",
     "TaskSelector",
+    "build_backup_store",
     "build_cluster_status",
+    "build_manifest",
     "build_peer",
     "build_team_status",
     "can_view_volume",
@@ -233,6 +248,7 @@ __all__ = [
     "explain_blocked_start",
     "explain_service_state",
     "explain_task_state",
+    "explain_unrestored",
     "explain_unschedulable_update",
     "filter_snapshot",
     "find_colocated_volumes",
@@ -241,6 +257,8 @@ __all__ = [
     "find_rollback_cause",
     "find_rollback_target",
     "find_shared_volumes",
+    "find_uncovered_data",
+    "find_unplaced_services",
     "find_unused_data",
     "find_update_wait",
     "find_upgrade_obstacle",
@@ -248,6 +266,7 @@ __all__ = [
     "get_active_run",
     "get_address_usage",
     "get_backup_policy",
+    "get_backup_settings",
     "get_default_limits",
     "get_effective_mode",
     "get_failure_action",
@@ -284,6 +303,7 @@ __all__ = [
     "is_canary",
     "is_held_only_by_history",
     "is_mounted",
+    "is_restore_finished",
     "is_same_file",
     "is_sticky_by_default",
     "is_upgraded",
@@ -293,13 +313,18 @@ __all__ = [
     "iter_host_certificates",
     "iter_secret_consumers",
     "iter_shortage_warnings",
+    "list_awaited_volumes",
     "list_changed_services",
+    "list_covered_volumes",
     "list_equivalent_versions",
     "list_held_back_files",
+    "list_hostnames",
+    "list_ingress_addresses",
     "list_managers",
     "list_node_local_images",
     "list_pending_evictions",
     "list_stack_services",
+    "list_target_nodes",
     "list_version_usage",
     "list_volumes",
     "list_volumes_to_evacuate",

@@ -34,6 +34,7 @@ from docker_api.passthrough.scoped_proxy import ScopedProxy
 from docker_api.resources.accounts import AccountsResource
 from docker_api.resources.audit import AuditResource
 from docker_api.resources.cluster import ClusterResource
+from docker_api.resources.cluster_backups import ClusterBackupHandlers
 from docker_api.resources.data_locations import DataLocationsResource, build_node_data_routes
 from docker_api.resources.event_log import EventLog
 from docker_api.resources.events import EventsResource
@@ -357,6 +358,7 @@ def _build_api_loops(
         VolumeMoveHandlers(swarm),
         VolumeReplicaHandlers(swarm),
         VolumeBackupHandlers(swarm, lambda volume: swarm.manager().list_backups(volume)),
+        ClusterBackupHandlers(swarm),
         StatusHandlers(swarm, clock),
         NodeHandlers(swarm),
         RebootHandlers(swarm),

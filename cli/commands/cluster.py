@@ -148,8 +148,19 @@ snapshot = CommandGroup(
 group = CommandGroup(
     "cluster",
     {
+        "activate": LazyCommand(
+            "cli.commands.cluster_restore",
+            "activate",
+            "Start the scheduled jobs, Git syncs, alerts and backups of a restored cluster",
+        ),
+        "backup": LazyCommand("cli.commands.cluster_backup", "group", "Back up the whole cluster"),
         "create": LazyCommand(
             "cli.commands.provision", "create", "Install Shoal on a host over SSH and create a cluster there"
+        ),
+        "restore": LazyCommand(
+            "cli.commands.cluster_restore",
+            "restore",
+            "Create a cluster from a backup on this daemon, or continue its restore",
         ),
         "snapshot": snapshot,
         "upgrade": LazyCommand(

@@ -13,23 +13,26 @@ import shlex
 import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from functools import partial
 from typing import NamedTuple
 
 from cli.commands import swarm
+from cli.commands.cluster_restore import BACKUP_FLAG, follow_restore, request_restore
 from cli.commands.context import CONTEXT_NAME_PATTERN
-from cli.framework.command import ONE, Command
+from cli.framework.command import ONE, ONE_OR_MORE, Command
 from cli.session import Session
 from client.connection.client import Json, fetch_swarm_info
 from client.connection.contexts import Context, ContextStore
 from client.connection.endpoint import Endpoint
-from client.errors import ApiError, CliError, DaemonUnavailable
+from client.errors import ApiError, CliError, DaemonUnavailable, UsageError
 from client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
 from client.flags.swarm import JOIN_FLAGS, STRING_LABELS, merge_swarm_flags
 from client.provision import plan
 from client.provision.plan import Blocked, HostFacts, Step
 from client.provision.remote_host import ConnectionLost, RemoteHost, connect, parse_destination
 from client.provision.wheel import Wheel, build_installer, build_wheel
+from client.recovery_file import read_recovery_file
 from cluster.text.escape import escape_control_chars
 
 READY_TIMEOUT = 120.0
@@ -42,11 +45,18 @@ class _Action(NamedTuple):
     run: Callable[[], object]
     fix: str = ""
     """What to do if it fails, unless the error has its own fix."""
+    is_nested: bool = False
+    """True if it consists of steps that explain their own failures."""
 
 
 # -- cluster create ------------------------------------------------------------------------------------------
 def _create(session: Session, parsed: ParsedArguments) -> None:
-    endpoint, flags = parse_destination(parsed.args[0]), parsed.flags
+    (endpoint, *others), flags = map(parse_destination, parsed.args), parsed.flags
+    recovery = read_recovery_file(flags.text("restore")) if "restore" in flags else None
+    if recovery is None and (others or "backup" in flags):
+        raise UsageError("--backup and additional hosts require --restore")
+    if len({(other.host.rpartition("@")[2], other.port) for other in (endpoint, *others)}) <= len(others):
+        raise UsageError("a host is listed twice")
     contexts = ContextStore(session.config_dir)
     has_context = any(context.host == endpoint.address for context in contexts)
     context = choose_context(list(contexts), endpoint, flags.text("name"))
@@ -58,6 +68,8 @@ def _create(session: Session, parsed: ParsedArguments) -> None:
                 _warn_about_settings(session, host, flags)
             else:
                 plan.check_new_host(facts, listen_port=_get_listen_port(flags))
+        for other in others:
+            _check_additional_host(session, other, may_be_member=facts.is_member)
         dialed = host.resolve_address()
         actions = _plan_installation(session, host, facts, wheel)
         if host.user != "root" and "docker" not in host.groups:
@@ -68,6 +80,12 @@ def _create(session: Session, parsed: ParsedArguments) -> None:
             actions.append(_Action(f"Save the context {context.name}", lambda: contexts.save(context, {})))
         if not facts.is_member:
             flags = _add_init_addresses(flags, facts, host.server_address, dialed)
+        if recovery is not None:
+            restore = partial(request_restore, session, host.client, recovery, flags, nodes=len(parsed.args))
+            actions.append(_Action(f"Restore the cluster state{_describe_addresses(flags)}", restore))
+            if flags.is_enabled("dry-run"):
+                _preview_restore(session, facts, restore)
+        elif not facts.is_member:
             request = swarm.build_init_request(flags)
             title = f"Initialize the cluster{_describe_addresses(flags)}"
             actions.append(_Action(title, lambda: host.client.post("/swarm/init", request)))
@@ -76,8 +94,37 @@ def _create(session: Session, parsed: ParsedArguments) -> None:
             _Action("Check the node", lambda: _run_doctor(session, host, has_joined=True)),
             _Action(f"Select the context {context.name}", lambda: contexts.use(context.name)),
         ]
+        restored = session.with_client(host.client)
+        for number, other in enumerate(others, 2):
+            join = partial(_add_restored_node, restored, other, number, len(parsed.args))
+            actions.append(_Action(f"Add {other.host} to the cluster", join, is_nested=True))
+        if recovery is not None:
+            title = "Restore the volumes and images, and start the services"
+            actions.append(_Action(title, partial(follow_restore, restored, flags), is_nested=True))
         if _run_actions(session, host, actions, flags):
-            _report_new_cluster(session, host, context, dialed)
+            _report_new_cluster(session, host, context, dialed, is_restored=recovery is not None)
+
+
+def _check_additional_host(session: Session, endpoint: Endpoint, *, may_be_member: bool) -> None:
+    with _open_host(session, endpoint) as (host, facts), _checking(host):
+        if not facts.is_member:
+            plan.check_new_host(facts, listen_port=plan.DEFAULT_PORT)
+        elif not may_be_member:
+            raise Blocked("the host already belongs to a cluster", "Use a new host")
+
+
+def _preview_restore(session: Session, facts: HostFacts, preview: Callable[[], object]) -> None:
+    if facts.swarm is None:
+        session.warn("WARNING: the repository is not checked, because Shoal is not running on the host yet")
+    else:
+        preview()
+
+
+def _add_restored_node(session: Session, endpoint: Endpoint, number: int, hosts: int) -> None:
+    managers = plan.count_restored_managers(
+        session.client.get("/shoal/cluster/restore")["SourceManagers"], hosts
+    )
+    _add_node(session, endpoint, Flags({"manager": number <= managers}))
 
 
 def choose_context(existing: Sequence[Context], endpoint: Endpoint, name: str) -> Context:
@@ -115,18 +162,21 @@ def _warn_about_settings(session: Session, host: RemoteHost, flags: Flags) -> No
         session.warn("WARNING: the cluster exists and keeps its settings. See `shoal swarm update --help`")
 
 
-def _report_new_cluster(session: Session, host: RemoteHost, context: Context, dialed: str) -> None:
+def _report_new_cluster(
+    session: Session, host: RemoteHost, context: Context, dialed: str, *, is_restored: bool
+) -> None:
     labels = host.client.get("/swarm")["Spec"].get("Labels") or {}
     address = labels.get(STRING_LABELS["web-address"]) or dialed or host.name
     session.print_line(f'The cluster is ready, and "{context.name}" is the current context.')
     if labels.get(STRING_LABELS["acme-email"]):
-        session.print_line(f"For HTTPS, point the DNS records of your hostnames at {address}.")
+        if not is_restored:
+            session.print_line(f"For HTTPS, point the DNS records of your hostnames at {address}.")
         if dialed and (blocked := [str(port) for port in (80, 443) if _is_filtered(dialed, port)]):
             session.warn(
                 f"WARNING: {dialed} does not respond on TCP port {' and '.join(blocked)}. HTTPS needs ports "
                 "80 and 443: open them in the host's and the cloud provider's firewalls"
             )
-    else:
+    elif not is_restored:
         session.print_line("For HTTPS, run `shoal swarm update --acme-email ADDRESS`.")
     for variable in ("SHOAL_HOST", "SHOAL_CONTEXT"):
         if session.env.get(variable):
@@ -151,7 +201,14 @@ def _is_filtered(address: str, port: int) -> bool:
 
 # -- node add ------------------------------------------------------------------------------------------------
 def _add(session: Session, parsed: ParsedArguments) -> None:
-    endpoint, flags = parse_destination(parsed.args[0]), parsed.flags
+    flags = parsed.flags
+    _add_node(session, parse_destination(parsed.args[0]), flags)
+    has_added_manager = flags.is_enabled("manager") and not flags.is_enabled("dry-run")
+    if has_added_manager and len(session.client.list("/nodes", {"role": ["manager"]})) == 2:
+        session.warn("WARNING: with two managers, losing either one loses the quorum. Add a third")
+
+
+def _add_node(session: Session, endpoint: Endpoint, flags: Flags) -> None:
     as_manager = flags.is_enabled("manager")
     role = "manager" if as_manager else "worker"
     _fetch_join_token(session, role)  # fail before touching the host
@@ -178,8 +235,6 @@ def _add(session: Session, parsed: ParsedArguments) -> None:
             node = session.client.get(f"/nodes/{fetch_swarm_info(host.client)['NodeID']}")
             name = node["Description"]["Hostname"]
             session.print_line(f"Node {name} ({node['ID']}) is ready as a {node['Spec']['Role']}.")
-            if len(session.client.list("/nodes", {"role": ["manager"]})) == 2 and as_manager:
-                session.warn("WARNING: with two managers, losing either one loses the quorum. Add a third")
 
 
 def _fetch_join_token(session: Session, role: str) -> str:
@@ -339,7 +394,7 @@ def _run_actions(session: Session, host: RemoteHost, actions: Sequence[_Action],
     for number, action in enumerate(actions, 1):
         session.report_progress(f"[{number}/{len(actions)}] {action.title}")
         if not is_dry_run:
-            with _explain_failure(host.name, action.title, action.fix):
+            with nullcontext() if action.is_nested else _explain_failure(host.name, action.title, action.fix):
                 action.run()
     if is_dry_run:
         session.print_line("Dry run: no changes were made.")
@@ -406,13 +461,15 @@ create = Command(
     "create",
     _create,
     help="Install Shoal on a host over SSH and create a cluster there",
-    arguments="[USER@]HOST",
-    arity=ONE,
+    arguments="[USER@]HOST [HOST...]",
+    arity=ONE_OR_MORE,
     flags=(
         *JOIN_FLAGS,
         *(flag for flag in swarm.init.flags if flag.name in _INIT_FLAGS),
         _DRY_RUN,
         Flag("name", TEXT, "Name of the context to save (default: the host)"),
+        Flag("restore", TEXT, "Recovery file of a cluster to restore onto the hosts", complete="file"),
+        BACKUP_FLAG,
     ),
 )
 add = Command(

@@ -16,7 +16,7 @@ from cli.session import Session
 from client.connection.client import Json
 from client.errors import SilentExit
 from client.flags.parser import ParsedArguments
-from client.util.humanize import format_decimal_size
+from client.util.humanize import format_decimal_size, format_time_ago
 from cluster.text.humanize import format_count, humanize_future_time
 
 MAX_SERVICE_NAMES = 10
@@ -62,7 +62,20 @@ def format_status(report: Json, now: datetime) -> Iterator[str]:
     for problem in upcoming:
         yield f"  {_format_title(problem, now)}"
         yield from (f"  {line}" for line in _format_details(problem))
+    if backups := report.get("ClusterBackup"):
+        yield ""
+        yield format_backup_times(backups, now)
     yield from _format_relayed_pairs(report.get("Relayed") or [])
+
+
+def format_backup_times(backups: Json, now: datetime) -> str:
+    if not backups["Active"]:
+        return "Cluster backups are paused until the cluster is activated"
+    backup, verification = (
+        format_time_ago(backups[key], now=now).lower() if backups[key] else "never"
+        for key in ("BackedUpAt", "VerifiedAt")
+    )
+    return f"Last complete cluster backup: {backup}. Last successful verification: {verification}"
 
 
 def _format_relayed_pairs(pairs: Sequence[Json]) -> Iterator[str]:

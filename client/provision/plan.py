@@ -243,6 +243,11 @@ def plan_installation(facts: HostFacts, build_id: str) -> list[Step]:
     return [Step.UPLOAD, *([Step.PACKAGES] if facts.has_apt else []), Step.INSTALL, Step.START]
 
 
+def count_restored_managers(original: int, hosts: int) -> int:
+    """Return the largest odd number of managers that exceeds neither the original's nor the hosts."""
+    return max(0, min(original, hosts) - 1) // 2 * 2 + 1
+
+
 def list_missing(facts: HostFacts) -> list[str]:
     """Return the names of the software that the host lacks."""
     names = [_PACKAGE_NAMES.get(program, program) for program in facts.missing]

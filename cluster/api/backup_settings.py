@@ -76,8 +76,8 @@ def parse_backup_settings(labels: Mapping[str, str]) -> BackupSettings | None:
     return BackupSettings(repository, keys, ssh_key, labels.get(BACKUP_KNOWN_HOSTS_LABEL, ""))
 
 
-def parse_restic_environment(data: bytes) -> Mapping[str, str]:
-    """Parse the NAME=VALUE lines of the credentials secret.
+def parse_restic_environment(data: bytes, *, password: str = "") -> Mapping[str, str]:
+    """Parse the NAME=VALUE lines of the credentials secret. `password` is the default password.
 
     Raises ValueError. The message never includes a value.
     """
@@ -87,7 +87,7 @@ def parse_restic_environment(data: bytes) -> Mapping[str, str]:
     except UnicodeDecodeError:
         # The UnicodeDecodeError holds the secret data, which must not reach the logs.
         raise ValueError("content is not valid UTF-8") from None
-    environment = {}
+    environment = {RESTIC_PASSWORD_VAR: password}
     for line_number, line in enumerate(lines, 1):
         if not line.strip() or line.startswith("#"):
             continue

@@ -8,10 +8,11 @@ define who may issue it.
 """
 
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from msgspec import Struct
 
+from cluster.api.cluster_backups import RepositoryAccess
 from cluster.api.cluster_spec import ClusterSpec
 from cluster.api.deployments import DeploymentOptions
 from cluster.api.extensions import Extensions
@@ -180,6 +181,38 @@ class CancelUpgrade(_Command, frozen=True, kw_only=True, tag=47):
 
     def audit_args(self) -> AuditArgs:
         return ("cluster upgrade --cancel",)
+
+
+class EnableClusterBackups(_Command, frozen=True, kw_only=True, tag=60):
+    """Empty schedules and an empty retention policy keep their current values."""
+
+    request_id: Id
+    access: RepositoryAccess
+    recipient: str
+    schedule: str = ""
+    verify_schedule: str = ""
+    keep: str = ""
+
+    def audit_args(self) -> AuditArgs:
+        return (f"cluster backup enable {self.access.repository}",)
+
+
+ClusterBackupAction = Literal["run", "verify", "disable", "resume", "activate"]
+
+
+class ControlClusterBackups(_Command, frozen=True, kw_only=True, tag=61):
+    request_id: Id
+    action: ClusterBackupAction
+    reads_all: bool = False
+    """For `verify`."""
+    nodes: int = 0
+    """For `resume`: the number of nodes to wait for; 0 leaves it unchanged."""
+    force: bool = False
+    """For `activate`: proceed although some data is not restored."""
+
+    def audit_args(self) -> AuditArgs:
+        names = {"resume": "restore", "activate": "activate"}
+        return (f"cluster {names.get(self.action, f'backup {self.action}')}",)
 
 
 # -- Networks ------------------------------------------------------------------------------------------------
@@ -689,6 +722,8 @@ AdministratorCommand = (
     | ResumeMaintenance
     | UpgradeCluster
     | CancelUpgrade
+    | EnableClusterBackups
+    | ControlClusterBackups
     | UpdateCluster
     | AttachContainer
     | DetachContainer

@@ -31,10 +31,12 @@ from cluster.api.commands import (
     CancelVolumeMove,
     ChangeTeams,
     Command,
+    ControlClusterBackups,
     CreateNetwork,
     CreateService,
     DeployStack,
     DisableVolumeReplication,
+    EnableClusterBackups,
     MoveVolume,
     PauseUpdate,
     RebootNodes,
@@ -178,6 +180,8 @@ _COMMAND_FEATURES: Mapping[type[Command], Feature] = {
     ResumeMaintenance: features.NODE_REBOOTS,
     UpgradeCluster: features.CLUSTER_UPGRADES,
     CancelUpgrade: features.CLUSTER_UPGRADES,
+    EnableClusterBackups: features.CLUSTER_BACKUPS,
+    ControlClusterBackups: features.CLUSTER_BACKUPS,
 }
 """Feature that introduced each command type."""
 
@@ -361,6 +365,7 @@ def _feature_for_cluster(cluster: Cluster) -> Feature | None:
         features.RECOVERIES: bool(cluster.recoveries or cluster.outages),
         features.EXCLUDED_MANAGERS: any(recovery.excluded_managers for recovery in cluster.recoveries),
         features.NODE_REBOOTS: cluster.maintenance is not None,
+        features.CLUSTER_BACKUPS: cluster.backups is not None or cluster.restore is not None,
         features.NOTIFICATIONS: cluster.notifications is not None,
         features.CERTIFICATES: cluster.acme_account is not None,
         features.TEAMS: teams is not None,

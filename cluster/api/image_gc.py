@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterable
 
 from msgspec import Struct
 
-from cluster.api.images import image_digest, split_tag, strip_digest
+from cluster.api.images import RESTORED_IMAGE_PREFIX, image_digest, split_tag, strip_digest
 
 IMAGE_GC_LABEL = "io.shoal.image-gc"
 """Cluster label. If `true`, nodes remove unused images when their disk fills up. New clusters set it."""
@@ -55,6 +55,7 @@ class ReferenceSet:
         """Return True if a reference has the image's ID, or shares a tag or a digest with one of `names`."""
         if image_id.removeprefix("sha256:").startswith(self._id_prefixes):
             return True
+        names = [name.replace(RESTORED_IMAGE_PREFIX, "sha256:") for name in names]
         return not self._keys.isdisjoint({image_id, *_get_keys(names)})
 
 

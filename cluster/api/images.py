@@ -25,6 +25,8 @@ DIRECTORY_IMAGE_LABEL = "shoal.folder-of"
 """Label on directory images. The value is the project name."""
 DIRECTORY_IMAGE_SUBPATH = "files"
 """Path of the packaged directory within such an image."""
+RESTORED_IMAGE_PREFIX = "localhost/shoal-restored:"
+"""Followed by the ID that a restored image had in the original cluster, if this engine gave it another."""
 SENDER_BUSY_MESSAGE = "too many concurrent image transfers"
 
 

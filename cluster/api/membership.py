@@ -4,6 +4,7 @@ import enum
 
 from msgspec import Struct
 
+from cluster.api.cluster_backups import RecoveryFile
 from cluster.api.cluster_spec import ClusterSpec
 from cluster.api.values import wire_name
 
@@ -30,6 +31,16 @@ class ManagerView(Struct, frozen=True, kw_only=True):
     """Replication lag in log entries; None if the observer cannot determine it."""
 
 
+class RestoreRequest(Struct, frozen=True, kw_only=True, rename=wire_name):
+    """Selects the backup that a new cluster is created from."""
+
+    recovery: RecoveryFile
+    backup: str = ""
+    """ID of a cluster backup. Defaults to the latest."""
+    nodes: int = 0
+    """Number of nodes to wait for before the data is placed."""
+
+
 class InitRequest(Struct, frozen=True, kw_only=True):
     """The body of `POST /swarm/init`."""
 
@@ -48,6 +59,7 @@ class InitRequest(Struct, frozen=True, kw_only=True):
     """Public WireGuard endpoint as NAME[:PORT], if it differs from the node's own addresses."""
     wireguard_port: int = 0
     wireguard_subnet: str = ""
+    restore: RestoreRequest | None = None
 
 
 class JoinRequest(Struct, frozen=True, kw_only=True, rename=wire_name):

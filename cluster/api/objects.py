@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from cluster.api.addresses import derive_ipv6
 from cluster.api.canaries import CanaryState
 from cluster.api.certificates import AcmeAccount, IssuanceAttempt
+from cluster.api.cluster_backups import ClusterBackups, ClusterRestore
 from cluster.api.cluster_spec import ClusterSpec
 from cluster.api.deployments import Deployment, Revision
 from cluster.api.endpoint import DataKey, NetworkAttachment
@@ -683,6 +684,8 @@ class Cluster(Value, frozen=True, kw_only=True, tag="cluster", tag_field="t"):
     """
     maintenance: Maintenance | None = None
     """The current or most recent rolling maintenance."""
+    backups: ClusterBackups | None = None
+    restore: ClusterRestore | None = None
 
 
 # Each class has a tag that identifies its type in the Raft log and in snapshots.

@@ -53,6 +53,20 @@ If `name` is empty, reclaim the space of all removed backups instead, which can 
 `OperationResult`.
 """
 
+# These operations serve cluster backups. Each responds with `BackupProgress`.
+OP_CHECK_ACCESS = "check-access"
+"""Check the repository's address and credentials, without writing to it. It need not exist yet."""
+OP_OPEN_REPOSITORY = "open-repository"
+"""Wait until the repository is unlocked, creating it if `BackupStore.create` is set."""
+OP_SAVE_STATE = "save-state"
+"""Save the `size` bytes that follow the `Proceed` line, and tag them with `requires`."""
+OP_SAVE_IMAGE, OP_LOAD_IMAGE = "save-image", "load-image"
+"""Save the local `image`, or load `backup` and name it `image`."""
+OP_EXPIRE_STATES = "expire-states"
+"""Like OP_PRUNE_BACKUPS for saved states. Also removes the images that no remaining state requires."""
+OP_VERIFY = "verify"
+"""Check the repository's structure, read back `data_subset`, and look for the backups in `requires`."""
+
 BACKUP_OPTIONS = {
     "backup-schedule": "BackupSchedule",
     "backup-keep": "BackupKeep",

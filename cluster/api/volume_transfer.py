@@ -90,6 +90,11 @@ class VolumeRequest(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=T
     """For OP_PREPARE: `name` is the path of a file rather than a directory."""
     is_shared: bool = False
     """For OP_INSPECT: standalone containers may also use the volume."""
+    requires: tuple[str, ...] = ()
+    """Backup IDs, for OP_SAVE_STATE and OP_VERIFY."""
+    size: int = 0
+    data_subset: str = ""
+    """For OP_VERIFY: a part of the repository's data, such as `2/8`."""
 
 
 # -- responses -----------------------------------------------------------------------------------------------

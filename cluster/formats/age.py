@@ -43,6 +43,21 @@ def parse_identities(text: str) -> list[Any]:
         raise ValueError("invalid age identity: expected a key that starts with AGE-SECRET-KEY-1") from None
 
 
+def generate_identity() -> str:
+    import pyrage  # noqa: PLC0415 - see parse_recipients
+
+    return str(pyrage.x25519.Identity.generate())
+
+
+def derive_recipient(identity: str) -> str:
+    """Return the public key of an age identity. Raises InvalidArgument."""
+    try:
+        (key,) = parse_identities(identity)
+    except ValueError:
+        raise InvalidArgument("the key is not a valid age identity", code="invalid_private_key") from None
+    return str(key.to_public())
+
+
 def encrypt_stream(chunks: Iterable[bytes], output: BinaryIO, keys: Sequence[Any]) -> None:
     """Encrypt the chunks to `output`. Any one of the recipients in `keys` can decrypt the result."""
     import pyrage  # noqa: PLC0415 - see parse_recipients
@@ -70,6 +85,13 @@ def decrypt_with_key_files(ciphertext: bytes, key_files: Sequence[Path]) -> byte
                 code="invalid_private_key",
                 path=str(path),
             ) from error
+    return decrypt(ciphertext, keys)
+
+
+def decrypt(ciphertext: bytes, keys: Sequence[Any]) -> bytes:
+    """Decrypt `ciphertext` with parsed identities. Raises InvalidArgument."""
+    import pyrage  # noqa: PLC0415 - see parse_recipients
+
     try:
         plaintext: bytes = pyrage.decrypt(ciphertext, keys)
     except pyrage.DecryptError as error:

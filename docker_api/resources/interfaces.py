@@ -10,6 +10,7 @@ from typing import Protocol
 
 from cluster.aio.byte_stream import ByteStream
 from cluster.api.assignment import LogChunk
+from cluster.api.cluster_backups import RecoveryFile
 from cluster.api.commands import Command, Outcome
 from cluster.api.contracts import AutoscaleReport, UsagePage
 from cluster.api.ids import Id
@@ -17,6 +18,7 @@ from cluster.api.image_gc import NodeImage
 from cluster.api.images import ImageProgress
 from cluster.api.membership import InitRequest, JoinRequest, LocalState, ManagerView
 from cluster.api.notifications import DeliveryTestResult
+from cluster.api.volume_backups import BackupStore
 from docker_api.manager_facade import (
     CheckImages,
     Forecast,
@@ -107,6 +109,12 @@ class AdminSwarm(Swarm, Protocol):
     # -- membership ------------------------------------------------------------------------------------------
     async def init(self, request: InitRequest) -> Id: ...
 
+    async def preview_restore(self, request: InitRequest) -> Snapshot:
+        """Return the state that `init` would create from the request's backup."""
+        ...
+
+    async def list_cluster_backups(self, recovery: RecoveryFile) -> Sequence[RepositoryBackup]: ...
+
     async def join(self, request: JoinRequest) -> Sequence[str]:
         """Join a swarm, and return warnings."""
         ...
@@ -153,7 +161,13 @@ class ManagerQueries(Protocol):
         """Return the image check for the rollbacks of one request."""
         ...
 
-    async def list_backups(self, volume: str = "") -> Sequence[RepositoryBackup]:
+    async def check_backup_access(self, store: BackupStore) -> None:
+        """Raise ShoalError unless a node can use the repository with these credentials."""
+        ...
+
+    async def list_backups(
+        self, volume: str = "", *, include_cluster: bool = False
+    ) -> Sequence[RepositoryBackup]:
         """Return the backups of one volume or of all volumes, newest first.
 
         Includes backups from other swarms that share the repository.

@@ -33,6 +33,7 @@ from docker_api.manager_facade import (
     is_volume_blocked,
 )
 from docker_api.resources import views
+from docker_api.resources.cluster_backups import backup_summary_to_json
 from docker_api.resources.interfaces import AdminSwarm
 from docker_api.resources.lists import build_index_header
 from docker_api.resources.views import Json
@@ -82,6 +83,8 @@ class StatusHandlers:
         response = build_status_json(
             snapshot, at=self._clock.wall(), scaling=scaling, lost_images=lost_images, forecasts=forecasts
         )
+        if (backups := backup_summary_to_json(snapshot)) is not None:
+            response["ClusterBackup"] = backups
         # Relays exist only with WireGuard.
         if snapshot.cluster is not None and snapshot.cluster.wireguard:
             page = await self._swarm.manager().fetch_usage()

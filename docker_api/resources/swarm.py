@@ -85,14 +85,10 @@ class SwarmHandlers:
 
     async def init(self, request: ApiRequest) -> ApiResponse:
         """Bootstrap a new cluster on this node, or force one from existing state after quorum loss."""
-        body = convert_json(await request.json(dict[str, Any]), _InitBody)
+        body = parse_init_request(await request.json(dict[str, Any]))
         action = "force a new single-manager cluster" if body.force_new_cluster else "initialize a swarm"
         _log_request(request, action)
-        fields = asdict(body)
-        # Docker treats this value as case-insensitive.
-        fields["availability"] = body.availability.lower()
-        fields["spec"] = parse_initial_cluster_spec(body.spec)
-        return json_response(await self._swarm.init(InitRequest(**fields)))
+        return json_response(await self._swarm.init(body))
 
     async def join(self, request: ApiRequest) -> ApiResponse:
         """Join an existing cluster. Returns once a manager has accepted this node."""
@@ -168,6 +164,15 @@ class SwarmHandlers:
 
 
 # -- request parameters --------------------------------------------------------------------------------------
+def parse_init_request(raw: dict[str, Any]) -> InitRequest:
+    body = convert_json(raw, _InitBody)
+    fields = asdict(body)
+    # Docker treats this value as case-insensitive.
+    fields["availability"] = body.availability.lower()
+    fields["spec"] = parse_initial_cluster_spec(body.spec)
+    return InitRequest(**fields)
+
+
 def _parse_strict_flag(request: ApiRequest, name: str) -> bool:
     """Parse a boolean strictly, as Docker does here: an accidental token rotation locks out new nodes."""
     text = request.query.get(name)

@@ -102,6 +102,104 @@ paths:
           description: The archive that `shoal cluster snapshot save` writes.
           content: {application/vnd.shoal.snapshot: {}}
         default: {$ref: '#/components/responses/Error'}
+  /shoal/cluster/backup:
+    get:
+      operationId: getClusterBackup
+      summary: Get the settings and status of cluster backups
+      tags: [cluster]
+      responses:
+        '200':
+          description: Success.
+          content: {application/json: {schema: {$ref: '#/components/schemas/ClusterBackup'}}}
+        default: {$ref: '#/components/responses/Error'}
+    post:
+      operationId: enableClusterBackups
+      summary: Enable cluster backups, and start one
+      tags: [cluster]
+      parameters: [{name: dryRun, in: query, description: Only check the request., schema: {type: boolean}}]
+      requestBody:
+        content: {application/json: {schema: {$ref: '#/components/schemas/ClusterBackupSettings'}}}
+      responses:
+        '200':
+          description: Success.
+          content: {application/json: {schema: {$ref: '#/components/schemas/ClusterBackupWarnings'}}}
+        default: {$ref: '#/components/responses/Error'}
+    delete:
+      operationId: disableClusterBackups
+      summary: Disable cluster backups
+      tags: [cluster]
+      responses:
+        '204': {description: Success.}
+        default: {$ref: '#/components/responses/Error'}
+  /shoal/cluster/backup/run:
+    post:
+      operationId: backUpCluster
+      summary: Start a cluster backup
+      tags: [cluster]
+      responses:
+        '204': {description: Success.}
+        default: {$ref: '#/components/responses/Error'}
+  /shoal/cluster/backup/verify:
+    post:
+      operationId: verifyBackups
+      summary: Start a verification of the repository
+      tags: [cluster]
+      parameters: [{name: all, in: query, description: Read back all data., schema: {type: boolean}}]
+      responses:
+        '204': {description: Success.}
+        default: {$ref: '#/components/responses/Error'}
+  /shoal/cluster/backups:
+    get:
+      operationId: listClusterBackups
+      summary: List cluster backups, newest first
+      tags: [cluster]
+      responses:
+        '200':
+          description: Success.
+          content: {application/json: {schema: {$ref: '#/components/schemas/ClusterBackupList'}}}
+        default: {$ref: '#/components/responses/Error'}
+    post:
+      operationId: listRecoverableBackups
+      summary: List the backups of a recovery file, also outside a cluster
+      tags: [cluster]
+      requestBody:
+        content: {application/json: {schema: {$ref: '#/components/schemas/RecoveryFile'}}}
+      responses:
+        '200':
+          description: Success.
+          content: {application/json: {schema: {$ref: '#/components/schemas/ClusterBackupList'}}}
+        default: {$ref: '#/components/responses/Error'}
+  /shoal/cluster/restore:
+    get:
+      operationId: getClusterRestore
+      summary: Get the progress of the restore that created this inactive cluster
+      tags: [cluster]
+      responses:
+        '200':
+          description: Success.
+          content: {application/json: {schema: {$ref: '#/components/schemas/ClusterRestore'}}}
+        default: {$ref: '#/components/responses/Error'}
+    post:
+      operationId: restoreCluster
+      summary: Create a cluster from a backup, or retry the failed parts of its restore
+      tags: [cluster]
+      parameters: [{name: dryRun, in: query, description: Only read the backup., schema: {type: boolean}}]
+      requestBody:
+        content: {application/json: {schema: {$ref: '#/components/schemas/ClusterRestoreRequest'}}}
+      responses:
+        '200':
+          description: Success.
+          content: {application/json: {schema: {$ref: '#/components/schemas/ClusterRestore'}}}
+        default: {$ref: '#/components/responses/Error'}
+  /shoal/cluster/activate:
+    post:
+      operationId: activateCluster
+      summary: Activate a restored cluster
+      tags: [cluster]
+      parameters: [{name: force, in: query, description: Ignore unrestored data., schema: {type: boolean}}]
+      responses:
+        '204': {description: Success.}
+        default: {$ref: '#/components/responses/Error'}
   /shoal/progress:
     get:
       operationId: getProgress
@@ -1984,6 +2082,7 @@ components:
           type: array
           items: {$ref: '#/components/schemas/VolumeJob'}
           description: Moves and restores in progress.
+        ClusterBackup: {$ref: '#/components/schemas/ClusterBackupSummary'}
         Relayed:
           type: array
           items: {$ref: '#/components/schemas/RelayedTraffic'}
@@ -2030,6 +2129,102 @@ components:
         Done: {type: integer, description: Bytes.}
         Size: {type: integer, description: Bytes.}
         WaitsFor: {type: string, description: 'Reason for a delay, or empty.'}
+    RepositoryAccess:
+      type: object
+      required: [Repository, Credentials]
+      properties:
+        Repository: {type: string}
+        Credentials: {type: object, additionalProperties: {type: string}, description: Variables for restic.}
+        SshKey: {type: string}
+        KnownHosts: {type: string}
+    RecoveryFile:
+      type: object
+      required: [ClusterID, Access, Key]
+      properties:
+        ClusterID: {type: string}
+        Access: {$ref: '#/components/schemas/RepositoryAccess'}
+        Key: {type: string, description: An age identity.}
+    ClusterBackupSettings:
+      type: object
+      required: [Access, Recipient]
+      properties:
+        Access: {$ref: '#/components/schemas/RepositoryAccess'}
+        Recipient: {type: string, description: The public key of the recovery file.}
+        ClusterID: {type: string, description: The cluster that the recovery file names.}
+        Schedule: {type: string}
+        VerifySchedule: {type: string}
+        Keep: {type: string}
+    ClusterBackupWarnings:
+      type: object
+      properties: {Warnings: {type: array, items: {type: string}}}
+    ClusterBackupSummary:
+      type: object
+      description: Present if cluster backups are enabled.
+      properties:
+        Active: {type: boolean}
+        BackedUpAt: {type: [string, 'null'], format: date-time}
+        BackupError: {type: string}
+        VerifiedAt: {type: [string, 'null'], format: date-time}
+        VerificationError: {type: string}
+    ClusterBackup:
+      type: object
+      allOf: [{$ref: '#/components/schemas/ClusterBackupSummary'}]
+      properties:
+        Enabled: {type: boolean}
+        Repository: {type: string}
+        Schedule: {type: string}
+        VerifySchedule: {type: string}
+        Keep: {type: string}
+        BackupID: {type: string}
+        Backup:
+          type: [object, 'null']
+          description: The backup in progress.
+          properties: {VolumesLeft: {type: integer}, WaitsFor: {type: string}}
+        Verification: {type: [object, 'null'], properties: {WaitsFor: {type: string}}}
+        Volumes: {type: array, items: {type: string}}
+        NotCovered: {type: object, additionalProperties: {type: string}, description: Reasons by name.}
+    ClusterBackupList:
+      type: array
+      items:
+        type: object
+        properties: {ID: {type: string}, At: {type: string, format: date-time}, ClusterID: {type: string}}
+    ClusterRestoreRequest:
+      type: object
+      required: [Recovery]
+      properties:
+        Recovery: {$ref: '#/components/schemas/RecoveryFile'}
+        Backup: {type: string, description: Defaults to the latest.}
+        Nodes: {type: integer, description: Number of nodes to wait for before placing the data.}
+        Init: {type: object, description: As for `POST /swarm/init`.}
+    ClusterRestore:
+      type: object
+      properties:
+        BackupID: {type: string}
+        At: {type: string, format: date-time}
+        SourceClusterID: {type: string}
+        SourceManagers: {type: integer}
+        Ended: {type: boolean}
+        MissingNodes: {type: integer}
+        WaitsFor: {type: string}
+        Volumes:
+          type: array
+          items:
+            type: object
+            properties:
+              Name: {type: string}
+              State: {enum: [pending, restoring, restored, failed, no backup]}
+              Node: {type: string}
+              At: {type: [string, 'null'], format: date-time}
+              Size: {type: integer}
+              Done: {type: integer}
+              Message: {type: string}
+        PendingImages: {type: array, items: {type: string}}
+        ImageErrors: {type: object, additionalProperties: {type: string}}
+        Services: {type: object, additionalProperties: {type: string}, description: IDs by name.}
+        UnplacedServices: {type: object, additionalProperties: {type: string}, description: Reasons by name.}
+        Hostnames: {type: array, items: {type: string}}
+        Addresses: {type: array, items: {type: string}}
+        AutoLock: {type: boolean}
     RelayedTraffic:
       type: object
       properties:

@@ -53,11 +53,23 @@ def require_backup_repository(snapshot: Snapshot) -> BackupStore:
     )
 
 
+def check_cluster_active(snapshot: Snapshot) -> None:
+    """Raise FailedPrecondition if the cluster may only read from the repository."""
+    if snapshot.is_inactive:
+        raise FailedPrecondition(
+            "a restored cluster does not write to the backup repository until it is active. Once the "
+            "original cluster is shut down, run `shoal cluster activate`",
+            code="cluster_inactive",
+        )
+
+
 def is_backup_repository_unused(snapshot: Snapshot) -> bool:
     """Return True if the repository has no backups from this cluster, and so may not exist yet."""
     settings = get_backup_settings(snapshot)
     # Use the volume records, because admission does no I/O.
-    backups = (volume.backup for volume in snapshot.volumes.values() if volume.backup is not None)
+    backups = [volume.backup for volume in snapshot.volumes.values() if volume.backup is not None]
+    if snapshot.cluster and snapshot.cluster.backups and snapshot.cluster.backups.state:
+        backups.append(snapshot.cluster.backups.state)
     return settings is not None and not any(backup.repository == settings.repository for backup in backups)
 
 

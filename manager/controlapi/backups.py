@@ -18,7 +18,7 @@ from cluster.api.states import NodeState, TaskState
 from cluster.api.sticky_paths import describe_volume
 from cluster.api.volumes import CANCELED_BY_USER, BackupRun, RestorePhase, VolumeJobResult, VolumeRestore
 from manager.controlapi.admission import Admission, admit_update
-from manager.controlapi.backup_repository import require_backup_repository
+from manager.controlapi.backup_repository import check_cluster_active, require_backup_repository
 from manager.controlapi.volume_moves import resolve_pinned_volume
 from manager.controlapi.volumes import check_volume_idle, check_volume_name
 from manager.store.backup_policies import get_restore_command
@@ -38,6 +38,7 @@ def back_up(snapshot: Snapshot, command: BackUpVolume) -> Admission:
     """Start a backup, or return the ID of the backup in progress."""
     if command.trust:
         return _mark_backup_trusted(snapshot, command)
+    check_cluster_active(snapshot)
     # Raises if no repository is configured.
     require_backup_repository(snapshot)
     volume = resolve_pinned_volume(snapshot, command.name)

@@ -14,6 +14,7 @@ from shlex import quote
 from msgspec.structs import replace
 
 from cluster.api.changes import Change, Put, RecordRequest, Remove, TaskChange
+from cluster.api.cluster_backups import LOST_NODE, PENDING_RESTORE_NODE
 from cluster.api.commands import ReleaseVolumeCopy, RemoveVolumeCopy, SetVolumePrimary
 from cluster.api.constraints import InvalidConstraint, matches_constraints, parse_constraints
 from cluster.api.errors import FailedPrecondition, InvalidArgument, NotFound
@@ -358,7 +359,9 @@ def reassign_primary_node(
         task_changes.append(retire_task(snapshot, task))
     volume = _update_replica_for_primary(snapshot, volume, node)
     stale_copies = volume.stale_copies
-    if volume.primary_node != node_id and has_fixed_primary(snapshot, volume):
+    if volume.primary_node not in (node_id, LOST_NODE, PENDING_RESTORE_NODE) and has_fixed_primary(
+        snapshot, volume
+    ):
         stale_copies = (*stale_copies, StaleCopy(node_id=volume.primary_node, hostname=volume.hostname))
     if node is not None:
         stale_copies = tuple(copy for copy in stale_copies if not is_copy_on(snapshot, copy, node))

@@ -50,6 +50,25 @@ def list_node_local_images(snapshot: Snapshot) -> frozenset[str]:
     return frozenset(use.reference for use in _iter_cluster_images(snapshot) if use.is_node_local)
 
 
+def list_current_images(snapshot: Snapshot) -> frozenset[str]:
+    """Return the images that the services use now, as opposed to after a rollback."""
+    return frozenset(
+        use.reference
+        for service in snapshot.services.values()
+        for use in _iter_images(service.spec, service.extensions)
+    )
+
+
+def list_shared_images(snapshot: Snapshot) -> frozenset[str]:
+    """Return the current images that nodes get from each other, and never from a registry."""
+    shared = {
+        service.spec.task_template.container.image
+        for service in snapshot.services.values()
+        if service.extensions.image_from in (FROM_NODES, FROM_NODES_AUTO)
+    }
+    return frozenset((*shared, *filter(directory_image_tag, list_current_images(snapshot))))
+
+
 def uses_node_local_images(snapshot: Snapshot, stack: str) -> bool:
     revisions = snapshot.revisions_of(stack)
     return any(use.is_node_local for revision in revisions for use in _iter_revision_images(revision))

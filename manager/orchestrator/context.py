@@ -189,6 +189,7 @@ class ReconcileContext:
 
     def create_skipped_task(self, service: Service, slot: Slot) -> None:
         """Create a job task that is already complete, so that neither dependents nor clients wait for it."""
+        message = f"skipped by a {'restore' if self.snapshot.is_inactive else 'rollback'}"
         self.expect_unchanged(service)
         task = Task(
             id=self._generate_id(),
@@ -196,9 +197,7 @@ class ReconcileContext:
             template_version=service.template_version,
             slot=slot[1],
             desired_state=TaskState.COMPLETE,
-            status=TaskStatus(
-                state=TaskState.COMPLETE, timestamp=self.timestamp.wall, message="skipped by a rollback"
-            ),
+            status=TaskStatus(state=TaskState.COMPLETE, timestamp=self.timestamp.wall, message=message),
             job_iteration=service.job_iteration,
         )
         self.changes.append(Put(object=task))

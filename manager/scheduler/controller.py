@@ -22,7 +22,7 @@ PendingTaskKey = tuple[TemplateKey, Id]
 
 class Scheduler:
     name = "scheduler"
-    tables = ("tasks", "nodes", "volumes")
+    tables = ("tasks", "nodes", "volumes", "cluster")
     next_deadline = NEVER
 
     def __init__(self, clock: Clock) -> None:
@@ -118,8 +118,8 @@ def filter_pending_tasks(snapshot: Snapshot, task_ids: Iterable[Id]) -> Iterable
 
 
 def may_free_capacity(snapshot: Snapshot, previous: Snapshot, changes: Changes) -> bool:
-    """Return True if a node or volume changed, or a task released resources."""
-    if changes.nodes or changes.volumes:
+    """Return True if a node, a volume or a cluster restore changed, or a task released resources."""
+    if changes.nodes or changes.volumes or snapshot.cluster_restore != previous.cluster_restore:
         return True
     for task_id in changes.tasks:
         old, task = previous.tasks.get(task_id), snapshot.tasks.get(task_id)

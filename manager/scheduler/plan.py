@@ -12,6 +12,7 @@ from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from cluster.api.changes import Change, Expect, TaskChange
+from cluster.api.cluster_backups import LOST_NODE, PENDING_RESTORE_NODE
 from cluster.api.ids import Id
 from cluster.api.objects import Node, Task, Template
 from cluster.api.reports import TaskStatus
@@ -204,6 +205,11 @@ class _SchedulingPass:
     # -- task groups -----------------------------------------------------------------------------------------
     def schedule_group(self, group_tasks: list[Task]) -> None:
         """Schedule tasks that share a template, in order."""
+        restore = self._snapshot.cluster_restore
+        if restore and restore.holds_tasks and group_tasks[0].service_id not in restore.released_services:
+            # With an error, the services that depend on these tasks would give up their own.
+            self.unschedulable += (task.id for task in group_tasks)
+            return
         template = self._snapshot.template_of(group_tasks[0])
         sidecars = find_sidecars(self._snapshot, group_tasks[0].service_id)
         requirements = add_sidecar_requirements(build_requirements(template), sidecars.values())
@@ -351,6 +357,10 @@ class _SchedulingPass:
             )
             return
         volume, node_id = affinity.pinned_volume, affinity.pinned_volume.primary_node
+        if node_id in (LOST_NODE, PENDING_RESTORE_NODE):
+            state = "has no backup to restore" if node_id == LOST_NODE else "is not restored yet"
+            self._mark_unschedulable(task, f"no suitable node ({describe_volume(volume.id)} {state})")
+            return
         # A draining primary node still accepts the task until the data has moved.
         failed_filter = self._check_node(node_id, task, requirements, is_primary=volume.has_data)
         if failed_filter is not None:

@@ -20,6 +20,7 @@ from data_plane.web.metrics import SiteMetrics
 from docker_api.manager_facade import iter_host_certificates
 from manager.raft.status import RaftStatus
 from manager.store.snapshot import Snapshot
+from manager.volumes.cluster_backups.coverage import get_enabled_backups
 
 _TERMINAL_RUN_STATES = (RunState.COMPLETE, RunState.FAILED, RunState.MISSED)
 
@@ -46,6 +47,7 @@ class SwarmCollector(Collector):
         )
         if snapshot is not None:
             yield from _store_metrics(snapshot)
+            yield from _cluster_backup_metrics(snapshot)
         if self._snapshot_age is not None:
             description = "Seconds since this manager's last automatic snapshot, or +Inf if there is none."
             yield GaugeMetricFamily("shoal_snapshot_age_seconds", description, value=self._snapshot_age)
@@ -83,6 +85,36 @@ class SwarmCollector(Collector):
                 "Number of event loop stalls longer than 100 ms.",
                 value=raft.stalls,
             )
+
+
+def _cluster_backup_metrics(snapshot: Snapshot) -> Iterator[GaugeMetricFamily]:
+    yield GaugeMetricFamily(
+        "shoal_cluster_inactive",
+        "Whether this restored cluster awaits its activation.",
+        value=snapshot.is_inactive,
+    )
+    if (backups := get_enabled_backups(snapshot)) is None:
+        return
+    yield GaugeMetricFamily(
+        "shoal_cluster_backup_timestamp_seconds",
+        "Unix time of the last complete cluster backup, or 0.",
+        value=backups.complete_as_of / SECOND,
+    )
+    yield GaugeMetricFamily(
+        "shoal_cluster_backup_failed",
+        "Whether the last cluster backup is incomplete.",
+        value=bool(backups.result and backups.result.error),
+    )
+    yield GaugeMetricFamily(
+        "shoal_backup_verification_timestamp_seconds",
+        "Unix time of the last successful verification, or 0.",
+        value=backups.verified_at / SECOND,
+    )
+    yield GaugeMetricFamily(
+        "shoal_backup_verification_failed",
+        "Whether the last verification failed.",
+        value=bool(backups.verification_result and backups.verification_result.error),
+    )
 
 
 def _store_metrics(snapshot: Snapshot) -> Iterator[GaugeMetricFamily]:

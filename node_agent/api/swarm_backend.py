@@ -15,6 +15,7 @@ from cluster.aio.clock import Clock
 from cluster.aio.supervise import background, wait_first
 from cluster.aio.watched_value import WatchedValue, wait_any_change
 from cluster.api.assignment import LogChunk
+from cluster.api.cluster_backups import RecoveryFile
 from cluster.api.commands import (
     AttachContainer,
     AttributedCommand,
@@ -45,12 +46,14 @@ from manager.store.volumes import filter_sticky_volumes
 from manager.streams.image_broker import ImageLocation
 from manager.streams.logs.selection import LogRequest
 from manager.streams.stream_broker import NodeStream, get_node_name
+from manager.volumes.backups.nodes import RepositoryBackup
 from node_agent.host.addresses import split_port
 from node_agent.membership.autolock import desired_unlock_key
-from node_agent.membership.init_cluster import force_new_cluster, init_cluster
+from node_agent.membership.init_cluster import force_new_cluster, init_cluster, preview_restore
 from node_agent.membership.join import join_cluster
 from node_agent.membership.leave import leave_cluster
 from node_agent.membership.lifecycle import NodeLifecycle
+from node_agent.membership.restore_cluster import list_saved_states
 from node_agent.membership.worker_component import WorkerSide
 from node_agent.network_attachments import NetworkAttachments
 from node_agent.process import system
@@ -386,6 +389,12 @@ class SwarmBackend:
                 clock=self._clock,
                 feature_level=self._feature_level,
             )
+
+    async def preview_restore(self, request: InitRequest) -> Snapshot:
+        return await preview_restore(request, clock=self._clock, feature_level=self._feature_level)
+
+    async def list_cluster_backups(self, recovery: RecoveryFile) -> Sequence[RepositoryBackup]:
+        return await list_saved_states(recovery, self._clock)
 
     async def join(self, request: JoinRequest) -> Sequence[str]:
         async with self._membership_lock:

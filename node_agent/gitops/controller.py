@@ -116,6 +116,8 @@ class GitOpsController:
             is_delayed = self._retry_at.get(stack.id, 0) > self._clock.monotonic()
             if stack.gitops is None or stack.id in self._in_progress or is_delayed:
                 continue
+            if snapshot.is_inactive and not stack.gitops.sync_request_id:
+                continue
             if self._is_due(stack, stack.gitops):
                 self._in_progress.add(stack.id)
                 group.create_task(self._reconcile_stack(snapshot, stack, stack.gitops))

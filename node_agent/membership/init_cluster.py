@@ -7,6 +7,7 @@ instead: see `recover`.
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import closing
 from ipaddress import IPv4Network
 
 from msgspec import Struct
@@ -31,14 +32,19 @@ from data_plane.wireguard.tunnel import SavedMeshState
 from manager.ca.authority import create_root_ca, issue_node_certificate
 from manager.ca.bootstrap import BootstrapConfig, build_bootstrap_changes
 from manager.raft.bootstrap import bootstrap
-from manager.raft.core.configuration import Member, MemberId
+from manager.raft.core.configuration import Configuration, Member, MemberId
+from manager.raft.core.entries import HardState, SnapshotMeta
 from manager.raft.open_storage import open_storage
 from manager.recovery.recovery import get_peer_managers
+from manager.store import frames
+from manager.store.snapshot import Snapshot
+from manager.volumes.cluster_backups.restored_state import SavedCluster, build_restored_state
 from node_agent.host.addresses import read_routed_networks
 from node_agent.membership.lifecycle import NodeLifecycle
 from node_agent.membership.node_addresses import resolve_node_addresses
 from node_agent.membership.recover import force_recovery, parse_address_overrides
 from node_agent.membership.recovery_preflight import check_no_active_managers
+from node_agent.membership.restore_cluster import fetch_saved_cluster, inherit_network_settings
 from node_agent.membership.swarm_node import Enrollment
 from node_agent.membership.wireguard_join import WireGuardBootstrap, bootstrap_wireguard, save_wireguard_state
 from node_agent.process import system
@@ -56,6 +62,8 @@ class InitialState(Struct, frozen=True, kw_only=True):
     """Wall-clock time in nanoseconds."""
     wireguard_key: str = ""
     """WireGuard private key, if the cluster uses a WireGuard mesh."""
+    restored: Snapshot | None = None
+    """For a cluster that is created from a backup, the state that replaces the first log entry."""
 
 
 # -- init and forced recovery --------------------------------------------------------------------------------
@@ -67,13 +75,18 @@ async def init_cluster(
     `advertise` is the default for a request without an advertise address.
     """
     lifecycle.check_not_enrolled()
-    settings = {
-        IMAGE_GC_LABEL: IMAGE_GC,
-        PROTECT_REVISIONS_LABEL: PROTECTED_REVISIONS,
-        WEB_DEFAULTS_LABEL: WEB_DEFAULTS,
-    }
-    defaults = {label: "true" for label, feature in settings.items() if feature_level >= feature.level}
-    request = replace(request, spec=replace(request.spec, labels={**defaults, **request.spec.labels}))
+    saved = None
+    if request.restore is not None:
+        saved = await fetch_saved_cluster(request.restore, clock, feature_level=feature_level)
+        request = inherit_network_settings(request, saved.snapshot, read_routed_networks())
+    else:
+        settings = {
+            IMAGE_GC_LABEL: IMAGE_GC,
+            PROTECT_REVISIONS_LABEL: PROTECTED_REVISIONS,
+            WEB_DEFAULTS_LABEL: WEB_DEFAULTS,
+        }
+        defaults = {label: "true" for label, feature in settings.items() if feature_level >= feature.level}
+        request = replace(request, spec=replace(request.spec, labels={**defaults, **request.spec.labels}))
     advertise = request.advertise_addr or advertise
     wireguard = None
     if request.spec.labels.get(WIREGUARD_LABEL) == "true":
@@ -96,10 +109,27 @@ async def init_cluster(
         feature_level=feature_level,
         wireguard=wireguard,
     )
+    if saved is not None:
+        initial = replace(initial, restored=await _build_restored_state(saved, initial))
     await asyncio.to_thread(write_initial_state, lifecycle.state, initial)
     lifecycle.start(Enrollment(initial.metadata, initial.identity))
     await lifecycle.wait_active()
     return initial.metadata.node_id
+
+
+async def preview_restore(request: InitRequest, *, clock: Clock, feature_level: int) -> Snapshot:
+    assert request.restore is not None
+    saved = await fetch_saved_cluster(request.restore, clock, feature_level=feature_level)
+    initial = build_initial_state(
+        request, listen="", advertise="", data_path="", subnets=(), now=clock.wall()
+    )
+    return await _build_restored_state(saved, initial)
+
+
+async def _build_restored_state(saved: SavedCluster, initial: InitialState) -> Snapshot:
+    return await asyncio.to_thread(
+        build_restored_state, saved, initial.bootstrap_config, now=initial.created_at
+    )
 
 
 async def force_new_cluster(lifecycle: NodeLifecycle, request: InitRequest, *, clock: Clock) -> Id:
@@ -272,10 +302,13 @@ def parse_address_pools(
 # -- persistence ---------------------------------------------------------------------------------------------
 def write_initial_state(state: StateDirectory, initial: InitialState) -> None:
     """Write the Raft log and identity, then commit by writing the node metadata. Blocking."""
-    first_entry = ChangeSet(
-        at=initial.created_at, changes=tuple(build_bootstrap_changes(initial.bootstrap_config))
-    )
-    write_initial_log(state, initial.metadata, [encode_entry(first_entry)])
+    if initial.restored is None:
+        changes = tuple(build_bootstrap_changes(initial.bootstrap_config))
+        write_initial_log(
+            state, initial.metadata, [encode_entry(ChangeSet(at=initial.created_at, changes=changes))]
+        )
+    else:
+        _write_initial_snapshot(state, initial.metadata, initial.restored)
     state.save_identity(initial.identity)
     if initial.bootstrap_config.unlock_key:
         state.keys.lock(initial.bootstrap_config.unlock_key)
@@ -293,3 +326,17 @@ def write_initial_log(state: StateDirectory, node: NodeMetadata, entries: Sequen
         bootstrap(storage, [Member(id=MemberId(node.node_id), address=node.advertise_addr)], entries)
     finally:
         storage.close()
+
+
+def _write_initial_snapshot(state: StateDirectory, node: NodeMetadata, snapshot: Snapshot) -> None:
+    """Create a single-member Raft log that starts after `snapshot`. Blocking."""
+    configuration = Configuration(members=(Member(id=MemberId(node.node_id), address=node.advertise_addr),))
+    key = state.keys.ensure_log_key(system.generate_key())
+    with closing(open_storage(state.raft_dir, key=key, cluster=node.cluster_id)) as storage:
+        sink = storage.begin_snapshot(
+            SnapshotMeta(index=snapshot.version, term=1, configuration=configuration)
+        )
+        for frame in frames.encode(snapshot):
+            sink.add(frame)
+        storage.install_snapshot(sink, HardState(term=1))
+        storage.sync()

@@ -61,6 +61,7 @@ from worker.tasks.context import WorkerDependencies
 from worker.tasks.journal import Journal
 from worker.tasks.load_meter import LoadMeter
 from worker.tasks.secrets_configs import TaskFileManager, ensure_tmpfs
+from worker.volumes.backup.cluster_handler import ClusterBackupHandler
 from worker.volumes.backup.handler import BackupRequestHandler
 from worker.volumes.backup.restic import Restic
 from worker.volumes.handler import VolumeRequestHandler
@@ -394,6 +395,7 @@ def _build_worker_side(
         backups,
         volume_snapshots,
         get_container_id=worker.get_container_id,
+        extra_handlers=ClusterBackupHandler(restic, deps.images, fetcher, deps.clock).handlers,
         clock=deps.clock,
     )
     return WorkerSide(

@@ -18,7 +18,7 @@ from cluster.api.snapshot_settings import SNAPSHOT_KEY_LABEL, SnapshotSettings
 from cluster.api.upgrades import MAX_PACKAGE_SIZE
 from cluster.version import VERSION
 from docker_api.manager_facade import snapshot_frames
-from docker_api.resources.cluster import build_manifest
+from manager.store.manifest import build_manifest
 from manager.store.snapshot import Snapshot
 from node_agent.snapshots.files import SnapshotDirectory
 from node_agent.state.durable import write_file

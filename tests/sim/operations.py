@@ -27,6 +27,8 @@ EXEMPT_COMMANDS = {
     api.RecordFailedLogins: "only appends to the audit log",
     api.UpgradeCluster: "nodes install packages and re-execute the daemon, which is not simulated",
     api.CancelUpgrade: "no upgrade is ever in progress",
+    api.EnableClusterBackups: "simulated nodes cannot export images, and a restore creates a second cluster",
+    api.ControlClusterBackups: "cluster backups are never enabled",
 }
 PROGRESS_DEADLINE = 30
 TEAM_MEMBER = "ann"

@@ -114,6 +114,7 @@ class VolumeRequestHandler:
         *,
         get_container_id: Callable[[Id], str | None],
         clock: Clock,
+        extra_handlers: Mapping[str, OperationHandler] = {},
     ) -> None:
         """`get_container_id` returns None for a task without a container."""
         self._store = store
@@ -151,6 +152,7 @@ class VolumeRequestHandler:
             OP_UNDO_RESTORE: partial(self._handle_unary, backups.undo_restore),
             OP_RESTORE_PREVIOUS: partial(self._handle_unary, backups.restore_previous),
             OP_DISCARD_PREVIOUS: partial(self._handle_unary, backups.discard_previous),
+            **extra_handlers,
         }
 
     @asynccontextmanager

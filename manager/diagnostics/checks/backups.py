@@ -21,6 +21,7 @@ from manager.store.backup_policies import get_backup_policy, get_stored_policy
 from manager.store.snapshot import Snapshot
 from manager.store.volume_data import find_data_in_use
 from manager.store.volumes import format_node_name
+from manager.volumes.cluster_backups.coverage import list_covered_volumes
 from manager.volumes.schedules import find_scheduled_backups
 
 FAILURE_REPORT_PERIOD = 24 * 3600 * SECOND
@@ -37,9 +38,13 @@ _STDERR_WARNING = "was backed up, but the backup command wrote to stderr"
 
 
 def check_backups(snapshot: Snapshot, now: int) -> Iterator[Problem]:
+    if snapshot.is_inactive:
+        return  # see `cluster_backups`
     yield from _check_retention(snapshot)
     scheduled_volumes = find_scheduled_backups(snapshot)
-    yield from _check_unscheduled(snapshot, scheduled_volumes)
+    yield from _check_unscheduled(
+        snapshot, {*scheduled_volumes, *(volume.id for volume in list_covered_volumes(snapshot))}
+    )
     # Report all volumes together, because a single setting fixes them.
     if scheduled_volumes and get_backup_settings(snapshot) is None:
         yield _make_problem(
@@ -201,6 +206,10 @@ def _has_missed_two_backups(volume: Volume, schedule: str, now: int) -> bool:
         since = volume.scheduled_through
     else:
         since = volume.backup.at or volume.scheduled_through
+    return has_missed_two_runs(schedule, since, now)
+
+
+def has_missed_two_runs(schedule: str, since: int, now: int) -> bool:
     times = parse_schedule_or_never(schedule, "")
     first_due = times.next_after(since) if since else None
     second_due = None if first_due is None else times.next_after(first_due)

@@ -13,6 +13,7 @@ from cluster.api.contracts import AutoscaleReport
 from manager.diagnostics.checks.autoscaling import check_autoscaling
 from manager.diagnostics.checks.backups import check_backups
 from manager.diagnostics.checks.certificates import check_certificates
+from manager.diagnostics.checks.cluster_backups import check_cluster_backups
 from manager.diagnostics.checks.console import check_console
 from manager.diagnostics.checks.deployments import check_deployments
 from manager.diagnostics.checks.disruptions import check_disruption_budgets
@@ -95,6 +96,7 @@ def build_cluster_status(
         *check_volumes(snapshot),
         *check_volume_replicas(snapshot, at),
         *check_backups(snapshot, at),
+        *check_cluster_backups(snapshot, at),
         *check_port_conflicts(snapshot),
         *check_task_ports(snapshot, scan, at),
         *check_networks(snapshot),

@@ -148,7 +148,7 @@ class BackupController:
                 and self._jobs.try_start([volume.id], partial(self._run_backup, volume.id))
             ):
                 self._recent_freezes.record(self._jobs, volume.id)
-        if get_backup_settings(snapshot) is not None:
+        if get_backup_settings(snapshot) is not None and not snapshot.is_inactive:
             await self._jobs.try_propose(
                 [
                     *plan.start_due_backups(snapshot, wall, self._generate_id),

@@ -1,13 +1,14 @@
 """Manager-side client for the backup repository operations that run on nodes."""
 
-from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from cluster.api.cluster_backups import IMAGE_PREFIX, STATE_PREFIX
 from cluster.api.errors import ShoalError, Unavailable
-from cluster.api.features import BACKUPS
+from cluster.api.features import BACKUPS, CLUSTER_BACKUPS, Feature
 from cluster.api.ids import Id
 from cluster.api.states import NodeState
 from cluster.api.volume_backups import OP_LIST_BACKUPS, BackupList, BackupProgress
@@ -17,23 +18,42 @@ from manager.controlapi.backup_repository import require_backup_repository
 from manager.store.snapshot import Snapshot
 from manager.volumes.moves.transfer import NodeOperationError, VolumeTransferClient
 
+T = TypeVar("T")
 MAX_NODES_QUERIED = 3
 """Maximum number of nodes to try, in turn, when listing backups."""
 
 
 class BackupClient(VolumeTransferClient):
     async def execute_with_progress(
-        self, node_id: Id, request: VolumeRequest, on_progress: Callable[[BackupProgress], None]
+        self,
+        node_id: Id,
+        request: VolumeRequest,
+        on_progress: Callable[[BackupProgress], None],
+        payload: bytes = b"",
     ) -> BackupProgress:
         """Run a backup or restore on a node and return the final report, which may carry an error.
 
         Raises Unavailable.
         """
         async with AsyncExitStack() as stack:
-            reader = await self._open_stream(node_id, request, stack, Proceed())
+            reader = await self._open_stream(node_id, request, stack, Proceed(), payload)
             while not (progress := await self._read_response(reader, BackupProgress, node_id)).ended:
                 on_progress(progress)
             return progress
+
+    async def execute_checked(
+        self,
+        node_id: Id,
+        request: VolumeRequest,
+        on_progress: Callable[[BackupProgress], None] = lambda _: None,
+        payload: bytes = b"",
+    ) -> VolumeBackup:
+        """Like `execute_with_progress`, but raise NodeOperationError. Returns the new backup, if any."""
+        result = await self.execute_with_progress(node_id, request, on_progress, payload)
+        if result.error:
+            node = self._node_name(node_id)
+            raise NodeOperationError(f"node {node}: {result.error}", code=result.code, node=node)
+        return result.backup or VolumeBackup(id="")
 
     async def find_missing(self, node_id: Id, names: Sequence[str], *, term: int) -> Collection[str]:
         """Return the subset of `names` missing from the node. Raises NodeOperationError or Unavailable."""
@@ -74,10 +94,17 @@ class RepositoryBackup(NamedTuple):
 
 
 async def fetch_backups(
-    nodes: BackupClient, snapshot: Snapshot, local_node_id: Id, *, volume: str = "", term: int = 0
+    nodes: BackupClient,
+    snapshot: Snapshot,
+    local_node_id: Id,
+    *,
+    volume: str = "",
+    term: int = 0,
+    include_cluster: bool = False,
 ) -> Sequence[RepositoryBackup]:
     """List the backups of one volume or of all volumes, newest first.
 
+    `include_cluster` adds the saved images and cluster states.
     Raises ShoalError if no node can read the repository.
     """
     request = VolumeRequest(
@@ -85,15 +112,31 @@ async def fetch_backups(
     )
     backed_up = [volume.backup for volume in snapshot.volumes.values() if volume.backup is not None]
     sizes = {backup.id: backup.size for backup in backed_up}
+    _, backups = await _try_nodes(
+        _select_reader_nodes(snapshot, local_node_id, volume, BACKUPS),
+        lambda node_id: _fetch_from_node(nodes, node_id, request, sizes),
+    )
+    hidden = () if include_cluster else (IMAGE_PREFIX, STATE_PREFIX)
+    listed = (entry for entry in backups if not entry.volume.startswith(hidden))
+    return sorted(listed, key=lambda entry: (-entry.backup.at, entry.volume))
+
+
+async def find_repository_node(
+    snapshot: Snapshot, local_node_id: Id, probe: Callable[[Id], Awaitable[object]]
+) -> Id:
+    """Return a node that supports cluster backups and passes the probe. Raises ShoalError."""
+    node_id, _ = await _try_nodes(_select_reader_nodes(snapshot, local_node_id, "", CLUSTER_BACKUPS), probe)
+    return node_id
+
+
+async def _try_nodes(node_ids: Sequence[Id], attempt: Callable[[Id], Awaitable[T]]) -> tuple[Id, T]:
     first_error: ShoalError | None = None
-    for node_id in _select_reader_nodes(snapshot, local_node_id, volume):
+    for node_id in node_ids:
         try:
-            backups = await _fetch_from_node(nodes, node_id, request, sizes)
+            return node_id, await attempt(node_id)
         except ShoalError as error:
             # Keep the first error: that node was the most likely to have repository access.
             first_error = first_error or error
-        else:
-            return sorted(backups, key=lambda entry: (-entry.backup.at, entry.volume))
     raise first_error or Unavailable(
         "no node with access to the backup repository is ready", code="no_eligible_node"
     )
@@ -115,7 +158,7 @@ async def _fetch_from_node(
     return backups
 
 
-def _select_reader_nodes(snapshot: Snapshot, local_node_id: Id, name: str) -> Sequence[Id]:
+def _select_reader_nodes(snapshot: Snapshot, local_node_id: Id, name: str, feature: Feature) -> Sequence[Id]:
     """Return the nodes to query, since a local repository, or restic itself, may exist only on some.
 
     The volume's primary node comes first, then the primaries of other volumes with backups.
@@ -127,7 +170,7 @@ def _select_reader_nodes(snapshot: Snapshot, local_node_id: Id, name: str) -> Se
     eligible = {
         node.id
         for node in snapshot.nodes.values()
-        if node.status.state is NodeState.READY and node.description.feature_level >= BACKUPS.level
+        if node.status.state is NodeState.READY and node.description.feature_level >= feature.level
     }
     candidates = dict.fromkeys([*primaries, local_node_id, *sorted(eligible)])
     return [node_id for node_id in candidates if node_id in eligible][:MAX_NODES_QUERIED]

@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, suppress
 from functools import partial
 from typing import TypeVar
 
@@ -32,6 +32,7 @@ from manager.store.store import Store
 from manager.streams.image_broker import ImageBroker
 from manager.streams.stream_broker import StreamBroker, get_node_name
 
+_PAYLOAD_CHUNK_SIZE = 1 << 16
 ResponseT = TypeVar("ResponseT", bound=Struct)
 
 
@@ -220,7 +221,12 @@ class VolumeTransferClient:
         return response
 
     async def _open_stream(
-        self, node_id: Id, request: VolumeRequest, stack: AsyncExitStack, first_message: Proceed | None = None
+        self,
+        node_id: Id,
+        request: VolumeRequest,
+        stack: AsyncExitStack,
+        first_message: Proceed | None = None,
+        payload: bytes = b"",
     ) -> JsonLineReader:
         """Send a request to a node and return a response reader, which `stack` closes."""
         local, remote = memory_stream_pair()
@@ -228,6 +234,9 @@ class VolumeTransferClient:
         await self._streams.connect("", remote, node_id=node_id, transfer=request)
         if first_message is not None:
             await local.send(encode_json_line(first_message))
+        with suppress(ConnectionError):  # the reader then reports the node's error or the interruption
+            for start in range(0, len(payload), _PAYLOAD_CHUNK_SIZE):
+                await local.send(payload[start : start + _PAYLOAD_CHUNK_SIZE])
         return JsonLineReader(local)
 
     def _node_name(self, node_id: Id) -> str:

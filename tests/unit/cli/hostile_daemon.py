@@ -82,7 +82,16 @@ RUNS = {
 VERSIONS = [
     {"Version": 1, "CreatedAt": "2026-01-01T00:00:00Z", "Services": [EVIL], "Tasks": 1, "CanGoBack": [EVIL]}
 ]
+CLUSTER_BACKUP = {
+    **dict.fromkeys(("Repository", "Schedule", "VerifySchedule", "BackupError", "VerificationError"), EVIL),
+    **dict.fromkeys(("Backup", "Verification", "BackedUpAt", "VerifiedAt")),
+    "Enabled": True,
+    "Active": True,
+    "Volumes": [EVIL],
+    "NotCovered": {EVIL: EVIL},
+}
 BACKUP = {
+    "ClusterID": EVIL,
     "ID": EVIL,
     "At": "2026-01-01T00:00:00Z",
     "Volume": EVIL,
@@ -302,6 +311,7 @@ def answer(method: str, path: str) -> Any:
             "file": {"Text": EVIL, "Author": EVIL, "Differences": [{"Service": EVIL}]},
             "deploy": {"Version": 1, "Services": {EVIL: "a"}, "Warnings": [EVIL]},
             "backups": [BACKUP],
+            "backup": CLUSTER_BACKUP,
         }
         return known.get(parts[-1], [{**version, "Spec": made("NodeSpec")}, version])
     if parts[-1] == "logs":

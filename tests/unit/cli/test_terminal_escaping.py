@@ -30,7 +30,15 @@ LINES: dict[str, tuple[str, ...]] = {
     "build": (),  # what programs write, in commands/test_build
     "builder build": (),
     "builder prune": ("-f",),
+    "cluster activate": ("",),
+    "cluster backup disable": ("",),
+    "cluster backup enable": (),  # prints the same as `status` and `run`
+    "cluster backup ls": ("",),
+    "cluster backup run": ("",),
+    "cluster backup status": ("", "--format json"),
+    "cluster backup verify": ("",),
     "cluster create": (),  # needs an SSH server; prints only through the session
+    "cluster restore": ("FILE",),
     "cluster snapshot inspect": (),  # a file's facts, whose names are ours
     "cluster snapshot save": (),
     "cluster upgrade": ("--dry-run", "--cancel"),

@@ -6,9 +6,11 @@ streamed between the container and restic without being stored on the node.
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import aclosing, suppress
+from functools import partial
 from itertools import groupby
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -94,16 +96,7 @@ class BackupRequestHandler:
         """Run a backup or restore, stream its progress, and return the result."""
         if await JsonLineReader(stream).read_message(Proceed) is None:
             return OperationResult()
-        progress = WatchedValue(BackupProgress())
-        async with scoped_task(self._execute(request, progress)) as operation:
-            while True:
-                revision, value = progress.revision, progress.value
-                await stream.send(encode_json_line(value))
-                if value.ended:
-                    break
-                await progress.wait_change_within(self._clock.timeout(PROGRESS_INTERVAL), revision)
-            stream.write_eof()
-            await operation
+        value = await stream_progress(partial(self._execute, request), stream, self._clock)
         return OperationResult(error=value.error, code=value.code)
 
     async def _execute(self, request: VolumeRequest, progress: WatchedValue[BackupProgress]) -> None:
@@ -121,7 +114,7 @@ class BackupRequestHandler:
         last = BackupProgress(ended=True, error="internal error. See the daemon log on the node")
         try:
             await self._restic.check_version()
-            backup, stderr = await operation(request, _require_store(request), on_progress)
+            backup, stderr = await operation(request, require_store(request), on_progress)
             last = BackupProgress(
                 done=backup.size, size=backup.size, ended=True, backup=backup, stderr=stderr
             )
@@ -252,7 +245,7 @@ class BackupRequestHandler:
         error_message = ""
         try:
             await self._restic.check_version()
-            entries = await self._restic.list_backups(_require_store(request), request.swarm, request.name)
+            entries = await self._restic.list_backups(require_store(request), request.swarm, request.name)
             for (swarm, volume), group in groupby(sorted(entries, key=_volume_key), key=_volume_key):
                 backups = [entry.backup for entry in group]
                 for offset in range(0, len(backups), _LIST_BATCH_SIZE):
@@ -267,7 +260,7 @@ class BackupRequestHandler:
         """Apply a volume's retention policy, or prune unreferenced data if no volume is given."""
         await self._restic.check_version()
         if request.name:
-            store = _require_store(request)
+            store = require_store(request)
             await self._restic.forget(
                 store,
                 request.swarm,
@@ -277,7 +270,7 @@ class BackupRequestHandler:
                 group=request.retention_group,
             )
         else:
-            await self._restic.prune(_require_store(request))
+            await self._restic.prune(require_store(request))
         return OperationResult()
 
     # -- restores --------------------------------------------------------------------------------------------
@@ -494,7 +487,26 @@ class BackupRequestHandler:
         return container_id
 
 
-def _require_store(request: VolumeRequest) -> BackupStore:
+async def stream_progress(
+    execute: Callable[[WatchedValue[BackupProgress]], Coroutine[Any, Any, None]],
+    stream: MemoryStream,
+    clock: Clock,
+) -> BackupProgress:
+    """Run an operation, send its progress until that has ended, and return the last report."""
+    progress = WatchedValue(BackupProgress())
+    async with scoped_task(execute(progress)) as operation:
+        while True:
+            revision, value = progress.revision, progress.value
+            await stream.send(encode_json_line(value))
+            if value.ended:
+                break
+            await progress.wait_change_within(clock.timeout(PROGRESS_INTERVAL), revision)
+        stream.write_eof()
+        await operation
+    return value
+
+
+def require_store(request: VolumeRequest) -> BackupStore:
     if request.store is None:
         raise InvalidArgument("request does not specify a backup repository")
     return request.store

@@ -6,6 +6,7 @@ appear in error messages.
 Backups are tagged `shoal`, `swarm=ID` and `volume=NAME`. File backups add `size=BYTES` (apparent size) and
 `used=BYTES` (disk usage), because restic 0.14, as in Debian 12, cannot report the size later. Backups of
 command output add `dump`, and those that the default retention policy may remove add `group=NAME`.
+A saved cluster state names its images in `requires=ID.ID...`.
 """
 
 import asyncio
@@ -102,6 +103,8 @@ class BackupEntry(Struct, frozen=True, kw_only=True):
     path: str
     """The directory or file that was backed up."""
     retention_group: str = ""
+    requires: tuple[str, ...] = ()
+    """IDs of the backups that must be retained along with this one."""
 
 
 BackupProgressCallback = Callable[[int, int, str], None]
@@ -109,12 +112,21 @@ BackupProgressCallback = Callable[[int, int, str], None]
 
 
 class Restic:
-    def __init__(self, *, node_id: Id, hostname: str, cache_dir: Path, clock: Clock) -> None:
+    def __init__(
+        self,
+        *,
+        node_id: Id,
+        hostname: str,
+        cache_dir: Path,
+        clock: Clock,
+        lock_timeout: float = REPOSITORY_LOCK_TIMEOUT,
+    ) -> None:
         """`cache_dir` holds restic's encrypted cache of repository indexes."""
         self._node_id = node_id
         self._hostname = hostname
         self._cache_dir = cache_dir
         self._clock = clock
+        self._lock_timeout = lock_timeout
 
     async def check_version(self) -> tuple[int, int]:
         """Return the installed restic version. Raises EngineError if it is missing or too old."""
@@ -135,7 +147,7 @@ class Restic:
 
     async def open(self, store: BackupStore, on_progress: BackupProgressCallback) -> None:
         """Wait until the repository is accessible and unlocked. Raises EngineError."""
-        await self._retry_on_lock(
+        await self.retry_on_lock(
             store, lambda: self._run(store, "cat", "config", on_progress=on_progress), on_progress
         )
 
@@ -188,7 +200,7 @@ class Restic:
                 return await self._wait_for_backup(store, child, entry, on_progress)
 
         for _ in range(_MAX_BACKUP_ATTEMPTS):
-            backup = await self._retry_on_lock(store, attempt, on_progress)
+            backup = await self.retry_on_lock(store, attempt, on_progress)
             if not unreadable:
                 return backup
             # Remove the incomplete backup, which would later be mistaken for a complete one.
@@ -204,7 +216,7 @@ class Restic:
     ) -> None:
         """Remove an unusable backup, if the server allows deletion."""
         with suppress(EngineError):
-            await self._retry_on_lock(
+            await self.retry_on_lock(
                 store, lambda: self._run(store, "forget", backup_id, on_progress=on_progress), on_progress
             )
 
@@ -280,8 +292,7 @@ class Restic:
         """Restore a directory backup under `target`, and return the restored path. Raises EngineError."""
         supports_sparse = await self.supports_sparse_restore()
         sparse = ("--sparse",) if supports_sparse else ()
-        options = (*await self.open_for_reading(store, on_progress), *sparse)
-        arguments = ("restore", entry.backup.id, "--target", str(target), "--quiet", *options)
+        arguments = ("restore", entry.backup.id, "--target", str(target), "--quiet", *sparse)
         first_error: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
         def on_stderr(line: str) -> None:
@@ -298,9 +309,11 @@ class Restic:
                 on_progress(min(_read_bytes_written(pid), entry.backup.size), entry.backup.size, "")
                 await self._clock.sleep(_PROGRESS_INTERVAL)
 
-        async def run() -> None:
+        async def run(*options: str) -> None:
             async with (
-                self._spawn(store, *arguments, on_stderr=on_stderr, on_progress=on_progress) as child,
+                self._spawn(
+                    store, *arguments, *options, on_stderr=on_stderr, on_progress=on_progress
+                ) as child,
                 scoped_task(poll_progress(child.process.pid)),
             ):
                 # restic continues after failing to restore a file, so abort on the first such error.
@@ -311,7 +324,11 @@ class Restic:
                 if exit_code and not any(_UNSUPPORTED_MARKER in line for line in child.stderr_tail):
                     raise parse_restic_error(child.stderr_tail, exit_code, store)
 
-        await self._retry_on_lock(store, run, on_progress)
+        # Not `open_for_reading`, because each restic process spends half a second on deriving its key.
+        try:
+            await self.retry_on_lock(store, run, on_progress)
+        except RepositoryLockFailed:
+            await run("--no-lock")
         # restic 0.14 fills holes with zeros.
         if not supports_sparse and entry.backup.used < entry.backup.size * _SPARSE_RATIO_THRESHOLD:
             await asyncio.to_thread(punch_holes, target)
@@ -371,30 +388,38 @@ class Restic:
         for period, count in parse_retention(retention).items():
             arguments += f"--keep-{period}", str(count)
         arguments += "--dry-run", "--json"
-        output = await self._retry_on_lock(store, lambda: self._run(store, *arguments), _ignore_progress)
+        output = await self.retry_on_lock(store, lambda: self._run(store, *arguments), _ignore_progress)
         groups = msgspec.json.decode(output.strip() or b"[]", type=tuple[_ForgetGroup, ...])
         expired_ids = [snapshot.id for result in groups for snapshot in result.remove or ()]
         expired_ids = [backup_id for backup_id in expired_ids if backup_id[:SHORT_ID_LENGTH] != latest_id]
-        if expired_ids:
-            await self._retry_on_lock(
-                store, lambda: self._run(store, "forget", *expired_ids), _ignore_progress
-            )
+        await self.remove(store, expired_ids)
+
+    async def remove(self, store: BackupStore, backup_ids: Sequence[str]) -> None:
+        if backup_ids:
+            await self.retry_on_lock(store, lambda: self._run(store, "forget", *backup_ids), _ignore_progress)
+
+    async def check(self, store: BackupStore, data_subset: str, on_progress: BackupProgressCallback) -> None:
+        """Check the repository's structure, and read back a part of its data. Raises EngineError."""
+        arguments = ("check", "--quiet", "--read-data-subset", data_subset)
+        await self.retry_on_lock(
+            store, lambda: self._run(store, *arguments, on_progress=on_progress), on_progress
+        )
 
     async def prune(self, store: BackupStore) -> None:
         """Delete data that no backup references. Raises EngineError."""
-        await self._retry_on_lock(
+        await self.retry_on_lock(
             store, lambda: self._run(store, "prune", on_progress=_ignore_progress), _ignore_progress
         )
 
     # -- process management ----------------------------------------------------------------------------------
-    async def _retry_on_lock(
+    async def retry_on_lock(
         self, store: BackupStore, attempt: Callable[[], Awaitable[T]], on_progress: BackupProgressCallback
     ) -> T:
         """Run an operation that locks the repository, retrying while another process holds the lock.
 
         Initializes a missing repository if `store.create` is set.
         """
-        deadline = self._clock.monotonic() + REPOSITORY_LOCK_TIMEOUT
+        deadline = self._clock.monotonic() + self._lock_timeout
         delay = 0.0
         was_initialized = False
         while True:
@@ -463,7 +488,7 @@ class Restic:
                 on_progress(0, 0, str(parse_restic_error([error], 1, store)))
 
         # Users wait on all other commands, such as restores and listings.
-        is_urgent = arguments[0] not in ("backup", "prune")
+        is_urgent = arguments[0] not in ("backup", "prune", "check")
         niceness = "0" if is_urgent else "10"
         launcher_script = str(Path(__file__).with_name("restic_exec.py"))
         host = f"{self._hostname[:32]}-{self._node_id[:8]}"
@@ -579,6 +604,8 @@ def _build_tags(entry: BackupEntry) -> Sequence[str]:
     tags = [SHOAL_TAG, f"swarm={entry.swarm}", f"volume={entry.volume}"]
     if entry.retention_group:
         tags.append(f"group={entry.retention_group}")
+    if entry.requires:
+        tags.append(f"requires={'.'.join(entry.requires)}")
     if entry.backup.is_dump:
         return [*tags, "dump"]
     tags += f"size={entry.backup.size}", f"used={entry.backup.used}"
@@ -622,6 +649,7 @@ def _snapshot_to_entry(snapshot: _Snapshot) -> BackupEntry:
         swarm=tags.get("swarm", ""),
         volume=tags.get("volume", ""),
         root=tags.get("root", "0:0"),
+        requires=tuple(filter(None, tags.get("requires", "").split("."))),
         backup=backup,
         path=snapshot.paths[0] if snapshot.paths else "",
     )

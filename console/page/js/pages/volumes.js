@@ -9,6 +9,7 @@ import { isAdmin, matcher } from "../rights.js";
 import { BACKUP_REPOSITORY, fetchLabels } from "../settings/labels.js";
 import { USED_BY_COLUMN, showEntries } from "../stacks/entries.js";
 import { drawJob, jobOf, volumeActs } from "../volumes/acts.js";
+import { renderClusterBackup } from "../volumes/cluster_backup.js";
 import { bytes, sentence, when } from "../words.js";
 import { badge } from "../ui/badge.js";
 import { nameText, note } from "../ui/cells.js";
@@ -197,7 +198,8 @@ export function show(root, context) {
     actsOf: (_, now) => volumeActs(now, context, follow, () => asking.again()),
   });
   const place = element("div");
-  root.append(place);
+  const clusterBackup = element("div");
+  root.append(place, clusterBackup);
   if (isAdmin) {
     fetchLabels(api).then(
       (settings) =>
@@ -236,6 +238,12 @@ export function show(root, context) {
 
   /** Ask the swarm, and the engines of all nodes that answer. */
   async function ask() {
+    if (isAdmin) {
+      api.get("/shoal/cluster/backup").then(
+        (status) => clusterBackup.replaceChildren(renderClusterBackup(status)),
+        () => clusterBackup.replaceChildren(),
+      );
+    }
     const there = [...model.now.nodes.values()].filter((node) => node.Status.State === "ready");
     const volumesOf = ({ ID: id }) =>
       api.get(`${path`/shoal/nodes/${id}/system/df`}?type=volume`).then(

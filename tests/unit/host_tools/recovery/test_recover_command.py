@@ -31,7 +31,6 @@ from cluster.api.specs import ConfigSpec, NodeSpec
 from cluster.api.states import Kind, Role
 from cluster.rpc.client import RpcError
 from cluster.rpc.identity import create_csr, generate_private_key
-from docker_api.resources.cluster import build_manifest
 from host_tools.recovery.advice import diagnose_recovery
 from host_tools.recovery.advice_model import START_COMMAND
 from host_tools.recovery.inventory import STATE_NOT_LOADED, LocalLog, RecoveryInventory, SavedSnapshot
@@ -41,6 +40,7 @@ from manager.raft.core.entries import Command
 from manager.raft.open_storage import open_storage
 from manager.recovery.recovery import replay_log
 from manager.store import frames
+from manager.store.manifest import build_manifest
 from node_agent.membership.init_cluster import InitialState, build_initial_state, write_initial_state
 from node_agent.state.directory import NodeMetadata, StateDirectory
 from testkit.assertions import GoldenTable

@@ -21,7 +21,6 @@ from cluster.api.states import NodeState, Role
 from cluster.formats import age
 from cluster.rpc.identity import Identity, create_csr, generate_private_key, parse_certificate
 from cluster.rpc.tokens import ca_digest, parse_join_token
-from docker_api.resources.cluster import build_manifest
 from host_tools.recovery.restore import (
     PEERS_UNCHECKED_WARNING,
     RESTORE_INDEX_GAP,
@@ -37,6 +36,7 @@ from manager.raft.open_storage import open_storage
 from manager.recovery.recovery import replay_log
 from manager.store import frames
 from manager.store.apply import apply_change_set
+from manager.store.manifest import build_manifest
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from node_agent.state.directory import StateDirectory
 from testkit.assertions import raises_code

@@ -1,0 +1,249 @@
+"""`shoal cluster backup`: enable, run, list and verify backups of the whole cluster.
+
+The leader does the work. These commands write the recovery file, start operations and show their progress.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import time
+
+import msgspec
+
+from cli.commands.status import format_backup_times
+from cli.commands.volume_move import ProgressDisplay, fetch_with_retry
+from cli.formatting.columns import Column, print_objects
+from cli.formatting.json_format import format_compact_json
+from cli.formatting.render import FORMAT, JSON_FORMAT, QUIET, is_json_format
+from cli.framework.command import Command, CommandGroup
+from cli.session import Session
+from client.connection.client import Json
+from client.errors import CliError, UsageError
+from client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
+from client.recovery_file import read_recovery_file, write_recovery_file
+from client.util.files import decode_text_file, read_file
+from client.util.humanize import format_time_ago, truncate_to_seconds, utc_now
+from client.util.known_hosts import read_host_keys
+from cluster.api.backup_settings import RESTIC_PASSWORD_VAR, parse_restic_environment
+from cluster.api.cluster_backups import (
+    DEFAULT_SCHEDULE,
+    DEFAULT_VERIFY_SCHEDULE,
+    RecoveryFile,
+    RepositoryAccess,
+)
+from cluster.api.volume_backups import DEFAULT_RETENTION
+from cluster.formats import age
+from cluster.text.escape import escape_control_chars
+from cluster.text.humanize import format_count
+
+POLL_INTERVAL = 0.3
+_PATH = "/shoal/cluster/backup"
+
+
+# -- enable --------------------------------------------------------------------------------------------------
+def _enable(session: Session, parsed: ParsedArguments) -> None:
+    flags, name = parsed.flags, parsed.flags.text("recovery-file")
+    if name in ("", "-"):
+        raise UsageError("--recovery-file must name the file to write")
+    previous = read_recovery_file(name) if os.path.exists(name) else None
+    access = _build_access(parsed.args[0], flags, None if previous is None else previous.access)
+    if previous is None:
+        recovery = RecoveryFile(
+            cluster_id=session.client.get("/swarm")["ID"], access=access, key=age.generate_identity()
+        )
+    elif previous.access.repository == access.repository:
+        recovery = msgspec.structs.replace(previous, access=access)
+    else:
+        raise CliError(
+            f"{name} is the only key to the backups in {previous.access.repository}. Choose a new file "
+            "for another repository"
+        )
+    body = {
+        "Access": msgspec.to_builtins(access),
+        "Recipient": age.derive_recipient(recovery.key),
+        "ClusterID": recovery.cluster_id,
+        "Schedule": flags.text("schedule"),
+        "VerifySchedule": flags.text("verify-schedule"),
+        "Keep": flags.text("keep"),
+    }
+    # Bad input must not replace a working file, and no backup may use a key that was not saved.
+    try:
+        session.client.post(_PATH, body, query={"dryRun": True})
+    except CliError as error:
+        raise CliError(error.message.replace("the repository secret", "the --credentials file")) from error
+    if recovery != previous:
+        write_recovery_file(name, recovery)
+        session.report_progress(
+            f"Wrote {name}. Keep it safe, outside the cluster and the project: a restore needs it, and it "
+            "unlocks all secrets."
+        )
+    session.report_warnings(session.client.post(_PATH, body))
+    _print_settings(session, session.client.get(_PATH))
+    _wait_for_backup(session, flags)
+
+
+def _build_access(repository: str, flags: Flags, previous: RepositoryAccess | None) -> RepositoryAccess:
+    """Combine the flags with an existing recovery file. Without a password in either, generate one."""
+    credentials = {RESTIC_PASSWORD_VAR: secrets.token_hex(32), **(previous.credentials if previous else {})}
+    if name := flags.text("credentials"):
+        try:
+            credentials = {
+                **parse_restic_environment(read_file(name), password=credentials[RESTIC_PASSWORD_VAR])
+            }
+        except ValueError as error:
+            raise CliError(f"invalid credentials in {name}: {error}") from None
+    ssh_key, known_hosts = previous.ssh_key if previous else "", ""
+    if flags.text("ssh-key"):
+        ssh_key = decode_text_file(read_file(flags.text("ssh-key")))
+    if repository.startswith("sftp:"):
+        known_hosts = read_host_keys(repository if "://" in repository else repository.removeprefix("sftp:"))
+    return RepositoryAccess(
+        repository=repository, credentials=credentials, ssh_key=ssh_key, known_hosts=known_hosts
+    )
+
+
+def _print_settings(session: Session, status: Json) -> None:
+    session.print_line(f"Repository: {status['Repository']}")
+    session.print_line(f"Schedule: {status['Schedule']}")
+    session.print_line(f"Verification schedule: {status['VerifySchedule']}")
+    session.print_line(
+        "Covered: cluster state, built images, uploaded files, "
+        f"{format_count(len(status['Volumes']), 'volume')} and future sticky volumes"
+    )
+    for name, reason in status["NotCovered"].items():
+        session.print_line(f"Not covered: {name} ({reason})")
+
+
+# -- operations ----------------------------------------------------------------------------------------------
+def _run(session: Session, parsed: ParsedArguments) -> None:
+    session.client.post(f"{_PATH}/run")
+    _wait_for_backup(session, parsed.flags)
+
+
+def _wait_for_backup(session: Session, flags: Flags) -> None:
+    if not flags.is_enabled("detach"):
+        status = _wait(session, "Backup", "saving images and cluster state")
+        session.print_line(f"Cluster backup {status['BackupID']} is complete.")
+
+
+def _verify(session: Session, parsed: ParsedArguments) -> None:
+    session.client.post(f"{_PATH}/verify", query={"all": parsed.flags.is_enabled("all")})
+    if not parsed.flags.is_enabled("detach"):
+        _wait(session, "Verification", "verifying the repository")
+        session.print_line("No errors were found.")
+
+
+def _wait(session: Session, operation: str, activity: str) -> Json:
+    """Show the progress of `Backup` or `Verification`, and return the final status. Raises CliError."""
+    display = ProgressDisplay(session)
+    try:
+        while run := (status := fetch_with_retry(session, _PATH, time.sleep)).get(operation):
+            text = (
+                f"backing up {format_count(run['VolumesLeft'], 'volume')}"
+                if run.get("VolumesLeft")
+                else activity
+            )
+            text = f"waiting: {run['WaitsFor']}" if run["WaitsFor"] else text
+            display.show(text, text)
+            time.sleep(POLL_INTERVAL)
+    except KeyboardInterrupt:
+        session.warn(f"The {operation.lower()} continues in the background.")
+        raise
+    display.clear()
+    if error := status.get(f"{operation}Error", "cluster backups were disabled"):
+        raise CliError(f"{operation.lower()} failed: {escape_control_chars(error)}")
+    return status
+
+
+def _disable(session: Session, _: ParsedArguments) -> None:
+    session.client.delete(_PATH)
+    session.print_line(
+        "Cluster backups are disabled. Existing backups and the volumes' own schedules remain."
+    )
+
+
+def _show_status(session: Session, parsed: ParsedArguments) -> None:
+    use_json, status = is_json_format(parsed.flags), session.client.get(_PATH)
+    if use_json:
+        session.print_line(format_compact_json(status))
+    elif not status["Enabled"]:
+        session.print_line("Cluster backups are not enabled.")
+    else:
+        _print_settings(session, status)
+        session.print_line(format_backup_times(status, utc_now()))
+        for operation in ("Backup", "Verification"):
+            if status[operation]:
+                session.print_line(f"{operation} in progress")
+            if error := status[f"{operation}Error"]:
+                session.print_line(f"{operation} failed: {error}")
+
+
+_COLUMNS = (
+    Column("ID", "ID", lambda backup, _: backup["ID"]),
+    Column("CreatedAt", "CREATED AT", lambda backup, _: truncate_to_seconds(backup["At"])),
+    Column("CreatedSince", "CREATED", lambda backup, context: format_time_ago(backup["At"], now=context.now)),
+    Column("ClusterID", "CLUSTER", lambda backup, _: backup["ClusterID"]),
+)
+
+
+def _list(session: Session, parsed: ParsedArguments) -> None:
+    if name := parsed.flags.text("recovery-file"):
+        backups = session.client.post("/shoal/cluster/backups", msgspec.to_builtins(read_recovery_file(name)))
+    else:
+        backups = session.client.get("/shoal/cluster/backups")
+    print_objects(session, _COLUMNS, [column.field for column in _COLUMNS], backups, parsed.flags)
+
+
+# -- command definitions -------------------------------------------------------------------------------------
+_DETACH = Flag("detach", SWITCH, "Exit without waiting for the result", short="d")
+_COMMANDS = (
+    Command("disable", _disable, help="Stop backing up the cluster, and keep the existing backups"),
+    Command(
+        "enable",
+        _enable,
+        help="Schedule backups of the whole cluster, and write the recovery file",
+        arguments="REPOSITORY",
+        flags=(
+            Flag("credentials", TEXT, "File with the repository's NAME=VALUE credentials", complete="file"),
+            _DETACH,
+            Flag("keep", TEXT, "Retention of the cluster state and its images", default=DEFAULT_RETENTION),
+            Flag("recovery-file", TEXT, "Recovery file to write or update (required)", complete="file"),
+            Flag("schedule", TEXT, "Cron schedule of the backups, or off", default=DEFAULT_SCHEDULE),
+            Flag("ssh-key", TEXT, "Private key file for an sftp: repository", complete="file"),
+            Flag(
+                "verify-schedule",
+                TEXT,
+                "Cron schedule of the verifications, or off",
+                default=DEFAULT_VERIFY_SCHEDULE,
+            ),
+        ),
+    ),
+    Command(
+        "ls",
+        _list,
+        help="List cluster backups",
+        aliases=("list",),
+        flags=(
+            FORMAT,
+            QUIET,
+            Flag("recovery-file", TEXT, "List the backups that this file restores", complete="file"),
+        ),
+    ),
+    Command("run", _run, help="Back up the cluster now", flags=(_DETACH,)),
+    Command(
+        "status",
+        _show_status,
+        help="Show the settings, the coverage and the last results",
+        flags=(JSON_FORMAT,),
+    ),
+    Command(
+        "verify",
+        _verify,
+        help="Check the repository and read back a share of its data",
+        flags=(Flag("all", SWITCH, "Read back all data"), _DETACH),
+    ),
+)
+group = CommandGroup(
+    "backup", {command.name: command for command in _COMMANDS}, help="Back up the whole cluster"
+)

@@ -1,0 +1,183 @@
+"""`shoal cluster restore` and `activate`, and the progress and report that `cluster create --restore` shares.
+
+The leader restores the data, so an interrupted command can simply be repeated.
+"""
+
+from __future__ import annotations
+
+import time
+from shlex import quote
+
+import msgspec
+
+from cli.commands import swarm
+from cli.commands.volume_move import ProgressDisplay, fetch_with_retry
+from cli.formatting.columns import Column, print_objects
+from cli.framework.command import Command
+from cli.services.convergence import wait_for_convergence
+from cli.session import Session
+from client.connection.client import Client, Json
+from client.errors import CliError, ConvergenceError
+from client.flags.parser import COUNT, SWITCH, TEXT, Flag, Flags, ParsedArguments
+from client.flags.swarm import JOIN_FLAGS
+from client.recovery_file import read_recovery_file
+from client.util.humanize import format_decimal_size, format_time_ago, utc_now
+from cluster.api.cluster_backups import RecoveryFile
+from cluster.text.escape import escape_control_chars
+from cluster.text.humanize import format_count
+from deploy.progress import Target, WaitOptions
+
+POLL_INTERVAL = 0.3
+_PATH = "/shoal/cluster/restore"
+_COLUMNS = (
+    Column("Name", "VOLUME", lambda volume, _: volume["Name"]),
+    Column("State", "STATE", lambda volume, _: volume["State"]),
+    Column(
+        "Age",
+        "DATA FROM",
+        lambda volume, context: format_time_ago(volume["At"], now=context.now) if volume["At"] else "",
+    ),
+    Column("Size", "SIZE", lambda volume, _: format_decimal_size(volume["Size"]) if volume["At"] else ""),
+    Column("Node", "NODE", lambda volume, _: volume["Node"]),
+)
+
+
+def _restore(session: Session, parsed: ParsedArguments) -> None:
+    flags = parsed.flags
+    request_restore(
+        session, session.client, read_recovery_file(parsed.args[0]), flags, nodes=flags.number("nodes") or 0
+    )
+    if flags.is_enabled("dry-run"):
+        session.print_line("Dry run: no changes were made.")
+    elif not flags.is_enabled("detach"):
+        follow_restore(session, flags)
+
+
+def request_restore(
+    session: Session, client: Client, recovery: RecoveryFile, flags: Flags, *, nodes: int
+) -> Json:
+    """Start or resume the restore or, with --dry-run, print what it would bring back."""
+    body = {
+        "Recovery": msgspec.to_builtins(recovery),
+        "Backup": flags.text("backup"),
+        "Nodes": nodes,
+        "Init": swarm.build_init_request(flags),
+    }
+    status = client.post(_PATH, body, query={"dryRun": flags.is_enabled("dry-run")})
+    session.report_progress(
+        f"Backup {status['BackupID']} of cluster {status['SourceClusterID']}, "
+        f"{format_time_ago(status['At'], now=utc_now()).lower()}: "
+        f"{format_count(len(status['Services']), 'service')}, "
+        f"{format_count(len(status['Volumes']), 'volume')}"
+    )
+    if flags.is_enabled("dry-run"):
+        _print_report(session, {**status, "Addresses": []}, flags)
+    return status
+
+
+def follow_restore(session: Session, flags: Flags) -> None:
+    """Wait for the data and the services, and print the result. Raises CliError unless all are back."""
+    display = ProgressDisplay(session)
+    try:
+        while not (status := fetch_with_retry(session, _PATH, time.sleep))["Ended"]:
+            display.show(*_format_progress(status))
+            time.sleep(POLL_INTERVAL)
+    except KeyboardInterrupt:
+        session.warn("The restore continues in the background. Run the same command again to follow it.")
+        raise
+    display.clear()
+    errors = [f"image {name}: {error}" for name, error in status["ImageErrors"].items()]
+    errors += (
+        f"volume {volume['Name']}: {volume['Message']}" for volume in status["Volumes"] if volume["Message"]
+    )
+    unplaced = status["UnplacedServices"]
+    targets = {
+        name: Target(service_id)
+        for name, service_id in sorted(status["Services"].items())
+        if name not in unplaced
+    }
+    try:
+        if targets and not errors:
+            session.report_progress(f"waiting for {format_count(len(targets), 'service')}")
+            if not wait_for_convergence(session, targets, WaitOptions(is_project=True), quiet=True):
+                raise KeyboardInterrupt
+    finally:
+        _print_report(session, status, flags)
+        _print_next_steps(session, status)
+    if errors:
+        lines = ["the restore is incomplete:", *errors, "Fix the cause, then run the same command again."]
+        raise CliError("\n".join(map(escape_control_chars, lines)))
+    if unplaced:
+        raise ConvergenceError(f"{format_count(len(unplaced), 'service')} cannot be placed")
+
+
+def _format_progress(status: Json) -> tuple[str, str]:
+    """Return the progress with and without byte counts."""
+    volumes = [volume for volume in status["Volumes"] if volume["At"]]
+    restored = sum(volume["State"] == "restored" for volume in volumes)
+    brief = f"restored {restored} of {format_count(len(volumes), 'volume')}"
+    if status["PendingImages"]:
+        brief += f", {format_count(len(status['PendingImages']), 'image')} left"
+    if reason := next(filter(None, (volume["Message"] for volume in volumes)), status["WaitsFor"]):
+        brief += f"; waiting: {reason}"
+    if status["MissingNodes"]:
+        brief = f"waiting for {format_count(status['MissingNodes'], 'more node')} to join"
+    done, size = (format_decimal_size(sum(volume[key] for volume in volumes)) for key in ("Done", "Size"))
+    return f"{brief} ({done} of {size})", brief
+
+
+def _print_report(session: Session, status: Json, flags: Flags) -> None:
+    if status["Volumes"]:
+        session.print_line()
+        print_objects(
+            session, _COLUMNS, [column.field for column in _COLUMNS], status["Volumes"], flags, key="Name"
+        )
+    if status["UnplacedServices"]:
+        session.print_text("\nServices that cannot be placed:")
+    for name, reason in status["UnplacedServices"].items():
+        session.print_line(f"  {name}: {reason}")
+    if status["Hostnames"]:
+        session.print_text("\nDNS records to change:")
+    for hostname in status["Hostnames"]:
+        session.print_line(f"  {hostname} -> {', '.join(status['Addresses']) or 'the new ingress nodes'}")
+    session.print_line()
+
+
+def _print_next_steps(session: Session, status: Json) -> None:
+    for name in (volume["Name"] for volume in status["Volumes"] if volume["State"] == "no backup"):
+        session.print_line(f"To start without the data of {name}, run `shoal volume forget {quote(name)}`.")
+    if status["AutoLock"]:
+        session.print_line("Autolock is on. Save the key that `shoal swarm unlock-key` prints.")
+    session.print_line(
+        "Scheduled jobs, Git syncs, image updates, certificate renewals, alerts and backups are paused."
+    )
+    session.print_line("Once the original cluster is shut down, run `shoal cluster activate`.")
+
+
+def _activate(session: Session, parsed: ParsedArguments) -> None:
+    session.client.post("/shoal/cluster/activate", query={"force": parsed.flags.is_enabled("force")})
+    session.print_line("The cluster is active.")
+
+
+BACKUP_FLAG = Flag("backup", TEXT, "ID of the cluster backup to restore (default: the latest)")
+restore = Command(
+    "restore",
+    _restore,
+    help="Create a cluster from a backup on this daemon, or continue its restore",
+    arguments="RECOVERY-FILE",
+    complete="file",
+    flags=(
+        *JOIN_FLAGS,
+        *(flag for flag in swarm.init.flags if flag.name == "web-address"),
+        BACKUP_FLAG,
+        Flag("detach", SWITCH, "Exit once the cluster state is restored", short="d"),
+        Flag("dry-run", SWITCH, "Read the backup and list its contents without changing anything"),
+        Flag("nodes", COUNT, "Number of nodes to wait for before placing the data", default="1"),
+    ),
+)
+activate = Command(
+    "activate",
+    _activate,
+    help="Start the scheduled jobs, Git syncs, alerts and backups of a restored cluster",
+    flags=(Flag("force", SWITCH, "Activate even if some data is not restored", short="f"),),
+)

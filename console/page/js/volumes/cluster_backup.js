@@ -1,0 +1,44 @@
+// The card that shows the last cluster backup and the last verification.
+
+import { element } from "../dom.js";
+import { badge } from "../ui/badge.js";
+import { card } from "../ui/layout.js";
+import { when } from "../words.js";
+
+/**
+ * @typedef {object} ClusterBackup The response of `GET /shoal/cluster/backup`.
+ * @property {boolean} Enabled
+ * @property {boolean} Active
+ * @property {string | null} BackedUpAt
+ * @property {string} BackupError
+ * @property {string | null} VerifiedAt
+ * @property {string} VerificationError
+ * @property {Record<string, string>} NotCovered
+ */
+
+/**
+ * @param {string} title
+ * @param {string | null} time
+ * @param {string} error
+ */
+function renderResult(title, time, error) {
+  return [
+    element("p", {}, `${title}: ${time ? when(Date.parse(time), Date.now()) : "never"}`),
+    error && element("p", {}, badge("danger", "Last attempt failed"), ` ${error}`),
+  ];
+}
+
+/** @param {ClusterBackup} status */
+export function renderClusterBackup(status) {
+  if (!status.Enabled || !status.Active) {
+    const text = status.Enabled ? "Paused until this restored cluster is activated." : "Not enabled.";
+    return card("Cluster backup", element("p", { class: "soft" }, text));
+  }
+  const omitted = Object.entries(status.NotCovered).map(([name, reason]) => `${name} (${reason})`);
+  return card(
+    "Cluster backup",
+    ...renderResult("Last complete backup", status.BackedUpAt, status.BackupError),
+    ...renderResult("Last successful verification", status.VerifiedAt, status.VerificationError),
+    omitted.length > 0 && element("p", { class: "soft" }, `Not covered: ${omitted.join(", ")}`),
+  );
+}

@@ -1,0 +1,291 @@
+"""`/shoal/cluster/backup` and `/restore`: back up the whole cluster, and create one from such a backup."""
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster.api.cluster_backups import (
+    LOST_NODE,
+    PENDING_RESTORE_NODE,
+    ClusterRestore,
+    RecoveryFile,
+    RepositoryAccess,
+    state_entry_name,
+)
+from cluster.api.commands import ClusterBackupAction, ControlClusterBackups, EnableClusterBackups
+from cluster.api.errors import Conflict, InvalidArgument, NotFound
+from cluster.api.membership import LocalState, RestoreRequest
+from cluster.api.objects import Volume
+from cluster.api.values import wire_name
+from cluster.api.volume_backups import DEFAULT_RETENTION
+from cluster.formats.age import derive_recipient
+from docker_api.http.messages import ApiRequest, ApiResponse, Json, json_response, no_content
+from docker_api.http.routing import Route
+from docker_api.http.timestamps import format_rfc3339
+from docker_api.manager_facade import (
+    RepositoryBackup,
+    Snapshot,
+    build_backup_store,
+    check_command,
+    dry_run_command,
+    explain_unrestored,
+    find_uncovered_data,
+    find_unplaced_services,
+    get_backup_settings,
+    get_node_name,
+    is_restore_finished,
+    list_awaited_volumes,
+    list_covered_volumes,
+    list_hostnames,
+    list_ingress_addresses,
+    list_target_nodes,
+)
+from docker_api.resources.interfaces import AdminSwarm
+from docker_api.resources.requests import decode_body
+from docker_api.resources.swarm import parse_init_request
+
+
+class _EnableBody(Struct, frozen=True, kw_only=True, rename=wire_name):
+    access: RepositoryAccess
+    recipient: str
+    cluster_id: str = ""
+    """The cluster that the recovery file was written for."""
+    schedule: str = ""
+    verify_schedule: str = ""
+    keep: str = ""
+
+
+class _RestoreBody(RestoreRequest, frozen=True, kw_only=True):
+    init: dict[str, Any] = {}
+    """As for `POST /swarm/init`."""
+
+
+class ClusterBackupHandlers:
+    def __init__(self, swarm: AdminSwarm) -> None:
+        self._swarm = swarm
+
+    def routes(self) -> Sequence[Route]:
+        return (
+            Route("GET", "/shoal/cluster/backup", self.inspect),
+            Route("POST", "/shoal/cluster/backup", self.enable),
+            Route("DELETE", "/shoal/cluster/backup", partial(self.control, "disable")),
+            Route("POST", "/shoal/cluster/backup/run", partial(self.control, "run")),
+            Route("POST", "/shoal/cluster/backup/verify", partial(self.control, "verify")),
+            Route("GET", "/shoal/cluster/backups", self.list_own),
+            Route("POST", "/shoal/cluster/backups", self.list_for_file),
+            Route("GET", "/shoal/cluster/restore", self.inspect_restore),
+            Route("POST", "/shoal/cluster/restore", self.restore),
+            Route("POST", "/shoal/cluster/activate", partial(self.control, "activate")),
+        )
+
+    async def inspect(self, _: ApiRequest) -> ApiResponse:
+        return json_response(await asyncio.to_thread(backups_to_json, await self._swarm.read()))
+
+    async def enable(self, request: ApiRequest) -> ApiResponse:
+        """Check the settings and the repository, so that bad ones never replace those that work."""
+        body, snapshot = await decode_body(request, _EnableBody), await self._swarm.read()
+        if body.cluster_id not in ("", snapshot.cluster_id) and body.recipient != _get_recipient(snapshot):
+            raise Conflict(
+                f"the recovery file belongs to cluster {body.cluster_id}, whose backups this cluster's "
+                "would hide. Choose a new file",
+                code="foreign_recovery_file",
+            )
+        command = EnableClusterBackups(
+            request_id=self._swarm.generate_id(),
+            access=body.access,
+            recipient=body.recipient,
+            schedule=body.schedule,
+            verify_schedule=body.verify_schedule,
+            keep=body.keep,
+        )
+        check_command(snapshot, command)
+        _, warnings = dry_run_command(snapshot, command)
+        await self._swarm.manager().check_backup_access(build_backup_store(body.access))
+        if not request.query.get_bool("dryRun"):
+            warnings = (await self._swarm.execute(command)).warnings
+        return json_response({"Warnings": [*warnings]})
+
+    async def control(self, action: ClusterBackupAction, request: ApiRequest) -> ApiResponse:
+        await self._swarm.execute(
+            ControlClusterBackups(
+                request_id=self._swarm.generate_id(),
+                action=action,
+                reads_all=request.query.get_bool("all"),
+                force=request.query.get_bool("force"),
+            )
+        )
+        return no_content()
+
+    async def list_own(self, _: ApiRequest) -> ApiResponse:
+        name = state_entry_name(_get_recipient(await self._swarm.read()))
+        return _list_response(await self._swarm.manager().list_backups(name, include_cluster=True))
+
+    async def list_for_file(self, request: ApiRequest) -> ApiResponse:
+        """List the backups of the recovery file in the body. Also works outside a cluster."""
+        return _list_response(
+            await self._swarm.list_cluster_backups(await decode_body(request, RecoveryFile))
+        )
+
+    async def inspect_restore(self, _: ApiRequest) -> ApiResponse:
+        return json_response(await asyncio.to_thread(restore_to_json, await self._swarm.read()))
+
+    async def restore(self, request: ApiRequest) -> ApiResponse:
+        """Create a cluster from a backup. If this one was created from it, retry what has failed."""
+        body, is_dry_run = await decode_body(request, _RestoreBody), request.query.get_bool("dryRun")
+        if body.nodes < 0:
+            raise InvalidArgument(
+                "the number of nodes cannot be negative", code="invalid_value", field="Nodes"
+            )
+        if self._swarm.state is LocalState.INACTIVE:
+            init = replace(parse_init_request(body.init), restore=body, force_new_cluster=False)
+            if is_dry_run:
+                return json_response(restore_to_json(await self._swarm.preview_restore(init)))
+            await self._swarm.init(init)
+        else:
+            _check_same_restore(await self._swarm.read(), body)
+            if not is_dry_run:
+                await self._swarm.execute(
+                    ControlClusterBackups(
+                        request_id=self._swarm.generate_id(), action="resume", nodes=body.nodes
+                    )
+                )
+        return await self.inspect_restore(request)
+
+
+def _get_recipient(snapshot: Snapshot) -> str:
+    return (
+        ""
+        if snapshot.cluster is None or snapshot.cluster.backups is None
+        else snapshot.cluster.backups.recipient
+    )
+
+
+def _check_same_restore(snapshot: Snapshot, request: RestoreRequest) -> None:
+    restore = snapshot.cluster_restore
+    if restore is None:
+        reason = "an active cluster"
+    elif _get_recipient(snapshot) != derive_recipient(request.recovery.key) or request.backup not in (
+        "",
+        restore.backup.id,
+    ):
+        reason = f"a cluster that was restored from another backup, {restore.backup.id}"
+    else:
+        return
+    raise Conflict(f"cannot restore: the host belongs to {reason}. Use a new host", code="already_in_swarm")
+
+
+# -- JSON views ----------------------------------------------------------------------------------------------
+def _list_response(entries: Sequence[RepositoryBackup]) -> ApiResponse:
+    return json_response(
+        [
+            {"ID": entry.backup.id, "At": _format_time(entry.backup.at), "ClusterID": entry.cluster_id}
+            for entry in entries
+        ]
+    )
+
+
+def _format_time(timestamp: int) -> str | None:
+    return format_rfc3339(timestamp) if timestamp else None
+
+
+def backup_summary_to_json(snapshot: Snapshot) -> Json | None:
+    """Return the last backup and verification, or None if this cluster makes no cluster backups."""
+    backups = None if snapshot.cluster is None else snapshot.cluster.backups
+    if backups is None or not backups.is_enabled:
+        return None
+    return {
+        "Active": not snapshot.is_inactive,
+        "BackedUpAt": _format_time(backups.complete_as_of),
+        "BackupError": "" if backups.result is None else backups.result.error,
+        "VerifiedAt": _format_time(backups.verified_at),
+        "VerificationError": "" if backups.verification_result is None else backups.verification_result.error,
+    }
+
+
+def backups_to_json(snapshot: Snapshot) -> Json:
+    summary, settings = backup_summary_to_json(snapshot), get_backup_settings(snapshot)
+    if summary is None:
+        return {"Enabled": False}
+    assert snapshot.cluster is not None
+    assert snapshot.cluster.backups is not None
+    backups, run = snapshot.cluster.backups, None
+    if backups.run is not None:
+        has_begun = backups.run.pending_volumes is not None
+        awaited = list_awaited_volumes(snapshot, backups.run) if has_begun else list_covered_volumes(snapshot)
+        reasons = (volume.backup_run.wait_reason for volume in awaited if volume.backup_run is not None)
+        run = {"VolumesLeft": len(awaited), "WaitsFor": next(filter(None, reasons), backups.run.wait_reason)}
+    return {
+        "Enabled": True,
+        **summary,
+        "Repository": "" if settings is None else settings.repository,
+        "Schedule": backups.schedule,
+        "VerifySchedule": backups.verify_schedule,
+        "Keep": backups.keep or DEFAULT_RETENTION,
+        "BackupID": "" if backups.state is None else backups.state.id,
+        "Backup": run,
+        "Verification": None
+        if backups.verification is None
+        else {"WaitsFor": backups.verification.wait_reason},
+        "Volumes": [volume.id for volume in list_covered_volumes(snapshot)],
+        "NotCovered": find_uncovered_data(snapshot),
+    }
+
+
+def restore_to_json(snapshot: Snapshot) -> Json:
+    restore = snapshot.cluster_restore
+    if snapshot.cluster is None or restore is None:
+        raise NotFound("the cluster is active, and no restore is in progress", kind="cluster_restore")
+    is_finished = is_restore_finished(snapshot, restore)
+    return {
+        "BackupID": restore.backup.id,
+        "At": _format_time(restore.backup.at),
+        "SourceClusterID": restore.source_cluster,
+        "SourceManagers": restore.managers,
+        "Ended": is_finished,
+        "MissingNodes": max(0, restore.expected_nodes - len(snapshot.nodes)) if restore.holds_tasks else 0,
+        "WaitsFor": restore.wait_reason
+        if list_target_nodes(snapshot, restore)
+        else "a node is not ready or not active",
+        "Volumes": [
+            _volume_to_json(snapshot, restore, volume)
+            for name, volume in sorted(snapshot.volumes.items())
+            if name in restore.volumes or volume.primary_node == LOST_NODE
+        ],
+        "PendingImages": sorted(restore.pending_images),
+        "ImageErrors": dict(restore.image_errors),
+        "Services": {
+            service.spec.name: service.id
+            for service in snapshot.services.values()
+            if service.hook_run is None
+        },
+        "UnplacedServices": find_unplaced_services(snapshot) if is_finished else {},
+        "Hostnames": list_hostnames(snapshot),
+        "Addresses": list_ingress_addresses(snapshot),
+        "AutoLock": bool(snapshot.cluster.unlock_key),
+    }
+
+
+def _volume_to_json(snapshot: Snapshot, restore: ClusterRestore, volume: Volume) -> Json:
+    state, node, message = "restored", volume.primary_node, ""
+    size = done = 0 if volume.backup is None else volume.backup.size
+    if volume.restore is not None:
+        state, node = "restoring", volume.restore.target
+        done, message = volume.restore.done, volume.restore.wait_reason
+    elif node == LOST_NODE:
+        state, node = "no backup", ""
+    elif node == PENDING_RESTORE_NODE:
+        message = "" if restore.holds_tasks else explain_unrestored(snapshot, volume)
+        state, node, done = "failed" if message else "pending", "", 0
+    return {
+        "Name": volume.id,
+        "State": state,
+        "Node": node and get_node_name(snapshot, node),
+        "At": _format_time(restore.volumes.get(volume.id, 0)),
+        "Size": size,
+        "Done": done,
+        "Message": message,
+    }

@@ -1,0 +1,223 @@
+"""With only the recovery file, a new host serves what a lost cluster had backed up.
+
+The tests run in order, each on the previous result. integration/apps/test_disaster_drill.py repeats this over
+SSH, with S3 and real databases.
+"""
+
+import hashlib
+import json
+import shutil
+import subprocess
+import tempfile
+from contextlib import contextmanager
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from cluster.formats import age
+from testkit.assertions import mentions
+from testkit.cluster_rig import Cluster
+from testkit.forked_cli import shoal
+from testkit.images import busybox_archive
+from testkit.restic_repository import make_repository
+from testkit.waits import engine_start_lock, wait_until
+
+pytestmark = [
+    pytest.mark.root,
+    pytest.mark.engine,
+    pytest.mark.skipif(shutil.which("restic") is None, reason="needs restic (apt-get install restic)"),
+]
+PROJECT = """
+name: shop
+x-base: &base {build: ., stop_grace_period: 0s, restart: always}
+services:
+  web:
+    <<: *base
+    # Records what the first process saw, which proves that the data was there before it.
+    command: [sh, -c, "cat /www/files/order >/www/at-start; cp /run/secrets/token /www; exec httpd -f -h /www"]
+    ports: ["8080:80"]
+    volumes: ["files:/www/files", "./static:/www/static:ro"]
+    secrets: [token]
+  db:
+    <<: *base
+    command: [httpd, -f, -h, /data]
+    ports: ["8081:80"]
+    volumes: ["db:/data"]
+    x-shoal: {backup_cmd: cat /data/rows, restore_cmd: cat >/data/rows}
+volumes: {files: {}, db: {}}
+secrets: {token: {external: true}}
+"""
+TOKEN = "token-that-workers-must-not-read"
+
+
+def attempt(daemon, *arguments, status):
+    done = shoal("-H", daemon.url, *map(str, arguments), stdin=b"", timeout=300)
+    output = (done.stdout + done.stderr).decode()
+    print(f"$ shoal {' '.join(map(str, arguments))}\n{output}")
+    assert done.returncode == status, output
+    return " ".join(output.split())
+
+
+def fetch(daemon, port, path):
+    return daemon.host.run("curl", "-sSf", "-m", "10", f"http://{daemon.address}:{port}/{path}").strip()
+
+
+def run_restic(site, *arguments):
+    command = ("restic", "--no-cache", "--no-lock", "-r", site.repository, *arguments)
+    environment = {"RESTIC_PASSWORD": "night", "PATH": "/usr/bin:/usr/local/bin"}
+    return subprocess.run(command, env=environment, capture_output=True, check=True).stdout
+
+
+@contextmanager
+def damaged_volume_data(site):
+    """Corrupt the file in the last backup of shop_files."""
+    digest = hashlib.sha256(b"tuesday\n").hexdigest()
+    pack, offset = next(
+        (pack["id"], blob["offset"])
+        for index in (site.repository / "index").iterdir()
+        for pack in json.loads(run_restic(site, "cat", "index", index.name))["packs"]
+        for blob in pack["blobs"]
+        if blob["id"] == digest
+    )
+    path = site.repository / "data" / pack[:2] / pack
+    content = path.read_bytes()
+    path.write_bytes(content[:offset] + b"x" * 20 + content[offset + 20 :])
+    try:
+        yield
+    finally:
+        path.write_bytes(content)
+
+
+@pytest.fixture(scope="module")
+def site():
+    with tempfile.TemporaryDirectory(prefix="cb-") as name, Cluster("cbak", Path(name)) as cluster:
+        directory, old = Path(name), cluster.bring_up(managers=1, workers=0)
+        app = directory / "app"
+        (app / "static").mkdir(parents=True)
+        (app / "static/logo").write_text("logo")
+        (app / "compose.yaml").write_text(PROJECT)
+        (app / "Dockerfile").write_text("FROM scratch\nADD root.tar /\nENV PATH=/bin\n")
+        shutil.copy(busybox_archive(directory), app / "root.tar")
+        old.shoal("secret", "create", "token", "-", stdin=TOKEN.encode())
+        old.shoal("project", "-f", str(app / "compose.yaml"), "up", "-d")
+        shutil.rmtree(app)
+        old.shoal("exec", "shop_web.1", "sh", "-c", "echo monday >/www/files/order")
+        old.shoal("exec", "shop_db.1", "sh", "-c", "echo one >/data/rows")
+        make_repository(directory / "repository", "night")
+        (directory / "keys").write_text("RESTIC_PASSWORD=night\n")
+        with engine_start_lock():
+            new = cluster.add("new").start()
+        yield SimpleNamespace(
+            cluster=cluster,
+            old=old,
+            new=new,
+            directory=directory,
+            repository=directory / "repository",
+            file=directory / "shop.recovery",
+        )
+
+
+def test_enable_rejects_a_wrong_password_and_hides_the_state_from_workers(site):
+    old, wrong = site.old, site.directory / "wrong"
+    enable = ("cluster", "backup", "enable", site.repository, "--recovery-file", site.file, "--credentials")
+    wrong.write_text("RESTIC_PASSWORD=day\n")
+    assert "wrong repository password" in attempt(old, *enable, wrong, status=1)
+    assert not site.file.exists()
+    assert "2 volumes" in attempt(old, *enable, site.directory / "keys", status=0)
+    assert site.file.stat().st_mode & 0o077 == 0
+    written = site.file.read_bytes()
+    attempt(old, *enable, wrong, status=1)
+    assert site.file.read_bytes() == written
+
+    (backup,) = old.shoal("cluster", "backup", "ls", "-q").split()
+    (entry,) = json.loads(run_restic(site, "snapshots", "--json", backup))
+    state = run_restic(site, "dump", backup, entry["paths"][0])
+    assert state.startswith(age.MAGIC)
+    assert TOKEN.encode() not in state
+    key = json.loads(written)["Key"]
+    assert key.encode() not in age.decrypt(state, age.parse_identities(key)), (
+        "the cluster has no copy of the key"
+    )
+    assert "@" not in old.shoal("volume", "backups", "--all")
+
+
+def test_verification_finds_damaged_data(site):
+    old = site.old
+    old.shoal("exec", "shop_web.1", "sh", "-c", "echo tuesday >/www/files/order")
+    attempt(old, "cluster", "backup", "run", status=0)
+    with damaged_volume_data(site):
+        attempt(old, "cluster", "backup", "verify", "--all", status=1)
+        assert "failed their verification" in attempt(old, "status", status=1)
+    attempt(old, "cluster", "backup", "verify", status=0)
+    status = attempt(old, "status", status=0)
+    assert "Last complete cluster backup" in status
+    assert "never" not in status
+    assert "backed up" not in status
+
+
+def test_dry_run_and_wrong_key_leave_the_host_unchanged(site):
+    other = site.directory / "other.recovery"
+    other.write_text(json.dumps(json.loads(site.file.read_text()) | {"Key": age.generate_identity()}))
+    assert "matches none" in attempt(site.new, "cluster", "restore", other, status=1)
+    assert mentions(
+        attempt(site.new, "cluster", "restore", site.file, "--dry-run", status=0), "shop_db", "shop_files"
+    )
+    assert site.new.get("/info")["Swarm"]["LocalNodeState"] == "inactive"
+    assert "active cluster" in attempt(site.old, "cluster", "restore", site.file, status=1)
+    assert fetch(site.old, 8080, "files/order") == "tuesday"
+
+
+def test_restore_survives_a_killed_leader_and_starts_no_task_without_its_data(site):
+    new, restore = site.new, ("cluster", "restore", site.file, "--advertise-addr", site.new.address)
+    # The new provider happens to use the addresses of the old ingress network.
+    ingress = site.old.get("/networks/ingress")["IPAM"]["Config"][0]
+    new.host.run("ip", "address", "add", f"{ingress['Gateway']}/24", "dev", "eth0")
+    site.cluster.daemons.pop("m1").destroy()
+    site.backups = sorted((site.repository / "snapshots").iterdir())
+
+    with damaged_volume_data(site):
+        attempt(new, *restore, "--detach", status=0)
+        wait_until(
+            lambda: any(
+                volume["State"] != "pending" for volume in new.get("/shoal/cluster/restore")["Volumes"]
+            ),
+            what="a volume restore has started",
+        )
+        new.kill()
+        new.start()
+        wait_until(lambda: new.get("/shoal/cluster/restore"), what="the manager is back")
+        assert mentions(attempt(new, *restore, status=1), "shop_files", "corrupt")
+    assert fetch(new, 8081, "rows") == "one"
+    assert new.tasks("shop_web", "pending")
+    assert not new.tasks("shop_web")
+    attempt(new, "status", status=1)
+    assert "shop_files" in attempt(new, "cluster", "activate", status=1)
+
+    assert mentions(attempt(new, *restore, status=0), "shop_files restored", "ago")
+    assert [fetch(new, 8080, path) for path in ("at-start", "static/logo", "token")] == [
+        "tuesday",
+        "logo",
+        TOKEN,
+    ]
+    assert new.shoal("node", "ls", "--format", "{{.Hostname}}").split() == ["new"]
+    assert new.get("/networks/ingress")["IPAM"]["Config"][0]["Subnet"] != ingress["Subnet"]
+
+
+def test_restored_cluster_writes_to_the_repository_only_after_activation(site):
+    new = site.new
+    assert [problem["Code"] for problem in new.get("/shoal/status")["Troubles"]] == ["cluster_inactive"]
+    attempt(new, "volume", "backup", "shop_files", status=1)
+    attempt(new, "cluster", "backup", "run", status=1)
+    assert sorted((site.repository / "snapshots").iterdir()) == site.backups
+
+    attempt(new, "cluster", "activate", status=0)
+    wait_until(lambda: new.get("/shoal/cluster/backup")["BackedUpAt"], what="the new cluster is backed up")
+    attempt(new, "status", status=0)
+    listed = new.shoal(
+        "cluster", "backup", "ls", "--recovery-file", str(site.file), "--format", "{{.ClusterID}}"
+    )
+    assert listed.split()[0] == new.get("/swarm")["ID"]
+    assert all(path.exists() for path in site.backups)
+    attempt(new, "cluster", "backup", "disable", status=0)
+    assert "not enabled" in attempt(new, "cluster", "backup", "status", status=0)

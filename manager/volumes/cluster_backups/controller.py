@@ -1,0 +1,276 @@
+"""Leader-side controller for cluster backups, verifications and restores.
+
+`plan` and `restore_plan` make the decisions, and the backup controller runs the volume jobs that they start.
+This controller transfers the images and the cluster state. A new leader repeats an interrupted transfer.
+"""
+
+import asyncio
+import io
+from collections.abc import Awaitable, Callable, Sequence
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from cluster.aio.clock import Clock
+from cluster.aio.stall_detector import StallDetector
+from cluster.aio.supervise import wait_first
+from cluster.api.cluster_backups import (
+    ClusterBackups,
+    ClusterRestore,
+    VerificationRun,
+    image_entry_name,
+    state_entry_name,
+)
+from cluster.api.errors import ShoalError, Unavailable
+from cluster.api.ids import Id, IdGenerator
+from cluster.api.snapshot_archive import encode_archive
+from cluster.api.specs import SECOND
+from cluster.api.volume_backups import (
+    DEFAULT_RETENTION,
+    OP_EXPIRE_STATES,
+    OP_LOAD_IMAGE,
+    OP_OPEN_REPOSITORY,
+    OP_PRUNE_BACKUPS,
+    OP_SAVE_IMAGE,
+    OP_SAVE_STATE,
+    OP_VERIFY,
+    RETAIN_ALL,
+    BackupProgress,
+)
+from cluster.api.volume_transfer import VolumeRequest
+from cluster.api.volumes import VolumeBackup, VolumeJobResult
+from cluster.formats import age
+from cluster.version import VERSION
+from manager.controlapi.backup_repository import get_backup_settings, require_backup_repository
+from manager.deployments.images import list_current_images, list_node_local_images, list_shared_images
+from manager.store import frames
+from manager.store.manifest import build_manifest
+from manager.store.proposer import Proposer
+from manager.store.snapshot import Snapshot
+from manager.store.store import Store
+from manager.streams.image_broker import ImageBroker
+from manager.volumes.backups.nodes import BackupClient, RepositoryBackup, fetch_backups, find_repository_node
+from manager.volumes.cluster_backups import plan, restore_plan
+from manager.volumes.cluster_backups.coverage import get_enabled_backups, list_covered_volumes
+from manager.volumes.jobs import VolumeJobRunner
+from manager.volumes.moves.transfer import NodeOperationError
+
+POLL_INTERVAL = 5.0
+OPERATION_TIMEOUT = 12 * 3600.0
+"""Seconds allowed for one transfer or verification."""
+_MAX_REPORTED_ERRORS = 5
+_JOB_KEY = ("(cluster)",)
+"""The jobs run one at a time, because a verification locks the repository."""
+
+
+class ClusterBackupController:
+    def __init__(
+        self,
+        store: Store,
+        proposer: Proposer,
+        nodes: BackupClient,
+        images: ImageBroker,
+        clock: Clock,
+        *,
+        node_id: Id,
+        term: int,
+        generate_id: IdGenerator,
+    ) -> None:
+        self._store, self._nodes, self._images, self._clock = store, nodes, images, clock
+        self._node_id, self._term, self._generate_id = node_id, term, generate_id
+        self._jobs = VolumeJobRunner(
+            "cluster backup controller", store, proposer, clock, job_kind="backup or restore"
+        )
+        self._wait_reason = ""
+
+    @property
+    def stall_detector(self) -> StallDetector:
+        return self._jobs.rounds
+
+    async def run(self) -> None:
+        await self._jobs.run(
+            self._start_jobs, tables=("cluster", "volumes", "nodes"), poll_interval=POLL_INTERVAL
+        )
+
+    async def _start_jobs(self, snapshot: Snapshot) -> None:
+        now = self._clock.wall()
+        if (restore := snapshot.cluster_restore) is not None:
+            if restore_plan.list_target_nodes(snapshot, restore):
+                for reference in restore_plan.list_images_to_load(snapshot, restore)[:1]:
+                    self._jobs.try_start(_JOB_KEY, partial(self._load_image, restore, reference))
+            await self._jobs.try_propose(restore_plan.plan_restore(snapshot, self._generate_id))
+        elif (backups := get_enabled_backups(snapshot)) is not None:
+            if backups.run is not None and plan.is_ready_to_save(snapshot, backups, now):
+                self._start(backups.run.id, partial(self._save, backups, backups.run.id))
+            elif backups.run is None and backups.verification is not None:
+                self._start(backups.verification.id, partial(self._verify, backups, backups.verification))
+            await self._jobs.try_propose(plan.plan_next(snapshot, now, self._generate_id))
+
+    def _start(self, run_id: Id, work: Callable[[], Awaitable[None]]) -> None:
+        async def wait_ended() -> None:
+            await self._store.latest.wait_until(lambda snapshot: not plan.is_running(snapshot, run_id))
+
+        async def run() -> None:
+            async with self._jobs.report_periodically(
+                lambda: plan.record_wait(self._store.snapshot, run_id, self._wait_reason)
+            ):
+                await wait_first(work, wait_ended)
+
+        self._jobs.try_start(_JOB_KEY, run)
+
+    # -- node requests ---------------------------------------------------------------------------------------
+    def _build_request(self, operation: str, name: str = "", **fields: Any) -> VolumeRequest:
+        snapshot = self._store.snapshot
+        store = require_backup_repository(snapshot)
+        return VolumeRequest(
+            name=name, operation=operation, term=self._term, swarm=snapshot.cluster_id, store=store, **fields
+        )
+
+    async def _execute(self, node_id: Id, request: VolumeRequest, payload: bytes = b"") -> VolumeBackup:
+        def on_progress(progress: BackupProgress) -> None:
+            self._wait_reason = progress.wait_reason
+
+        try:
+            async with self._clock.timeout(OPERATION_TIMEOUT):
+                return await self._nodes.execute_checked(node_id, request, on_progress, payload)
+        except TimeoutError:
+            raise NodeOperationError(f"timed out after {OPERATION_TIMEOUT / 3600:.0f} hours") from None
+        finally:
+            self._wait_reason = ""
+
+    async def _find_node(self) -> Id:
+        request = self._build_request(OP_OPEN_REPOSITORY)
+        return await find_repository_node(
+            self._store.snapshot, self._node_id, lambda node_id: self._execute(node_id, request)
+        )
+
+    # -- backups ---------------------------------------------------------------------------------------------
+    async def _save(self, backups: ClusterBackups, run_id: Id) -> None:
+        """Save the images and then the state. A missing volume or image does not prevent the latter."""
+        snapshot, at = self._store.snapshot, self._clock.wall()
+        errors = [*plan.iter_volume_errors(snapshot, backups.started_at)]
+        state, retention_error = None, ""
+        try:
+            node_id = await self._find_node()
+            image_ids = await self._save_images(snapshot, errors)
+            payload = await asyncio.to_thread(_encrypt_state, snapshot, backups.recipient, at)
+            name = state_entry_name(backups.recipient)
+            request = self._build_request(OP_SAVE_STATE, name, requires=image_ids, size=len(payload))
+            state = await self._execute(node_id, request, payload)
+        except ShoalError as error:
+            errors.insert(0, f"cluster state: {error}")
+        else:
+            settings = get_backup_settings(snapshot)
+            state = replace(state, repository="" if settings is None else settings.repository)
+            # An incomplete backup must not displace complete ones.
+            if not errors:
+                retention_error = await self._apply_retention(node_id, backups, state)
+        if (omitted := len(errors) - _MAX_REPORTED_ERRORS) > 0:
+            errors[_MAX_REPORTED_ERRORS:] = [f"and {omitted} more"]
+        result = VolumeJobResult(id=run_id, at=at, error="; ".join(errors), stderr=retention_error)
+        await self._jobs.commit(lambda latest: plan.record_run(latest, result, state))
+
+    async def _save_images(self, snapshot: Snapshot, errors: list[str]) -> tuple[str, ...]:
+        """Return the backup IDs of the images that are still needed, saving those that are new."""
+        references = await asyncio.to_thread(list_node_local_images, snapshot)
+        if not references:
+            return ()
+        entries = await fetch_backups(
+            self._nodes, snapshot, self._node_id, term=self._term, include_cluster=True
+        )
+        saved = [entry for entry in entries if entry.cluster_id == snapshot.cluster_id]
+        essential, ids = list_shared_images(snapshot), []
+        for reference in sorted(references):
+            try:
+                if backup_id := await self._save_image(reference, saved):
+                    ids.append(backup_id)
+                elif reference in essential:
+                    errors.append(f"image {reference}: no available node has it")
+            except ShoalError as error:
+                errors.append(f"image {reference}: {error}")
+        return tuple(ids)
+
+    async def _save_image(self, reference: str, saved: Sequence[RepositoryBackup]) -> str:
+        locations = await self._images.locate_image(reference, min_results=1)
+        # If the nodes disagree about a tag, prefer the latest build.
+        location = max(
+            locations, key=lambda found: (found.image.created, found.node_id == self._node_id), default=None
+        )
+        name = image_entry_name(reference, "" if location is None else location.image.id)
+        existing = next((entry.backup.id for entry in saved if entry.volume.startswith(name)), "")
+        if existing or location is None:
+            return existing
+        request = self._build_request(OP_SAVE_IMAGE, name, image=location.image.id)
+        return (await self._execute(location.node_id, request)).id
+
+    async def _apply_retention(self, node_id: Id, backups: ClusterBackups, state: VolumeBackup) -> str:
+        """Remove expired states and their images, and return any error."""
+        if backups.keep == RETAIN_ALL or backups.state is None:
+            return ""
+        name, keep = state_entry_name(backups.recipient), backups.keep or DEFAULT_RETENTION
+        try:
+            await self._execute(
+                node_id, self._build_request(OP_EXPIRE_STATES, name, keep=keep, backup=state.id)
+            )
+            # The daily prune follows the backups of volumes.
+            if not list_covered_volumes(self._store.snapshot):
+                await self._nodes.execute(node_id, self._build_request(OP_PRUNE_BACKUPS))
+        except ShoalError as error:
+            return str(error)
+        return ""
+
+    async def _verify(self, backups: ClusterBackups, run: VerificationRun) -> None:
+        error = ""
+        try:
+            node_id = await self._find_node()
+            latest = (
+                backups.state,
+                *(volume.backup for volume in list_covered_volumes(self._store.snapshot)),
+            )
+            required = tuple(backup.id for backup in latest if backup is not None)
+            subset = plan.select_data_subset(backups, run)
+            await self._execute(
+                node_id, self._build_request(OP_VERIFY, requires=required, data_subset=subset)
+            )
+        except ShoalError as failure:
+            error = str(failure)
+        result = VolumeJobResult(id=run.id, at=self._clock.wall(), error=error)
+        await self._jobs.commit(lambda snapshot: plan.record_verification(snapshot, result))
+
+    # -- restores --------------------------------------------------------------------------------------------
+    async def _load_image(self, restore: ClusterRestore, reference: str) -> None:
+        snapshot, error = self._store.snapshot, ""
+        nodes = sorted(
+            restore_plan.list_target_nodes(snapshot, restore), key=lambda node: node.id != self._node_id
+        )
+        if not nodes:
+            return
+        # Nodes fetch shared images from each other.
+        is_needed_everywhere = reference in list_current_images(snapshot) - list_shared_images(snapshot)
+        try:
+            request = self._build_request(
+                OP_LOAD_IMAGE, backup=restore.pending_images[reference], image=reference
+            )
+            async with self._jobs.report_periodically(
+                lambda: restore_plan.update_restore(self._store.snapshot, wait_reason=self._wait_reason)
+            ):
+                for node in nodes if is_needed_everywhere else nodes[:1]:
+                    await self._execute(node.id, request)
+        except Unavailable:
+            raise  # retried with the nodes that are still ready
+        except ShoalError as failure:
+            error = str(failure)
+        await self._jobs.commit(lambda latest: restore_plan.record_image(latest, reference, error))
+
+
+def _encrypt_state(snapshot: Snapshot, recipient: str, at: int) -> bytes:
+    assert snapshot.cluster is not None
+    created_at = datetime.fromtimestamp(at / SECOND, UTC)
+    manifest = build_manifest(snapshot, snapshot.cluster, product=VERSION, created_at=created_at)
+    output = io.BytesIO()
+    age.encrypt_stream(
+        encode_archive(manifest, frames.encode(snapshot)), output, age.parse_recipients(recipient)
+    )
+    return output.getvalue()

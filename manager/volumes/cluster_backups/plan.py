@@ -1,0 +1,171 @@
+"""Planning of cluster backups and verifications. Pure.
+
+A run backs up the volumes first and saves the state last, so a saved state only names backups that exist. It
+does not wait for a volume whose node is down. Whenever a volume is backed up later, for that reason or on its
+own schedule, the state is saved again, so that a restore finds the newest data.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from cluster.api.changes import Change, Put
+from cluster.api.cluster_backups import VERIFY_PARTS, ClusterBackupRun, ClusterBackups, VerificationRun
+from cluster.api.ids import Id, IdGenerator
+from cluster.api.objects import Volume
+from cluster.api.specs import SECOND
+from cluster.api.volumes import BackupRun, VolumeBackup, VolumeJobResult
+from manager.jobs.cron import parse_schedule_or_never
+from manager.store.snapshot import Snapshot
+from manager.volumes.backups.plan import CLOCK_RESET_THRESHOLD, get_wait_reason
+from manager.volumes.cluster_backups.coverage import get_enabled_backups, list_covered_volumes
+
+VOLUMES_DEADLINE = 6 * 3600 * SECOND
+"""After this time, the state is saved without the volume backups that are still running."""
+MIN_SAVE_INTERVAL = 60 * SECOND
+RETRY_INTERVAL = 3600 * SECOND
+
+
+def update_backups(snapshot: Snapshot, **fields: Any) -> list[Change]:
+    cluster = snapshot.cluster
+    assert cluster is not None
+    assert cluster.backups is not None
+    updated = replace(cluster.backups, **fields)
+    if updated == cluster.backups:
+        return []
+    return [Put(object=replace(cluster, backups=updated), base=cluster.version)]
+
+
+def plan_next(snapshot: Snapshot, now: int, generate_id: IdGenerator) -> Sequence[Change]:
+    """Return the changes that start what is due, or that start the current run's volume backups."""
+    backups = get_enabled_backups(snapshot)
+    if backups is None or snapshot.is_inactive:
+        return ()
+    if backups.run is not None:
+        return _start_volume_backups(snapshot, backups, backups.run, now)
+    if not backups.verification_scheduled_through:
+        return update_backups(snapshot, verification_scheduled_through=now)
+    if backups.verification is not None:
+        return ()
+    if backups.state and _is_due(backups.verify_schedule, backups.verification_scheduled_through, now):
+        return update_backups(snapshot, verification=VerificationRun(id=generate_id()))
+    if _is_due(backups.schedule, backups.started_at, now):
+        return update_backups(snapshot, run=ClusterBackupRun(id=generate_id()))
+    if _should_save_again(snapshot, backups, now):
+        return update_backups(snapshot, run=ClusterBackupRun(id=generate_id(), pending_volumes=()))
+    return ()
+
+
+def _is_due(schedule: str, since: int, now: int) -> bool:
+    due = parse_schedule_or_never(schedule, "").next_after(since)
+    return due is not None and (due <= now or since - now > CLOCK_RESET_THRESHOLD)
+
+
+def _should_save_again(snapshot: Snapshot, backups: ClusterBackups, now: int) -> bool:
+    last = backups.result
+    if last is None or now - last.at < MIN_SAVE_INTERVAL:
+        return False
+    results = (volume.backup_result for volume in snapshot.volumes.values())
+    has_new_backup = any(result and not result.error and last.at < result.at <= now for result in results)
+    return has_new_backup or (bool(last.error) and now - last.at >= RETRY_INTERVAL)
+
+
+def _start_volume_backups(
+    snapshot: Snapshot, backups: ClusterBackups, run: ClusterBackupRun, now: int
+) -> Sequence[Change]:
+    names, started_at = run.pending_volumes, backups.started_at
+    if names is None:
+        names, started_at = tuple(volume.id for volume in list_covered_volumes(snapshot)), now
+    changes: list[Change] = []
+    pending = []
+    for volume in filter(None, map(snapshot.volumes.get, names)):
+        # A backup in progress may have started before the writes that this run must include.
+        if volume.backup_run is None and volume.restore is None:
+            started = replace(volume, backup_run=BackupRun(id=run.id, due=started_at))
+            changes.append(Put(object=started, base=volume.version))
+        else:
+            pending.append(volume.id)
+    run = replace(run, pending_volumes=tuple(pending))
+    return [*changes, *update_backups(snapshot, run=run, started_at=started_at)]
+
+
+def list_awaited_volumes(snapshot: Snapshot, run: ClusterBackupRun) -> list[Volume]:
+    pending = frozenset(run.pending_volumes or ())
+    return [
+        volume
+        for name, volume in sorted(snapshot.volumes.items())
+        if (name in pending or (volume.backup_run is not None and volume.backup_run.id == run.id))
+        and not get_wait_reason(snapshot, volume)
+    ]
+
+
+def is_ready_to_save(snapshot: Snapshot, backups: ClusterBackups, now: int) -> bool:
+    if backups.run is None or backups.run.pending_volumes is None:
+        return False
+    return now - backups.started_at > VOLUMES_DEADLINE or not list_awaited_volumes(snapshot, backups.run)
+
+
+def iter_volume_errors(snapshot: Snapshot, started_at: int) -> Iterator[str]:
+    """Yield an error for each covered volume that has had no good backup since the run started."""
+    for volume in list_covered_volumes(snapshot):
+        result = volume.backup_result
+        if result is not None and result.error:
+            yield f"volume {volume.id}: {result.error}"
+        elif result is None or result.at < started_at:
+            # Otherwise, the volume has only been covered since then.
+            if volume.backup_run is not None or volume.restore is not None:
+                yield f"volume {volume.id}: {get_wait_reason(snapshot, volume) or 'its backup is unfinished'}"
+        elif volume.backup is not None and volume.backup.suspect_reason:
+            yield f"volume {volume.id}: its backup may be unusable: {volume.backup.suspect_reason}"
+
+
+def is_running(snapshot: Snapshot, run_id: Id) -> bool:
+    """Return False once the backup or verification has finished, or was replaced or canceled."""
+    backups = get_enabled_backups(snapshot)
+    return backups is not None and any(
+        run and run.id == run_id for run in (backups.run, backups.verification)
+    )
+
+
+def record_wait(snapshot: Snapshot, run_id: Id, reason: str) -> Sequence[Change]:
+    backups = get_enabled_backups(snapshot)
+    if backups is not None and backups.run is not None and backups.run.id == run_id:
+        return update_backups(snapshot, run=replace(backups.run, wait_reason=reason))
+    if backups is not None and backups.verification is not None and backups.verification.id == run_id:
+        return update_backups(snapshot, verification=replace(backups.verification, wait_reason=reason))
+    return ()
+
+
+def record_run(snapshot: Snapshot, result: VolumeJobResult, state: VolumeBackup | None) -> Sequence[Change]:
+    backups = get_enabled_backups(snapshot)
+    if backups is None or not is_running(snapshot, result.id):
+        return ()
+    return update_backups(
+        snapshot,
+        run=None,
+        result=result,
+        state=state or backups.state,
+        complete_as_of=backups.complete_as_of if result.error else backups.started_at,
+    )
+
+
+def select_data_subset(backups: ClusterBackups, run: VerificationRun) -> str:
+    """Return the part to read back. After a failure it is everything, so that no sound part hides damage."""
+    if run.reads_all or (backups.verification_result is not None and backups.verification_result.error):
+        return "1/1"
+    return f"{backups.verified_parts % VERIFY_PARTS + 1}/{VERIFY_PARTS}"
+
+
+def record_verification(snapshot: Snapshot, result: VolumeJobResult) -> Sequence[Change]:
+    backups = get_enabled_backups(snapshot)
+    if backups is None or not is_running(snapshot, result.id):
+        return ()
+    return update_backups(
+        snapshot,
+        verification=None,
+        verification_result=result,
+        verification_scheduled_through=result.at,
+        verified_at=backups.verified_at if result.error else result.at,
+        verified_parts=backups.verified_parts + (not result.error),
+    )

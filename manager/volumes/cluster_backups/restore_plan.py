@@ -1,0 +1,261 @@
+"""Planning of the data restore in a cluster that was created from a backup. Pure.
+
+    wait for the nodes -> restore files and current images -> load dumps -> release all tasks
+
+Each group of volumes that must share a node gets an ordinary volume restore. No task is scheduled meanwhile,
+so the replicas of a database start together, and no client sees a partly loaded dump. A volume whose restore
+fails keeps its placeholder primary node, and from then on holds back only its own tasks.
+"""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from cluster.api.certificates import parse_web_addresses
+from cluster.api.changes import Change, ChangeSet, Put
+from cluster.api.cluster_backups import PENDING_RESTORE_NODE, ClusterRestore
+from cluster.api.ids import Id, IdGenerator
+from cluster.api.objects import Node, Service, Volume
+from cluster.api.specs import replica_count
+from cluster.api.states import NodeState
+from cluster.api.volumes import VolumeRestore
+from manager.deployments.images import list_current_images
+from manager.orchestrator.dependencies import (
+    find_all_dependencies,
+    get_pre_start_job,
+    get_wait_reason,
+    should_release_resources,
+)
+from manager.orchestrator.drift import is_task_unschedulable
+from manager.scheduler.feasibility_cache import is_schedulable
+from manager.scheduler.filters import check_node_filters
+from manager.scheduler.plan import schedule_tasks
+from manager.scheduler.requirements import build_requirements
+from manager.store.apply import apply_change_set
+from manager.store.backup_policies import get_restore_command
+from manager.store.disruption import get_main_service
+from manager.store.sidecars import find_sidecars
+from manager.store.snapshot import Snapshot
+from manager.store.volumes import VolumeUsers, service_mounts_volume
+from manager.web.routes import get_allocated_routes, get_console_hostname, list_ingress_nodes
+
+MAX_RESTORES_PER_NODE = 4
+"""Each one runs a restic process, which holds the repository's index in memory."""
+_UNLIMITED = 1 << 62
+
+
+def update_restore(snapshot: Snapshot, **fields: Any) -> list[Change]:
+    cluster = snapshot.cluster
+    if cluster is None or cluster.restore is None:
+        return []
+    updated = replace(cluster.restore, **fields)
+    if updated == cluster.restore:
+        return []
+    return [Put(object=replace(cluster, restore=updated), base=cluster.version)]
+
+
+def list_target_nodes(snapshot: Snapshot, restore: ClusterRestore) -> list[Node]:
+    """Return the nodes that can receive data, or none until all expected nodes have joined."""
+    joined = [
+        node for _, node in sorted(snapshot.nodes.items()) if node.status.state is not NodeState.UNKNOWN
+    ]
+    if restore.holds_tasks and len(joined) < restore.expected_nodes:
+        return []
+    return [node for node in joined if is_schedulable(node)]
+
+
+def plan_restore(snapshot: Snapshot, generate_id: IdGenerator) -> Sequence[Change]:
+    """Return the changes that start the next volume restores, or that release the tasks."""
+    restore = snapshot.cluster_restore
+    if restore is None or not (nodes := list_target_nodes(snapshot, restore)):
+        return ()
+    # A user may have selected another backup.
+    times = {name: volume.restore.backup.at for name, volume in snapshot.volumes.items() if volume.restore}
+    if updates := update_restore(snapshot, volumes={**restore.volumes, **times}):
+        return updates
+    running = {volume.restore.id: volume.restore for volume in snapshot.volumes.values() if volume.restore}
+    groups = list_startable_groups(snapshot)
+    needs_images = not list_current_images(snapshot).isdisjoint(list_images_to_load(snapshot, restore))
+    if not groups:
+        return (
+            ()
+            if running or needs_images
+            else update_restore(snapshot, holds_tasks=False, released_services=())
+        )
+    # Loading a dump takes a running task, and therefore its image and the data of its dependencies.
+    file_groups = [group for group in groups if not any(map(_is_dump, group))]
+    is_restoring_files = bool(running) and not restore.released_services
+    if file_groups or needs_images or is_restoring_files:
+        groups = file_groups
+    targets = [job.target for job in running.values()]
+    scheduled = _simulate_scheduling(snapshot)
+    changes: list[Change] = []
+    released = {*restore.released_services}
+    for group in groups:
+        target = next(filter(None, (scheduled.get(volume.id) for volume in group)), "")
+        target = target or _choose_node(snapshot, group, nodes, targets)
+        has_dump = any(map(_is_dump, group))
+        if targets.count(target) >= MAX_RESTORES_PER_NODE and not has_dump:
+            continue
+        targets.append(target)
+        restore_id = generate_id()
+        for volume in group:
+            assert volume.backup is not None
+            job = VolumeRestore(id=restore_id, backup=volume.backup, target=target)
+            changes.append(Put(object=replace(volume, restore=job), base=volume.version))
+            if _is_dump(volume):
+                released.update(_iter_services_for_dump(snapshot, volume))
+    return [*changes, *update_restore(snapshot, released_services=tuple(sorted(released)))]
+
+
+def list_startable_groups(snapshot: Snapshot) -> list[list[Volume]]:
+    """Return the volumes that await their restore, grouped by the tasks that use them together."""
+    waiting = {
+        name: volume
+        for name, volume in snapshot.volumes.items()
+        if volume.primary_node == PENDING_RESTORE_NODE
+    }
+    users, groups = VolumeUsers(snapshot), []
+    while waiting:
+        group = [waiting.pop(name) for name in users.find_colocated(min(waiting)) if name in waiting]
+        if not any(volume.restore or explain_unrestored(snapshot, volume) for volume in group):
+            groups.append(group)
+    return groups
+
+
+def explain_unrestored(snapshot: Snapshot, volume: Volume) -> str:
+    """Return why a volume's pending restore cannot proceed without the user, or ""."""
+    if volume.restore_result is not None and volume.restore_result.error:
+        return volume.restore_result.error
+    if not _is_dump(volume):
+        return ""
+    loaders = _find_loaders(snapshot, volume)
+    if not loaders:
+        return "its backup is a dump, and no service with replicas has a --restore-cmd to load it"
+    if not any(_fits(snapshot, service, node) for service in loaders for node in snapshot.nodes.values()):
+        return f"its backup is a dump, and no node can run service {loaders[0].spec.name} to load it"
+    return ""
+
+
+def _is_dump(volume: Volume) -> bool:
+    return volume.backup is not None and volume.backup.is_dump
+
+
+def _find_loaders(snapshot: Snapshot, volume: Volume) -> list[Service]:
+    return [
+        service
+        for service in _find_services(snapshot, [volume])
+        if get_restore_command(snapshot, service, volume.id) and replica_count(service.spec)
+    ]
+
+
+def _find_services(snapshot: Snapshot, volumes: Collection[Volume]) -> list[Service]:
+    return [
+        service
+        for _, service in sorted(snapshot.services.items())
+        if any(service_mounts_volume(snapshot, service, volume.id) for volume in volumes)
+    ]
+
+
+def _iter_services_for_dump(snapshot: Snapshot, volume: Volume) -> Iterator[Id]:
+    for loader in _find_loaders(snapshot, volume):
+        for start in (loader, get_main_service(snapshot, loader)):
+            for service in (start, *find_all_dependencies(snapshot, start).values()):
+                yield service.id
+                yield from find_sidecars(snapshot, service.id)
+                if (job := get_pre_start_job(snapshot, service)) is not None:
+                    yield job.id
+
+
+# -- placement -----------------------------------------------------------------------------------------------
+def _simulate_scheduling(snapshot: Snapshot) -> Mapping[str, Id]:
+    """Return the node on which the scheduler would create each volume if it were new."""
+    assert snapshot.cluster is not None
+    volumes = snapshot.volumes
+    for name, volume in snapshot.volumes.items():
+        if volume.restore is not None:
+            volumes = volumes.set(name, replace(volume, primary_node=volume.restore.target, restore=None))
+        elif volume.primary_node not in snapshot.nodes:
+            volumes = volumes.set(name, replace(volume, primary_node="", has_data=False))
+    released = replace(snapshot, cluster=replace(snapshot.cluster, restore=None), volumes=volumes)
+    return {
+        change.object.id: change.object.primary_node
+        for change in schedule_tasks(released, limit=_UNLIMITED, max_visits=_UNLIMITED).changes
+        if isinstance(change, Put) and isinstance(change.object, Volume)
+    }
+
+
+def _choose_node(
+    snapshot: Snapshot, group: Sequence[Volume], nodes: Sequence[Node], busy: Sequence[Id]
+) -> Id:
+    """Choose a node for volumes without a schedulable task, such as those of a stopped service."""
+    services = _find_services(snapshot, group)
+    load = [*busy, *(volume.primary_node for volume in snapshot.volumes.values())]
+
+    def rank(node: Node) -> tuple[int, int]:
+        return sum(not _fits(snapshot, service, node) for service in services), load.count(node.id)
+
+    return min(nodes, key=rank).id
+
+
+def _fits(snapshot: Snapshot, service: Service, node: Node) -> bool:
+    requirements = build_requirements(snapshot.templates[service.id, service.template_version])
+    return check_node_filters(requirements.node_requirements, node) is None
+
+
+# -- images and results --------------------------------------------------------------------------------------
+def list_images_to_load(snapshot: Snapshot, restore: ClusterRestore) -> list[str]:
+    """Return the pending images. Those that only a rollback needs come last, and hold back no task."""
+    current = list_current_images(snapshot)
+    pending = restore.pending_images.keys() - restore.image_errors.keys()
+    return sorted(pending, key=lambda reference: (reference not in current, reference))
+
+
+def record_image(snapshot: Snapshot, reference: str, error: str) -> Sequence[Change]:
+    restore = snapshot.cluster_restore
+    if restore is None:
+        return ()
+    if error:
+        return update_restore(
+            snapshot, image_errors={**restore.image_errors, reference: error}, wait_reason=""
+        )
+    pending = {other: backup for other, backup in restore.pending_images.items() if other != reference}
+    return update_restore(snapshot, pending_images=pending, wait_reason="")
+
+
+def is_restore_finished(snapshot: Snapshot, restore: ClusterRestore) -> bool:
+    return not (
+        restore.holds_tasks
+        or list_images_to_load(snapshot, restore)
+        or any(volume.restore for volume in snapshot.volumes.values())
+        or list_startable_groups(snapshot)
+    )
+
+
+def find_unplaced_services(snapshot: Snapshot) -> dict[str, str]:
+    """Return the services that have a task that no node can run, or that wait for such a service."""
+    # The scheduler may not have seen the latest changes yet.
+    changes = tuple(schedule_tasks(snapshot, limit=_UNLIMITED, max_visits=_UNLIMITED).changes)
+    snapshot, _ = apply_change_set(snapshot, snapshot.version + 1, ChangeSet(at=0, changes=changes))
+    unplaced = {}
+    for service in snapshot.services.values():
+        tasks = snapshot.tasks_of(get_main_service(snapshot, service).id).values()
+        if errors := [task.status.err for task in tasks if task.is_desired and is_task_unschedulable(task)]:
+            unplaced[service.spec.name] = min(errors)
+        elif should_release_resources(snapshot, service):
+            unplaced[service.spec.name] = get_wait_reason(snapshot, service)
+    return dict(sorted(unplaced.items()))
+
+
+def list_hostnames(snapshot: Snapshot) -> list[str]:
+    routes = (route for service in snapshot.services.values() for route in get_allocated_routes(service))
+    return sorted({get_console_hostname(snapshot), *(route.host for route in routes)} - {"", "*"})
+
+
+def list_ingress_addresses(snapshot: Snapshot) -> list[str]:
+    """Return the addresses for the DNS records. A node's address in a WireGuard mesh is private."""
+    configured = parse_web_addresses(snapshot.settings)
+    if configured or (snapshot.cluster is not None and snapshot.cluster.wireguard):
+        return [*configured]
+    return sorted(node.status.addr for node in list_ingress_nodes(snapshot))

@@ -1,0 +1,279 @@
+"""The initial state of a cluster that is created from a backup. Pure.
+
+The result is a new cluster, with its own ID, CA and join tokens, that inherits the source's workloads,
+secrets, users and settings. It has no record of the old nodes, and they cannot authenticate to it.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from ipaddress import ip_network
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from cluster.api.certificates import WEB_ADDRESS_LABEL
+from cluster.api.changes import Change, ChangeSet, Put, Remove
+from cluster.api.cluster_backups import (
+    LOST_NODE,
+    PENDING_RESTORE_NODE,
+    ClusterBackups,
+    ClusterRestore,
+    RepositoryAccess,
+    image_entry_name,
+)
+from cluster.api.commands import UpdateService
+from cluster.api.deployments import DeploymentState
+from cluster.api.errors import Internal, ShoalError
+from cluster.api.ids import Id
+from cluster.api.membership import RestoreRequest
+from cluster.api.objects import Cluster, Network, Node, Object, Service, Volume
+from cluster.api.replicas import RUN_OF
+from cluster.api.schedules import RunState
+from cluster.api.states import Kind
+from cluster.api.volumes import VolumeBackup
+from manager.ca.bootstrap import BootstrapConfig, build_bootstrap_changes
+from manager.controlapi.cluster_backups import configure_repository
+from manager.controlapi.control import admit
+from manager.deployments.images import list_node_local_images
+from manager.jobs.states import finish_run, get_active_run
+from manager.orchestrator.dependencies import count_completions, has_pending_hooks
+from manager.orchestrator.drift import has_equivalent_template
+from manager.orchestrator.policies import is_paused
+from manager.store.apply import apply_change_set
+from manager.store.snapshot import Snapshot
+from manager.store.update_order import is_rolling_back
+from manager.store.volume_data import find_data_in_use
+from manager.store.volumes import without_replica
+from manager.volumes.backups.nodes import RepositoryBackup
+
+_INTERRUPTED = "the cluster was restored from a backup"
+
+
+class SavedCluster(NamedTuple):
+    request: RestoreRequest
+    snapshot: Snapshot
+    state: VolumeBackup
+    """The repository's entry for the snapshot."""
+    available: Sequence[RepositoryBackup]
+    """The snapshot's images, and all backups of volumes."""
+
+
+def build_restored_state(saved: SavedCluster, config: BootstrapConfig, *, now: int) -> Snapshot:
+    source, available, access = (
+        _revert_halted_updates(saved.snapshot, now),
+        saved.available,
+        saved.request.recovery.access,
+    )
+    assert source.cluster is not None
+    fresh = [change.object for change in build_bootstrap_changes(config) if isinstance(change, Put)]
+    node = next(item for item in fresh if isinstance(item, Node))
+    cluster = _inherit_settings(
+        next(item for item in fresh if isinstance(item, Cluster)), source.cluster, access
+    )
+    volumes = [*_iter_volumes(source, available, access.repository)]
+    restore = ClusterRestore(
+        source_cluster=source.cluster_id,
+        backup=saved.state,
+        managers=sum(old.member is not None for old in source.nodes.values()),
+        expected_nodes=saved.request.nodes or 1,
+        volumes={volume.id: volume.backup.at for volume in volumes if volume.backup is not None},
+        pending_images=_select_images(source, available),
+    )
+    cluster, secrets = configure_repository(
+        source, replace(cluster, restore=restore), access, config.cluster_id
+    )
+    one_offs = {service.id for service in source.services.values() if RUN_OF in service.spec.labels}
+    updated = (*volumes, *_iter_workloads(source, config))
+    changes: tuple[Change, ...] = (
+        *(Remove(kind=Kind.TASK, id=task_id) for task_id in source.tasks),
+        *(Remove(kind=Kind.NODE, id=node_id) for node_id in source.nodes),
+        *(Put(object=item, base=item.version) for item in updated),
+        *(Remove(kind=Kind.SERVICE, id=service_id) for service_id in one_offs),
+        *secrets,
+        Put(object=cluster),
+        Put(object=node),
+    )
+    restored, rejection = apply_change_set(
+        replace(source, cluster=None, staged=()), source.version + 1, ChangeSet(at=now, changes=changes)
+    )
+    if rejection is not None:
+        raise Internal(f"cannot restore the cluster state: {rejection}")
+    return restored
+
+
+def _inherit_settings(cluster: Cluster, source: Cluster, access: RepositoryAccess) -> Cluster:
+    labels = {key: value for key, value in source.spec.labels.items() if key != WEB_ADDRESS_LABEL}
+    ca_config = replace(cluster.spec.ca_config, node_cert_expiry=source.spec.ca_config.node_cert_expiry)
+    backups = source.backups
+    assert backups is not None
+    return replace(
+        cluster,
+        spec=replace(source.spec, labels={**labels, **cluster.spec.labels}, ca_config=ca_config),
+        unlock_key=source.unlock_key,
+        acme_account=source.acme_account,
+        teams=source.teams,
+        backups=ClusterBackups(
+            recipient=backups.recipient,
+            access_digest=access.digest,
+            schedule=backups.schedule,
+            verify_schedule=backups.verify_schedule,
+            keep=backups.keep,
+        ),
+    )
+
+
+# -- data ----------------------------------------------------------------------------------------------------
+def _iter_volumes(
+    source: Snapshot, available: Sequence[RepositoryBackup], repository: str
+) -> Iterator[Volume]:
+    """Yield the volume records. Any volume that held data pins its tasks, even if it was not sticky."""
+    by_name: dict[str, list[RepositoryBackup]] = {}
+    for entry in available:
+        by_name.setdefault(entry.volume, []).append(entry)
+    in_use = find_data_in_use(source)
+    for name in sorted({*source.volumes, *in_use}):
+        old = source.volumes.get(name) or Volume(id=name)
+        replica = without_replica(old).replica
+        volume = Volume(
+            id=name,
+            version=old.version,
+            project_path=old.project_path,
+            owner=old.owner,
+            claim=old.claim,
+            task_hostnames=old.task_hostnames,
+            backup_policy=old.backup_policy,
+            replica=replica,
+        )
+        if old.has_data or name in in_use:
+            backup = select_volume_backup(old, by_name.get(name, ()), source.cluster_id)
+            volume = replace(
+                volume,
+                has_data=True,
+                primary_node=LOST_NODE if backup is None else PENDING_RESTORE_NODE,
+                backup=None if backup is None else replace(backup, repository=repository),
+            )
+        yield volume
+
+
+def select_volume_backup(
+    volume: Volume, available: Sequence[RepositoryBackup], cluster_id: Id
+) -> VolumeBackup | None:
+    """Return the volume's last good backup or, if retention has removed it since, the closest earlier one.
+
+    A later backup is the last resort, because it may include the damage that the user wants to undo.
+    """
+    recorded = volume.last_good_backup or volume.backup
+    if recorded is None or any(entry.backup.id == recorded.id for entry in available):
+        return recorded
+    others = (entry.backup for entry in available if entry.cluster_id == cluster_id)
+    return min(others, key=lambda other: (other.at > recorded.at, abs(other.at - recorded.at)), default=None)
+
+
+def _select_images(source: Snapshot, available: Sequence[RepositoryBackup]) -> Mapping[str, str]:
+    prefixes = {image_entry_name(reference): reference for reference in list_node_local_images(source)}
+    return {
+        reference: entry.backup.id
+        for entry in available
+        if (reference := prefixes.get(entry.volume.rpartition("-")[0] + "-"))
+    }
+
+
+# -- workloads -----------------------------------------------------------------------------------------------
+def _revert_halted_updates(source: Snapshot, now: int) -> Snapshot:
+    """Roll back the services whose old tasks were serving in place of a failed or unpromoted version."""
+    reverted = source
+    for service in source.services.values():
+        if is_rolling_back(service) or not (is_paused(service) or service.canaries is not None):
+            continue
+        tasks = source.tasks_of(service.id).values()
+        if all(has_equivalent_template(source, task, service) for task in tasks if task.is_ready):
+            continue
+        command = UpdateService(
+            request_id=f"{service.id}-{now}",
+            id=service.id,
+            version=service.version,
+            spec=service.spec,
+            rollback=True,
+        )
+        with suppress(ShoalError):  # the restore reports the service if its current spec does not work
+            entry = ChangeSet(at=now, changes=admit(reverted, command).changes)
+            reverted, _ = apply_change_set(reverted, reverted.version + 1, entry)
+    return reverted
+
+
+def _iter_workloads(source: Snapshot, config: BootstrapConfig) -> Iterator[Object]:
+    """Yield the objects that refer to the old hosts, or to operations that were in progress there."""
+    renumbered = {network.id for network in source.networks.values() if _needs_new_subnet(network, config)}
+    for network in source.networks.values():
+        if network.id in renumbered:
+            yield Network(
+                id=network.id,
+                version=network.version,
+                spec=network.spec,
+                pending_delete=network.pending_delete,
+            )
+        elif network.attachments:
+            yield replace(network, attachments=())
+    for service in source.services.values():
+        updated = _release_addresses(_settle_jobs(source, service), renumbered)
+        updated = replace(updated, update_status=None, canaries=None, rebalance=None)
+        if updated != service:
+            yield updated
+    for deployment in source.deployments.values():
+        # Its deadline has passed, which would roll the stack back.
+        if deployment.state is DeploymentState.RUNNING:
+            yield replace(
+                deployment, state=DeploymentState.SUPERSEDED, message=_INTERRUPTED, pending_restarts=()
+            )
+        elif deployment.probation:
+            yield replace(deployment, probation=())
+    for stack in source.stacks.values():
+        if stack.gitops is not None and stack.gitops.sync_request_id:
+            yield replace(stack, gitops=replace(stack.gitops, sync_request_id="", force_sync=False))
+
+
+def _needs_new_subnet(network: Network, config: BootstrapConfig) -> bool:
+    if not network.subnet:
+        return False
+    overlaps = ip_network(network.subnet).overlaps
+    is_in_pool = any(overlaps(ip_network(pool)) for pool in config.default_addr_pool)
+    return not is_in_pool or any(overlaps(ip_network(subnet, strict=False)) for subnet in config.subnets)
+
+
+def _release_addresses(service: Service, network_ids: set[Id]) -> Service:
+    endpoint = service.endpoint
+    if endpoint is None:
+        return service
+    endpoint = replace(
+        endpoint,
+        virtual_ips=tuple(vip for vip in endpoint.virtual_ips if vip.network_id not in network_ids),
+        replica_addresses={
+            key: slots for key, slots in endpoint.replica_addresses.items() if key not in network_ids
+        },
+    )
+    return replace(service, endpoint=endpoint)
+
+
+def _settle_jobs(source: Snapshot, service: Service) -> Service:
+    """Keep a job from running again just because its tasks are gone, unless a service still waits for it."""
+    if service.runs is not None:
+        service = replace(service, runs=replace(service.runs, queued=None))
+        run = get_active_run(service)
+        if run is None:
+            return service
+        return finish_run(
+            service, replace(run, state=RunState.FAILED, ended=run.started, reason=_INTERRUPTED)
+        )
+    if service.job_status is None or service.spec.mode.replicated_job is None:
+        return service
+    skipped = replace(
+        service, job_status=replace(service.job_status, skipped_iteration=service.job_iteration)
+    )
+    if service.hook_run is not None and (main := source.services.get(service.hook_run.service_id)):
+        if has_pending_hooks(source, main):
+            return service
+        return replace(
+            skipped, hook_run=replace(service.hook_run, completed_versions=(main.template_version,))
+        )
+    completed, required = count_completions(source, service)
+    return service if completed < required and source.dependents_of(service.spec.name) else skipped

@@ -1,0 +1,134 @@
+"""Reads a cluster's state from its backup repository, on a host that is not in a cluster yet.
+
+Nothing is written to the state directory until the whole snapshot has been decrypted and verified.
+"""
+
+import asyncio
+import io
+import tempfile
+from collections.abc import AsyncIterator, Sequence
+from contextlib import aclosing, asynccontextmanager
+from ipaddress import ip_network
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from cluster.aio.clock import Clock
+from cluster.api.cluster_backups import IMAGE_PREFIX, STATE_PREFIX, RecoveryFile, state_entry_name
+from cluster.api.errors import FailedPrecondition, InvalidArgument, NotFound
+from cluster.api.membership import InitRequest, RestoreRequest
+from cluster.api.snapshot_archive import ArchiveReader, CorruptArchive
+from cluster.api.wireguard import WIREGUARD_LABEL
+from cluster.formats import age
+from manager.controlapi.cluster_backups import build_backup_store
+from manager.store.frames import CorruptSnapshot
+from manager.store.snapshot import Snapshot
+from manager.store.store import Store
+from manager.volumes.backups.nodes import RepositoryBackup
+from manager.volumes.cluster_backups.restored_state import SavedCluster
+from worker.interfaces import EngineError
+from worker.volumes.backup.restic import BackupEntry, Restic
+from worker.volumes.backup.restic_errors import RepositoryLocked
+
+LOCK_TIMEOUT = 5.0
+"""Seconds after which a locked repository is tried for the last time."""
+
+
+@asynccontextmanager
+async def _open_restic(clock: Clock) -> AsyncIterator[Restic]:
+    with tempfile.TemporaryDirectory(prefix="shoal-restore-") as cache:
+        restic = Restic(
+            node_id="restore", hostname="shoal", cache_dir=Path(cache), clock=clock, lock_timeout=LOCK_TIMEOUT
+        )
+        try:
+            await restic.check_version()
+            yield restic
+        except RepositoryLocked as error:
+            raise FailedPrecondition(
+                f"the backup repository is locked by {error.holder}. Try again when that process has "
+                "finished. The lock of a lost host expires after 30 minutes",
+                code=error.code,
+            ) from error
+        except EngineError as error:
+            reason = str(error).replace("the repository secret", "the recovery file")
+            raise FailedPrecondition(f"cannot read the backup: {reason}", code=error.code) from error
+
+
+async def fetch_saved_cluster(request: RestoreRequest, clock: Clock, *, feature_level: int) -> SavedCluster:
+    store, key = build_backup_store(request.recovery.access), request.recovery.key
+    name = state_entry_name(age.derive_recipient(key))
+    async with _open_restic(clock) as restic:
+        entries = await restic.list_backups(store, "", "")
+        entry = _select_state(entries, name, request.backup)
+        options = await restic.open_for_reading(store, lambda *_: None)
+        async with aclosing(restic.dump(store, entry, options, lambda *_: None)) as chunks:
+            encrypted = b"".join([chunk async for chunk in chunks])
+    available = [
+        RepositoryBackup(other.volume, other.swarm, other.backup)
+        for other in entries
+        if not other.volume.startswith(IMAGE_PREFIX) or other.backup.id in entry.requires
+    ]
+    snapshot = await asyncio.to_thread(_decode_state, encrypted, key, feature_level)
+    return SavedCluster(request, snapshot, entry.backup, available)
+
+
+async def list_saved_states(recovery: RecoveryFile, clock: Clock) -> Sequence[RepositoryBackup]:
+    """Return the cluster backups that a recovery file can restore, newest first."""
+    store, name = build_backup_store(recovery.access), state_entry_name(age.derive_recipient(recovery.key))
+    async with _open_restic(clock) as restic:
+        entries = await restic.list_backups(store, "", name)
+    return [RepositoryBackup(entry.volume, entry.swarm, entry.backup) for entry in reversed(entries)]
+
+
+def _select_state(entries: Sequence[BackupEntry], name: str, selector: str) -> BackupEntry:
+    """Return the latest state, or the one with the given ID."""
+    states = [entry for entry in entries if entry.volume == name]
+    if not states and any(entry.volume.startswith(STATE_PREFIX) for entry in entries):
+        raise InvalidArgument(
+            "the key in the recovery file matches none of the repository's cluster backups. Use the file "
+            "that was written when they were enabled",
+            code="wrong_recovery_key",
+        )
+    matching = [entry for entry in states if selector in ("", entry.backup.id)]
+    if not matching:
+        raise NotFound(
+            f"the repository has no cluster backup {selector}".rstrip(), kind="backup", name=selector
+        )
+    return matching[-1]
+
+
+def _decode_state(encrypted: bytes, key: str, feature_level: int) -> Snapshot:
+    reader = ArchiveReader(io.BytesIO(age.decrypt(encrypted, age.parse_identities(key))).read)
+    if reader.manifest.feature_level > feature_level:
+        raise CorruptArchive(
+            f"the backup was written by Shoal {reader.manifest.product}. Restore it with that version or "
+            "a later one",
+            code="snapshot_too_new",
+        )
+    store = Store()
+    try:
+        store.restore([*reader.frames()])
+    except (CorruptSnapshot, ValueError) as error:
+        raise CorruptArchive(f"this version of Shoal cannot read the backup: {error}") from error
+    return store.snapshot
+
+
+def inherit_network_settings(
+    request: InitRequest, saved: Snapshot, host_networks: Sequence[str]
+) -> InitRequest:
+    """Default the settings that are fixed at initialization to those of the saved cluster."""
+    cluster = saved.cluster
+    assert cluster is not None
+    is_pool_usable = not any(
+        ip_network(pool).overlaps(ip_network(network, strict=False))
+        for pool in cluster.default_addr_pool
+        for network in host_networks
+    )
+    if is_pool_usable and not request.default_addr_pool:
+        request = replace(
+            request, default_addr_pool=cluster.default_addr_pool, subnet_size=cluster.subnet_size
+        )
+    if saved.settings.get(WIREGUARD_LABEL) == "true":
+        spec = replace(request.spec, labels={WIREGUARD_LABEL: "true", **request.spec.labels})
+        request = replace(request, spec=spec)
+    return replace(request, data_path_port=request.data_path_port or cluster.data_path_port)

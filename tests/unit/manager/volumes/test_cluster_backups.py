@@ -1,0 +1,319 @@
+"""Decisions of cluster backups, and of a cluster that is created from one."""
+
+import pytest
+from msgspec.structs import replace
+
+from cluster.api.changes import Put
+from cluster.api.cluster_backups import RecoveryFile, RepositoryAccess
+from cluster.api.commands import BackUpVolume, ControlClusterBackups, EnableClusterBackups, SetBackupPolicy
+from cluster.api.errors import ShoalError
+from cluster.api.extensions import Extensions
+from cluster.api.membership import InitRequest, RestoreRequest
+from cluster.api.objects import Volume
+from cluster.api.schedules import Schedule
+from cluster.api.specs import Mount, Placement, ReplicatedJobMode, ServiceMode
+from cluster.api.states import NodeState, TaskState
+from cluster.api.volumes import VolumeBackup, VolumeJobResult
+from cluster.formats import age
+from manager.diagnostics.checks.cluster_backups import check_cluster_backups
+from manager.volumes.backups import restores
+from manager.volumes.backups.nodes import RepositoryBackup
+from manager.volumes.backups.plan import find_runnable_backups, record_backup
+from manager.volumes.cluster_backups import plan, restore_plan
+from manager.volumes.cluster_backups.coverage import find_uncovered_data
+from manager.volumes.cluster_backups.restored_state import (
+    SavedCluster,
+    build_restored_state,
+    select_volume_backup,
+)
+from node_agent.membership.init_cluster import build_initial_state
+from testkit.assertions import raises_code
+from tests.unit.manager.orchestrator.conftest import runs, web
+from tests.unit.manager.volumes.stateful_world import STATELESS, StatefulWorld, db, with_mounts
+
+KEY = age.generate_identity()
+ACCESS = RepositoryAccess(repository="/backups", credentials={"RESTIC_PASSWORD": ' "night" '})
+DAY = 24 * 3600
+JOB = ServiceMode(replicated_job=ReplicatedJobMode(max_concurrent=1, total_completions=1))
+
+
+class World(StatefulWorld):
+    def send(self, command, **fields):
+        self.ask(command(request_id=next(self.request_ids), **fields))
+
+    def enable(self, **fields):
+        self.send(
+            EnableClusterBackups, **{"access": ACCESS, "recipient": age.derive_recipient(KEY), **fields}
+        )
+
+    @property
+    def backups(self):
+        return self.now.cluster.backups
+
+    def advance(self, seconds=1):
+        self.time += seconds
+        while changes := plan.plan_next(self.now, self.at.wall, self.request_ids.__next__):
+            self.do(*changes)
+
+    def finish_volumes(self, **fields):
+        self.time += 1
+        for volume in find_runnable_backups(self.now):
+            backup = VolumeBackup(id=next(self.request_ids), at=self.at.wall, size=1, **fields)
+            self.do(*record_backup(self.now, volume, backup, at=self.at.wall))
+
+    def finish_run(self, **fields):
+        self.advance()
+        self.finish_volumes(**fields)
+        assert plan.is_ready_to_save(self.now, self.backups, self.at.wall)
+        error = "; ".join(plan.iter_volume_errors(self.now, self.backups.started_at))
+        result = VolumeJobResult(id=self.backups.run.id, at=self.at.wall, error=error)
+        self.do(*plan.record_run(self.now, result, VolumeBackup(id="state")))
+
+    def problems_found(self):
+        return [problem.code for problem in check_cluster_backups(self.now, self.at.wall)]
+
+    def lose_all_hosts(self, new_hosts, *, expected=0, **backup_fields):
+        self.enable()
+        self.finish_run(**backup_fields)
+        source = self.now
+        available = [
+            RepositoryBackup(name, source.cluster_id, volume.backup)
+            for name, volume in source.volumes.items()
+            if volume.backup
+        ]
+        request = RestoreRequest(
+            recovery=RecoveryFile(cluster_id=source.cluster_id, access=ACCESS, key=KEY),
+            nodes=expected or new_hosts,
+        )
+        initial = build_initial_state(
+            InitRequest(), listen="", advertise="", data_path="", subnets=(), now=10**18
+        )
+        saved = SavedCluster(request, source, VolumeBackup(id="state"), available)
+        world = World(0)
+        world.time, world.request_ids = self.time, self.request_ids
+        world.now = build_restored_state(saved, initial.bootstrap_config, now=self.at.wall)
+        world.remove_node(initial.metadata.node_id)
+        for number in range(1, new_hosts + 1):
+            world.add_node(f"n1{number}")
+        world.do(*world.want().changes)
+        world.plan_restore()
+        return world
+
+    def plan_restore(self):
+        self.settle()
+        while changes := restore_plan.plan_restore(self.now, self.request_ids.__next__):
+            self.do(*changes)
+        self.wait(10, step=5)
+
+    def finish_restores(self, *names, error=""):
+        for volumes in restores.group_by_restore(self.now):
+            if not names or volumes[0].id in names:
+                self.do(
+                    *(
+                        restores.plan_finish(self.now, volumes, error, at=1)
+                        if error
+                        else restores.plan_switch(self.now, volumes, at=1)
+                    )
+                )
+        self.plan_restore()
+
+
+@pytest.fixture
+def world():
+    world = World()
+    world.deploy(db())
+    return world
+
+
+# -- backups -------------------------------------------------------------------------------------------------
+def test_schedule_covers_later_volumes_and_lists_the_rest(world):
+    world.enable(verify_schedule="off")
+    world.finish_run()
+    world.deploy(db("later", "cache", name="b", replicas=1), service_id="s2")
+    world.deploy(db("loose", name="c", replicas=1), STATELESS, "s3")
+    world.create(with_mounts(db(name="d"), Mount(type="bind", source="/srv/www", target="/www")), "s4")
+    world.send(SetBackupPolicy, name="cache", schedule="off")
+    world.advance()
+    assert world.backups.run is None
+    world.advance(DAY)
+    assert [volume.id for volume in find_runnable_backups(world.now)] == ["data", "data.2", "data.3", "later"]
+    assert [*find_uncovered_data(world.now)] == ["/srv/www", "cache", "loose"]
+
+
+def test_run_does_not_count_a_volume_backup_that_started_before_it(world):
+    world.enable()
+    world.send(BackUpVolume, name="data")
+    world.advance()
+    world.finish_volumes()
+    assert not plan.is_ready_to_save(world.now, world.backups, world.at.wall)
+    world.advance()
+    assert [volume.id for volume in find_runnable_backups(world.now)] == ["data"]
+
+
+def test_down_node_leaves_the_backup_incomplete_until_it_returns(world):
+    world.change_node(world.home(), state=NodeState.DOWN)
+    world.enable()
+    world.finish_run()
+    assert (world.problems_found(), world.backups.complete_as_of) == (["cluster_backup_failed"], 0)
+    world.change_node(world.home(), state=NodeState.READY)
+    world.finish_volumes()
+    world.advance(60)
+    assert not find_runnable_backups(world.now), "only the state is saved again"
+    world.finish_run()
+    assert (world.problems_found(), world.backups.complete_as_of) == ([], world.backups.started_at)
+    world.time += 3 * DAY
+    assert world.problems_found() == ["cluster_backup_overdue"]
+
+
+def test_verification_rotates_and_reads_everything_after_a_failure(world):
+    world.enable(schedule="off")
+    world.finish_run()
+    world.advance()
+    subsets = []
+    for error in ("", "", "damaged", ""):
+        world.advance(7 * DAY)
+        run = world.backups.verification
+        subsets.append(plan.select_data_subset(world.backups, run))
+        world.do(
+            *plan.record_verification(world.now, VolumeJobResult(id=run.id, at=world.at.wall, error=error))
+        )
+        assert bool(world.problems_found()) == bool(error)
+    assert subsets == ["1/8", "2/8", "3/8", "1/1"]
+
+
+def test_changed_credentials_outdate_the_recovery_file(world):
+    world.enable()
+    world.enable()
+    (secret,) = world.now.secrets.values()
+    world.do(
+        Put(
+            object=replace(secret, spec=replace(secret.spec, data=b"RESTIC_PASSWORD=day")),
+            base=secret.version,
+        )
+    )
+    assert world.problems_found() == ["recovery_file_outdated"]
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"schedule": "nightly"},
+        {"keep": "0"},
+        {"recipient": "age1"},
+        {"access": replace(ACCESS, repository="")},
+        {"access": replace(ACCESS, repository="backups")},
+        {"access": replace(ACCESS, credentials={"RESTIC_PASSWORD": "a", "PATH": "/bin"})},
+        {"access": replace(ACCESS, credentials={"RESTIC_PASSWORD": "a\nAWS_REGION=b"})},
+    ],
+)
+def test_invalid_settings_are_rejected(fields):
+    with raises_code(ShoalError, "invalid_value"):
+        World().enable(**fields)
+
+
+# -- restores ------------------------------------------------------------------------------------------------
+@pytest.mark.parametrize("hosts", [1, 3])
+def test_no_task_starts_until_all_replicas_have_their_data(world, hosts):
+    world.deploy(web(), STATELESS, "s2")
+    new = world.lose_all_hosts(hosts)
+    assert new.now.cluster.id != world.now.cluster.id
+    assert len(new.now.nodes) == hosts
+    new.finish_restores("data", "data.2")
+    assert {task.state for task in new.now.tasks.values()} == {TaskState.PENDING}
+    with raises_code(ShoalError, "restore_in_progress"):
+        new.send(ControlClusterBackups, action="activate", force=True)
+    new.finish_restores()
+    assert [mounted for _, mounted in new.replicas().values()] == ["data", "data.2", "data.3"]
+    assert len({task.node_id for task in new.running()}) == hosts
+    assert new.running("s2")
+    assert not new.volume().stale_copies
+
+
+def test_data_is_placed_only_after_all_hosts_have_joined(world):
+    new = world.lose_all_hosts(1, expected=2)
+    assert new.volume().restore is None
+    new.send(ControlClusterBackups, action="resume", nodes=1)
+    new.plan_restore()
+    assert new.volume().restore is not None
+
+
+def test_failed_volume_holds_only_its_own_task_and_is_retried_on_request(world):
+    new = world.lose_all_hosts(3)
+    new.finish_restores("data", error="disk full")
+    new.finish_restores()
+    assert [*new.replicas()] == [2, 3]
+    with raises_code(ShoalError, "restore_incomplete"):
+        new.send(ControlClusterBackups, action="activate")
+    new.send(ControlClusterBackups, action="resume")
+    new.plan_restore()
+    new.finish_restores()
+    assert [*new.replicas()] == [1, 2, 3]
+
+
+def test_services_without_a_backup_or_a_matching_node_are_reported():
+    world = World()
+    world.deploy(db("loose", name="loose", replicas=1), STATELESS)
+    pinned = {"placement": Placement(constraints=("node.id==n1",))}
+    world.deploy(db(name="pinned", replicas=1, template=pinned), service_id="s2")
+    new = world.lose_all_hosts(1)
+    new.finish_restores()
+    assert [*restore_plan.find_unplaced_services(new.now)] == ["loose", "pinned"]
+    assert new.home() == "n11"
+    assert not new.mounted
+
+
+def test_only_the_database_runs_while_its_dump_is_loaded():
+    world = World()
+    world.enable()
+    world.deploy(
+        db(replicas=1, sticky="true"), Extensions(backup_cmd=("CMD", "dump"), restore_cmd=("CMD", "load"))
+    )
+    world.deploy(web(), STATELESS, "s2")
+    new = world.lose_all_hosts(1, is_dump=True)
+    new.finish_restores()
+    assert new.running()
+    assert not new.running("s2")
+    new.do(*restores.plan_finish(new.now, [new.volume()], "", at=1))
+    new.plan_restore()
+    assert new.running("s2")
+
+
+def test_jobs_are_not_repeated_and_schedules_wait_for_the_activation():
+    world = World()
+    world.deploy(replace(web(name="once"), mode=JOB), STATELESS)
+    world.deploy(
+        replace(web(name="cron"), mode=JOB), Extensions(schedule=Schedule(expression="@every 5s")), "s2"
+    )
+    assert world.tasks("s2")
+    new = world.lose_all_hosts(1)
+    new.advance(2 * DAY)
+    new.wait(20, step=5)
+    assert not new.mounted
+    assert new.backups.run is None
+    new.send(ControlClusterBackups, action="activate")
+    new.wait(10, step=5)
+    assert {new.now.tasks[task_id].service_id for task_id in new.mounted} == {"s2"}
+
+
+def test_last_good_backup_is_selected_and_then_the_closest_earlier_one():
+    first, second, good, suspect = (VolumeBackup(id=str(at), at=at) for at in (1, 2, 8, 9))
+    volume = Volume(id="data", backup=suspect, last_good_backup=good)
+
+    def select(*backups, cluster="ours"):
+        return select_volume_backup(
+            volume, [RepositoryBackup("data", cluster, one) for one in backups], "ours"
+        )
+
+    assert select(first, second, good, suspect) == good
+    assert select(first, second, suspect) == second
+    assert select(first, cluster="other") is None
+
+
+def test_version_that_was_serving_comes_back_instead_of_a_failed_update():
+    world = World()
+    world.deploy(web("good", 2), STATELESS)
+    world.script = lambda task: TaskState.FAILED if world.image(task) == "bad" else runs(task)
+    world.deploy(web("bad", 2), STATELESS)
+    assert world.status()[0] == "paused"
+    assert "good" in world.images()
+    assert world.lose_all_hosts(1).images() == ["good", "good"]

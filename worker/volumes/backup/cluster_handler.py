@@ -1,0 +1,170 @@
+"""Handles managers' requests for the parts of a cluster backup that are not volumes: images and the state.
+
+Both are streamed to and from restic, without being stored on the node. The state arrives encrypted.
+"""
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import aclosing, suppress
+from functools import partial
+from typing import NamedTuple
+
+from cluster.aio.clock import Clock
+from cluster.aio.json_lines import JsonLineReader
+from cluster.aio.memory_stream import MemoryStream
+from cluster.aio.watched_value import WatchedValue
+from cluster.api.cluster_backups import IMAGE_PREFIX
+from cluster.api.errors import ShoalError, describe_error, error_code
+from cluster.api.images import image_digest
+from cluster.api.volume_backups import (
+    OP_CHECK_ACCESS,
+    OP_EXPIRE_STATES,
+    OP_LOAD_IMAGE,
+    OP_OPEN_REPOSITORY,
+    OP_SAVE_IMAGE,
+    OP_SAVE_STATE,
+    OP_VERIFY,
+    BackupProgress,
+    BackupStore,
+)
+from cluster.api.volume_transfer import Proceed, VolumeRequest
+from cluster.api.volumes import VolumeBackup
+from worker.images import ImageFetcher, track_archive
+from worker.interfaces import EngineError, ImageStore
+from worker.volumes.backup.handler import require_store, stream_progress
+from worker.volumes.backup.restic import BackupEntry, BackupProgressCallback, Restic
+from worker.volumes.backup.restic_errors import RepositoryNotFound
+from worker.volumes.handler import OperationHandler
+
+
+class _Call(NamedTuple):
+    request: VolumeRequest
+    store: BackupStore
+    payload: JsonLineReader
+    on_progress: BackupProgressCallback
+
+
+_Operation = Callable[[_Call], Awaitable[VolumeBackup | None]]
+
+
+class ClusterBackupHandler:
+    def __init__(self, restic: Restic, images: ImageStore, fetcher: ImageFetcher, clock: Clock) -> None:
+        self._restic, self._images, self._fetcher, self._clock = restic, images, fetcher, clock
+
+    @property
+    def handlers(self) -> Mapping[str, OperationHandler]:
+        operations: Mapping[str, _Operation] = {
+            OP_CHECK_ACCESS: self._check_access,
+            OP_OPEN_REPOSITORY: lambda call: self._restic.open(call.store, call.on_progress),
+            OP_SAVE_STATE: self._save_state,
+            OP_SAVE_IMAGE: self._save_image,
+            OP_LOAD_IMAGE: self._load_image,
+            OP_EXPIRE_STATES: self._expire_states,
+            OP_VERIFY: self._verify,
+        }
+        return {name: partial(self._serve, operation) for name, operation in operations.items()}
+
+    async def _serve(self, operation: _Operation, request: VolumeRequest, stream: MemoryStream) -> None:
+        reader = JsonLineReader(stream)
+
+        async def execute(progress: WatchedValue[BackupProgress]) -> None:
+            def on_progress(_done: int, _size: int, wait_reason: str) -> None:
+                progress.set_silently(BackupProgress(wait_reason=wait_reason))
+
+            last = BackupProgress(ended=True, error="internal error. See the daemon log on the node")
+            try:
+                await self._restic.check_version()
+                backup = await operation(_Call(request, require_store(request), reader, on_progress))
+                last = BackupProgress(ended=True, backup=backup)
+            except (ShoalError, OSError) as error:
+                last = BackupProgress(ended=True, error=describe_error(error), code=error_code(error))
+            finally:
+                progress.set(last)
+
+        if await reader.read_message(Proceed) is not None:
+            await stream_progress(execute, stream, self._clock)
+
+    async def _check_access(self, call: _Call) -> None:
+        with suppress(RepositoryNotFound):  # the first backup creates it
+            await self._restic.list_backups(call.store, call.request.swarm, IMAGE_PREFIX)
+
+    async def _save(self, call: _Call, chunks: AsyncIterator[bytes]) -> VolumeBackup:
+        entry = BackupEntry(
+            swarm=call.request.swarm,
+            volume=call.request.name,
+            path=f"/{call.request.name}",
+            backup=VolumeBackup(id="", is_dump=True),
+            requires=call.request.requires,
+        )
+        async with self._restic.back_up_stream(call.store, entry, call.on_progress) as output:
+            async for chunk in chunks:
+                await output.write(chunk)
+            return await output.finish()
+
+    async def _save_state(self, call: _Call) -> VolumeBackup:
+        state = b"".join([chunk async for chunk in _read_payload(call)])
+
+        async def replay() -> AsyncIterator[bytes]:
+            yield state
+
+        return await self._restic.retry_on_lock(
+            call.store, lambda: self._save(call, replay()), call.on_progress
+        )
+
+    async def _save_image(self, call: _Call) -> VolumeBackup:
+        image = await self._images.find(call.request.image)
+        if image is None:
+            raise EngineError("the image was removed")
+
+        async def attempt() -> VolumeBackup:
+            async with aclosing(self._images.save(image, skip_layers=0)) as archive:
+                return await self._save(
+                    call, track_archive(archive, lambda done: call.on_progress(done, 0, ""))
+                )
+
+        return await self._restic.retry_on_lock(call.store, attempt, call.on_progress)
+
+    async def _load_image(self, call: _Call) -> None:
+        reference = call.request.image
+        # Several references can name one image.
+        if image_digest(reference) and (image := await self._fetcher.find(reference)) is not None:
+            await self._fetcher.tag_restored(image, reference)
+            return
+        entry = await self._restic.find(call.store, "", "", call.request.backup)
+        # Without a lock, the worst that a concurrent prune can do is to fail this attempt.
+        async with (
+            self._fetcher.track(reference),
+            aclosing(self._restic.dump(call.store, entry, ("--no-lock",), call.on_progress)) as archive,
+        ):
+            image = await self._images.find(await self._images.load(archive))
+            if image is None:
+                raise EngineError("the engine loaded an incomplete image")
+            await self._fetcher.tag_restored(image, reference)
+
+    async def _expire_states(self, call: _Call) -> None:
+        request = call.request
+        await self._restic.forget(call.store, request.swarm, request.name, request.keep, request.backup)
+        entries = await self._restic.list_backups(call.store, request.swarm, "")
+        required = {backup_id for entry in entries for backup_id in entry.requires}
+        images = {entry.backup.id for entry in entries if entry.volume.startswith(IMAGE_PREFIX)}
+        await self._restic.remove(call.store, sorted(images - required))
+
+    async def _verify(self, call: _Call) -> None:
+        entries = {entry.backup.id: entry for entry in await self._restic.list_backups(call.store, "", "")}
+        required = {*call.request.requires}
+        required.update(*(entries[backup_id].requires for backup_id in required & entries.keys()))
+        if missing := sorted(required - entries.keys()):
+            raise EngineError(
+                f"parts of the last backup are missing from the repository: {', '.join(missing)}",
+                code="backup_missing",
+            )
+        await self._restic.check(call.store, call.request.data_subset, call.on_progress)
+
+
+async def _read_payload(call: _Call) -> AsyncIterator[bytes]:
+    remaining = call.request.size
+    async for chunk in call.payload.iter_remaining():
+        yield chunk
+        remaining -= len(chunk)
+        if not remaining:
+            return
+    raise EngineError("the transfer of the cluster state was interrupted")
