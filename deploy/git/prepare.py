@@ -102,7 +102,7 @@ def _find_missing_image(context: ClientContext, pending: PendingDeployment, job:
                 or error.status == 404
                 or (deployed and "@" in get_image(deployed))
             )
-            if error.status == 400 or not is_certain:
+            if error.status == 400 or not is_certain or not (is_rejected or _can_query_registries(context)):
                 continue
             cause = error.daemon_message
         return (
@@ -110,6 +110,15 @@ def _find_missing_image(context: ClientContext, pending: PendingDeployment, job:
             "Push it, or check its name and the managers' registry credentials"
         )
     return ""
+
+
+def _can_query_registries(context: ClientContext) -> bool:
+    """Return False if the engine lacks the route, as Podman does. Its 404 says nothing about an image."""
+    try:
+        context.client.get("/distribution/INVALID/json")  # an invalid name reaches no registry
+    except ApiError as error:
+        return error.status != 404
+    return True
 
 
 def _is_on_a_node(context: ClientContext, image: str) -> bool:
