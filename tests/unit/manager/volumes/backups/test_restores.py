@@ -171,7 +171,7 @@ class Restoring(VolumeWorld):
 
     def load(self, step: LoadDumps, what: str) -> None:
         for name, task_id in step.tasks:
-            restores.get_load_command(self.now, task_id)
+            restores.get_load_command(self.now, name, task_id)
             node_id = self.now.tasks[task_id].node_id
             self.disks[node_id][name].insert(0, what)
             if what == NEW:
