@@ -27,7 +27,8 @@ from docker_api.teams.routes import REQUIRED_ROLES
 from testkit.api_client import ClientResponse, Connection, filtered, send_request
 from testkit.assertions import mentions
 from testkit.cluster_rig import Cluster, Daemon
-from testkit.commands import CommandFailed, run
+from testkit.commands import CommandFailed, output, run
+from testkit.forked_cli import shoal
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -133,6 +134,28 @@ async def test_a_removed_member_sees_why_the_console_stream_ended(world: World) 
         world.manager.shoal("user", "rm", "o'hara+ci@example.org")
     assert messages[-1]["status"] == 403
     assert "shoal team add" in messages[-1]["ended"]
+
+
+def test_automatic_rollback_does_not_act_for_a_demoted_administrator(world: World, tmp_path: Path) -> None:
+    manager, file = world.manager, tmp_path / "stack.yml"
+    token = manager.shoal("user", "token", "max", "--team", "shop", "--role", "admin").strip()
+    (tmp_path / "config.json").write_text(json.dumps({"HttpHeaders": {"Authorization": f"Bearer {token}"}}))
+    client = ("--config", str(tmp_path), "-H", f"unix://{world.people['ann'].socket}")
+    for command in ("sleep 9999", "sh -c 'until test -e /crash; do sleep 1; done; exit 1'"):
+        deploy = {"restart_policy": {"condition": "none"}, "update_config": {"monitor": "500ms"}}
+        web = {"image": "shoal-lab", "command": command, "stop_grace_period": "0s", "deploy": deploy}
+        file.write_text(json.dumps({"services": {"web": web}}))
+        flags = ("--detach=false", "--resolve-image=never", "--rollback-on-failure", "-c", str(file))
+        output(shoal(*client, "stack", "deploy", *flags, "ops"))
+    try:
+        manager.shoal("team", "add", "shop", "max", "--role", "view")
+        container = manager.wait_running("ops_web", 1)[0]["Status"]["ContainerStatus"]["ContainerID"]
+        manager.docker("exec", "--detach", container, "touch", "/crash")
+        (problem,) = wait_until(lambda: manager.problems("deployment_failed"), what="the deployment fails")
+        assert "rollback_failed" in problem["Details"].values()
+    finally:
+        manager.shoal("stack", "rm", "ops")
+        manager.shoal("user", "rm", "max")
 
 
 def test_members_work_on_their_stack(world: World) -> None:
