@@ -228,8 +228,9 @@ def _feature_for_command_fields(command: Command, current: Object | None) -> Fea
             return features.PROJECT_FILES
         case ChangeTeams(change=change):
             return _feature_for_team_change(change)
-        case AttributedCommand(command=command):
-            return _highest_feature((features.AUDIT, feature_for_command(command, current)))
+        case AttributedCommand(command=command, user=user):
+            feature = features.REVISION_ADMINISTRATORS if user else features.AUDIT
+            return _highest_feature((feature, feature_for_command(command, current)))
         case AsUser(command=BackUpVolume() | RestoreVolume() | StopVolumeJob()):
             return features.TEAM_BACKUPS
         case AsUser(command=command):
