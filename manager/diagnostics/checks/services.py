@@ -8,10 +8,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from cluster.api.constraints import Constraint
+from cluster.api.deployments import DeploymentSource
 from cluster.api.ids import Id
 from cluster.api.images import strip_digest
 from cluster.api.objects import Network, Service, Task, UpdateStatus
-from cluster.api.specs import SECOND, Mode, ServiceSpec
+from cluster.api.specs import SECOND, STACK_LABEL, Mode, ServiceSpec
 from cluster.api.states import Kind, NodeState, TaskState, UpdateState
 from cluster.api.update_codes import UpdateCode, get_update_code, get_update_failure
 from manager.allocator.context import list_swarm_attachments
@@ -49,6 +50,7 @@ from manager.orchestrator.policies import is_paused
 from manager.orchestrator.update import iter_rollback_blockers
 from manager.scheduler.explain import NodeRejection, explain_rejections
 from manager.store.indexes import slot_of
+from manager.store.revisions import has_failed
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import format_node_name
 
@@ -92,7 +94,7 @@ def check_services(snapshot: Snapshot, scan: SlotScan, now: int) -> Iterator[Pro
     yield from _check_pending_tasks(snapshot, services, scan)
     yield from _check_global_placement(snapshot)
     for service in services:
-        if _has_auto_rolled_back(service, now):
+        if _has_auto_rolled_back(service, now) and not _was_redeployed(snapshot, service):
             yield _rollback_problem(snapshot, service)
 
 
@@ -679,6 +681,16 @@ def _has_auto_rolled_back(service: Service, now: int) -> bool:
     if status.state is UpdateState.ROLLBACK_COMPLETED:
         return now - status.completed_at < ROLLBACK_REPORT_PERIOD
     return status.state is UpdateState.ROLLBACK_STARTED
+
+
+def _was_redeployed(snapshot: Snapshot, service: Service) -> bool:
+    """Return True if a later deployment or manual rollback of its stack kept the service as it is."""
+    return any(
+        revision.version > service.state_version
+        and revision.options.source is not DeploymentSource.DRIFT
+        and not has_failed(snapshot, revision)
+        for revision in snapshot.revisions_of(service.spec.labels.get(STACK_LABEL, ""))
+    )
 
 
 def _rollback_problem(snapshot: Snapshot, service: Service) -> Problem:

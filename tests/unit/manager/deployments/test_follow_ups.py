@@ -296,6 +296,22 @@ async def test_status_reports_a_task_at_its_progress_deadline(rig, case):
         assert [problem.ids for problem in status(rig.snapshot, at=rig.clock.wall()).problems] == expected
 
 
+@pytest.mark.parametrize("case", ["rollback", "deploy"])
+@with_rig
+async def test_rolled_back_service_is_reported_until_its_stack_is_restored(rig, case):
+    config = UpdateConfig(failure_action="rollback", monitor=5 * SECOND)
+    for image in ("v1", "crash"):
+        await rig.deploy(service("app", image, update_config=config))
+        await sleep(90)
+    assert find_problems(rig, "update_rolled_back")
+    if case == "rollback":
+        await rig.execute(RollbackStack(request_id="r", name="shop"))
+    else:
+        await rig.deploy(service("app", update_config=config))
+    await sleep(10)
+    assert not find_problems(rig, "update_rolled_back")
+
+
 @with_rig
 async def test_the_first_commit_of_an_existing_stack_is_rolled_back(rig):
     await rig.execute(CreateService(id="app", spec=service("app")[0]))
