@@ -29,6 +29,8 @@ class EntryPoint:
     """A failed release is rolled back automatically."""
     monitors = True
     """The command watches new tasks for longer than three seconds."""
+    has_safeguards = False
+    """The service gets the web defaults, so a release that never starts must not fail any request."""
     shares_deadline = False
     """The working version has the release's short progress deadline too, and must start within it."""
     rejects_repeat = False
@@ -220,6 +222,9 @@ class StackDeploy(EntryPoint):
 class StackRollback(StackDeploy):
     """Returns to the release from a later revision."""
 
+    checks_image = True
+    reports_undone_release = False
+
     def prepare(self) -> None:
         _put_release_first(self)
         assert self.deploy(self.new, detach=not self.new.migration) == SUCCESS
@@ -255,7 +260,7 @@ class UpAutoRollback(Up):
 
 
 class Git(EntryPoint):
-    is_stack = reverts = checks_image = True
+    is_stack = reverts = checks_image = has_safeguards = True
 
     def prepare(self) -> None:
         self._repository, self._pushed = Repository(self.directory), None

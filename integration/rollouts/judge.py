@@ -149,6 +149,9 @@ class Judge:
         was_served = entry.new.response in self._observer.get_responses(start)
         self.require(release.serves_briefly or not was_served, "visitors reached the broken release")
         self._check_exit_code(code, SUCCESS if is_early and was_served else FAILED, seen)
+        if entry.has_safeguards and not release.serves_briefly:
+            during = self._observer.get_responses(start + get_propagation_time())
+            self.require(during == {entry.old.response}, f"visitors saw {during} despite the web defaults")
         if entry.reverts:
             self.require(seen == {entry.old.response}, f"visitors see {seen} after the automatic rollback")
         revision = self._check_console_during_outage().get("revision")
@@ -178,10 +181,13 @@ class Judge:
     def _has_failed(self) -> bool:
         """Return True if the managers have decided that the rollout failed."""
         entry, get = self._entry, self._entry.rig.manager.get
+        services = get(filtered("/services", name=[entry.service]))
+        states = {service.get("UpdateStatus", {}).get("State") for service in services}
+        if entry.has_safeguards and "rollback_started" in states:
+            return False  # the command also reports the outcome of the automatic rollback
         if entry.is_stack:
             return get(f"/shoal/stacks/{entry.app}/deployments")[0]["State"] == "failed"
-        services = get(filtered("/services", name=[entry.app]))
-        return any(one.get("UpdateStatus", {}).get("State", "").endswith("paused") for one in services)
+        return bool(states & {"paused", "rollback_paused"})
 
     def _list_problems(self) -> list[str]:
         """Return the problems of this application. The exit code also covers those of other cells."""
