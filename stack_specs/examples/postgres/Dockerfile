@@ -1,11 +1,11 @@
 ARG BASE=debian:13-slim
 FROM $BASE
-# Existing volumes belong to these IDs, so they must not depend on the list of packages.
-RUN id postgres 2>/dev/null || { groupadd -r -g 102 postgres && useradd -r -u 100 -g postgres -d /var/lib/postgresql postgres; }
+# Existing volumes belong to the user and group IDs below, so they must not depend on the list of packages.
 RUN apt-get update \
     && apt-get install -y --no-install-recommends postgresql-17 patroni python3-etcd \
     && rm -rf /var/lib/apt/lists/* /var/lib/postgresql/17 /etc/postgresql/17 \
-    && install -d -o postgres -g postgres /data
+    && groupmod -o -g 102 postgres && usermod -o -u 100 postgres \
+    && install -d -o postgres -g postgres /data /run/postgresql
 # Debian's etcd reports stream errors under `code`, but Patroni 4.0 reads only `grpc_code`. Without this fix, the
 # primary demotes itself instead of retrying if an etcd member stops while it renews its lease.
 RUN sed -i "s/data_error\['grpc_code'\]/data_error.get('grpc_code') or data_error['code']/" \
