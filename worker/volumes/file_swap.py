@@ -157,11 +157,17 @@ class VolumeFiles:
             self._exchange(self.staging_dir, self._trash_dir)
 
     # -- previous contents -----------------------------------------------------------------------------------
-    def undo_restore(self) -> None:
-        """Swap the retained contents back into the volume, if there are any."""
+    def undo_restore(self, reinstated_id: str = "") -> None:
+        """Swap the retained contents back into the volume, if there are any.
+
+        If this restore swapped in the contents from before the restore `reinstated_id`, they may be in no
+        backup, so they are retained again.
+        """
+        origin = self._previous_dir_for(reinstated_id)
+        displaced_dir = origin if reinstated_id and not origin.exists() else self._trash_dir
         for previous_dir in (self._previous_dir, self._previous_dir_for("")):
             if previous_dir.exists():
-                self._exchange(previous_dir, self._trash_dir)
+                self._exchange(previous_dir, displaced_dir)
                 return
 
     def discard_previous(self) -> None:

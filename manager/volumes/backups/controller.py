@@ -419,9 +419,14 @@ class BackupController:
         target, was_missing = require_restore(volume).target, restores.is_missing_on_target(volume)
         if was_missing:
             await self._nodes.inspect(target, self._build_request(volume.id, OP_PREPARE))
-        await self._nodes.execute(
-            target, self._build_request(volume.id, OP_UNDO_RESTORE, restore=restores.get_staging_id(volume))
+        reinstated = find_previous_files(volume.previous_files, require_restore(volume).backup.id)
+        request = self._build_request(
+            volume.id,
+            OP_UNDO_RESTORE,
+            backup=reinstated.id if reinstated else "",
+            restore=restores.get_staging_id(volume),
         )
+        await self._nodes.execute(target, request)
         if (
             was_missing
             and (await self._nodes.inspect(target, self._build_request(volume.id, OP_INSPECT))).is_empty

@@ -409,7 +409,7 @@ class BackupRequestHandler:
 
     async def undo_restore(self, request: VolumeRequest) -> OperationResult:
         """Swap the retained contents back into the volume."""
-        return await self._swap_contents(request, VolumeFiles.undo_restore)
+        return await self._swap_contents(request, lambda files: files.undo_restore(request.backup))
 
     async def restore_previous(self, request: VolumeRequest) -> OperationResult:
         """Swap in the contents that the volume had before an earlier restore."""

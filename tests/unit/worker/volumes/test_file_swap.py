@@ -101,6 +101,18 @@ def test_what_is_aside_can_be_forgotten(volume: Path) -> None:
     assert content(volume) == {}
 
 
+def test_canceled_undo_keeps_the_original_data(volume: Path) -> None:
+    restore(VolumeFiles(str(volume), "r1"))
+    restored = content(volume)
+    VolumeFiles(str(volume), "r2").restore_previous("r1")
+    for _ in range(2):
+        VolumeFiles(str(volume), "r2").undo_restore("r1")
+        fresh(volume)
+    assert content(volume) == restored
+    VolumeFiles(str(volume), "r3").restore_previous("r1")
+    assert content(volume) == FORMER
+
+
 def test_what_each_restore_replaced_can_be_taken_back(volume: Path) -> None:
     restore(VolumeFiles(str(volume), "r1"))
     fresh(volume)
