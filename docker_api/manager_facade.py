@@ -5,6 +5,7 @@ go through `gateway`. An import contract restricts `docker_api` to these two mod
 internals can change freely.
 """
 
+from cluster.api.progress import ProgressState
 from manager.access.accounts.forward_auth import issue_ticket, redeem_ticket, verify_pass
 from manager.access.accounts.groups import has_groups, plan_group_sync, should_record_login
 from manager.access.accounts.login_methods import (
@@ -70,7 +71,7 @@ from manager.controlapi.shared_volumes import find_shared_volumes
 from manager.controlapi.stacks import MAX_STACK_FILE_BYTES, get_stack_file_size
 from manager.controlapi.teams import check_user_name
 from manager.deployments.images import list_node_local_images
-from manager.deployments.progress import ProgressState, ServiceProgress, get_service_progress
+from manager.deployments.progress import ServiceProgress, get_service_progress
 from manager.diagnostics.checks.autoscaling import is_at_max_replicas
 from manager.diagnostics.checks.console import check_invitation_link
 from manager.diagnostics.checks.problem import Problem, Remediation, RemediationAction

@@ -297,8 +297,6 @@ have backup settings, and the default retention policy deletes nothing.
 EARLIER_UNDO = Feature(14, "undoing a restore other than the last one")
 """A backup ID of the form `former-ID` in RestoreVolume. An older leader would look for it in the repository.
 """
-SERVICE_RESTORES = Feature(14, "restoring a service")
-"""A restore that spans the volumes of all replicas. An older leader would restore them on one node."""
 READINESS_TIMES = Feature(14, "recording when the readiness of a task changed")
 """Task.unchanged_since. Implicit: below this level, every change to a task restarts its grace periods."""
 

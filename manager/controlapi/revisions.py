@@ -24,13 +24,14 @@ from cluster.api.deployments import (
 from cluster.api.features import REVISION_DETAILS
 from cluster.api.images import split_tag
 from cluster.api.objects import DeployedService, Network, Service
+from cluster.api.progress import ProgressState
 from cluster.api.project_data import STOP_CONSTRAINT, STOPPED_REPLICAS
 from cluster.api.specs import STACK_LABEL, Placement, ReplicatedMode, ServiceMode, ServiceSpec, StackSpec
 from cluster.api.states import Kind, UpdateState
 from manager.deployments.images import observe_images
 from manager.deployments.migrations import list_one_shot_services, list_skipped_jobs, should_migrate
 from manager.deployments.probation import end_probation
-from manager.deployments.progress import ProgressState, get_service_progress
+from manager.deployments.progress import get_service_progress
 from manager.deployments.rollout import plan_rollout
 from manager.orchestrator.autoscaled_replicas import resolve_replica_count
 from manager.orchestrator.working_version import is_unproven

@@ -53,8 +53,6 @@ from manager.store.sidecars import find_main_service, is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
 from manager.store.update_order import is_rolling_back
 
-__all__ = ["ProgressCode", "ProgressState"]
-
 _JOB_MODES = (Mode.REPLICATED_JOB, Mode.GLOBAL_JOB)
 _GLOBAL_MODES = (Mode.GLOBAL, Mode.GLOBAL_JOB)
 _FAILED_STATES = (TaskState.FAILED, TaskState.REJECTED)

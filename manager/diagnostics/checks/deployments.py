@@ -6,9 +6,10 @@ from collections.abc import Collection, Iterable, Iterator
 from cluster.api.commands import RollbackStack
 from cluster.api.deployments import Deployment, DeploymentState
 from cluster.api.ids import Id
+from cluster.api.progress import ProgressState
 from cluster.api.states import Kind, UpdateState
 from manager.deployments.auto_rollback import ROLLBACK_FAILED
-from manager.deployments.progress import ProgressState, get_service_progress
+from manager.deployments.progress import get_service_progress
 from manager.diagnostics.admission import is_admitted
 from manager.diagnostics.checks.problem import Problem, Remediation
 from manager.store.image_versions import omit_image_copy_hint
