@@ -215,9 +215,14 @@ def _is_held_up_by_others(status: Json, selected: Collection[str]) -> bool:
 
 
 def _blame(status: Json, results: Mapping[str, Result]) -> dict[str, Result]:
-    """Fail the services that a deployment was still waiting for when it passed its progress deadline."""
+    """Return the results that a failed deployment knows more about than the services' progress does."""
     if status["Code"] != PROGRESS_DEADLINE_EXCEEDED:
-        return {}
+        # With a short task history, the task that caused a rollback may be gone.
+        return {
+            name: result._replace(progress=result.progress._replace(message=status["Message"]))
+            for name, result in results.items()
+            if result.progress.code == ProgressCode.ROLLED_BACK and not result.progress.task_id
+        }
     return {
         name: stall(result.progress)
         for name, result in results.items()

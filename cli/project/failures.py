@@ -19,7 +19,7 @@ from client.errors import CliError, ConvergenceError
 from cluster.api.exit_reasons import IMAGE_COPY_HINT
 from cluster.api.hooks import pre_start_job_name
 from cluster.api.progress import ProgressCode
-from deploy.progress import Progress, Target, WaitOptions
+from deploy.progress import PROGRESS_DEADLINE_EXCEEDED, Progress, Target, WaitOptions
 from deploy.project.deployed import fetch_deployed_project, format_slot
 from deploy.wait import ServicesFailed, stack_path, wait_for_services
 
@@ -110,7 +110,9 @@ def wait_until_running(
         }
         message = _format_failures(reasons, timed_out=error.timed_out)
         if options.stack and _can_roll_back(session, project):
-            message += f"\nTo restore the last working version, run `shoal stack rollback {project}`"
+            is_reverted = all(row.is_rolled_back for row in error.services.values())
+            goal = "undo the rest of the deployment" if is_reverted else "restore the last working version"
+            message += f"\nTo {goal}, run `shoal stack rollback {project}`"
         raise ServicesNotRunning(message, code=error.code) from error
     except ConvergenceError as error:
         raise ServicesNotRunning(error.message, code=error.code) from error
@@ -174,7 +176,8 @@ def _diagnose_service(session: Session, service: Json, name: str, row: Progress)
     _print_task_log(session, failure, name, service)
     if _lacks_room_for_start_first(explanation):
         return f"{failure.reason}. {_STOP_FIRST_HINT}"
-    return failure.reason or row.message
+    suffix = "; the progress deadline has passed" if row.code == PROGRESS_DEADLINE_EXCEEDED else ""
+    return f"{failure.reason}{suffix}" if failure.reason else row.message
 
 
 def _lacks_room_for_start_first(explanation: Json) -> bool:

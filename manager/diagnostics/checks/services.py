@@ -709,7 +709,7 @@ def _rollback_problem(snapshot: Snapshot, service: Service) -> Problem:
         context=_describe_skipped_version(service),
         remediation=Remediation(
             code="view_history",
-            text="Fix the new version, then retry the update",
+            text="Review what the failed update changed",
             command=f"shoal service history {name}",
             details={"service": name},
         ),

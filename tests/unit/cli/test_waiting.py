@@ -97,6 +97,14 @@ def test_failed_up_names_the_rollback(shoal, name):
     shoal(f"stack status {name}")
 
 
+def test_up_names_the_hook_that_caused_a_rollback(shoal, name):
+    deploy = {"update_config": {"failure_action": "rollback"}, "rollback_config": {"monitor": "100ms"}}
+    test_redeploy.write_file("web", deploy=deploy)
+    shoal(f"up -d -p {name}")
+    test_redeploy.write_file("broken", deploy=deploy, pre_start=[{"command": "migrate"}])
+    assert mentions(shoal(f"up -d -p {name}", code=2), "pre-start", "non-zero exit")
+
+
 def test_stack_status_fails_for_a_service_that_broke_after_its_deployment(shoal, name):
     write_file(web="web")
     shoal(f"up -d -p {name}")

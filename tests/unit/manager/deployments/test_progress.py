@@ -4,7 +4,7 @@ import asyncio
 
 from msgspec.structs import replace
 
-from cluster.api.changes import TaskChange
+from cluster.api.changes import Put, TaskChange
 from cluster.api.specs import ReplicatedJobMode, ServiceMode
 from cluster.api.states import TaskState
 from tests.unit.manager.deployments.rig import ONE_SHOT, service, with_rig
@@ -58,3 +58,15 @@ async def test_crashes_that_a_version_recovered_from_do_not_fail_its_next_deploy
         assert rig.progress("web").state == "progressing"
     await asyncio.sleep(60)
     assert rig.states[-1] == "successful"
+
+
+@with_rig
+async def test_paused_update_keeps_its_cause_with_the_shortest_task_history(rig):
+    cluster = rig.snapshot.cluster
+    orchestration = replace(cluster.spec.orchestration, task_history_retention_limit=1)
+    limited = replace(cluster, spec=replace(cluster.spec, orchestration=orchestration))
+    await rig.proposer.propose([Put(object=limited, base=cluster.version)])
+    for image in ("v1", "crash"):
+        await rig.deploy(service("web", image))
+        await asyncio.sleep(60)
+    assert "non-zero exit" in rig.progress("web").message
