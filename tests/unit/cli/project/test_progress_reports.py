@@ -89,7 +89,7 @@ def test_scale_starts_dependencies_that_are_stopped_or_have_exited(
     monkeypatch.setattr(project_lifecycle, "filter_services_to_restart", lambda *_: {"cache"})
     monkeypatch.setattr(project_lifecycle, "wait_until_running", MagicMock())
     monkeypatch.setattr(
-        lifecycle, "update_service_spec", lambda _, service, spec: changed.update({service["ID"]: spec})
+        lifecycle, "update_service_spec", lambda _, service, spec, *__: changed.update({service["ID"]: spec})
     )
     project_lifecycle.scale.handler(MagicMock(), ParsedArguments(Flags(flags), ("web=3",)))
     assert list(changed) == expected
