@@ -6,6 +6,7 @@ SSH, with S3 and real databases.
 
 import hashlib
 import json
+import re
 import shutil
 import subprocess
 import tempfile
@@ -69,6 +70,15 @@ def run_restic(site, *arguments):
     return subprocess.run(command, env=environment, capture_output=True, check=True).stdout
 
 
+def deploy(daemon, app, logo):
+    (app / "static").mkdir(parents=True)
+    (app / "static/logo").write_text(logo)
+    (app / "compose.yaml").write_text(PROJECT)
+    (app / "Dockerfile").write_text("FROM scratch\nADD root.tar /\nENV PATH=/bin\n")
+    shutil.copy(busybox_archive(app.parent), app / "root.tar")
+    daemon.shoal("project", "-f", str(app / "compose.yaml"), "up", "-d")
+
+
 @contextmanager
 def damaged_volume_data(site):
     """Corrupt the file in the last backup of shop_files."""
@@ -94,13 +104,8 @@ def site():
     with tempfile.TemporaryDirectory(prefix="cb-") as name, Cluster("cbak", Path(name)) as cluster:
         directory, old = Path(name), cluster.bring_up(managers=1, workers=0)
         app = directory / "app"
-        (app / "static").mkdir(parents=True)
-        (app / "static/logo").write_text("logo")
-        (app / "compose.yaml").write_text(PROJECT)
-        (app / "Dockerfile").write_text("FROM scratch\nADD root.tar /\nENV PATH=/bin\n")
-        shutil.copy(busybox_archive(directory), app / "root.tar")
         old.shoal("secret", "create", "token", "-", stdin=TOKEN.encode())
-        old.shoal("project", "-f", str(app / "compose.yaml"), "up", "-d")
+        deploy(old, app, "logo")
         shutil.rmtree(app)
         old.shoal("exec", "shop_web.1", "sh", "-c", "echo monday >/www/files/order")
         old.shoal("exec", "shop_db.1", "sh", "-c", "echo one >/data/rows")
@@ -153,6 +158,9 @@ def test_verification_finds_damaged_data(site):
     status = attempt(old, "status", status=0)
     assert "Last complete cluster backup" in status
     assert "never" not in status
+    metrics = old.host.run("curl", "-sSf", "--unix-socket", str(old.socket), "http://localhost/metrics")
+    assert re.search(r"^shoal_cluster_backup_timestamp_seconds [1-9]", metrics, re.MULTILINE)
+    assert re.search(r"^shoal_backup_verification_timestamp_seconds [1-9]", metrics, re.MULTILINE)
     assert "backed up" not in status
 
 
@@ -221,3 +229,11 @@ def test_restored_cluster_writes_to_the_repository_only_after_activation(site):
     assert all(path.exists() for path in site.backups)
     attempt(new, "cluster", "backup", "disable", status=0)
     assert "not enabled" in attempt(new, "cluster", "backup", "status", status=0)
+
+
+def test_restored_project_is_deployed_from_a_new_checkout_and_rolled_back(site):
+    new = site.new
+    deploy(new, site.directory / "checkout", "new logo")
+    assert [fetch(new, 8080, path) for path in ("files/order", "static/logo")] == ["tuesday", "new logo"]
+    attempt(new, "stack", "rollback", "shop", status=0)
+    assert [fetch(new, 8080, path) for path in ("files/order", "static/logo")] == ["tuesday", "logo"]

@@ -76,6 +76,7 @@ from docker_api.manager_facade import (
     Snapshot,
 )
 from docker_api.resources import views
+from docker_api.resources.cluster_backups import ClusterBackupHandlers
 from docker_api.resources.data_locations import DataLocationsResource
 from docker_api.resources.errors import with_grpc_prefix
 from docker_api.resources.event_log import EventLog
@@ -454,6 +455,7 @@ async def run_fake_swarm(
                     GitOpsPreviewer(api, planner, checkout_dir=commits, key_dir=keys).preview
                 ),
                 WebhookHandlers(api),
+                ClusterBackupHandlers(api),
                 StatusHandlers(api, clock),
                 VolumeHandlers(api, lambda *_: EngineClient(EngineAddress("none", path="/nonexistent"))),
                 VolumeMoveHandlers(api),

@@ -75,3 +75,19 @@ def test_a_volume_that_no_service_uses_is_removed(page: Page, first: Daemon) -> 
     page.get_by_role("button", name="Remove left").click()
     expect(volume).to_have_count(0)
     assert "left" not in first.shoal("volume", "ls")
+
+
+@pytest.mark.usefixtures("ledger")
+@pytest.mark.soak
+def test_volumes_page_shows_the_last_cluster_backup(page: Page, first: Daemon, tmp_path: Path) -> None:
+    (tmp_path / "keys").write_text("RESTIC_PASSWORD=night\n")
+    files = ("--credentials", str(tmp_path / "keys"), "--recovery-file", str(tmp_path / "recovery"))
+    try:
+        first.shoal("cluster", "backup", "enable", str(tmp_path / "repository"), *files)
+        first.shoal("cluster", "backup", "verify")
+        page.goto("/volumes")
+        card = page.locator("section.card").filter(has_text="Cluster backup")
+        expect(card).to_contain_text(re.compile(r"backup: \d+ \w+ ago.*verification: \d+ \w+ ago"))
+        expect(card).to_contain_text("Not covered: ledger")
+    finally:
+        first.shoal("cluster", "backup", "disable")

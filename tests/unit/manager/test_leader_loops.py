@@ -2,7 +2,12 @@
 
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from cluster.aio.supervise import background
+from cluster.api.changes import Put
+from cluster.api.cluster_backups import ClusterRestore
+from cluster.api.volumes import VolumeBackup
 from manager.leader.leader import LeaderState
 from testkit.scale_rig import StandaloneLeader
 from testkit.waits import eventually
@@ -23,3 +28,32 @@ async def test_every_loop_of_the_table_is_watched(tmp_path: Path) -> None:
             return all(loop.passes_started for loop in rounds)
 
         await eventually(all_marked, what="all loops have marked a round")
+
+
+async def test_restored_cluster_starts_outward_facing_loops_only_when_activated(tmp_path: Path) -> None:
+    manager = StandaloneLeader(tmp_path).manager
+
+    async def get_term() -> LeaderState | None:
+        return manager._leader_watch.get_leader_state()
+
+    async def set_restore(restore: ClusterRestore | None) -> None:
+        cluster = manager.store.snapshot.cluster
+        await manager._proposer.propose([Put(object=replace(cluster, restore=restore), base=cluster.version)])
+
+    async with background(manager.run):
+        term = await eventually(get_term, what="the manager leads")
+        await set_restore(ClusterRestore(source_cluster="old", backup=VolumeBackup(id="state")))
+        impacts = ("notifications", "HTTP ingress certificates", "service images", "volumes are not moved")
+        controllers = manager._build_leader_state(term.term).controllers
+        *held, other = (
+            next(one.loop for one in controllers if one.impact.startswith(text)) for text in impacts
+        )
+
+        async def have_started(*loops) -> bool:
+            return all(loop.stall_detector.passes_started for loop in loops)
+
+        async with background(*(loop.run for loop in (*held, other))):
+            await eventually(lambda: have_started(other), what="another loop has started")
+            assert not any(loop.stall_detector.passes_started for loop in held)
+            await set_restore(None)
+            await eventually(lambda: have_started(*held), what="the held loops have started")
