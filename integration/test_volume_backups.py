@@ -191,7 +191,16 @@ def test_default_retention_removes_only_the_backups_made_under_it(manager: Daemo
 
     def restic(*arguments: str) -> bytes:
         command = ("restic", "--no-cache", "--no-lock", "--repo", str(tmp_path / "repository"), *arguments)
-        return subprocess.check_output(command, env={**os.environ, "RESTIC_PASSWORD": "night"})
+        env = {**os.environ, "RESTIC_PASSWORD": "night"}
+
+        def run() -> subprocess.CompletedProcess[bytes] | None:
+            result = subprocess.run(command, env=env, capture_output=True, check=False)
+            return None if b"already locked" in result.stderr else result
+
+        # The node locks the repository to apply the retention policy after each backup.
+        result = wait_until(run, what="the repository is unlocked")
+        assert result.returncode == 0, result.stderr
+        return result.stdout
 
     def add_backups(tags: list[str], count: int, hour: int = 10) -> set[str]:
         before = set(list_backups(manager, "--all"))
