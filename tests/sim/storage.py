@@ -195,7 +195,7 @@ class Restic:
         self._copier = copier
         self._backups = host.world.ledger.backups
 
-    async def _succeed(self, *_):
+    async def _succeed(self, *_, **__):
         return ()
 
     check_version = open = open_for_reading = forget = prune = supports_sparse_restore = _succeed
