@@ -102,9 +102,10 @@ def test_the_advice_for_a_shared_volume_works(project: Project, manager: Daemon)
     assert sum(mentions(line, *warning) for line in project("scale", "db=2").splitlines()) == 1
 
     separate = text.replace("{data: {}}", "{data: {name: 'docker_data-{{.Task.Slot}}'}}")
-    output = project("up", "-d", "--scale", "db=2", text=separate)
+    assert mentions(project("up", "-d", "--scale", "db=2", text=separate), "docker_data", "--yes")
+    output = project("up", "-d", "--yes", "--scale", "db=2")
     assert output.endswith("[0]")
-    assert not mentions(output, "2 tasks", "volume")
+    assert not any(mentions(line, *warning) for line in output.splitlines())
     project("exec", "db-1", "touch", "/data/first")
     assert project("exec", "db-2", "ls", "/data") == "[0]"
     project("restart")
