@@ -13,9 +13,15 @@ from collections.abc import Iterator
 import msgspec
 
 from cluster.api.values import Value
-from cluster.api.web import FORWARD_AUTH_COOKIE, FORWARDED_HEADERS, PROXY_PROTOCOL, RATE_LIMIT_WINDOW_SECONDS
+from cluster.api.web import (
+    FORWARD_AUTH_COOKIE,
+    FORWARDED_HEADERS,
+    LATENCY_BUCKETS,
+    PROXY_PROTOCOL,
+    RATE_LIMIT_WINDOW_SECONDS,
+)
 from data_plane.plan.published_ports import PROXY_PORTS
-from data_plane.web.metrics import COUNTED_STATUS_CLASSES, LATENCY_BUCKETS, METRICS_TABLE, latency_offset
+from data_plane.web.metrics import COUNTED_STATUS_CLASSES, METRICS_TABLE, latency_offset
 from data_plane.web.plan import (
     ACME_ACCOUNT_KEY,
     BASIC_AUTH_FLAG,

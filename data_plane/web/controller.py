@@ -150,15 +150,15 @@ class IngressController:
             )
         return ()
 
-    async def fetch_metrics(self, services: Iterable[ServiceEndpoint]) -> dict[str, SiteMetrics]:
+    async def fetch_metrics(self, services: Iterable[ServiceEndpoint]) -> dict[Id, SiteMetrics]:
         """Return the request metrics of each service that has hostnames."""
-        sites = {service.name: service.web for service in services if service.web}
+        sites = {service.service_id: service.web for service in services if service.web}
         metrics_by_port = await self._proxy.fetch_metrics() if sites else {}
         return {
-            name: sum_site_metrics(
+            service_id: sum_site_metrics(
                 metrics_by_port[port] for port in site.ports.values() if port in metrics_by_port
             )
-            for name, site in sites.items()
+            for service_id, site in sites.items()
         }
 
     async def run(self) -> None:
