@@ -118,6 +118,7 @@ for group in ${groups:-node}; do
         test)
             install $NETWORK $FEATURES busybox-static pebble redis-tools sudo wireguard-go chromium-headless-shell
             install_docker
+            TEST_SERVERS="$TEST_SERVERS prometheus"
             install_test_servers
             ;;
         apps)
