@@ -4,7 +4,8 @@
 # They come from Debian's suites, by the mirror that apt has here and with signatures checked. Does nothing the second time, except for `newest`.
 # And `rclone`, the tests' server for backups to S3 and REST: from conda-forge, as Debian's cannot serve S3.
 # And `buildx` and `compose`, the plugins of Docker's client: from conda-forge.
-# And `nomad`, a baseline for the benchmarks: from conda-forge.
+# And `nomad` and `traefik`, baselines for the benchmarks: from conda-forge.
+# And `haproxy-3`: from Debian 13.
 # And `oidc-provider`, a company's identity provider: from npm.
 set -eu
 cd "$(dirname "$0")/.."
@@ -45,21 +46,21 @@ unpack() {
     for program in $programs; do
         (cd "$new/bin" && ln -s ../root/usr/*bin/$program .)
     done
-    case $engine in nft-*) with_own_libraries ;; esac
+    case $engine in nft-* | haproxy-*) with_own_libraries "${engine%-*}" ;; esac
     rm -rf "$new/cache" "$new/lists" ".engines/$engine"
     mv "$new" ".engines/$engine"
 }
 
-# nft runs with the libraries that it was built for, the C library too.
+# The program runs with the libraries that it was built for, the C library too.
 with_own_libraries() {
     (
         cd "$new/root"
         loader=$(find . -name 'ld-linux*.so.*' | head -n 1)
         libraries=$(find . -name '*.so.*' -exec dirname {} + | sort -u | sed 's/^/$root\//' | paste -sd:)
-        printf '#!/bin/sh\nroot=$(dirname "$(readlink -f "$0")")/../root\nexec "$root/%s" --library-path "%s" "$root/usr/sbin/nft" "$@"\n' \
-            "$loader" "$libraries"
-    ) > "$new/bin/nft"
-    chmod +x "$new/bin/nft"
+        printf '#!/bin/sh\nroot=$(dirname "$(readlink -f "$0")")/../root\nexec "$root/%s" --library-path "%s" "$root/usr/sbin/%s" "$@"\n' \
+            "$loader" "$libraries" "$1"
+    ) > "$new/bin/$1"
+    chmod +x "$new/bin/$1"
 }
 
 # Docker 28 with containerd's image store, which is a setting there and the default from 29 on.
@@ -144,6 +145,17 @@ for engine in "$@"; do
                 packages="$packages $package/$suite"
             done
             ;;
+        haproxy-3)
+            name="HAProxy 3" programs= suite=trixie packages=
+            for package in haproxy libc6 libcrypt1 libgcc-s1 libjemalloc2 liblua5.4-0 libopentracing-c-wrapper0t64 libopentracing1 libpcre2-8-0 libssl3t64 libstdc++6 libzstd1 zlib1g; do
+                packages="$packages $package/$suite"
+            done
+            ;;
+        traefik)
+            name=$engine
+            [ -d ".engines/$engine" ] || from_conda_forge traefik 'traefik=3.7'
+            continue
+            ;;
         rclone)
             name=$engine
             [ -d ".engines/$engine" ] || rclone_with_s3
@@ -169,7 +181,7 @@ for engine in "$@"; do
             [ -d ".engines/$engine" ] || identity_provider
             continue
             ;;
-        *) fail "there are 20, 26, 28, 28-containerd, containerd, containerd-1.7, podman, newest, nft-old, nft-new, rclone, buildx, compose, nomad and oidc-provider" ;;
+        *) fail "there are 20, 26, 28, 28-containerd, containerd, containerd-1.7, podman, newest, nft-old, nft-new, rclone, buildx, compose, haproxy-3, traefik, nomad and oidc-provider" ;;
     esac
     [ "$engine" != newest ] && [ -d ".engines/$engine" ] || unpack
 done
