@@ -253,8 +253,12 @@ def _rollback(session: Session, parsed: ParsedArguments) -> None:
 
 
 def _wait_for_unchanged(session: Session, stack: str, timeout: float | None) -> None:
-    rows = fetch_deployment(session, stack)["Services"]
-    targets = {row["Name"]: Target(row["ID"]) for row in rows if row["Code"] != "service_removed"}
+    status = fetch_deployment(session, stack)
+    rows = [row for row in status["Services"] if row["Code"] != "service_removed"]
+    # Nothing was restarted, so a failure that persists is final.
+    if status["State"] == "failed" and any(row["State"] != "healthy" for row in rows):
+        check_outcome(status)
+    targets = {row["Name"]: Target(row["ID"]) for row in rows}
     options = WaitOptions(None if timeout is None else time.monotonic() + timeout, stack=stack)
     wait_for_convergence(session, targets, options, quiet=True)
 

@@ -97,6 +97,14 @@ def test_failed_up_names_the_rollback(shoal, name):
     shoal(f"stack status {name}")
 
 
+def test_rollback_that_changes_nothing_repeats_the_failure(shoal, name):
+    write_file(web="unready")
+    shoal(f"up -d -p {name}", code=2)
+    output = shoal(f"stack rollback --to 1 {name}", code=2)
+    assert "already matches" in output
+    assert mentions(output, f"revision 1 of stack {name}", "failed")
+
+
 def test_up_names_the_hook_that_caused_a_rollback(shoal, name):
     deploy = {"update_config": {"failure_action": "rollback"}, "rollback_config": {"monitor": "100ms"}}
     test_redeploy.write_file("web", deploy=deploy)
