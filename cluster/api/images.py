@@ -26,7 +26,7 @@ DIRECTORY_IMAGE_LABEL = "shoal.folder-of"
 DIRECTORY_IMAGE_SUBPATH = "files"
 """Path of the packaged directory within such an image."""
 RESTORED_IMAGE_PREFIX = "localhost/shoal-restored:"
-"""Followed by the ID that a restored image had in the original cluster, if this engine gave it another."""
+"""Followed by the original digest of a restored or received image, if this engine gave it another ID."""
 SENDER_BUSY_MESSAGE = "too many concurrent image transfers"
 
 

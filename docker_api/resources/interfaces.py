@@ -95,6 +95,10 @@ class AdminSwarm(Swarm, Protocol):
         """Return the nodes that have an image. Checks only the local node unless `everywhere` is set."""
         ...
 
+    async def locate_image_copies(self, reference: str) -> Sequence[ImageLocation]:
+        """Return the nodes that have an image. May stop after two."""
+        ...
+
     async def fetch_needed_images(self, images: Sequence[NodeImage]) -> Sequence[str]:
         """Return the IDs of the images that a service or a rollback needs. Also available on workers.
 

@@ -3,7 +3,7 @@
 This endpoint is a Shoal extension to the Engine API.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from cluster.aio.clock import Clock
 from cluster.api.contracts import AutoscaleReport, NodeUsageReport
 from cluster.api.errors import LeaderTimeout, ManagerDiskUnwritable, NoLeader
+from cluster.api.ids import Id
 from cluster.api.notifications import DeliveryTestResult
 from cluster.api.objects import Volume
 from cluster.api.specs import NodeSpec, Placement, ServiceSpec
@@ -21,6 +22,7 @@ from docker_api.http.timestamps import format_rfc3339
 from docker_api.manager_facade import (
     ClusterStatus,
     Forecast,
+    ImageLocation,
     LostImageDetector,
     Problem,
     Remediation,
@@ -44,9 +46,10 @@ class StatusHandlers:
 
     def __init__(self, swarm: AdminSwarm, clock: Clock) -> None:
         self._swarm, self._clock = swarm, clock
-        self._lost_images = LostImageDetector(
-            lambda image, everywhere: swarm.find_image(image, everywhere=everywhere), clock
-        )
+        self._lost_images = LostImageDetector(self._locate_copies, clock)
+
+    async def _locate_copies(self, image: str) -> Sequence[ImageLocation]:
+        return await self._swarm.locate_image_copies(image)
 
     def routes(self) -> Sequence[Route]:
         return (
@@ -67,6 +70,7 @@ class StatusHandlers:
             needs_scaling = any(map(is_at_max_replicas, snapshot.services.values()))
             scaling = await self._swarm.manager().fetch_scaling_decisions() if needs_scaling else ()
             lost_images = await self._lost_images.find_lost_images(snapshot)
+            single_copies = await self._lost_images.find_single_copies(snapshot)
         except NoLeader as no_leader_error:
             return _no_leader_response(
                 no_leader_problem(self._swarm.no_leader_reason or str(no_leader_error))
@@ -81,7 +85,12 @@ class StatusHandlers:
             return _no_leader_response(no_leader_problem(str(error), code=error.code, title=title))
         forecasts = await self._swarm.manager().fetch_forecasts()
         response = build_status_json(
-            snapshot, at=self._clock.wall(), scaling=scaling, lost_images=lost_images, forecasts=forecasts
+            snapshot,
+            at=self._clock.wall(),
+            scaling=scaling,
+            lost_images=lost_images,
+            single_copies=single_copies,
+            forecasts=forecasts,
         )
         if (backups := backup_summary_to_json(snapshot)) is not None:
             response["ClusterBackup"] = backups
@@ -133,13 +142,19 @@ def build_status_json(
     at: int,
     scaling: Sequence[AutoscaleReport] = (),
     lost_images: Collection[str] = (),
+    single_copies: Mapping[str, Id] | None = None,
     forecasts: Sequence[Forecast] = (),
 ) -> Json:
     """Compute the cluster status as JSON. `at` is the wall-clock time in ns, for problems with a grace
     period.
     """
     summary = build_cluster_status(
-        snapshot, at=at, scaling=scaling, lost_images=lost_images, forecasts=forecasts
+        snapshot,
+        at=at,
+        scaling=scaling,
+        lost_images=lost_images,
+        single_copies=single_copies,
+        forecasts=forecasts,
     )
     return status_to_json(summary, snapshot)
 

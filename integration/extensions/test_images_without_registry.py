@@ -74,6 +74,10 @@ def means(node: Daemon, name: str) -> str:
         return ""
 
 
+def find_spare(cluster, image):
+    return next((cluster.daemons[name] for name in ("w1", "w2") if means(cluster.daemons[name], image)), None)
+
+
 def received(node: Daemon) -> int:
     """Bytes, since its host was made."""
     return int(
@@ -157,7 +161,9 @@ def test_without_it_the_reason_names_the_cure(manager: Daemon) -> None:
     manager.wait_running("here", 3)
 
 
-def test_cleaning_all_nodes_spares_images_of_services_and_the_loss_of_one_is_told(manager: Daemon) -> None:
+def test_cleaning_all_nodes_spares_images_of_services_and_the_loss_of_one_is_told(
+    cluster: Cluster, manager: Daemon
+) -> None:
     """A job between its runs has no container that would keep its image."""
     image, other = build(manager, BASE, "lab.invalid/job"), build(manager, BASE, "lab.invalid/other")
     when = ("--mode", "replicated-job", "--schedule", "@yearly")
@@ -182,8 +188,30 @@ def test_cleaning_all_nodes_spares_images_of_services_and_the_loss_of_one_is_tol
         "what kept it is gone"
     )
 
-    manager.engine("rmi", image)
+    spare = wait_until(lambda: find_spare(cluster, image), what="a worker has a copy")
+    for node in (manager, spare):
+        node.engine("rmi", "--force", image)
     wait_until(  # there is no warning while a busy node has not answered
         lambda: any(mentions(problem["Title"], "job") for problem in manager.problems("image_missing")),
         what="its loss is told",
     )
+
+
+def test_service_starts_after_the_node_that_built_its_image_is_lost(cluster, manager, archive):
+    builder, other = cluster.daemons["w1"], cluster.daemons["w2"]
+    builder.import_image("localhost/only-here", archive, "ENV PATH=/bin", "ENV BUILT_ON=w1")
+    flags = ("--image-from", "nodes", "--stop-grace-period", "0s", "--constraint", "node.role==worker")
+    manager.shoal(
+        "service", "create", "-d", "--name", "app", "--replicas", "0", *flags, "localhost/only-here", *FOREVER
+    )
+    wait_until(lambda: means(manager, "localhost/only-here"), what="the manager has a copy")
+    manager.shoal("node", "update", "--availability", "pause", "w1")
+    builder.kill()
+    try:
+        manager.shoal("service", "scale", "-d", "app=1")
+        (task,) = manager.wait_running("app", 1)
+        assert "BUILT_ON=w1" in other.engine("exec", task["Status"]["ContainerStatus"]["ContainerID"], "env")
+    finally:
+        builder.start()
+        manager.shoal("node", "update", "--availability", "active", "w1")
+        wait_until(lambda: manager.get("/nodes/w1")["Status"]["State"] == "ready", what="w1 is back")

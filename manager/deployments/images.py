@@ -6,7 +6,7 @@ and the API's prune and remove routes, which clients also use to discard old bui
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -21,13 +21,14 @@ from cluster.api.features import REVISION_DETAILS
 from cluster.api.ids import Id
 from cluster.api.image_gc import IMAGE_GC_LABEL, NodeImage, ReferenceSet, RetentionRequest, RetentionResponse
 from cluster.api.images import FROM_NODES, FROM_NODES_AUTO, FROM_REGISTRY, directory_image_tag, image_digest
-from cluster.api.specs import ServiceSpec
+from cluster.api.specs import STACK_LABEL, ServiceSpec
 from cluster.api.states import Kind, NodeState
 from manager.orchestrator.dependencies import creation_order
 from manager.store.image_versions import get_spec_image
 from manager.store.revisions import unpack_content
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
+from manager.streams.image_sources import select_copy_nodes
 from manager.streams.stream_broker import NodeStream, StreamBroker
 
 log = logging.getLogger(__name__)
@@ -35,6 +36,8 @@ log = logging.getLogger(__name__)
 NODE_TIMEOUT, CLEANUP_TIMEOUT = 30.0, 120.0
 """Seconds allowed for one node and for all of them. The next deployment removes what was left behind."""
 MAX_CONCURRENT_NODES = 8
+
+Version = tuple[ServiceSpec, Extensions]
 
 
 class ImageUse(NamedTuple):
@@ -61,12 +64,29 @@ def list_current_images(snapshot: Snapshot) -> frozenset[str]:
 
 def list_shared_images(snapshot: Snapshot) -> frozenset[str]:
     """Return the current images that nodes get from each other, and never from a registry."""
-    shared = {
-        service.spec.task_template.container.image
+    return frozenset(
+        image
         for service in snapshot.services.values()
-        if service.extensions.image_from in (FROM_NODES, FROM_NODES_AUTO)
-    }
-    return frozenset((*shared, *filter(directory_image_tag, list_current_images(snapshot))))
+        for image in iter_shared_images(service.spec, service.extensions)
+    )
+
+
+def find_shared_images(versions: Iterable[Version]) -> dict[str, str]:
+    """Map the shared images of the versions to their stacks, in order."""
+    stacks: dict[str, str] = {}
+    for spec, extensions in versions:
+        for image in iter_shared_images(spec, extensions):
+            stacks.setdefault(image, spec.labels.get(STACK_LABEL, ""))
+    return stacks
+
+
+def iter_shared_images(spec: ServiceSpec, extensions: Extensions) -> Iterator[str]:
+    container = spec.task_template.container_spec
+    if container is None:
+        return
+    if extensions.image_from in (FROM_NODES, FROM_NODES_AUTO):
+        yield container.image
+    yield from (mount.source for mount in container.mounts if directory_image_tag(mount.source))
 
 
 def uses_node_local_images(snapshot: Snapshot, stack: str) -> bool:
@@ -74,13 +94,23 @@ def uses_node_local_images(snapshot: Snapshot, stack: str) -> bool:
     return any(use.is_node_local for revision in revisions for use in _iter_revision_images(revision))
 
 
-def _iter_cluster_images(snapshot: Snapshot) -> Iterator[ImageUse]:
-    for service in snapshot.services.values():
-        yield from _iter_images(service.spec, service.extensions)
+def iter_service_versions(snapshot: Snapshot) -> Iterator[Version]:
+    """Yield the current version of each service, then every version that `service rollback` can restore."""
+    services = snapshot.services.values()
+    yield from ((service.spec, service.extensions) for service in services)
+    for service in services:
         if service.previous_spec is not None:
-            yield from _iter_images(service.previous_spec, service.previous_extensions or service.extensions)
-        for past in service.history:
-            yield from _iter_images(past.spec, past.extensions)
+            yield service.previous_spec, service.previous_extensions or service.extensions
+        yield from ((past.spec, past.extensions) for past in service.history)
+
+
+def iter_revision_versions(revision: Revision) -> Iterator[Version]:
+    return ((past.spec, past.extensions) for past in unpack_content(revision).services.values())
+
+
+def _iter_cluster_images(snapshot: Snapshot) -> Iterator[ImageUse]:
+    for spec, extensions in iter_service_versions(snapshot):
+        yield from _iter_images(spec, extensions)
     for revision in snapshot.revisions.values():
         yield from _iter_revision_images(revision)
         for observed in snapshot.deployments[revision.id].observed_images.values():
@@ -107,8 +137,8 @@ def observe_images(snapshot: Snapshot, revision: Revision) -> Mapping[str, Obser
 
 
 def _iter_revision_images(revision: Revision) -> Iterator[ImageUse]:
-    for service in unpack_content(revision).services.values():
-        yield from _iter_images(service.spec, service.extensions)
+    for spec, extensions in iter_revision_versions(revision):
+        yield from _iter_images(spec, extensions)
 
 
 def _iter_images(spec: ServiceSpec, extensions: Extensions) -> Iterator[ImageUse]:
@@ -211,9 +241,10 @@ class ImageCleaner:
 
 
 def _select_nodes(snapshot: Snapshot, stack: str) -> list[Id]:
-    """Return the ready nodes that have run the stack's tasks, and the managers, which receive its uploads."""
+    """Return the ready nodes that get the stack's images: for its tasks, as uploads or as spare copies."""
     services = snapshot.services_of_stack(stack)
     used = {task.node_id for service_id in services for task in snapshot.tasks_of(service_id).values()}
+    used.update(select_copy_nodes(snapshot, stack))
     return sorted(
         node.id
         for node in snapshot.nodes.values()

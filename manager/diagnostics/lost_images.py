@@ -1,45 +1,62 @@
-"""Detection of images that are missing from both registries and nodes. Lookups are cached for a minute."""
+"""Counts the copies of images that exist only on nodes. Lookups are cached."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence, Set
 from contextlib import suppress
 
 from cluster.aio.clock import Clock
 from cluster.api.errors import ShoalError
-from manager.diagnostics.checks.images import list_prunable_images
+from cluster.api.ids import Id
+from manager.diagnostics.checks.images import list_images_at_risk, list_prunable_images
 from manager.store.snapshot import Snapshot
+from manager.streams.image_broker import ImageLocation
+from manager.streams.image_sources import MIN_COPIES, list_image_sharing_nodes
 
 CACHE_TTL = 60.0
+SINGLE_COPY_TTL = 5.0
+"""Shorter, because the leader is about to add a copy."""
 MAX_CONCURRENT_LOOKUPS = 16
 LOOKUP_TIMEOUT = 3.0
 """Timeout for node lookups, in seconds. Images whose lookup times out are not reported."""
 
-FindImage = Callable[[str, bool], Awaitable[Sequence[object]]]
-"""Return the nodes that have an image. The flag selects all nodes instead of only the local node."""
+LocateCopies = Callable[[str], Awaitable[Sequence[ImageLocation]]]
+"""See `ImageBroker.locate_copies`."""
 
 
 class LostImageDetector:
-    """Queries nodes for the images of idle services and caches the results."""
-
-    def __init__(self, find_image: FindImage, clock: Clock) -> None:
-        self._find_image, self._clock = find_image, clock
-        self._cache: dict[str, tuple[float, bool]] = {}
-        """Maps each image to the time of its last lookup and whether it was found."""
+    def __init__(self, locate: LocateCopies, clock: Clock) -> None:
+        self._locate, self._clock = locate, clock
+        self._cache: dict[str, tuple[float, set[Id]]] = {}
+        """Maps each image to the time at which its lookup expires, and the nodes that have it."""
 
     async def find_lost_images(self, snapshot: Snapshot) -> Collection[str]:
-        now, candidates = self._clock.monotonic(), list_prunable_images(snapshot)
-        for image, (checked_at, _) in [*self._cache.items()]:
-            if image not in candidates or now - checked_at >= CACHE_TTL:
-                del self._cache[image]
+        """Return the images of idle services that no available node has."""
+        holders = await self._find_holders(snapshot, list_prunable_images(snapshot))
+        return [image for image, nodes in holders.items() if not nodes]
+
+    async def find_single_copies(self, snapshot: Snapshot) -> Mapping[str, Id]:
+        """Return the images in use that only one of several available nodes has, with that node."""
+        holders = await self._find_holders(snapshot, list_images_at_risk(snapshot))
+        return {image: min(nodes) for image, nodes in holders.items() if len(nodes) == 1}
+
+    async def _find_holders(self, snapshot: Snapshot, images: Set[str]) -> Mapping[str, set[Id]]:
+        if not images:
+            return {}
+        now, available = self._clock.monotonic(), set(list_image_sharing_nodes(snapshot))
+        self._cache = {
+            image: (expires_at, nodes)
+            for image, (expires_at, nodes) in self._cache.items()
+            if now < expires_at and nodes <= available
+        }
 
         async def query_nodes(image: str) -> None:
-            # Check the local node first to avoid a cluster-wide query.
-            nodes = await self._find_image(image, False) or await self._find_image(image, True)
-            self._cache[image] = (now, bool(nodes))
+            nodes = {location.node_id for location in await self._locate(image)}
+            is_single = 0 < len(nodes) < MIN_COPIES <= len(available)
+            self._cache[image] = (now + (SINGLE_COPY_TTL if is_single else CACHE_TTL), nodes)
 
-        images = sorted(candidates - self._cache.keys())[:MAX_CONCURRENT_LOOKUPS]
+        unknown = sorted(images - self._cache.keys())[:MAX_CONCURRENT_LOOKUPS]
         with suppress(TimeoutError, ShoalError):
             # Failed lookups are not cached, so they are retried on the next call.
             async with self._clock.timeout(LOOKUP_TIMEOUT):
-                await asyncio.gather(*map(query_nodes, images))
-        return [image for image, (_, found) in self._cache.items() if not found]
+                await asyncio.gather(*map(query_nodes, unknown))
+        return {image: nodes for image, (_, nodes) in self._cache.items() if image in images}

@@ -34,6 +34,7 @@ from cluster.api.images import (
 )
 from manager.store.store import Store
 from manager.streams.image_sources import (
+    MIN_COPIES,
     is_authorized_for_image,
     list_image_sharing_nodes,
     rank_image_sources,
@@ -271,6 +272,14 @@ class ImageBroker:
         for image in images:
             self._record_source(reference, image.node_id)
         return images
+
+    async def locate_copies(self, reference: str) -> Sequence[ImageLocation]:
+        """Return at least MIN_COPIES nodes that have an image, or all of them if there are fewer."""
+        likely = [self._local_node_id, *self._known_sources.get(reference, ())]
+        found = [*await self.locate_image(reference, node_ids=likely, min_results=MIN_COPIES)]
+        if len(found) < MIN_COPIES:
+            found += await self.locate_image(reference, exclude=likely, min_results=MIN_COPIES - len(found))
+        return found
 
     async def _query_node(self, reference: str, node_id: Id) -> ImageLocation | None:
         """Query one node for the image. Returns None if the node lacks it or does not respond."""

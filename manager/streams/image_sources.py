@@ -3,14 +3,20 @@
 Image locations are not persisted. They are inferred from running tasks, node reports and past transfers.
 """
 
+import hashlib
 from collections.abc import Collection, Iterable
 
 from cluster.api.features import SHARED_IMAGES
 from cluster.api.ids import Id
 from cluster.api.images import directory_image_tag
 from cluster.api.objects import Task
+from cluster.api.reports import DISK_PROBLEM
 from cluster.api.states import NodeState, TaskState
 from manager.store.snapshot import Snapshot
+
+MIN_COPIES = 2
+"""Number of available nodes that must have an image that no registry has."""
+_DISK_PROBLEM_PREFIX = DISK_PROBLEM.partition("{")[0]
 
 
 def get_task_images(snapshot: Snapshot, task: Task) -> frozenset[str]:
@@ -36,6 +42,21 @@ def list_image_sharing_nodes(snapshot: Snapshot) -> list[Id]:
         if node.status.state is NodeState.READY and is_supported and not node.description.engine_unavailable:
             nodes.append(node.id)
     return sorted(nodes)
+
+
+def select_copy_nodes(snapshot: Snapshot, stack: str) -> list[Id]:
+    """Return the nodes that may get a spare copy of a stack's images, in order of preference.
+
+    Managers come first, because they are already trusted with every stack. The order is stable, so successive
+    versions share their layers, and it differs between stacks, which spreads the disk use.
+    """
+
+    def rank(node_id: Id) -> tuple[bool, bool, bytes]:
+        node = snapshot.nodes[node_id]
+        is_full = any(problem.startswith(_DISK_PROBLEM_PREFIX) for problem in node.description.problems)
+        return is_full, node.member is None, hashlib.sha256(f"{stack}/{node_id}".encode()).digest()
+
+    return sorted(list_image_sharing_nodes(snapshot), key=rank)[: MIN_COPIES + 1]
 
 
 def rank_image_sources(

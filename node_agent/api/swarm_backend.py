@@ -363,6 +363,9 @@ class SwarmBackend:
         nodes = None if everywhere else [self.node_id]
         return await self._lifecycle.require_manager().images.locate_image(reference, node_ids=nodes)
 
+    async def locate_image_copies(self, reference: str) -> Sequence[ImageLocation]:
+        return await self._lifecycle.require_manager().images.locate_copies(reference)
+
     def transfer_image(self, reference: str, node_id: Id) -> AsyncGenerator[ImageProgress, None]:
         return self._lifecycle.require_manager().images.distribute_image(reference, node_id)
 

@@ -13,7 +13,7 @@ from urllib.parse import urlencode
 
 from cluster.api.errors import Unavailable
 from cluster.api.image_gc import ReferenceSet, normalize_image_name
-from cluster.api.images import DIRECTORY_IMAGE_LABEL, directory_image_tag
+from cluster.api.images import DIRECTORY_IMAGE_LABEL, RESTORED_IMAGE_PREFIX, directory_image_tag
 from cluster.api.specs import SECOND, STACK_LABEL
 from cluster.http.connection import HangupMonitor
 from docker_api.http.messages import parse_engine_list
@@ -65,7 +65,12 @@ def is_obsolete(image: Mapping[str, Any], cleanup: ImageCleanup) -> bool:
     A tag that Shoal did not generate protects the image. The latest build has one, deployed or not.
     """
     tags = set(map(normalize_image_name, list_names(image, "RepoTags")))
-    if not all(directory_image_tag(tag) or _BUILD_TAG.fullmatch(tag.rpartition(":")[2]) for tag in tags):
+    if not all(map(_is_generated, tags)):
         return False
     is_needed = ReferenceSet(cleanup.keep).matches(image["Id"], tags)
     return not is_needed and image["Created"] < cleanup.created_before // SECOND
+
+
+def _is_generated(tag: str) -> bool:
+    is_build = _BUILD_TAG.fullmatch(tag.rpartition(":")[2])
+    return bool(is_build or directory_image_tag(tag) or tag.startswith(RESTORED_IMAGE_PREFIX))

@@ -28,6 +28,7 @@ PROBLEM_CODES: Mapping[str, str] = {
     "no-primary": "no_primary",
     "ipv4-only": "ipv6_not_listening",
     "image-gone": "image_missing",
+    "image-single-copy": "image_single_copy",
     "disruption-budget": "disruption_budget",
     "update-paused": "update_paused",
     "update-tried": "update_awaiting_promotion",

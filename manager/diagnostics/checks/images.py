@@ -1,22 +1,26 @@
-"""Health check for node-local images that no longer exist on any node. No I/O.
+"""Health checks for node-local images that exist on only one node, or on none. No I/O.
 
 An image that is not in a registry is only safe while a container uses it. A job between runs or a service
 scaled to 0 has no containers, so `docker system prune -af` deletes its image and the next task fails.
 """
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 
+from cluster.api.ids import Id
 from cluster.api.images import (
     FROM_NODES,
     FROM_NODES_AUTO,
     strip_digest,
 )
 from cluster.api.objects import Service
-from cluster.api.states import Kind
-from manager.diagnostics.checks.problem import Problem, Remediation
+from cluster.api.states import Kind, NodeState, TaskState
+from manager.deployments.images import iter_shared_images
+from manager.diagnostics.checks.problem import Problem, Remediation, format_name_list
 from manager.jobs.cron import next_run_time
 from manager.jobs.messages import format_schedule_time
 from manager.store.snapshot import Snapshot
+from manager.streams.image_sources import MIN_COPIES, get_task_images, list_image_sharing_nodes
+from manager.streams.stream_broker import get_node_name
 
 
 def list_prunable_images(snapshot: Snapshot) -> frozenset[str]:
@@ -29,6 +33,14 @@ def list_prunable_images(snapshot: Snapshot) -> frozenset[str]:
 
 def check_lost_images(snapshot: Snapshot, lost_images: Collection[str]) -> Iterator[Problem]:
     """Yield a problem for each idle service whose image is in `lost_images` (not found on any node)."""
+    if not lost_images:
+        return
+    down = sorted(
+        get_node_name(snapshot, node.id)
+        for node in snapshot.nodes.values()
+        if node.status.state is not NodeState.READY and not node.has_left
+    )
+    cause = f"be on an unavailable node ({format_name_list(down)})" if down else "have been pruned"
     for image, service in _iter_idle_service_images(snapshot):
         if image not in lost_images:
             continue
@@ -38,7 +50,7 @@ def check_lost_images(snapshot: Snapshot, lost_images: Collection[str]) -> Itera
             kind=Kind.SERVICE,
             ids=(service.id,),
             title=f"The image for {name} is missing",
-            reason=f"{image} was not found on any reachable node or in a registry; it may have been pruned",
+            reason=f"{image} was not found on any reachable node or in a registry; it may {cause}",
             context=""
             if due is None
             else f"the next run, at {format_schedule_time(service, due)}, will fail",
@@ -49,6 +61,41 @@ def check_lost_images(snapshot: Snapshot, lost_images: Collection[str]) -> Itera
                 details={"service": name, "image": image},
             ),
             details={"service": name, "image": image},
+        )
+
+
+def list_images_at_risk(snapshot: Snapshot) -> frozenset[str]:
+    """Return the shared images that could have a second copy, except those whose tasks prove that they do."""
+    available = set(list_image_sharing_nodes(snapshot))
+    holders: dict[str, set[Id]] = {}
+    for service in snapshot.services.values() if len(available) >= MIN_COPIES else ():
+        for image in iter_shared_images(service.spec, service.extensions):
+            holders.setdefault(image, set()).update(
+                task.node_id
+                for task in snapshot.tasks_of(service.id).values()
+                if task.state is TaskState.RUNNING and image in get_task_images(snapshot, task)
+            )
+    return frozenset(image for image, nodes in holders.items() if len(nodes & available) < MIN_COPIES)
+
+
+def check_single_copies(snapshot: Snapshot, single_copies: Mapping[str, Id]) -> Iterator[Problem]:
+    """Yield a note for each node that has the only copy of an image in use."""
+    affected: dict[Id, dict[Id, str]] = {}
+    for service in snapshot.services.values() if single_copies else ():
+        for image in iter_shared_images(service.spec, service.extensions):
+            if image in single_copies:
+                affected.setdefault(single_copies[image], {})[service.id] = service.spec.name
+    for node_id, services in sorted(affected.items()):
+        node, names = get_node_name(snapshot, node_id), sorted(services.values())
+        yield Problem(
+            type_key=f"image-single-copy {node_id}",
+            kind=Kind.SERVICE,
+            ids=tuple(sorted(services)),
+            title=f"Only node {node} has the image or files of {format_name_list(names)}",
+            reason=f"if {node} fails, the tasks cannot start on another node",
+            context="the leader is making a second copy, and logs the cause if that fails",
+            is_note=True,
+            details={"node": node},
         )
 
 

@@ -4,12 +4,13 @@ Normal transitions are not problems: task startup, the delay between update batc
 The cost is linear in the number of tasks and services.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import chain
 
 from msgspec import Struct
 
 from cluster.api.contracts import AutoscaleReport
+from cluster.api.ids import Id
 from manager.diagnostics.checks.autoscaling import check_autoscaling
 from manager.diagnostics.checks.backups import check_backups
 from manager.diagnostics.checks.certificates import check_certificates
@@ -21,7 +22,7 @@ from manager.diagnostics.checks.forecasts import forecast_problems
 from manager.diagnostics.checks.gitops import check_gitops_stacks
 from manager.diagnostics.checks.host_access import check_host_access
 from manager.diagnostics.checks.image_updates import check_image_updates
-from manager.diagnostics.checks.images import check_lost_images
+from manager.diagnostics.checks.images import check_lost_images, check_single_copies
 from manager.diagnostics.checks.jobs import check_jobs
 from manager.diagnostics.checks.leader_loops import check_leader_controllers
 from manager.diagnostics.checks.maintenance import check_maintenance
@@ -64,6 +65,7 @@ def build_cluster_status(
     at: int,
     scaling: Sequence[AutoscaleReport] = (),
     lost_images: Collection[str] = (),
+    single_copies: Mapping[str, Id] | None = None,
     forecasts: Sequence[Forecast] = (),
     full_snapshot: Snapshot | None = None,
 ) -> ClusterStatus:
@@ -73,7 +75,8 @@ def build_cluster_status(
     `snapshot` is limited to a user's scope.
 
     The other arguments are not in the store: `scaling` holds the leader's autoscaling reports, `lost_images`
-    the images that no node has, and `forecasts` the predicted disk and memory exhaustion.
+    the images that no node has, `single_copies` those that one node has,
+    and `forecasts` the predicted disk and memory exhaustion.
     """
     scan = scan_slots(snapshot, at)
     task_problems = chain(
@@ -90,6 +93,7 @@ def build_cluster_status(
         *check_leader_controllers(snapshot),
         *check_manager_reachability(snapshot),
         *annotated,
+        *check_single_copies(snapshot, single_copies or {}),
         *check_replica_identity(snapshot),
         *check_disruption_budgets(snapshot),
         *check_roles(snapshot, at),

@@ -1,0 +1,97 @@
+"""The leader keeps two copies of each shared image, through the real broker and node handlers."""
+
+from contextlib import asynccontextmanager
+
+from msgspec.structs import replace
+
+from cluster.aio.supervise import background
+from cluster.api.changes import Put
+from cluster.api.extensions import Extensions
+from cluster.api.objects import NodeStatus
+from cluster.api.specs import ContainerSpec, TaskSpec
+from cluster.api.states import NodeState
+from manager.deployments.image_copies import VERIFY_INTERVAL, ImageCopier
+from manager.diagnostics.lost_images import LostImageDetector
+from testkit.memory_proposer import MemoryProposer
+from tests.remedies.admission import status
+from tests.unit.worker.test_image_transfer import BASE, REFERENCE, WEB, Swarm
+from worker.interfaces import EngineError
+
+
+class Rig(Swarm):
+    async def change(self, item, **fields):
+        put = Put(object=replace(item, **fields), base=item.version)
+        await MemoryProposer(self.store, self.clock).propose([put])
+
+    async def share(self, **fields):
+        await self.change(
+            self.store.snapshot.services["s"], extensions=Extensions(image_from="nodes"), **fields
+        )
+
+    async def set_state(self, name, state):
+        await self.change(self.store.snapshot.nodes[name], status=NodeStatus(state=state))
+
+    async def settle(self, image=WEB):
+        """Return the nodes that have the image a few seconds later."""
+        for _ in range(50):
+            await self.clock.advance(0.1)
+        return {name for name, node in self.machines.items() if await node.store.find(image.id)}
+
+    @asynccontextmanager
+    async def lead(self):
+        async with self.at_work(), background(ImageCopier(self.store, self.images, self.clock).run):
+            yield
+
+
+async def test_copies_follow_nodes_that_join_and_leave():
+    rig = Rig(n1=(WEB,), n2=(), n3=(), n4=())
+    await rig.share()
+    for name in ("n2", "n3", "n4"):
+        await rig.set_state(name, NodeState.DOWN)
+    async with rig.lead():
+        assert await rig.settle() == {"n1"}
+        for name in ("n2", "n3", "n4"):
+            await rig.set_state(name, NodeState.READY)
+            assert await rig.settle() == {"n1", "n2"}
+        await rig.set_state("n1", NodeState.DOWN)
+        assert len(await rig.settle() - {"n1"}) == 2
+
+
+async def test_images_for_rollbacks_are_copied_but_registry_images_are_not():
+    rig = Rig(n1=(WEB, BASE), n2=())
+    async with rig.lead():
+        assert await rig.settle() == {"n1"}
+        spec = rig.store.snapshot.services["s"].spec
+        await rig.share(
+            previous_spec=replace(spec, task_template=TaskSpec(container_spec=ContainerSpec(image=BASE.id)))
+        )
+        assert await rig.settle() == await rig.settle(BASE) == {"n1", "n2"}
+
+
+async def test_pruned_copy_is_replaced_on_a_node_that_has_space():
+    async def fail(_):
+        raise EngineError("no space left on device")
+
+    rig = Rig(n1=(WEB,), n2=(), n3=())
+    await rig.share()
+    async with rig.lead():
+        (spare,) = await rig.settle() - {"n1"}
+        rig[spare].store.__init__()
+        rig[spare].store.load = fail
+        await rig.clock.advance(VERIFY_INTERVAL)
+        assert await rig.settle() == {"n1", "n2", "n3"} - {spare}
+
+
+async def test_status_notes_a_single_copy_until_there_are_two():
+    rig = Rig(n1=(WEB,), n2=())
+    await rig.share()
+    detector, snapshot = LostImageDetector(rig.images.locate_copies, rig.clock), rig.store.snapshot
+    async with rig.lead():
+        single = await detector.find_single_copies(snapshot)
+        assert single == {REFERENCE: "n1"}
+        assert "image_single_copy" in [
+            note.code for note in status(snapshot, at=0, single_copies=single).notes
+        ]
+        await rig.settle()
+        await rig.settle()
+        assert await detector.find_single_copies(snapshot) == {}
