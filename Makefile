@@ -76,7 +76,7 @@ else
 endif
 
 test-apps: setup-apps  ## Real applications, and a comparison with Docker Compose (needs root); more sequences: APP_SEEDS=1-20
-	@packaging/engines.sh 28 compose buildx rclone
+	@packaging/engines.sh 28 compose buildx rclone sops
 	@$(PY) -m integration.apps.image_builder >/dev/null
 	APP_SEEDS=$(APP_SEEDS) $(PY) -m pytest -q integration/apps
 

@@ -50,6 +50,9 @@ nav:
       - Deploy:
           - guides/compose.md
           - guides/build-images.md
+          - guides/secret-stores.md
+          - guides/ci.md
+          - guides/previews.md
           - guides/gitops.md
           - guides/rollback.md
           - guides/https.md

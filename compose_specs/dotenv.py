@@ -17,6 +17,7 @@ from typing import TypeAlias
 
 from compose_specs.interpolation import InterpolationError, Lookup, substitute
 from stack_specs.document import decode_source
+from stack_specs.encrypted_files import reject_encrypted_env_file
 
 UnsetCallback: TypeAlias = Callable[[str, str], None]
 """Called with the variable being defined and the unset variable that its value refers to."""
@@ -51,6 +52,7 @@ def parse_dotenv(
     `lookup` reads the environment, which takes precedence during interpolation. `inherited` holds the
     variables of earlier files.
     """
+    reject_encrypted_env_file(source)
     try:
         text = decode_source(source)
     except UnicodeDecodeError as error:

@@ -36,7 +36,8 @@ def render_stack(
     read = cache(files.read)  # stdin can be read only once
     try:
         loaded = loader.load(files.paths, env=variables, read=read, working_dir=files.working_dir)
-        objects = convert.build_stack_requests(loaded, name=stack, read=read)
+        # A secret's variable is not recorded, because recorded variables are stored with the file.
+        objects = convert.build_stack_requests(loaded, name=stack, read=read, env=env)
     except StackError as error:
         raise InvalidStackError(error) from error
     objects = replace(objects, warnings=(*loaded.warnings, *objects.warnings))

@@ -3,6 +3,7 @@
 # In the same way it brings other versions of nftables: nft-old, the oldest that Shoal works with, and nft-new, the newest.
 # They come from Debian's suites, by the mirror that apt has here and with signatures checked. Does nothing the second time, except for `newest`.
 # And `rclone`, the tests' server for backups to S3 and REST: from conda-forge, as Debian's cannot serve S3.
+# And `sops`, for the guide to secret stores: from conda-forge.
 # And `buildx` and `compose`, the plugins of Docker's client: from conda-forge.
 # And `nomad` and `traefik`, baselines for the benchmarks: from conda-forge.
 # And `haproxy-3`: from Debian 13.
@@ -161,6 +162,11 @@ for engine in "$@"; do
             [ -d ".engines/$engine" ] || rclone_with_s3
             continue
             ;;
+        sops)
+            name=$engine
+            [ -d ".engines/$engine" ] || from_conda_forge sops 'go-sops>=3.9'
+            continue
+            ;;
         buildx)
             name=$engine
             [ -d ".engines/$engine" ] || from_conda_forge docker-buildx 'docker-buildx=0.34'
@@ -181,7 +187,7 @@ for engine in "$@"; do
             [ -d ".engines/$engine" ] || identity_provider
             continue
             ;;
-        *) fail "there are 20, 26, 28, 28-containerd, containerd, containerd-1.7, podman, newest, nft-old, nft-new, rclone, buildx, compose, haproxy-3, traefik, nomad and oidc-provider" ;;
+        *) fail "there are 20, 26, 28, 28-containerd, containerd, containerd-1.7, podman, newest, nft-old, nft-new, rclone, sops, buildx, compose, haproxy-3, traefik, nomad and oidc-provider" ;;
     esac
     [ "$engine" != newest ] && [ -d ".engines/$engine" ] || unpack
 done

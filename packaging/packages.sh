@@ -122,7 +122,7 @@ for group in ${groups:-node}; do
             install_test_servers
             ;;
         apps)
-            install $NETWORK $FEATURES busybox-static mmdebstrap pebble sudo
+            install $NETWORK $FEATURES busybox-static mmdebstrap pebble sudo age pass
             install_docker
             install_test_servers
             ;;

@@ -10,11 +10,14 @@ dependencies, so that old and new versions of two services never wait on each ot
 
 import base64
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from types import MappingProxyType
 from typing import TypeVar
 
-from stack_specs import images, paths, x_shoal
-from stack_specs.encrypted_files import detect_encryption_tool
+from msgspec.structs import replace
+
+from stack_specs import images, x_shoal
 from stack_specs.errors import FieldError, StackError
+from stack_specs.file_data import iter_encryption_warnings, read_data
 from stack_specs.model import FileObject, Network, Service, Stack
 from stack_specs.names import NAMESPACE_LABEL, is_user_defined, scope_name
 from stack_specs.render import render_stack
@@ -77,10 +80,13 @@ _DEPRECATED = {
 
 
 RequestT = TypeVar("RequestT", bound=Request)
+_Base64Reader = Callable[[tuple[str, str], FileObject], str]
 
 
-def build_stack_requests(stack: Stack, *, name: str, read: Callable[[str], bytes]) -> StackRequests:
-    """Return the requests that deploy `stack` under `name`. `read` loads a secret or config file."""
+def build_stack_requests(
+    stack: Stack, *, name: str, read: Callable[[str], bytes], env: Mapping[str, str] = MappingProxyType({})
+) -> StackRequests:
+    """Return the requests that deploy `stack` under `name`. `read` and `env` supply secrets and configs."""
     # Like Docker, reject a name that consists only of quotes and whitespace.
     if not name.strip(_QUOTES_AND_SPACES):
         raise StackError(
@@ -90,13 +96,18 @@ def build_stack_requests(stack: Stack, *, name: str, read: Callable[[str], bytes
             problem=f"invalid stack name: {name!r}",
             remedy="specify a non-empty name",
         )
+
+    def read_base64(path: tuple[str, str], item: FileObject) -> str:
+        return base64.b64encode(read_data(path, item, env, read)).decode()
+
     try:
-        return _build_requests(stack, name, read)
+        requests = _build_requests(stack, name, read_base64)
+        return replace(requests, warnings=(*requests.warnings, *iter_encryption_warnings(requests)))
     except FieldError as error:
         raise stack.locate_error(error) from error
 
 
-def _build_requests(stack: Stack, name: str, read: Callable[[str], bytes]) -> StackRequests:
+def _build_requests(stack: Stack, name: str, read: _Base64Reader) -> StackRequests:
     """Build the requests. Raises FieldError on the first problem."""
     # Validate and build everything before any request is sent.
     _check_images(stack)
@@ -118,8 +129,6 @@ def _build_requests(stack: Stack, name: str, read: Callable[[str], bytes]) -> St
         warnings=(
             *ignored_key_warnings(stack),
             *x_shoal.iter_unused_option_warnings(stack.extras, stack.services),
-            *_encrypted_file_warnings("secret", secrets),
-            *_encrypted_file_warnings("config", configs),
         ),
     )
 
@@ -212,24 +221,24 @@ def _network_request(network: Network, key: str, stack_name: str) -> NetworkRequ
     return NetworkRequest(name=name, body=body)
 
 
-def _secret_request(stack: Stack, key: str, stack_name: str, read: Callable[[str], bytes]) -> SecretRequest:
+def _secret_request(stack: Stack, key: str, stack_name: str, read: _Base64Reader) -> SecretRequest:
     secret = stack.secrets[key]
     name = secret.name or scope_name(stack_name, key)
     body = _file_body(secret, name, stack_name)
     if secret.driver:
         body["Driver"] = {"Name": secret.driver, "Options": dict(secret.driver_opts or {})}
     else:
-        body["Data"] = _read_base64(("secrets", key), secret, read)
+        body["Data"] = read(("secrets", key), secret)
     return SecretRequest(
         name=name, body=body, rotate=is_rotation_enabled(stack.extras, "secrets", key, secret)
     )
 
 
-def _config_request(stack: Stack, key: str, stack_name: str, read: Callable[[str], bytes]) -> ConfigRequest:
+def _config_request(stack: Stack, key: str, stack_name: str, read: _Base64Reader) -> ConfigRequest:
     config = stack.configs[key]
     name = config.name or scope_name(stack_name, key)
     body = _file_body(config, name, stack_name)
-    body["Data"] = _read_base64(("configs", key), config, read)
+    body["Data"] = read(("configs", key), config)
     return ConfigRequest(
         name=name, body=body, rotate=is_rotation_enabled(stack.extras, "configs", key, config)
     )
@@ -241,32 +250,6 @@ def _file_body(item: FileObject, name: str, stack_name: str) -> dict[str, Json]:
     if item.template_driver:
         body["Templating"] = {"Name": item.template_driver}
     return body
-
-
-def _read_base64(path: tuple[str, str], item: FileObject, read: Callable[[str], bytes]) -> str:
-    try:
-        return base64.b64encode(read(item.file)).decode()
-    except OSError as error:
-        remedy = paths.suggest_read_fix(item.file, error)
-        # Without `file:`, the path resolves to the stack file's directory.
-        if isinstance(error, IsADirectoryError):
-            remedy = "specify a file with `file:`, or mark it as external"
-        reason = error.strerror or str(error)
-        raise FieldError((*path, "file"), f"cannot read {item.file}: {reason}", remedy) from error
-
-
-def _encrypted_file_warnings(kind: str, requests: Iterable[SecretRequest | ConfigRequest]) -> Iterator[str]:
-    """Yield a warning for each file that another tool has encrypted.
-
-    This is not an error, because the container may be able to decrypt it.
-    """
-    for request in requests:
-        content = base64.b64decode(str(request.body.get("Data") or ""))
-        if tool := detect_encryption_tool(content):
-            yield (
-                f"{kind} {request.name}: file is encrypted with {tool}, and containers will receive it "
-                "encrypted; decrypt it before deploying"
-            )
 
 
 # -- services ------------------------------------------------------------------------------------------------

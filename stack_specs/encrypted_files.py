@@ -16,7 +16,7 @@ _TOOLS_BY_HEADER = {
     b"-----BEGIN PGP MESSAGE-----": "PGP (blackbox or git-secret)",
 }
 """`U2FsdGVkX1` is the Base64 encoding of openssl's `Salted__` header."""
-_SOPS_VALUE = re.compile(rb"ENC\[AES256_GCM,data:[^\]]*,iv:")
+_SOPS_VALUE = re.compile(rb"ENC\[AES256_GCM,data:[^\],]*,iv:")
 _PGP_PUBLIC_KEY_PACKET = re.compile(
     rb"(?:\x84.|\x85..|\xc1[\x00-\xbf]|\xc1[\xc0-\xdf].)\x03.{8}[\x01\x10\x12\x13\x16\x19]", re.DOTALL
 )
@@ -37,10 +37,20 @@ def detect_encryption_tool(data: bytes) -> str:
         if data.startswith(header) or text.startswith(header):
             return tool
     # sops encrypts individual values, so its marker can appear anywhere.
-    if b"sops" in data and _SOPS_VALUE.search(data):
+    if b"sops" in data and has_sops_value(data):
         return "sops"
     if _PGP_PUBLIC_KEY_PACKET.match(data):
         return "PGP (blackbox or git-secret)"
     if _PGP_SYMMETRIC_KEY_PACKET.match(data):
         return "PGP"
     return ""
+
+
+def has_sops_value(data: bytes) -> bool:
+    return _SOPS_VALUE.search(data) is not None
+
+
+def reject_encrypted_env_file(data: bytes) -> None:
+    """Raise ValueError if a whole file is encrypted. sops encrypts only the values, so its files parse."""
+    if (tool := detect_encryption_tool(data)) not in ("", "sops"):
+        raise ValueError(f"line 1: the file is encrypted with {tool}; decrypt it first")

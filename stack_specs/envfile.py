@@ -5,6 +5,8 @@ Lines are NAME=value or comments. As in Docker, quotes and spaces are part of th
 
 from collections.abc import Iterable, Mapping
 
+from stack_specs.encrypted_files import reject_encrypted_env_file
+
 _MAX_LINE_BYTES = 64 * 1024
 _UTF16_BOMS = (b"\xff\xfe", b"\xfe\xff")
 _ENCODING_HINT = "save the file as UTF-8"
@@ -20,6 +22,7 @@ def parse_env_file(source: bytes, env: Mapping[str, str]) -> list[tuple[str, str
 
     Lines end with LF or CRLF.
     """
+    reject_encrypted_env_file(source)
     if source.startswith(_UTF16_BOMS):
         raise ValueError(
             f"line 1: unsupported UTF-16 encoding (typical of Notepad and PowerShell); {_ENCODING_HINT}"

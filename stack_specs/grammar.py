@@ -414,13 +414,13 @@ CONFIG = Keys(
     keys={
         "name": Key(STRING, 5),
         "file": Key(STRING),
+        "environment": Key(STRING),
         "external": Key(LOOSE_EXTERNAL),
         "labels": Key(MAP_OR_LIST),
         "template_driver": Key(STRING, 8),
     },
     remedies={
-        "content": "Docker stack files only support `file:`",
-        "environment": "Docker stack files only support `file:`",
+        "content": "stack files only support `file:` and `environment:`",
     },
 )
 

@@ -383,6 +383,8 @@ class FileObject(StackStruct, frozen=True, kw_only=True):
     name: str = ""
     file: str = ""
     """Absolute path of the source file."""
+    environment: str = ""
+    """Name of the variable that has the data, used instead of a file."""
     external: External = External()
     labels: Mapping[str, str] = EMPTY_MAPPING
     extras: Mapping[str, Value] = NO_EXTRAS

@@ -154,7 +154,10 @@ def _read_file_object(
     driver, file = fields.get_str("driver"), fields.get_str("file")
     if not external.external and driver and file:
         raise fields.make_error("file", f"{kind}.driver and {kind}.file conflict", f"only use {kind}.driver")
-    if not external.external and not driver:
+    variable = fields.get_str("environment")
+    if variable and (file or driver or external.external):
+        raise fields.make_error("environment", f"a {kind} can have only one source", "remove the other one")
+    if not external.external and not driver and not variable:
         file = paths.resolve_path(file, context.working_dir)
     return decode_struct(
         FileObject, fields, name=name, file=file, external=external, extras=fields.get_extras()

@@ -48,12 +48,15 @@ def read_config(config_dir: str | PathLike[str]) -> Mapping[str, Any]:
 def resolve_custom_headers(config: Mapping[str, Any], env: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
     """Return the custom HTTP headers to send with every request.
 
-    DOCKER_CUSTOM_HEADERS, typically used for CI tokens, replaces `HttpHeaders` from the config. Raises
-    CliError if the variable is malformed.
+    DOCKER_CUSTOM_HEADERS replaces `HttpHeaders` from the config, and SHOAL_TOKEN sets `Authorization`.
+    Raises CliError if the former is malformed.
     """
     headers = _parse_headers(env.get(CUSTOM_HEADERS_ENV, ""))
     if headers is None:
         headers = [(str(name), str(value)) for name, value in (config.get("HttpHeaders") or {}).items()]
+    if token := env.get("SHOAL_TOKEN", "").strip():
+        headers = [header for header in headers if header[0].lower() != "authorization"]
+        headers.append(("Authorization", f"Bearer {token}"))
     sanitized = []
     for name, value in headers:
         # A newline would inject another header.

@@ -6,9 +6,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from compose_specs.model import Config, FileMount, Model, Network, Secret, Service
 from compose_specs.swarm.sidecars import is_shared_namespace
 from stack_specs.convert import ConfigRequest, NetworkRequest, SecretRequest
-from stack_specs.errors import FieldError, KeyPath
+from stack_specs.file_data import read_data
 from stack_specs.names import NAMESPACE_LABEL, is_user_defined
-from stack_specs.paths import suggest_read_fix
 from stack_specs.yaml_scalars import Json
 
 FileReader = Callable[[str], bytes]
@@ -160,27 +159,6 @@ def _common_fields(project: str, item: Secret | Config) -> dict[str, Json]:
     if item.template_driver:
         body["Templating"] = {"Name": item.template_driver}
     return body
-
-
-def read_data(
-    path: KeyPath, item: Secret | Config, environment: Mapping[str, str], read_file: FileReader
-) -> bytes:
-    """Read the data of a config or secret. Raises FieldError if its file or variable is missing."""
-    if item.environment:
-        if item.environment not in environment:
-            raise FieldError(
-                (*path, "environment"),
-                f"variable {item.environment} is not set",
-                "set it in the environment or in .env",
-            )
-        return environment[item.environment].encode()
-    try:
-        return read_file(item.file)
-    except OSError as error:
-        reason = error.strerror or str(error)
-        raise FieldError(
-            (*path, "file"), f"cannot read {item.file}: {reason}", suggest_read_fix(item.file, error)
-        ) from error
 
 
 def _encode_base64(data: bytes) -> str:

@@ -9,8 +9,9 @@ from pathlib import Path
 from client.builder.context import is_remote_context
 from compose_specs.model import Build, Service
 from compose_specs.project import Project
-from compose_specs.swarm.resources import FileReader, read_data
+from compose_specs.swarm.resources import FileReader
 from stack_specs.errors import FieldError
+from stack_specs.file_data import read_data
 
 
 def to_build_flags(build: Build, built_images: Mapping[str, str], directory: str) -> Iterator[str]:

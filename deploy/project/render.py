@@ -31,6 +31,7 @@ from deploy.project.deployed import format_project_location, list_project_servic
 from deploy.project.mount_checks import check_mounts
 from deploy.stack_source import InvalidStackError, find_used_variables, redact_variables
 from stack_specs.errors import FieldError, StackError, format_key_path
+from stack_specs.file_data import iter_encryption_warnings
 
 _COMPLETED_CONDITION = "service_completed_successfully"
 
@@ -87,6 +88,8 @@ def render_project(
     resolved = directory_upload.resolve_writable_directories(context, project, deployed, local_node_id)
 
     converted = convert_with_images(resolved, images, read)
+    for warning in iter_encryption_warnings(converted.requests):
+        context.warn(f"WARNING: {warning}")
     manifest = Manifest(
         stack=name,
         objects=converted.requests,

@@ -53,7 +53,7 @@ def authenticate_request(cluster: Cluster | None, peer: Peer, headers: Headers, 
             return AuthResult(pwd.getpwuid(peer.uid).pw_name, "user")
     raise Unauthorized(
         "authentication required. Use a client certificate (`shoal user cert`), or send a token (`shoal "
-        "user token`) in the Authorization header",
+        "user token`) in SHOAL_TOKEN or the Authorization header",
         code="authentication_required",
     )
 

@@ -89,3 +89,18 @@ def test_unchanged_deploy_succeeds_after_a_manual_rollback(shoal, monkeypatch):
 
     monkeypatch.setattr(convergence, "wait_for_services", interrupt)
     assert "`shoal stack status manual`" in shoal(f"{STACK_DEPLOY} manual")
+
+
+@pytest.mark.parametrize(("stack", "deploy"), [("sealed", "up -d -p"), ("sealed-stack", STACK_DEPLOY)])
+def test_secrets_from_variables_and_encrypted_env_files(shoal, monkeypatch, stack, deploy):
+    write_file("web", env_file="app.env", secrets=["key"])
+    with Path("compose.yaml").open("a") as file:
+        file.write("secrets: {key: {environment: VALUE}}\n")
+    Path("app.env").write_bytes(b"\0GITCRYPT\0\x93")
+    assert mentions(shoal(f"{deploy} {stack}", 1), "app.env", "git-crypt")
+    Path("app.env").write_text("A=ENC[AES256_GCM,data:p673w==,iv:YY=,tag:UQ=,type:str]\nsops_version=3.9\n")
+    assert "VALUE is not set" in shoal(f"{deploy} {stack}", 1)
+    monkeypatch.setenv("VALUE", "hunter2")
+    assert mentions(shoal(f"{deploy} {stack}"), "web", "encrypted with sops")
+    assert f"{stack}_key" in shoal("secret ls")
+    assert "hunter2" not in shoal(f"stack config --deployed {stack}")

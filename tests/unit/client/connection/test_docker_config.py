@@ -254,6 +254,10 @@ TOKEN = {"HttpHeaders": {"Authorization": "Bearer x"}}
             {"DOCKER_CUSTOM_HEADERS": 'Authorization=Bearer a=, "X-List=1,2"'},
             (("Authorization", "Bearer a="), ("X-List", "1,2")),
         ),
+        (
+            {"DOCKER_CUSTOM_HEADERS": "authorization=old", "SHOAL_TOKEN": "t\r\n"},
+            (("Authorization", "Bearer t"),),
+        ),
         ({"DOCKER_CUSTOM_HEADERS": "A=b\r\nForged: 1"}, (("A", "b Forged: 1"),)),
     ],
 )
