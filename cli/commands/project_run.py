@@ -32,6 +32,7 @@ from client.services.create_spec import build_environment
 from client.services.feature_gate import fetch_feature_level
 from client.util.files import read_file
 from cluster.api.features import ATTACHED_START
+from cluster.api.service_options import Inheritor, iter_uninherited_options
 from cluster.api.start_on_attach import START_ON_ATTACH
 from compose_specs.project import Project
 from deploy.plan import UNREACHABLE_DATA
@@ -41,13 +42,7 @@ from deploy.project.mount_checks import check_mounts
 from deploy.project.render import COMPOSE_POLICIES, UpOptions
 from stack_specs.convert import ServiceRequest
 from stack_specs.names import NAMESPACE_LABEL, STACK_IMAGE_LABEL
-
-_SERVICE_ONLY_EXTENSIONS = (
-    *("autoscale", "update_canary", "pre_start", "publish_on", "schedule", "web"),
-    *("stateful", "ordered_start", "max_unavailable", "primary", "publish_primary"),
-)
-"""Extensions for a service's traffic, scaling, rollout and identity, which don't apply to one-off containers.
-"""
+from stack_specs.service_options import KEYS
 
 
 def _run(session: Session, parsed: ParsedArguments) -> None:
@@ -204,13 +199,14 @@ def make_one_off_transform(
         _apply_container_overrides(template["ContainerSpec"], flags, command, variables, tty=tty)
         if start_on_attach:
             template["ContainerSpec"]["Labels"][START_ON_ATTACH] = "true"
+        excluded = {option.name for option in iter_uninherited_options(Inheritor.ONE_OFF)}
+        if flags.is_enabled("no-deps"):
+            excluded.add("depends-on")
         extensions = {
             key: value
             for key, value in request.extensions.items()
-            if key.replace("-", "_") not in _SERVICE_ONLY_EXTENSIONS
+            if KEYS.get(key.replace("-", "_")) not in excluded
         }
-        if flags.is_enabled("no-deps"):
-            extensions.pop("depends_on", None)
         return replace(request, name=body["Name"], body=body, extensions=extensions)
 
     return transform

@@ -9,7 +9,7 @@ share them without importing each other. `stack_specs.service_options` has the p
 """
 
 from collections.abc import Iterable, Iterator, Mapping
-from enum import StrEnum, auto
+from enum import Flag, StrEnum, auto
 from typing import NamedTuple
 
 from cluster.api import features
@@ -63,6 +63,21 @@ class ValueSyntax(StrEnum):
     NETWORKS = auto()
 
 
+class Inheritor(Flag):
+    """The containers that are derived from a service, and can inherit its options.
+
+    They receive no traffic and aren't replicas, so options for routing, scaling, updates and backups don't
+    apply to them.
+    """
+
+    NONE = 0
+    HOOK = auto()
+    """A pre-start hook."""
+    ONE_OFF = auto()
+    """A container of `project run`."""
+    ALL = HOOK | ONE_OFF
+
+
 class Option(NamedTuple):
     """Definition of an option or suboption."""
 
@@ -85,6 +100,8 @@ class Option(NamedTuple):
     """Required feature, because older managers would drop the option. None if all versions support it."""
     for_teams: bool = False
     """True if team members may use the option. When in doubt, restrict it to administrators."""
+    inherited_by: Inheritor | None = None
+    """Required in `OPTIONS`. Suboptions follow their option, and `RUN_OPTIONS` are always inherited."""
 
 
 # -- option tables -------------------------------------------------------------------------------------------
@@ -97,6 +114,7 @@ OPTIONS = (
         "Time to let open connections drain before stopping a task (ms|s|m|h)",
         default="5s",
         for_teams=True,
+        inherited_by=Inheritor.ALL,
     ),
     Option(
         "restart-backoff",
@@ -105,6 +123,7 @@ OPTIONS = (
         "Maximum restart delay for a repeatedly failing task (0 or off to disable backoff)",
         default="5m",
         for_teams=True,
+        inherited_by=Inheritor.NONE,
     ),
     Option(
         "depends-on",
@@ -113,6 +132,7 @@ OPTIONS = (
         "Services to wait for before starting (SERVICE[:CONDITION])",
         complete="service",
         for_teams=True,
+        inherited_by=Inheritor.ONE_OFF,
     ),
     # Host devices.
     Option(
@@ -121,6 +141,7 @@ OPTIONS = (
         ValueSyntax.DEVICES,
         "Host devices to expose to tasks (HOST[:CONTAINER][:PERMISSIONS])",
         flag="device",
+        inherited_by=Inheritor.ALL,
     ),
     Option(
         "gpus",
@@ -128,6 +149,7 @@ OPTIONS = (
         ValueSyntax.GPUS,
         "GPUs to allocate to each task (all, a count, or device=ID)",
         for_teams=True,
+        inherited_by=Inheritor.ALL,
     ),
     # Node joins and disconnects.
     Option(
@@ -137,6 +159,7 @@ OPTIONS = (
         "Maximum number of tasks moved concurrently to a newly joined node (0 to disable)",
         default="0",
         for_teams=True,
+        inherited_by=Inheritor.NONE,
     ),
     Option(
         "on-disconnect",
@@ -146,6 +169,7 @@ OPTIONS = (
         default='"keep"',
         complete="keep|stop",
         for_teams=True,
+        inherited_by=Inheritor.ALL,
     ),
     # Load balancing for published ports and VIPs.
     Option(
@@ -157,6 +181,7 @@ OPTIONS = (
         complete="none|client-ip",
         feature=features.AFFINITY,
         for_teams=True,
+        inherited_by=Inheritor.NONE,
     ),
     Option(
         "endpoint-prefer-local",
@@ -165,6 +190,7 @@ OPTIONS = (
         "Prefer routing connections to tasks on the local node",
         feature=features.AFFINITY,
         for_teams=True,
+        inherited_by=Inheritor.NONE,
     ),
     Option(
         "network-ip",
@@ -174,10 +200,16 @@ OPTIONS = (
         complete="network",
         feature=features.STATIC_VIPS,
         for_teams=True,
+        inherited_by=Inheritor.NONE,
     ),
     # No flag, because the address is part of `--publish`.
     Option(
-        "publish-on", "PublishOn", ValueSyntax.ADDRESSES, feature=features.PUBLISH_ADDRESSES, for_teams=True
+        "publish-on",
+        "PublishOn",
+        ValueSyntax.ADDRESSES,
+        feature=features.PUBLISH_ADDRESSES,
+        for_teams=True,
+        inherited_by=Inheritor.NONE,
     ),
     # Images and updates.
     Option(
@@ -189,6 +221,7 @@ OPTIONS = (
         complete="registry|nodes",
         feature=features.SHARED_IMAGES,
         for_teams=True,
+        inherited_by=Inheritor.ALL,
     ),
     Option(
         "auto-update",
@@ -200,6 +233,7 @@ OPTIONS = (
         complete="patch|minor|major|digest|off",
         feature=features.AUTO_UPDATES,
         for_teams=True,
+        inherited_by=Inheritor.NONE,
     ),
     Option(
         "keep-logs",
@@ -209,6 +243,7 @@ OPTIONS = (
         "setting)",
         feature=features.RETAINED_LOGS,
         for_teams=True,
+        inherited_by=Inheritor.ALL,
     ),
     Option(
         "update-canary",
@@ -218,6 +253,7 @@ OPTIONS = (
         default='"0"',
         feature=features.CANARIES,
         for_teams=True,
+        inherited_by=Inheritor.NONE,
     ),
     Option(
         "update-promote-after",
@@ -226,6 +262,7 @@ OPTIONS = (
         "Delay before promoting an --update-canary update (0 to wait for `service promote`)",
         feature=features.CANARIES,
         for_teams=True,
+        inherited_by=Inheritor.NONE,
     ),
     Option(
         "update-progress-deadline",
@@ -235,6 +272,7 @@ OPTIONS = (
         default="10m",
         feature=features.PROGRESS_DEADLINES,
         for_teams=True,
+        inherited_by=Inheritor.NONE,
     ),
     Option(
         "files-in-place",
@@ -244,6 +282,7 @@ OPTIONS = (
         "the files)",
         feature=features.HOT_RELOAD,
         for_teams=True,
+        inherited_by=Inheritor.NONE,
     ),
     # Volumes and backups.
     Option(
@@ -253,6 +292,7 @@ OPTIONS = (
         "Writable host file or directory that pins tasks to the node that stores it",
         flag="sticky-path",
         feature=features.STICKY_PATHS,
+        inherited_by=Inheritor.ALL,
     ),
     Option(
         "volume-move-cmd",
@@ -261,6 +301,7 @@ OPTIONS = (
         "Command to run in a task before moving its volume (e.g. 'psql -U postgres -c checkpoint')",
         feature=features.VOLUME_PINNING,
         for_teams=True,
+        inherited_by=Inheritor.NONE,
     ),
     Option(
         "backup-schedule",
@@ -269,6 +310,7 @@ OPTIONS = (
         "Volume backup schedule (e.g. '0 3 * * *', or off to disable)",
         feature=features.BACKUPS,
         for_teams=True,
+        inherited_by=Inheritor.NONE,
     ),
     Option(
         "backup-keep",
@@ -278,6 +320,7 @@ OPTIONS = (
         default='"10 7d 4w 12m"',
         feature=features.BACKUPS,
         for_teams=True,
+        inherited_by=Inheritor.NONE,
     ),
     Option(
         "backup-cmd",
@@ -287,6 +330,7 @@ OPTIONS = (
         "postgres')",
         feature=features.BACKUPS,
         for_teams=True,
+        inherited_by=Inheritor.NONE,
     ),
     Option(
         "restore-cmd",
@@ -296,6 +340,7 @@ OPTIONS = (
         "postgres')",
         feature=features.BACKUPS,
         for_teams=True,
+        inherited_by=Inheritor.NONE,
     ),
     # Lifecycle hooks and sidecars.
     Option(
@@ -305,6 +350,7 @@ OPTIONS = (
         "Command to run once per service version, before the first task starts (e.g. 'rails db:migrate')",
         feature=features.LIFECYCLE_HOOKS,
         for_teams=True,
+        inherited_by=Inheritor.NONE,
     ),
     Option(
         "post-start",
@@ -313,6 +359,7 @@ OPTIONS = (
         "Command to run in each task after it starts and before it receives traffic",
         feature=features.LIFECYCLE_HOOKS,
         for_teams=True,
+        inherited_by=Inheritor.ONE_OFF,
     ),
     Option(
         "pre-stop",
@@ -321,6 +368,7 @@ OPTIONS = (
         "Command to run in each task before sending the stop signal",
         feature=features.LIFECYCLE_HOOKS,
         for_teams=True,
+        inherited_by=Inheritor.ONE_OFF,
     ),
     Option(
         "companion-of",
@@ -331,6 +379,7 @@ OPTIONS = (
         flag="sidecar-of",
         former_flag="companion-of",
         feature=features.SIDECARS,
+        inherited_by=Inheritor.ONE_OFF,
     ),
     # Stateful services.
     Option(
@@ -340,6 +389,7 @@ OPTIONS = (
         "Give each replica a stable hostname, IP address and volumes",
         feature=features.STATEFUL_SERVICES,
         for_teams=True,
+        inherited_by=Inheritor.NONE,
     ),
     Option(
         "ordered-start",
@@ -348,6 +398,7 @@ OPTIONS = (
         "Start each new replica of a stateful service after the previous one is ready",
         feature=features.STATEFUL_SERVICES,
         for_teams=True,
+        inherited_by=Inheritor.NONE,
     ),
     Option(
         "max-unavailable",
@@ -357,6 +408,7 @@ OPTIONS = (
         "stateful, otherwise unlimited)",
         feature=features.STATEFUL_SERVICES,
         for_teams=True,
+        inherited_by=Inheritor.NONE,
     ),
     Option(
         "publish-primary",
@@ -365,11 +417,26 @@ OPTIONS = (
         "Published port that routes only to the primary (PORT[/PROTOCOL])",
         feature=features.STATEFUL_SERVICES,
         for_teams=True,
+        inherited_by=Inheritor.NONE,
     ),
     # These options have a flag per suboption; see SUBOPTIONS.
-    Option("readiness", "Readiness", ValueSyntax.READINESS, for_teams=True),
-    Option("primary", "Primary", ValueSyntax.READINESS, feature=features.STATEFUL_SERVICES, for_teams=True),
-    Option("schedule", "Schedule", ValueSyntax.SCHEDULE, feature=features.SCHEDULES, for_teams=True),
+    Option("readiness", "Readiness", ValueSyntax.READINESS, for_teams=True, inherited_by=Inheritor.NONE),
+    Option(
+        "primary",
+        "Primary",
+        ValueSyntax.READINESS,
+        feature=features.STATEFUL_SERVICES,
+        for_teams=True,
+        inherited_by=Inheritor.NONE,
+    ),
+    Option(
+        "schedule",
+        "Schedule",
+        ValueSyntax.SCHEDULE,
+        feature=features.SCHEDULES,
+        for_teams=True,
+        inherited_by=Inheritor.NONE,
+    ),
     Option(
         "autoscale",
         "Autoscale",
@@ -377,8 +444,16 @@ OPTIONS = (
         "Autoscaling policy (e.g. min=2,max=20,cpu=70%)",
         feature=features.AUTOSCALING,
         for_teams=True,
+        inherited_by=Inheritor.NONE,
     ),
-    Option("web", "Web", ValueSyntax.WEB, feature=features.HTTP_INGRESS, for_teams=True),
+    Option(
+        "web",
+        "Web",
+        ValueSyntax.WEB,
+        feature=features.HTTP_INGRESS,
+        for_teams=True,
+        inherited_by=Inheritor.NONE,
+    ),
 )
 """Options that exist for neither Docker services nor containers. Stored in `Extensions`."""
 
@@ -714,6 +789,15 @@ RUN_OPTIONS = (
     Option("uts", "UTSMode", ValueSyntax.TEXT, "UTS namespace mode (host)", complete="host"),
 )
 """Options that Docker offers only for `docker run`. Stored in `RunOptions`, behind a single feature gate."""
+
+
+def iter_uninherited_options(inheritor: Inheritor) -> Iterator[Option]:
+    """Yield the options of a service that don't apply to its hooks or its one-off containers."""
+    for option in OPTIONS:
+        if option.inherited_by is None:
+            raise TypeError(f"option {option.name} must set inherited_by")
+        if inheritor not in option.inherited_by:
+            yield option
 
 
 def iter_option_flags(options: Iterable[Option]) -> Iterator[tuple[str, tuple[str, ...], Option]]:

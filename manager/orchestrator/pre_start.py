@@ -14,9 +14,10 @@ If a hook fails, the update's failure action (pause or rollback) applies before 
 
 from msgspec.structs import replace
 
-from cluster.api.extensions import Extensions
+from cluster.api.extensions import Extensions, options_by_field
 from cluster.api.hooks import Hook, HookRun, pre_start_job_name
 from cluster.api.objects import JobStatus, Service, Task
+from cluster.api.service_options import Inheritor, iter_uninherited_options
 from cluster.api.specs import (
     EndpointSpec,
     HealthConfig,
@@ -47,18 +48,7 @@ _HOOK_RESTART_POLICY = RestartPolicy(condition=UNSTARTED, max_attempts=5)
 """Retry a hook on another node if it could not start, but never after it ran and failed."""
 _RUN_ONCE_MODE = ServiceMode(replicated_job=ReplicatedJobMode(max_concurrent=1, total_completions=1))
 _DISABLED_HEALTHCHECK = HealthConfig(test=("NONE",))
-NOT_INHERITED = (
-    # Networking: hooks receive no traffic.
-    *("readiness", "web", "publish_on", "network_ip", "endpoint_affinity", "endpoint_prefer_local"),
-    # Scheduling and scaling: `plan` controls these for hooks.
-    *("depends_on", "schedule", "autoscale", "rebalance", "restart_backoff", "companion_of"),
-    *("update_canary", "update_promote_after", "update_progress_deadline", "auto_update"),
-    # Identity and roles: a hook is not a replica.
-    *("stateful", "ordered_start", "max_unavailable", "primary", "publish_primary"),
-    # Commands and signals that target the service's main process, which hooks do not run.
-    *("pre_start", "post_start", "pre_stop", "files_in_place", "volume_move_cmd"),
-    *("backup_schedule", "backup_keep", "backup_cmd", "restore_cmd"),
-)
+NOT_INHERITED = tuple(options_by_field(iter_uninherited_options(Inheritor.HOOK)))
 """`Extensions` fields that hooks do not inherit from their service. All other fields are inherited."""
 
 

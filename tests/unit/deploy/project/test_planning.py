@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 from typing import Any
 
+import pytest
 from msgspec.structs import replace
 
 from cli.commands.project_run import make_one_off_transform
 from cli.project.run_streams import has_unread_input
 from client.context import ClientContext
 from client.flags.parser import Flags
+from cluster.api.service_options import OPTIONS
 from compose_specs.files import ProjectOptions
 from compose_specs.project import Project
 from compose_specs.swarm.project import ConversionContext, convert_project
@@ -124,10 +126,14 @@ def test_unset_variables_are_listed_for_the_planner(tmp_path) -> None:
     assert unset(local) == ()
 
 
-def test_a_run_is_not_a_replica_of_a_stateful_service():
-    options = {"stateful": True, "ordered-start": True, "primary": {"tcp": 1}, "max_unavailable": 1}
+@pytest.mark.parametrize("separator", "-_")
+def test_one_off_container_inherits_only_applicable_options(separator):
+    options = {option.name.replace("-", separator): "x" for option in OPTIONS} | {"privileged": True}
     run = make_one_off_transform(Flags({}), [], tty=False)(replace(request(), extensions=options))
-    assert run.extensions == {}
+    assert {key.replace("_", "-") for key in run.extensions} == {
+        *("companion-of", "depends-on", "devices", "drain-timeout", "gpus", "image-from", "keep-logs"),
+        *("on-disconnect", "post-start", "pre-stop", "privileged", "sticky-paths"),
+    }
 
 
 def test_a_run_publishes_the_service_s_ports_only_if_asked() -> None:
