@@ -9,6 +9,7 @@ export DEBIAN_FRONTEND=noninteractive
 
 NETWORK="nftables libnftables1 iproute2 conntrack curl ca-certificates"
 FEATURES="haproxy rsync restic" # HTTP ingress, volume moves, backups
+SLOW_LINKS="vde-switch vde-wirefilter"
 TEST_SERVERS="openssh-server docker-registry"
 updated=""
 
@@ -116,13 +117,13 @@ for group in ${groups:-node}; do
         demo) install $NETWORK busybox-static; install_docker ;;
         browser) install chromium-headless-shell ;;
         test)
-            install $NETWORK $FEATURES busybox-static pebble redis-tools sudo wireguard-go chromium-headless-shell
+            install $NETWORK $FEATURES $SLOW_LINKS busybox-static pebble redis-tools sudo wireguard-go chromium-headless-shell
             install_docker
             TEST_SERVERS="$TEST_SERVERS prometheus"
             install_test_servers
             ;;
         apps)
-            install $NETWORK $FEATURES busybox-static mmdebstrap pebble sudo age pass
+            install $NETWORK $FEATURES $SLOW_LINKS busybox-static mmdebstrap pebble sudo age pass
             install_docker
             install_test_servers
             ;;

@@ -31,6 +31,7 @@ from testkit.engine_choice import is_containerd, skip_without_dockerd
 from testkit.forked_daemon import Forked
 from testkit.images import busybox_archive
 from testkit.leftovers import remove_engine, terminate_all
+from testkit.slow_link import LinkQuality, SlowLink
 from testkit.waits import wait_until
 
 T = TypeVar("T")
@@ -92,6 +93,7 @@ class Lab:
         self._prefix = namespace_prefix(tag)
         self._switch = f"{self._prefix}-net"
         self.hosts: dict[str, Host] = {}
+        self._links: dict[str, SlowLink] = {}
 
     def __enter__(self) -> "Lab":
         self.create()
@@ -162,6 +164,7 @@ class Lab:
 
     def remove(self, name: str) -> None:
         """Destroy the host."""
+        self.set_link(name, None)
         self.hosts.pop(name).destroy()
 
     def unplug(self, name: str) -> None:
@@ -170,6 +173,13 @@ class Lab:
 
     def plug(self, name: str) -> None:
         _run("ip", "-n", self._switch, "link", "set", self.port(name), "master", "switch")
+
+    def set_link(self, name: str, quality: LinkQuality | None) -> None:
+        """Degrade the host's link to the switch, or restore it with None."""
+        if link := self._links.pop(name, None):
+            link.remove()
+        if quality is not None:
+            self._links[name] = SlowLink(self._switch, self.port(name), quality)
 
     def cut(self, sender: str, receiver: str) -> None:
         """Drop all traffic from `sender` to `receiver`. The reverse direction is unaffected."""
@@ -191,6 +201,8 @@ class Lab:
 
     def destroy(self) -> None:
         """Destroy the hosts, their processes and the switch."""
+        while self._links:
+            self._links.popitem()[1].stop()
         run_parallel(Host.destroy, self.hosts.values())
         self.hosts.clear()
         for namespace in Path("/run/netns").glob(f"{self._prefix}-*") if Path("/run/netns").is_dir() else ():
