@@ -191,6 +191,21 @@ UNSUPPORTED_COMMANDS = {
 }
 """Docker commands that are not implemented, with the reason."""
 
+_CLUSTER_COMMANDS: Mapping[str, Sequence[str] | None] = {
+    **dict.fromkeys(
+        ("up", "down", "project", "stack", "service", "task", "config", "secret", "node", "cluster")
+    ),
+    **dict.fromkeys(("status", "audit", "team", "user", "whoami", "console", "port-forward", "exec", "logs")),
+    **dict.fromkeys(("events", "info", "inspect", "version")),
+    "network": ("inspect", "ls"),
+    "swarm": ("ca", "join-token", "unlock-key", "update"),
+    "system": ("events", "info"),
+    "volume": ("backup", "backups", "forget", "inspect", "ls", "move", "replicate", "restore", "set-primary"),
+}
+"""Commands that may fail over to another manager, with their subcommands if only some may. Others, such as
+`volume rm` and `swarm leave`, would act on the wrong node.
+"""
+
 
 # -- dispatch ------------------------------------------------------------------------------------------------
 class RootCommand(CommandGroup):
@@ -279,6 +294,7 @@ def run(args: Sequence[str]) -> int:
     call = resolve_command(root, PROGRAM, command_args)
     session = create_session(global_flags)
     session.command_line = CommandLine(args, global_flags)
+    session.is_pinned = not _may_fail_over(call.path, call.args)
     # The first argument is not a built-in command.
     if call.command is root and call.args and not call.args[0].startswith("-"):
         _explain_or_run_plugin(session, call.args)
@@ -290,6 +306,12 @@ def run(args: Sequence[str]) -> int:
         session.close()
     # Exit nonzero so that scripts do not mistake partial results for complete ones.
     return int(session.is_partial)
+
+
+def _may_fail_over(path: str, args: Sequence[str]) -> bool:
+    _, command, subcommand, *_ = (*path.split(), "", "")
+    subcommands = _CLUSTER_COMMANDS.get(command, ())
+    return "self" not in args and (subcommands is None or subcommand in subcommands)
 
 
 def _explain_or_run_plugin(session: Session, command_args: Sequence[str]) -> None:

@@ -74,7 +74,7 @@ class Session(ClientContext):
 
         `env` is merged into the current environment.
         """
-        return Session(
+        session = Session(
             host=self._host,
             tls=self._tls,
             env={**self.env, **env} if env else self.env,
@@ -86,11 +86,13 @@ class Session(ClientContext):
             context=self._context,
             headers=self._headers,
         )
+        session.is_pinned = self.is_pinned
+        return session
 
-    def with_client(self, client: Client) -> Session:
-        """Return a session with the same streams that sends its requests through `client`."""
+    def with_client(self, client: Client, context: str) -> Session:
+        """Return a session for `context`, with the same streams, that sends its requests through `client`."""
         session = self.clone(out=self.out, err=self.err, stdin=self._stdin)
-        session._client = client  # noqa: SLF001 - same class
+        session._client, session._context = client, context  # noqa: SLF001 - same class
         return session
 
     @property

@@ -16,7 +16,13 @@ from os import PathLike
 from typing import TYPE_CHECKING, Any
 
 from client.connection.docker_config import read_config, resolve_custom_headers
-from client.connection.endpoint import Endpoint, TlsConfig, parse_endpoint, resolve_endpoint
+from client.connection.endpoint import (
+    Endpoint,
+    TlsConfig,
+    format_sibling_address,
+    parse_endpoint,
+    resolve_endpoint,
+)
 from client.errors import CliError
 from cluster.text.escape import escape_control_chars
 
@@ -50,13 +56,15 @@ class ClientContext:
         """The warnings so far, one line each."""
         self.is_partial = False
         """True if the results are incomplete. See `warn_partial`."""
+        self.is_pinned = False
+        """See `Endpoint.is_pinned`. Must be set before the first use of `endpoint`."""
 
     def fork(self, env: Mapping[str, str] | None = None) -> ClientContext:
         """Return a context for the same daemon and user, with its own connection and warnings.
 
         `env` is merged into the current environment.
         """
-        return ClientContext(
+        fork = ClientContext(
             host=self._host,
             tls=self._tls,
             env={**self.env, **env} if env else self.env,
@@ -65,24 +73,14 @@ class ClientContext:
             context=self._context,
             headers=self._headers,
         )
+        fork.is_pinned = self.is_pinned
+        return fork
 
     def for_ssh_host(self, address: str) -> ClientContext:
-        """Return a context that connects to another host's daemon over SSH.
-
-        If this context also uses SSH, its user and port are reused, because swarm hosts are usually
-        configured alike.
-        """
-        current = self.endpoint
-        # Bracket IPv6 addresses, because a port may follow.
-        destination = f"[{address}]" if ":" in address else address
-        if current.address.startswith("ssh://"):
-            login, separator, _ = current.host.rpartition("@")
-            destination = f"{login}{separator}{destination}"
-            if current.port:
-                destination += f":{current.port}"
+        """Return a context that connects to another host's daemon over SSH."""
         return ClientContext(
             # SSH provides the encryption.
-            host=f"ssh://{destination}",
+            host=format_sibling_address(self.endpoint, address),
             tls=None,
             env=self.env,
             config_dir=self.config_dir,
@@ -119,8 +117,14 @@ class ClientContext:
             return resolve_endpoint(self._host, self.env, tls=self._tls)._replace(headers=headers)
         from client.connection.contexts import ContextStore  # noqa: PLC0415 - lazy import for startup time
 
-        context = ContextStore(self.config_dir).load(name)
-        return parse_endpoint(context.host, tls=context.tls)._replace(headers=headers)
+        contexts = ContextStore(self.config_dir)
+        context = contexts.load(name)
+        endpoint = parse_endpoint(context.host, tls=context.tls)._replace(headers=headers)
+        if not endpoint.address.startswith("ssh://"):
+            return endpoint
+        return endpoint._replace(
+            context=name, managers_file=contexts.get_managers_file(name), is_pinned=self.is_pinned
+        )
 
     def _read_docker_config(self) -> Mapping[str, Any]:
         """Read Docker's config.json. As in Docker, an unreadable file only causes a warning."""

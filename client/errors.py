@@ -87,10 +87,20 @@ class DaemonUnavailable(CliError):
     Commands that poll retry for a while, because the daemon may be restarting.
     """
 
-    def __init__(self, address: str, reason: str = "") -> None:
+    def __init__(self, address: str, reason: str = "", *, message: str = "") -> None:
         suffix = f" ({reason})" if reason else ""
-        super().__init__(f"Cannot connect to the Shoal daemon at {address}. Is shoald running?{suffix}")
+        super().__init__(
+            message or f"Cannot connect to the Shoal daemon at {address}. Is shoald running?{suffix}"
+        )
         self.address = address
+
+
+class SshFailed(DaemonUnavailable):
+    """An SSH login failed or gave no access to a manager, whether or not the daemon is running."""
+
+    def __init__(self, address: str, reason: str) -> None:
+        super().__init__(address, message=f"Cannot connect to the Shoal daemon at {address}: {reason}")
+        self.reason = reason
 
 
 class ApiError(CliError):

@@ -24,7 +24,7 @@ from cluster.http.tls import TlsCodec
 MAX_RESPONSE_BYTES = 256 * 1024 * 1024
 """Size limit for a fully buffered response."""
 POOL_SIZE = 4
-"""Maximum number of idle connections, and of concurrent SSH logins (sshd limits these with MaxStartups)."""
+"""Maximum number of idle connections."""
 _DEFAULT_HEADERS = (("Host", "docker"), ("User-Agent", "shoal-console"))
 
 
@@ -88,7 +88,6 @@ class DaemonClient:
         self._tls = None if endpoint.tls is None else create_tls_context(endpoint.tls)
         self._idle_connections: list[AsyncConnection] = []
         self._is_closed = False
-        self._ssh_login_limit = asyncio.Semaphore(POOL_SIZE)
 
     def close(self) -> None:
         """Close idle connections now, and active ones when their responses finish."""
@@ -175,25 +174,6 @@ class DaemonClient:
         return DaemonError(502, "The connection to the daemon was interrupted.")
 
     async def _connect(self) -> AsyncConnection:
-        """Open a new connection.
-
-        Over SSH, also pings the daemon, because only a response confirms that the login has completed.
-        """
-        if not self.endpoint.address.startswith("ssh://"):
-            return await self._dial()
-        async with self._ssh_login_limit:
-            connection = await self._dial()
-            response = await self._exchange(
-                connection, "GET", encode_request("GET", "/_ping", _DEFAULT_HEADERS)
-            )
-            try:
-                await response.read_all()
-            except BaseException:
-                connection.abort()
-                raise
-            return connection
-
-    async def _dial(self) -> AsyncConnection:
         """Connect using the CLI's blocking dialer in a worker thread."""
         dial_future = asyncio.get_running_loop().run_in_executor(None, partial(self._client.dial, timeout=10))
         try:

@@ -20,6 +20,7 @@ from testkit.laptop import Laptop, install_client
 from testkit.netlab import Lab, engine_skip_reason, terminate_process
 from testkit.pebble import pebble
 from testkit.ssh_host import PASSWORD_USER, SUDO_USER, SshHost
+from testkit.sshd import limit_ssh, reset_ssh_limit
 from testkit.waits import wait_until
 
 _MISSING = [name for name in ("/usr/sbin/sshd", "sudo", "haproxy", "restic") if not shutil.which(name)]
@@ -55,6 +56,7 @@ def site(tmp_path_factory):
         try:
             for number, (name, address) in enumerate((("one", ONE), ("two", TWO))):
                 host = lab.host(name, f"{address}/24")
+                limit_ssh(host)
                 # A second interface, so that the daemon could not choose an address by itself.
                 host.run("ip", "link", "add", "backup", "up", "type", "bridge")
                 host.run("ip", "address", "add", f"10.98.{number}.1/24", "dev", "backup")
@@ -72,6 +74,12 @@ def site(tmp_path_factory):
         finally:
             for server in servers:
                 server.power_off()
+
+
+@pytest.fixture(autouse=True)
+def _reset_ssh_limit(site):
+    for server in (site.one, site.two):
+        reset_ssh_limit(server.host)
 
 
 def test_the_client_loads_without_the_daemons_dependencies(site):
@@ -207,6 +215,8 @@ def test_node_add_leaves_a_member_of_another_cluster_alone_and_adds_it_as_a_mana
     two.run(
         "echo old >/opt/shoal/lib/shoal-build-id; echo '#' >>$(ls /opt/shoal/lib/*/site-packages/cli/version.py)"
     )
-    assert says(shoal("node", "add", "second", "--manager"), "ready as a manager")
+    assert says(shoal("node", "add", f"{SUDO_USER}@second", "--manager"), "ready as a manager")
+    assert f"ssh://{SUDO_USER}@second" in shoal("context", "inspect")
+    assert "Leader" in shoal("-H", f"ssh://{SUDO_USER}@second", "node", "ls")
     assert two.run("tail -n 1 /opt/shoal/lib/*/site-packages/cli/version.py") != "#"
     assert sorted(shoal("node", "ls", "--format", "{{.ManagerStatus}}").split()) == ["Leader", "Reachable"]

@@ -18,6 +18,7 @@ from cli.framework.command import Command, CommandGroup
 from cli.session import Session
 from client.connection.contexts import DEFAULT_CONTEXT, TLS_FILES, Context, ContextStore
 from client.connection.endpoint import TlsConfig, parse_endpoint
+from client.connection.managers import read_managers
 from client.errors import CliError
 from client.flags import values
 from client.flags.parser import SWITCH, TEXT, Flag, Flags, FlagType, ParsedArguments
@@ -156,7 +157,7 @@ def _inspect(session: Session, parsed: ParsedArguments) -> None:
     """Inspect the named contexts, or the current one by default."""
     contexts, output_format = _context_store(session), parsed.flags.text("format")
     names = parsed.args or (session.context or DEFAULT_CONTEXT,)
-    objects, errors = fetch_each(names, lambda name: _context_to_json(contexts.load(name)))
+    objects, errors = fetch_each(names, lambda name: _describe(contexts, contexts.load(name)))
     if output_format in {"", "json"}:
         print_inspect(session, objects, output_format, "Object")
     else:
@@ -164,6 +165,11 @@ def _inspect(session: Session, parsed: ParsedArguments) -> None:
             print_template(session, output_format, context, "Object")
     if errors:
         raise CliError("\n".join(errors))
+
+
+def _describe(contexts: ContextStore, context: Context) -> Mapping[str, object]:
+    managers = read_managers(contexts.get_managers_file(context.name), context.host).managers
+    return {**_context_to_json(context), **({"Managers": sorted(managers.values())} if managers else {})}
 
 
 def _context_to_json(context: Context) -> Mapping[str, object]:

@@ -289,6 +289,10 @@ def _apply_drain_order(labels: Mapping[str, str], order: str, *, is_drained: boo
 def _submit_spec(session: Session, node: Json, spec: Json) -> None:
     """Post an updated node spec. The managers reject it if the node's version is stale."""
     session.client.post(f"/nodes/{node['ID']}/update", spec, {"version": node["Version"]["Index"]})
+    if spec.get("Role") == "manager" != node["Spec"].get("Role") and session.endpoint.context:
+        from client.connection.ssh import refresh_managers  # noqa: PLC0415 - lazy import
+
+        refresh_managers(session.endpoint, promoted={node["ID"]: node["Status"].get("Addr", "")})
 
 
 # -- promote and demote --------------------------------------------------------------------------------------

@@ -22,6 +22,7 @@ from cli.commands.cluster_restore import BACKUP_FLAG, follow_restore, request_re
 from cli.commands.context import CONTEXT_NAME_PATTERN
 from cli.framework.command import ONE, ONE_OR_MORE, Command
 from cli.session import Session
+from client.connection import ssh
 from client.connection.client import Json, fetch_swarm_info
 from client.connection.contexts import Context, ContextStore
 from client.connection.endpoint import Endpoint
@@ -72,9 +73,7 @@ def _create(session: Session, parsed: ParsedArguments) -> None:
             _check_additional_host(session, other, may_be_member=facts.is_member)
         dialed = host.resolve_address()
         actions = _plan_installation(session, host, facts, wheel)
-        if host.user != "root" and "docker" not in host.groups:
-            title = f"Add {host.user} to the group docker, which may use the API"
-            actions.append(_Action(title, lambda: host.run_step("grant", host.user)))
+        actions += _plan_grant(host)
         if context not in contexts:
             # Saved first, because it tells a repeated run that the cluster is this user's.
             actions.append(_Action(f"Save the context {context.name}", lambda: contexts.save(context, {})))
@@ -94,7 +93,7 @@ def _create(session: Session, parsed: ParsedArguments) -> None:
             _Action("Check the node", lambda: _run_doctor(session, host, has_joined=True)),
             _Action(f"Select the context {context.name}", lambda: contexts.use(context.name)),
         ]
-        restored = session.with_client(host.client)
+        restored = session.with_client(host.client, context.name)
         for number, other in enumerate(others, 2):
             join = partial(_add_restored_node, restored, other, number, len(parsed.args))
             actions.append(_Action(f"Add {other.host} to the cluster", join, is_nested=True))
@@ -181,8 +180,19 @@ def _report_new_cluster(
     for variable in ("SHOAL_HOST", "SHOAL_CONTEXT"):
         if session.env.get(variable):
             session.warn(f"WARNING: {variable} is set and overrides the context")
+    _check_login(session, host)
+
+
+def _plan_grant(host: RemoteHost) -> list[_Action]:
+    if host.user == "root" or "docker" in host.groups:
+        return []
+    title = f"Add {host.user} to the group docker, which may use the API"
+    return [_Action(title, lambda: host.run_step("grant", host.user))]
+
+
+def _check_login(session: Session, host: RemoteHost) -> None:
     try:
-        host.check_unattended_login()
+        ssh.check_login(host.endpoint)
     except CliError as error:
         session.warn(
             f"WARNING: other commands log in without prompting, which failed: {error.message}\n"
@@ -227,6 +237,7 @@ def _add_node(session: Session, endpoint: Endpoint, flags: Flags) -> None:
             ready_fix = f"Allow 2377/tcp and 7946/tcp from the other nodes to this host. {_CHECK_HOST}"
         actions = [
             *_plan_installation(session, host, facts, wheel),
+            *(_plan_grant(host) if as_manager else ()),
             *joining,
             _Action("Wait until the node is ready", lambda: _wait_ready(host, session.client.get), ready_fix),
             _Action("Check the node", lambda: _run_doctor(session, host, has_joined=True)),
@@ -235,6 +246,9 @@ def _add_node(session: Session, endpoint: Endpoint, flags: Flags) -> None:
             node = session.client.get(f"/nodes/{fetch_swarm_info(host.client)['NodeID']}")
             name = node["Description"]["Hostname"]
             session.print_line(f"Node {name} ({node['ID']}) is ready as a {node['Spec']['Role']}.")
+            ssh.refresh_managers(session.endpoint, logins={node["ID"]: endpoint.address})
+            if as_manager:
+                _check_login(session, host)
 
 
 def _fetch_join_token(session: Session, role: str) -> str:

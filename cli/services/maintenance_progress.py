@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import time
 from collections.abc import Callable
 from typing import NamedTuple
@@ -29,20 +28,9 @@ class OperationKind(NamedTuple):
     cancel_command: str
 
 
-class _PollingClient(Client):
-    """Applies the timeout to SSH connections as well, and expects them to fail while a host reboots."""
-
-    hides_ssh_errors = True
-
-    def dial(self, *, timeout: float | None = None) -> socket.socket:
-        sock = super().dial(timeout=timeout)
-        sock.settimeout(timeout)
-        return sock
-
-
 def watch_operation(session: Session, kind: OperationKind, operation_id: str) -> None:
     """Follow the operation on a connection of its own. Ctrl+C leaves the operation running."""
-    client = _PollingClient(session.client.endpoint, timeout=REQUEST_TIMEOUT)
+    client = Client(session.client.endpoint, timeout=REQUEST_TIMEOUT)
     try:
         follow_operation(session, client, kind, operation_id)
     except KeyboardInterrupt:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from client.connection.endpoint import Endpoint, TlsConfig
 from client.connection.http import Connection, HttpError, Response
-from client.errors import ApiError, CliError, DaemonUnavailable
+from client.errors import ApiError, CliError, DaemonUnavailable, SshFailed
 from cluster.text.escape import escape_control_chars
 
 if TYPE_CHECKING:
@@ -45,8 +45,6 @@ class Client:
     `ApiError` for a status of 400 or above and `DaemonUnavailable` if there is no response, both with
     user-facing messages.
     """
-
-    hides_ssh_errors = False
 
     def __init__(self, endpoint: Endpoint, *, timeout: float | None = None) -> None:
         """Create a client that connects lazily.
@@ -98,7 +96,11 @@ class Client:
     def head(self, path: str, query: Query | None = None) -> Headers:
         """Send a HEAD request and return the response headers."""
         with self._send_request(
-            self._connect(timeout=self._timeout), "HEAD", build_target(path, query), body=None, headers=None
+            self._connect(timeout=self._timeout, is_stream=False),
+            "HEAD",
+            build_target(path, query),
+            body=None,
+            headers=None,
         ) as response:
             return response.headers
 
@@ -129,8 +131,8 @@ class Client:
     def _call(self, method: str, target: str, *, body: Json = None, headers: Headers | None = None) -> Json:
         """Send a request, reusing the idle connection if there is one.
 
-        A stale connection is only detected on use, so a failed GET is retried on a new one. Other methods are
-        not retried: the daemon may already have applied the request, and a retry could create a service
+        A stale connection may only be detected on use, so a failed GET is retried on a new one. Other methods
+        are not retried: the daemon may already have applied the request, and a retry could create a service
         twice.
         """
         # The connection becomes idle again only after the response is fully read.
@@ -141,7 +143,10 @@ class Client:
             except DaemonUnavailable:
                 pass  # the connection may be stale; GET is safe to retry
             idle = None
-        connection = idle or self._connect(timeout=self._timeout)
+        if idle is not None and idle.is_closed_by_peer():  # nothing has been sent yet
+            idle.close()
+            idle = None
+        connection = idle or self._connect(timeout=self._timeout, is_stream=False)
         return self._round_trip(connection, method, target, body=body, headers=headers)
 
     def _round_trip(
@@ -153,38 +158,40 @@ class Client:
             raw = response.read()
         except (OSError, HttpError) as error:
             connection.close()
-            raise DaemonUnavailable(self.endpoint.address, _describe_error(error)) from error
+            raise self.connection_error(error) from error
         if response.reusable:
             self._idle_connection = connection
         else:
             connection.close()
         return _decode_json(raw, response)
 
-    def dial(self, *, timeout: float | None = None) -> socket.socket:
-        """Open a socket to the daemon without TLS."""
+    def dial(self, *, timeout: float | None = None, is_stream: bool = True) -> socket.socket:
+        """Open a socket to the daemon without TLS. Without `is_stream`, every response on it must end."""
         endpoint = self.endpoint
         if endpoint.address.startswith("ssh://"):
             from client.connection.ssh import dial  # noqa: PLC0415 - lazy import
 
-            return dial(endpoint, quiet=self.hides_ssh_errors)
+            sock = dial(endpoint, is_stream=is_stream)
+            sock.settimeout(timeout)
+            return sock
         try:
             if not endpoint.path:
                 return socket.create_connection((endpoint.host, endpoint.port), timeout)
-            return _connect_unix(endpoint.path, timeout)
+            return connect_unix(endpoint.path, timeout)
         except OSError as error:
             raise self.connection_error(error) from error
 
-    def open_socket(self, *, timeout: float | None = None) -> socket.socket:
+    def open_socket(self, *, timeout: float | None = None, is_stream: bool = True) -> socket.socket:
         """Open a socket to the daemon, using TLS if the endpoint is configured for it."""
-        sock, tls = self.dial(timeout=timeout), self.endpoint.tls
+        sock, tls = self.dial(timeout=timeout, is_stream=is_stream), self.endpoint.tls
         try:
             return sock if tls is None else _wrap_tls(sock, self.endpoint.host, tls)
         except OSError as error:
             sock.close()
             raise self.connection_error(error) from error
 
-    def _connect(self, *, timeout: float | None) -> Connection:
-        return Connection(self.open_socket(timeout=timeout))
+    def _connect(self, *, timeout: float | None, is_stream: bool = True) -> Connection:
+        return Connection(self.open_socket(timeout=timeout, is_stream=is_stream))
 
     def _send_request(
         self, connection: Connection, method: str, target: str, *, body: Json, headers: Headers | None
@@ -216,6 +223,13 @@ class Client:
         A permission error gets a separate message because the fix differs from that for a stopped daemon.
         """
         address, tls = self.endpoint.address, self.endpoint.tls
+        if address.startswith("ssh://"):
+            from client.connection.ssh import report_failure  # noqa: PLC0415 - lazy import
+
+            report_failure(self.endpoint)
+            return SshFailed(
+                address, f"the SSH connection or the daemon was interrupted ({_describe_error(error)})"
+            )
         if isinstance(error, PermissionError):
             return CliError(
                 f"permission denied while trying to connect to the Shoal daemon at {address}: "
@@ -237,7 +251,7 @@ class Client:
         return DaemonUnavailable(address, _describe_error(error))
 
 
-def _connect_unix(path: str, timeout: float | None) -> socket.socket:
+def connect_unix(path: str, timeout: float | None) -> socket.socket:
     # `socket.create_connection` only supports TCP.
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:

@@ -3,6 +3,7 @@
 Context names can contain any character, so each directory is named after the SHA-256 of the name:
 
     contexts/meta/HASH/meta.json     name, description and address
+    contexts/meta/HASH/managers.json the other managers of an SSH context, which Docker ignores
     contexts/tls/HASH/docker/*.pem   certificates
 
 Only the current context is stored separately, in `shoal-context`. Setting it in config.json would also point
@@ -109,6 +110,9 @@ class ContextStore:
             return {}
         paths = {name: Path(context.tls_dir, name) for name in TLS_FILES}
         return {name: path.read_bytes() for name, path in paths.items() if path.exists()}
+
+    def get_managers_file(self, name: str) -> str:
+        return str(self._context_dir("meta", name) / "managers.json")
 
     def remove(self, name: str) -> None:
         """Remove a context and its TLS files. Raises CliError if it does not exist."""

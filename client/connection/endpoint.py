@@ -38,6 +38,12 @@ class Endpoint(NamedTuple):
     tls: TlsConfig | None = None
     headers: tuple[tuple[str, str], ...] = ()
     """Extra request headers from the user's Docker config, such as an auth token."""
+    context: str = ""
+    """For SSH, the name of the context that the address is from."""
+    managers_file: str = ""
+    """Where that context lists the cluster's managers. See `client.connection.managers`."""
+    is_pinned: bool = False
+    """True if no other manager may stand in, because the command acts on this node."""
 
 
 def resolve_endpoint(
@@ -72,6 +78,16 @@ def parse_endpoint(text: str, *, tls: TlsConfig | None = None) -> Endpoint:
     if scheme == "ssh":
         return _parse_ssh(text, rest)
     raise CliError(f"invalid host {text!r}: expected unix:///PATH, tcp://HOST:PORT or ssh://HOST")
+
+
+def format_sibling_address(endpoint: Endpoint, host: str) -> str:
+    """Return another node's SSH address. Nodes are usually configured alike, so only the host differs."""
+    # Bracket IPv6 addresses, because a port may follow.
+    host = f"[{host}]" if ":" in host else host
+    if not endpoint.address.startswith("ssh://"):
+        return f"ssh://{host}"
+    user, at, _ = endpoint.host.rpartition("@")
+    return f"ssh://{user}{at}{host}{f':{endpoint.port}' if endpoint.port else ''}{endpoint.path}"
 
 
 def _parse_tcp(text: str, rest: str, *, tls: TlsConfig | None) -> Endpoint:

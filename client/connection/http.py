@@ -1,5 +1,6 @@
 """The CLI's HTTP connection to the daemon: the shared synchronous client, raising CLI errors."""
 
+import select
 import socket
 
 from client.errors import CliError
@@ -22,3 +23,9 @@ class Connection(sync_client.Connection):
 
     def __init__(self, sock: socket.socket, *, read_ahead: bool = True) -> None:
         super().__init__(sock, HttpError, read_ahead=read_ahead)
+
+    def is_closed_by_peer(self) -> bool:
+        """Return True if an idle connection has become readable."""
+        poller = select.poll()
+        poller.register(self._sock, select.POLLIN)
+        return bool(poller.poll(0))

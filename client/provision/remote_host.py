@@ -124,10 +124,6 @@ class RemoteHost:
         """Upload the installer archive, after any installation that an interrupted run left behind."""
         _run(self.build_command("flock", _LOCK, "sh", "-c", *_UPLOAD), installer)
 
-    def check_unattended_login(self) -> None:
-        """Reach the daemon as a context does: over a new connection, without sudo and without prompts."""
-        _run(self._build_ssh_command(("BatchMode=yes", "ControlPath=none"), ("shoal", "version")))
-
     def resolve_address(self) -> str:
         """Return the IPv4 address that `ssh` connects to, or an empty string if it uses a proxy."""
         try:
@@ -160,7 +156,7 @@ class _SharedConnectionClient(Client):
         super().__init__(host.endpoint, timeout=_REQUEST_TIMEOUT)
         self._host = host
 
-    def dial(self, *, timeout: float | None = None) -> socket.socket:
+    def dial(self, *, timeout: float | None = None, is_stream: bool = True) -> socket.socket:  # noqa: ARG002
         # The PATH of sudo may lack /usr/local/bin.
         script = 'PATH=/usr/local/bin:$PATH exec shoal -H "$0" system dial-stdio'
         client_socket, ssh_socket = socket.socketpair()

@@ -5,9 +5,7 @@ from itertools import count
 import pytest
 
 from cli.commands.node_reboot import REBOOT
-from cli.services.maintenance_progress import _PollingClient, follow_operation
-from client.connection.client import Client
-from client.connection.endpoint import parse_endpoint
+from cli.services.maintenance_progress import follow_operation
 from client.errors import ApiError, CliError, DaemonUnavailable
 from tests.unit.cli.commands.test_volume_move import Here
 
@@ -35,13 +33,3 @@ def test_progress_continues_after_the_daemon_returns():
 def test_any_other_end_is_an_error(last):
     with pytest.raises(CliError):
         follow(RUNNING, last)
-
-
-def test_failed_ssh_connections_are_not_printed_while_the_manager_reboots(tmp_path, monkeypatch, capfd):
-    (tmp_path / "ssh").write_text("#!/bin/sh\necho 'Connection refused' >&2\nexit 255\n")
-    (tmp_path / "ssh").chmod(0o755)
-    monkeypatch.setenv("PATH", str(tmp_path))
-    for client_type, printed in ((Client, "Connection refused\n"), (_PollingClient, "")):
-        with pytest.raises(CliError):
-            client_type(parse_endpoint("ssh://manager")).get("/info")
-        assert capfd.readouterr().err == printed

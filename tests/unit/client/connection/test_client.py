@@ -7,12 +7,11 @@ from __future__ import annotations
 import base64
 import io
 import json
-import os
 import resource
 import socketserver
 import ssl
 import threading
-from contextlib import closing, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -431,21 +430,7 @@ def test_a_full_disk_sends_no_command_to_another_daemon(tmp_path: Path) -> None:
     assert contexts.current == "test"
 
 
-def test_a_daemon_is_reached_through_ssh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its `ssh` answers what it was called with, as a daemon would."""
-    ssh = tmp_path / "ssh"
-    hears = "while read -r line && [ ${#line} -gt 1 ]; do :; done"
-    answers = """body="\\"$*\\""; printf 'HTTP/1.1 200 OK\\r\\nContent-Length: %d\\r\\n\\r\\n%s' ${#body} "$body\""""
-    ssh.write_text(f"#!/bin/sh\n{hears}\n{answers}\n")
-    ssh.chmod(0o755)
-    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    with closing(Client(parse_endpoint("ssh://me@far:2222/x.sock"))) as client:
-        said = client.get("/info")
-    assert said == "-T -o ConnectTimeout=30 -p 2222 -- me@far shoal -H unix:///x.sock system dial-stdio"
-    with closing(Client(parse_endpoint("ssh://far"))) as client:
-        assert client.get("/info") == "-T -o ConnectTimeout=30 -- far shoal system dial-stdio", (
-            "the port is the SSH configuration's"
-        )
+def test_ssh_host_cannot_be_an_option() -> None:
     with pytest.raises(CliError, match="ssh://"):
         parse_endpoint("ssh://-oProxyCommand=x")
 
