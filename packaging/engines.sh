@@ -5,6 +5,7 @@
 # And `rclone`, the tests' server for backups to S3 and REST: from conda-forge, as Debian's cannot serve S3.
 # And `sops`, for the guide to secret stores: from conda-forge.
 # And `buildx` and `compose`, the plugins of Docker's client: from conda-forge.
+# And `buildx-debian`, for builds by Compose, which rejects conda-forge's buildx because it reports no version.
 # And `nomad` and `traefik`, baselines for the benchmarks: from conda-forge.
 # And `haproxy-3`: from Debian 13.
 # And `oidc-provider`, a company's identity provider: from npm.
@@ -172,6 +173,7 @@ for engine in "$@"; do
             [ -d ".engines/$engine" ] || from_conda_forge docker-buildx 'docker-buildx=0.34'
             continue
             ;;
+        buildx-debian) name=buildx programs= suite=sid packages=docker-buildx ;;
         compose)
             name=$engine
             [ -d ".engines/$engine" ] || from_conda_forge docker-compose 'docker-compose=5.5'
@@ -187,7 +189,7 @@ for engine in "$@"; do
             [ -d ".engines/$engine" ] || identity_provider
             continue
             ;;
-        *) fail "there are 20, 26, 28, 28-containerd, containerd, containerd-1.7, podman, newest, nft-old, nft-new, rclone, sops, buildx, compose, haproxy-3, traefik, nomad and oidc-provider" ;;
+        *) fail "there are 20, 26, 28, 28-containerd, containerd, containerd-1.7, podman, newest, nft-old, nft-new, rclone, sops, buildx, buildx-debian, compose, haproxy-3, traefik, nomad and oidc-provider" ;;
     esac
     [ "$engine" != newest ] && [ -d ".engines/$engine" ] || unpack
 done
