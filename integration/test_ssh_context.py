@@ -4,7 +4,6 @@ import itertools
 import json
 import os
 import re
-import shlex
 import socket
 import tempfile
 from contextlib import ExitStack, contextmanager
@@ -103,10 +102,11 @@ def test_commands_and_streams_share_one_login(site, kind):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("kind", SERVERS)
-def test_up_with_buildx_logs_in_once(site, kind, tmp_path):
+@pytest.mark.parametrize(("kind", "has_buildx"), [("forwarding", False), ("no_forwarding", True)])
+def test_up_with_builds_logs_in_once(site, kind, has_buildx, tmp_path):
     server = site.use(site.serve(*SERVERS[kind]))
-    (site.laptop.directory / ".docker/cli-plugins").symlink_to(REPOSITORY / ".engines/buildx/bin")
+    if has_buildx:
+        (site.laptop.directory / ".docker/cli-plugins").symlink_to(REPOSITORY / ".engines/buildx/bin")
     (tmp_path / "Dockerfile").write_text(
         "FROM localhost/lab\nARG N\nRUN echo built-$N >/n\nCMD cat /n; sleep 999\n"
     )
@@ -192,7 +192,13 @@ def test_context_fails_over_to_a_manager_of_its_own_cluster(site):
     assert "not a working manager" in shoal("config", "rm", "once", status=1)
     file.write_text(known)
 
-    shoal(*shlex.split(re.search("`shoal (context update .*)`", output)[1]))
+    shoal(
+        "context",
+        "update",
+        "prod",
+        "--docker",
+        re.search("`shoal context update prod --docker (.*)`", output)[1],
+    )
     assert "WARNING" not in shoal("node", "ls")
     # A stopped daemon behind a working sshd.
     cluster.lab.plug("m1")

@@ -10,7 +10,8 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-from collections.abc import Iterable, Mapping
+import zlib
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from io import BytesIO, StringIO
 from pathlib import Path
@@ -105,6 +106,8 @@ def build_with_api(session: ClientContext, flags: Flags, source: str, stdin: Bin
     from client.builder.session import serve_session  # noqa: PLC0415 - as above
 
     context = prepare_build_context(source, flags.text("file"), stdin)
+    if context.archive is not None and source != "-" and session.endpoint.address.startswith("ssh://"):
+        context = context._replace(archive=_compress(context.archive))
     has_buildkit = _uses_buildkit(session, flags)
     credentials = registry_auth.load_all_credentials(session)
     arguments = _resolve_build_args(flags, session.env)
@@ -145,6 +148,12 @@ def build_with_api(session: ClientContext, flags: Flags, source: str, stdin: Bin
         out.write(f"Successfully built {escape_control_chars(short_id(image))}\n")
     if name := flags.text("iidfile"):
         Path(name).write_text(image)
+
+
+def _compress(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    gzip = zlib.compressobj(level=1, wbits=31)
+    yield from map(gzip.compress, chunks)
+    yield gzip.flush()
 
 
 def _stream_build_output(response: Response, out: TextIO) -> str:

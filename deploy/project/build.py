@@ -12,7 +12,8 @@ import os
 import re
 import shutil
 import tempfile
-from collections.abc import Mapping, Sequence
+import threading
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 
 from client.connection.client import get_or_none
@@ -30,6 +31,7 @@ from stack_specs.names import NAMESPACE_LABEL
 
 _BUILD_TAG = re.compile("[0-9a-f]{12}")
 """Matches a build tag, which is the short image ID."""
+_PARALLEL_BUILDS = 4
 _RETAINED_BUILDS = 2
 """Most recent builds per service that the node retains even if they were never deployed."""
 
@@ -58,10 +60,15 @@ def build_all(
     `flags` are extra `shoal build` flags. `all_platforms` builds every entry in `platforms` instead of only
     the one to run. `read` reads secret files that cannot be used directly from disk, such as encrypted ones.
     """
+    if not selected:
+        return {}
+    from deploy.project.build_order import group_builds  # noqa: PLC0415 - lazy import
+
     services = {**project.disabled, **project.model.services, **selected}
     built: dict[str, str] = {}
+    ordered: dict[str, tuple[str, Build]] = {}
 
-    def build(name: str, dependents: tuple[str, ...]) -> None:
+    def visit(name: str, dependents: tuple[str, ...]) -> None:
         if name in dependents:
             cycle = " -> ".join((*dependents, name))
             raise FieldError(
@@ -69,26 +76,63 @@ def build_all(
                 f"circular build dependency: {cycle}",
                 "remove one of the dependencies",
             )
-        if name not in built:
-            for dependency in build_dependencies(services[name]):
-                build(dependency, (*dependents, name))
-            built[name] = _build_image(
-                session,
-                project,
-                name,
-                services[name],
-                built,
-                flags=flags,
-                all_platforms=all_platforms,
-                read=read,
-            )
+        if name not in ordered:
+            service = services[name]
+            assert service.build is not None
+            for dependency in build_dependencies(service):
+                visit(dependency, (*dependents, name))
+            ordered[name] = get_image_name(project.model.name, name, service), service.build
+
+    def build(context: ClientContext, name: str) -> None:
+        built[name] = _build_image(
+            context, project, name, services[name], built, flags=flags, all_platforms=all_platforms, read=read
+        )
 
     try:
         for name in selected:
-            build(name, ())
+            visit(name, ())
+        for group in group_builds(ordered, _get_parallel_limit(session, project)):
+            if len(group) == 1:
+                build(session, group[0])
+            else:
+                _build_together(session, group, build)
     except FieldError as error:
         raise CliError(str(project.locate_error(error))) from error
     return {name: built[name] for name in selected}
+
+
+def _get_parallel_limit(session: ClientContext, project: Project) -> int:
+    """Return how many builds run at once. Over SSH, a build mostly waits for its dozens of round trips."""
+    if not session.endpoint.address.startswith("ssh://"):
+        return 1
+    limit = project.environment.get("COMPOSE_PARALLEL_LIMIT", "")
+    return int(limit) if limit.isdecimal() and int(limit) else _PARALLEL_BUILDS
+
+
+def _build_together(
+    session: ClientContext, names: Sequence[str], build: Callable[[ClientContext, str], None]
+) -> None:
+    """Run each build on its own connection, and raise the first error once all have ended."""
+    forks = {name: session.fork() for name in names}
+    errors: list[Exception] = []
+
+    def run(name: str) -> None:
+        try:
+            with closing(forks[name]) as fork:
+                build(fork, name)
+        except Exception as error:  # noqa: BLE001 - raised in the calling thread
+            errors.append(error)
+
+    # Daemon threads, so that Ctrl+C ends the process. That closes the connections, which cancels the builds.
+    threads = {name: threading.Thread(target=run, args=(name,), daemon=True) for name in names}
+    for name, thread in threads.items():
+        session.report_progress(f"Building {name}")
+        thread.start()
+    for name, thread in threads.items():
+        thread.join()
+        session.report_warnings({"Warnings": forks[name].warnings})
+    if errors:
+        raise errors[0]
 
 
 def require_existing_builds(
