@@ -25,7 +25,6 @@ MAX_RESPONSE_BYTES = 256 * 1024 * 1024
 """Size limit for a fully buffered response."""
 POOL_SIZE = 4
 """Maximum number of idle connections."""
-_DEFAULT_HEADERS = (("Host", "docker"), ("User-Agent", "shoal-console"))
 
 
 class DaemonError(Exception):
@@ -103,7 +102,8 @@ class DaemonClient:
         The caller must close the response. Raises CliError if the daemon is unreachable. Only GET requests
         use pooled connections, because they are safe to retry if the connection is stale.
         """
-        request = encode_request(method, target, (*_DEFAULT_HEADERS, *self.endpoint.headers, *headers), body)
+        defaults = (("Host", self.endpoint.host_header), ("User-Agent", "shoal-console"))
+        request = encode_request(method, target, (*defaults, *self.endpoint.headers, *headers), body)
         if method == "GET" and self._idle_connections:
             with suppress(CliError):  # stale pooled connection
                 return await self._exchange(self._idle_connections.pop(), method, request)

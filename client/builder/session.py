@@ -224,7 +224,7 @@ def _upgrade(client: Client, connection: socket.socket, session_id: str) -> bool
     methods = (_HEALTH, _CREDENTIALS, _SECRET, _CHECK_AGENT, _FORWARD_AGENT)
     lines = [
         "POST /session HTTP/1.1",
-        "Host: docker",
+        f"Host: {client.endpoint.host_header}",
         "Connection: Upgrade",
         "Upgrade: h2c",
         "Content-Length: 0",

@@ -201,7 +201,12 @@ class Client:
         Raises CliError if the daemon is unreachable or returns an error status.
         """
         # Per-request headers override those from the user's config.
-        request_headers = {**dict(self.endpoint.headers), **(headers or {}), "User-Agent": "shoal"}
+        request_headers = {
+            "Host": self.endpoint.host_header,
+            **dict(self.endpoint.headers),
+            **(headers or {}),
+            "User-Agent": "shoal",
+        }
         payload: bytes | Chunks | None = None
         if isinstance(body, Iterator):
             # Archives are the only chunked bodies.
@@ -214,6 +219,12 @@ class Client:
             connection.close()
             raise self.connection_error(error) from error
         if response.status >= 400:
+            if (method, target) == ("HEAD", "/_ping"):
+                # Only the response to a GET has the daemon's message.
+                response.close()
+                return self._send_request(
+                    self._connect(timeout=self._timeout), "GET", target, body=None, headers=headers
+                )
             _raise_api_error(response)
         return response
 

@@ -45,6 +45,13 @@ class Endpoint(NamedTuple):
     is_pinned: bool = False
     """True if no other manager may stand in, because the command acts on this node."""
 
+    @property
+    def host_header(self) -> str:
+        """The `Host` of requests. Over plain TCP, the daemon checks it to prevent DNS rebinding."""
+        if self.path or self.address.startswith("ssh://"):
+            return "docker"
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
 
 def resolve_endpoint(
     host_flag: str | None, env: Mapping[str, str], *, tls: TlsConfig | None = None
