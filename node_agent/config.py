@@ -3,6 +3,7 @@
 `main` reads the files. As in dockerd, setting an option both as a flag and in daemon.json is an error.
 """
 
+import json
 import re
 from codecs import BOM_UTF8
 from collections.abc import Mapping, Sequence
@@ -104,6 +105,22 @@ def config_keys() -> frozenset[str]:
 
 
 # -- parsing -------------------------------------------------------------------------------------------------
+def _locate_syntax_error(content: bytes) -> str:
+    """Describe the first JSON syntax error with its line and cause, or return "" if there is none."""
+    try:
+        json.loads(content.decode())
+    except UnicodeDecodeError:
+        return "the file is not encoded in UTF-8. Save it as UTF-8"
+    except json.JSONDecodeError as error:
+        before, rest, cause = error.doc[: error.pos].rstrip(), error.doc[error.pos :], error.msg
+        if rest.startswith(("#", "//", "/*")):
+            cause = "JSON does not allow comments. Remove the comment"
+        elif before.endswith(",") and rest.startswith(("}", "]")):
+            cause = "JSON does not allow a trailing comma. Remove the comma before the bracket"
+        return f"line {error.lineno}, column {error.colno}: {cause}"
+    return ""
+
+
 def merge_config(content: bytes, flags: Mapping[str, object], *, path: str = DEFAULT_CONFIG_FILE) -> Config:
     """Merge the contents of daemon.json, which may be empty, with the flags.
 
@@ -116,7 +133,9 @@ def merge_config(content: bytes, flags: Mapping[str, object], *, path: str = DEF
         keys = msgspec.json.decode(content, type=dict[str, object]) if content.strip() else {}
     except msgspec.MsgspecError as error:
         raise InvalidArgument(
-            f"{error_prefix}: expected a JSON object: {error}", code="invalid_config_file", path=str(path)
+            f"{error_prefix}: expected a JSON object: {_locate_syntax_error(content) or error}",
+            code="invalid_config_file",
+            path=str(path),
         ) from error
 
     unknown = sorted(keys.keys() - config_keys())

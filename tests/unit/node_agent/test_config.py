@@ -117,3 +117,16 @@ def test_an_address_without_certificates_is_warned_of_in_dockers_words() -> None
     assert (
         get_insecure_api_warnings(replace(local, tlsverify=True)) == get_insecure_api_warnings(Config()) == ()
     )
+
+
+@pytest.mark.parametrize(
+    ("content", "cause"),
+    [
+        (b"{\n// note\n}", "line 2.*comment"),
+        (b'{"debug": true,}', "line 1.*comma"),
+        ("{}".encode("utf-16"), "UTF-8"),
+    ],
+)
+def test_syntax_error_has_its_line_and_cause(content, cause):
+    with pytest.raises(InvalidArgument, match=cause):
+        merge_config(content, {})
