@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from cluster.api.objects import Service
 from cluster.api.project_data import STOPPED_REPLICAS
-from cluster.api.specs import Mode, Mount, replica_count, service_mode
+from cluster.api.specs import STACK_LABEL, Mode, Mount, replica_count, service_mode
 from cluster.api.sticky_paths import describe_volume, is_host_path, sticky_path_error
 from cluster.api.volume_options import is_local_volume
 from manager.store.replicas import has_replica_volumes
@@ -20,6 +20,11 @@ from manager.store.templates import build_task_template
 from manager.store.volumes import get_slot_pinned_volumes, resolve_volume_name
 
 _PER_TASK_TEMPLATE = re.compile(r"\{\{[^}]*\.Task\.")
+_DATABASE = re.compile(
+    "cassandra|clickhouse|cockroach|couchdb|elasticsearch|etcd|influxdb|kafka|mariadb|mongo|mssql|mysql|neo4j"
+    "|opensearch|postgres|rabbitmq|redis|valkey"
+)
+_DATABASE_DIRECTORY = re.compile(rf"/data/db/?|/(var/lib|var/opt|bitnami)/({_DATABASE.pattern})\w*(/.*)?")
 _JOB_MODES = (Mode.REPLICATED_JOB, Mode.GLOBAL_JOB)
 
 
@@ -105,8 +110,33 @@ def _count_other_writers(snapshot: Snapshot, service: Service, name: str) -> int
     return sum(
         _count_writers(snapshot, other).get(name, 0)
         for other in others
-        if other.id != service.id and service_mode(other.spec) not in _JOB_MODES
+        if other.id != service.id
+        and service_mode(other.spec) not in _JOB_MODES
+        and not _is_shared_by_design(service, other, name)
     )
+
+
+def _is_shared_by_design(service: Service, other: Service, name: str) -> bool:
+    """Return True if one file gives both services the volume, unless both keep a database in it."""
+    stack = service.spec.labels.get(STACK_LABEL)
+    if not stack or stack != other.spec.labels.get(STACK_LABEL):
+        return False
+    return _find_database_subpaths(service, name).isdisjoint(_find_database_subpaths(other, name))
+
+
+def _find_database_subpaths(service: Service, name: str) -> set[str]:
+    """Return the parts of a volume that the service mounts as the data directory of a known database."""
+    container = service.spec.task_template.container
+    return {
+        "" if mount.volume_options is None else mount.volume_options.subpath
+        for mount in container.mounts
+        if mount.source == name
+        and not mount.read_only
+        and (
+            _DATABASE_DIRECTORY.fullmatch(mount.target)
+            or (mount.target.rstrip("/").endswith("data") and _DATABASE.match(container.short_image))
+        )
+    }
 
 
 def _format_warning(service: Service, name: str, own_writers: int, other_writers: int) -> str:

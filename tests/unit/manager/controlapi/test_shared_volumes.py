@@ -11,6 +11,7 @@ from cluster.api.extensions import Extensions
 from cluster.api.objects import Service
 from cluster.api.project_data import STOPPED_REPLICAS
 from cluster.api.specs import (
+    STACK_LABEL,
     ContainerSpec,
     GlobalMode,
     Mount,
@@ -97,3 +98,18 @@ def test_writers_of_other_services_count_except_for_jobs():
     assert warnings(None, service(name="second"), service(1, replace(DATA, read_only=True))) == []
     assert warnings(None, job(1), service()) == []
     assert warnings(None, service(), job(1)) == []
+
+
+@pytest.mark.parametrize(
+    ("stack", "targets", "count"),
+    [
+        ("shop", ("/media", "/media"), 0),
+        ("shop", ("/var/lib/mysql", "/backup/source"), 0),
+        ("shop", ("/var/lib/postgresql/data", "/var/lib/postgresql/data"), 1),
+        ("other", ("/media", "/media"), 1),
+    ],
+)
+def test_services_of_one_stack_may_share_anything_but_a_database(stack, targets, count):
+    first, second = (replace(DATA, target=target) for target in targets)
+    added = service(1, second, name="second", labels={STACK_LABEL: stack})
+    assert len(warnings(None, added, service(1, first, labels={STACK_LABEL: "shop"}))) == count
