@@ -67,6 +67,7 @@ from manager.controlapi.revisions import (
 )
 from manager.controlapi.rollback import find_rollback_target
 from manager.controlapi.rollback_images import CheckImages, check_no_images
+from manager.controlapi.service_warnings import is_warning_resolved
 from manager.controlapi.shared_volumes import find_shared_volumes
 from manager.controlapi.stacks import MAX_STACK_FILE_BYTES, get_stack_file_size
 from manager.controlapi.teams import check_user_name
@@ -309,6 +310,7 @@ __all__ = [
     "is_sticky_by_default",
     "is_upgraded",
     "is_volume_blocked",
+    "is_warning_resolved",
     "issue_ticket",
     "issue_user_certificate",
     "iter_host_certificates",

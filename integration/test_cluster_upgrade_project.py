@@ -48,7 +48,10 @@ def test_project_can_be_redeployed_and_rolled_back_across_the_upgrade(node, tmp_
     def up(client, version, code=0):
         script = "exit 3" if code else f"echo {version} >/tmp/index.html; exec httpd -f -h /tmp"
         web = {"image": IMAGE, "init": True, "command": ["sh", "-c", script], "ports": ["8080:80"]}
-        (tmp_path / "compose.yaml").write_text(json.dumps({"name": "shop", "services": {"web": web}}))
+        # Later versions treat each of these keys differently.
+        legacy = {"command": [], "container_name": "legacy", "network_mode": "bridge", "ports": ["8081:80"]}
+        services = {"web": web, "legacy": web | legacy | {"entrypoint": ["sh", "-c", "exec httpd -f"]}}
+        (tmp_path / "compose.yaml").write_text(json.dumps({"name": "shop", "services": services}))
         shoal(client, "up -d", code)
 
     def visit():

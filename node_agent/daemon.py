@@ -27,6 +27,7 @@ from docker_api.http.listeners import take_activated_sockets
 from docker_api.http.origin_guard import OriginGuard
 from docker_api.http.routing import Route
 from docker_api.http.server import ApiServer
+from docker_api.passthrough.container_names import NamedContainers
 from docker_api.passthrough.engine_proxy import EngineProxy
 from docker_api.passthrough.remote_containers import RemoteContainers
 from docker_api.passthrough.request_rewriter import RequestRewriter
@@ -393,7 +394,8 @@ def _build_api_loops(
 
     # Local API. Unmatched requests are proxied to the engine.
     origin_guard = OriginGuard(config.hostname, *(parse_host(host).host for host in config.hosts))
-    proxy = EngineProxy(client, RemoteContainers(swarm), dependencies.standstills, dependencies.start_gate)
+    containers = NamedContainers(client, RemoteContainers(swarm, compose_names=True))
+    proxy = EngineProxy(client, containers, dependencies.standstills, dependencies.start_gate)
     upstream = BuildTracker(proxy, dependencies.image_ledger)
     server = ApiServer(routes, upstream, product=product.server, origin_guard=origin_guard)
 

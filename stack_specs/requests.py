@@ -58,6 +58,8 @@ class ServiceRequest(Request, frozen=True, kw_only=True):
     """Line of the service definition in `file`."""
     awaited_by: tuple[str, ...] = ()
     """For a job, the keys of the services whose changes make it run again. See `reruns`."""
+    always_pull: bool = False
+    """True if the image's tag is resolved again even if it is unchanged, for Compose's `pull_policy`."""
     omits_restart: bool = False
     """True if a Compose file sets no restart policy, so that the one in the body is only a default."""
 

@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from contextlib import ExitStack, closing, suppress
 from typing import NamedTuple
 
-from cli.containers.resolve_target import find_compose_target
+from cli.containers.resolve_target import find_compose_target, resolve_service
 from cli.framework.command import Arity, Command
 from cli.session import Session
 from client.connection.client import Client, get_or_none
@@ -80,15 +80,16 @@ def parse_ports(text: str) -> tuple[int, int]:
 
 def resolve_port_target(client: Client, target: str) -> Target:
     """Resolve the names that `exec` accepts, plus SERVICE-SLOT, SERVICE-primary and SERVICE-replicas."""
-    name, _, slot = target.partition(".")
-    if "." not in slot and (service := _fetch_service_name(client, name)):
+    found, slot = resolve_service(client, target)
+    if found is not None:
+        service = str(found["Spec"]["Name"])
         return Target(f"{service}.{slot}" if slot else service, service, {"slot": slot} if slot else {})
     name, _, suffix = target.rpartition("-")
     # Only an exact name counts here, because the API also matches ID prefixes.
     if name and (suffix in _ROLES or suffix.isdecimal()) and _fetch_service_name(client, name) == name:
         return Target(target, name, {"role": _ROLES[suffix]} if suffix in _ROLES else {"slot": suffix})
     # A task's container is named SERVICE.SLOT.TASKID.
-    task_id = target.rpartition(".")[2] if "." in slot else target
+    task_id = target.rpartition(".")[2] if target.count(".") > 1 else target
     if task := get_or_none(client, f"/tasks/{task_id}"):
         return Target(target, task["ServiceID"], {"task": task["ID"]})
     if compose_target := find_compose_target(client, target):

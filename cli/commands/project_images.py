@@ -17,6 +17,7 @@ from client.images.pull_push import pull_for_next_up, push_image
 from compose_specs.model import Service
 from compose_specs.project import Project
 from deploy.project import build as building
+from deploy.project.published_images import is_published, is_pullable
 
 
 def _pull(session: Session, parsed: ParsedArguments) -> None:
@@ -26,8 +27,12 @@ def _pull(session: Session, parsed: ParsedArguments) -> None:
     images = []
     for name, service in project.model.services.items():
         is_selected = not parsed.args or name in parsed.args or flags.is_enabled("include-deps")
-        # Locally built images may not exist in any registry.
-        if not is_selected or service.build is not None:
+        if not is_selected or not is_pullable(service):
+            continue
+        # An image that can be built may not exist in any registry.
+        if service.build is not None and (
+            flags.is_enabled("ignore-buildable") or not is_published(session, service.image)
+        ):
             continue
         is_present = flags.text("policy") == "missing" and get_or_none(
             session.client, f"/images/{service.image}/json"
@@ -140,7 +145,7 @@ pull = Command(
     arguments="[SERVICE...]",
     flags=(
         *PROJECT_FLAGS,
-        Flag("ignore-buildable", SWITCH, "Skip buildable images (always enabled)", hidden=True),
+        Flag("ignore-buildable", SWITCH, "Skip images that can be built"),
         Flag("ignore-pull-failures", SWITCH, "Continue if an image cannot be pulled"),
         Flag("include-deps", SWITCH, "Include service dependencies"),
         Flag("policy", TEXT, "Pull policy: missing or always", complete="missing|always"),

@@ -39,6 +39,7 @@ from deploy.plan import UNREACHABLE_DATA
 from deploy.project import build, one_off
 from deploy.project.deployed import RUN_OF, check_manager
 from deploy.project.mount_checks import check_mounts
+from deploy.project.published_images import use_published_images
 from deploy.project.render import COMPOSE_POLICIES, UpOptions
 from stack_specs.convert import ServiceRequest
 from stack_specs.names import NAMESPACE_LABEL, STACK_IMAGE_LABEL
@@ -51,6 +52,7 @@ def _run(session: Session, parsed: ParsedArguments) -> None:
     project = load_project(session, flags, (name,))
     check_manager(session)
     confirm_same_project(session, project)
+    project = use_published_images(session, project, rebuild=(name,) if flags.is_enabled("build") else ())
     start_on_attach = (
         not flags.is_enabled("detach") and fetch_feature_level(session.client) >= ATTACHED_START.level
     )

@@ -273,6 +273,9 @@ def _parse_health(status: str) -> str:
 
 def _build_publishers(service: Json) -> list[dict[str, Any]]:
     """Return a service's published ports in Compose's JSON format."""
+    networks = (service["Spec"].get("TaskTemplate") or {}).get("Networks") or ()
+    if any(network["Target"] in ("host", "none") for network in networks):
+        return []  # nothing is forwarded to such a container
     # Service ports have no bind address in the Docker API, so the addresses come from a Shoal extension.
     addresses = (service.get("Shoal") or {}).get("PublishOn") or {}
     publishers = []

@@ -21,7 +21,7 @@ from cli.confirmations import ALL_PROMPTS, check_plan, confirm_plan, plan_with_p
 from cli.framework.command import Command
 from cli.project import failures, rollout
 from cli.project.data_loss import confirm_data_loss
-from cli.project.external_networks import ensure_external_networks
+from cli.project.external_networks import ensure_external_networks, preview_external_networks
 from cli.project.follow_logs import ExitCondition, ExitPolicy, follow_until_exit
 from cli.project.identity import confirm_same_project
 from cli.project.up_recorder import UpObserver, run_and_record
@@ -29,6 +29,7 @@ from cli.session import Session
 from client.errors import CliError, SilentExit
 from client.flags.parser import LIST, SWITCH, TEXT, UINT, Flag, Flags, ParsedArguments
 from client.flags.timestamps import parse_timestamp
+from client.images.pull_push import pull_for_next_up
 from client.services.feature_gate import require_feature_level
 from client.util import humanize
 from cluster.api.features import PROJECT_FILES
@@ -44,6 +45,7 @@ from deploy.project.deployed import (
     fetch_project_tasks,
 )
 from deploy.project.mount_checks import check_mounts
+from deploy.project.published_images import is_pullable, use_published_images
 from deploy.project.render import COMPOSE_POLICIES, UpOptions, render_project
 
 _RESOLVE_IMAGE_BY_PULL: Mapping[str, ResolveImage] = {"always": "always", "never": "never"}
@@ -82,11 +84,14 @@ def _deploy(session: Session, parsed: ParsedArguments, observer: UpObserver) -> 
     # Plan
     check_mounts(session, project)  # before the builds, which can take minutes
     options = _build_up_options(session, project, parsed)
-    images = _build_images(session, project, options.policies.only, flags)
+    deployed = _select_images(session, project, flags)
+    if flags.is_enabled("dry-run"):
+        deployed = preview_external_networks(session, deployed)
+    images = _build_images(session, deployed, options.policies.only, flags)
     if flags.is_enabled("dry-run") and not all(map(build.has_build_tag, images.values())):
         # An image that has not been built yet cannot be pulled.
         options = options._replace(policies=replace(options.policies, resolve_image="never"))
-    rendered = render_project(session, project, images, options)
+    rendered = render_project(session, deployed, images, options)
     pending = plan_with_primary_node(session, rendered, options.preferred_node)
     observer.on_planned(pending.plan)
     for line in change_summary.format_project_plan(pending.plan):
@@ -182,6 +187,27 @@ def _parse_scale_flags(project: Project, entries: Iterable[str]) -> dict[str, in
             )
         scale[name] = replicas
     return scale
+
+
+def _select_images(session: Session, project: Project, flags: Flags) -> Project:
+    """Apply --pull and --build, and drop the `build` sections of the services whose image is pulled."""
+    policy, services = flags.text("pull"), project.model.services
+    if policy in ("always", "missing"):
+        services = {
+            name: replace(service, pull_policy=policy) if is_pullable(service) else service
+            for name, service in services.items()
+        }
+        project = replace(project, model=replace(project.model, services=services))
+    if flags.is_enabled("build") or policy == "never":
+        return project
+    watched = [name for name, service in services.items() if service.develop and flags.is_enabled("watch")]
+    project = use_published_images(session, project, rebuild=watched)
+    if policy == "always" and not flags.is_enabled("dry-run"):
+        # Otherwise, the next `up` would find an earlier build under the image's name.
+        for name, service in project.model.services.items():
+            if service.build != services[name].build:
+                pull_for_next_up(session, service.image, None)
+    return project
 
 
 def _build_images(
@@ -337,7 +363,7 @@ up = Command(
         Flag("abort-on-container-failure", SWITCH, "Stop all services when any container fails"),
         Flag("attach", LIST, "Show logs only for the specified services"),
         Flag("attach-dependencies", SWITCH, "Also show logs of service dependencies"),
-        Flag("build", SWITCH, _COMPAT_FLAG_HELP, hidden=True),
+        Flag("build", SWITCH, "Build images even if a registry has them"),
         Flag("detach", SWITCH, "Exit once all services are running instead of following logs", short="d"),
         Flag("dry-run", SWITCH, "Preview changes without applying them"),
         Flag(

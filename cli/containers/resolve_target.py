@@ -28,7 +28,7 @@ def resolve_container(client: Client, target: str, *, slot: str = "") -> str:
     Any other target is assumed to be a container name and returned unchanged. Raises CliError if the service
     has no running task or the target is ambiguous.
     """
-    service, target_slot = _resolve_service(client, target)
+    service, target_slot = resolve_service(client, target)
     if service is None:
         task = _get_optional(client, f"/tasks/{target}")
         if task is not None:
@@ -155,10 +155,16 @@ def _list_project_services(client: Client) -> Sequence[Json]:
         return ()
 
 
-def _resolve_service(client: Client, target: str) -> tuple[Json, str]:
-    """Resolve SERVICE[.SLOT] to (service, slot). Service names cannot contain dots."""
-    name, _, slot = target.partition(".")
-    if "." in slot:  # a container name
+def resolve_service(client: Client, target: str) -> tuple[Json, str]:
+    """Resolve SERVICE[.SLOT] to (service, slot). The service is None if there is no match."""
+    # Only names of the form PROJECT_KEY can contain dots.
+    in_project = "_" in target.partition(".")[0]
+    if "." not in target or in_project:
+        service = _get_optional(client, f"/services/{target}")
+        if service is not None or "." not in target:
+            return service, ""
+    name, _, slot = target.rpartition(".")
+    if "." in name and not in_project:  # a container name
         return None, ""
     return _get_optional(client, f"/services/{name}"), slot
 

@@ -8,11 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from msgspec.structs import replace
+
 from cli.cmdutil.prune import confirm_destructive_action
 from cli.session import Session
 from client.connection.client import encode_filters, get_or_none
 from client.errors import CliError
 from cluster.text.escape import escape_control_chars
+from compose_specs.model import Network
+from compose_specs.project import Project
+from compose_specs.swarm.resources import external_networks
 
 
 def ensure_external_networks(session: Session, names: Iterable[str], *, assume_yes: bool) -> None:
@@ -41,6 +46,24 @@ def ensure_external_networks(session: Session, names: Iterable[str], *, assume_y
         # Attachable, so that `shoal run --network` keeps working.
         session.client.post("/networks/create", {"Name": name, "Driver": "overlay", "Attachable": True})
         session.print_line(f"Network {display_name}  Created")
+
+
+def preview_external_networks(session: Session, project: Project) -> Project:
+    """For a dry run, return the project with networks of its own in place of those that `up` would create."""
+    networks = dict(project.model.networks)
+    for name in external_networks(project.model):
+        existing = get_or_none(session.client, f"/networks/{name}")
+        if existing is not None and existing["Scope"] == "swarm":
+            continue
+        if existing is not None:
+            _check_network_unused(session, name)
+        session.report_progress(
+            f"Would offer to create external network {escape_control_chars(name)} as an overlay"
+        )
+        # The local network still holds the name.
+        stand_in = Network(name=name if existing is None else f"{project.model.name}_{name}")
+        networks |= {key: stand_in for key, network in networks.items() if network.name == name}
+    return replace(project, model=replace(project.model, networks=networks))
 
 
 def _check_network_unused(session: Session, name: str) -> None:

@@ -19,6 +19,7 @@ from client.errors import CliError
 from compose_specs.model import Build
 from compose_specs.project import Project
 from deploy.project import build
+from deploy.project.published_images import use_published_images
 from deploy.project.render import COMPOSE_POLICIES, UpOptions
 
 
@@ -60,7 +61,7 @@ def create_project_watcher(session: Session, project: Project) -> ProjectWatcher
 
 def _resolve_base_image(session: Session, project: Project, name: str) -> str:
     """Return the service's image without the layer of synced files."""
-    service = project.model.services[name]
+    service = use_published_images(session, project).model.services[name]
     if service.build is None:
         return service.image
     return build.require_existing_builds(session, project, {name: service})[name]

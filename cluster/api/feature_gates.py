@@ -63,6 +63,7 @@ from cluster.api.commands import (
     UpdateService,
     UpgradeCluster,
 )
+from cluster.api.compose_names import is_extended_name
 from cluster.api.deployments import PROTECT_REVISIONS_LABEL, Deployment, Revision
 from cluster.api.endpoint import is_encrypted
 from cluster.api.extensions import Extensions, options_by_field
@@ -87,6 +88,7 @@ from cluster.api.objects import (
 )
 from cluster.api.oidc_settings import OIDC_PROVIDER_LABEL
 from cluster.api.service_options import OPTIONS
+from cluster.api.sidecars import is_one_off
 from cluster.api.specs import Labels, NodeSpec, ServiceSpec, StackSpec
 from cluster.api.states import Availability, Kind
 from cluster.api.sticky_paths import is_host_path
@@ -334,6 +336,7 @@ def _feature_for_network(network: Network) -> Feature | None:
         features.ENCRYPTION: is_encrypted(network.spec.options),
         features.ATTACHMENTS: bool(network.attachments),
         features.STOPPED_ATTACHMENTS: any(attachment.stopped for attachment in network.attachments),
+        features.COMPOSE_NAMES: is_extended_name(network.spec.name),
         features.IPV6: bool(network.ipv6_subnet),
     }
     return _highest_feature(_used_features(usage))
@@ -345,6 +348,8 @@ def _feature_for_service(service: Service) -> Feature | None:
     usage = {
         features.SCHEDULES: service.runs is not None,
         features.STACK_FILES: bool(service.commit),
+        features.COMPOSE_NAMES: service.hook_run is None and is_extended_name(service.spec.name),
+        features.ONE_OFF_SIDECARS: bool(service.extensions.companion_of) and is_one_off(service.spec),
         features.CONFINED_SERVICES: service.confined,
         features.REPLICA_IDENTITY: bool(service.adopted_hostnames),
         features.LIFECYCLE_HOOKS: service.hook_run is not None,

@@ -297,6 +297,12 @@ have backup settings, and the default retention policy deletes nothing.
 EARLIER_UNDO = Feature(14, "undoing a restore other than the last one")
 """A backup ID of the form `former-ID` in RestoreVolume. An older leader would look for it in the repository.
 """
+COMPOSE_NAMES = Feature(14, "using a name that has a dot or more than 63 characters")
+"""See `compose_names`. An older leader would reject every update of such a service."""
+COMPOSE_LABELS = Feature(14, "labeling containers as Compose does")
+"""Implicit. An older manager would mistake the containers for those of `docker compose`."""
+ONE_OFF_SIDECARS = Feature(14, "running a one-off container in the namespaces of another service")
+"""A job with Extensions.companion_of. An older leader would run it again when its main task is replaced."""
 READINESS_TIMES = Feature(14, "recording when the readiness of a task changed")
 """Task.unchanged_since. Implicit: below this level, every change to a task restarts its grace periods."""
 

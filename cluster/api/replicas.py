@@ -17,7 +17,8 @@ ANONYMOUS_VOLUMES = "shoal.anonymous-volumes"
 It is not part of the mount, because changing a mount replaces the containers.
 """
 CONTAINER_NAME_LABEL = "shoal.container-name"
-"""Service label holding the Compose `container_name`, so that commands can accept that name."""
+"""Service and container label holding the Compose `container_name`, so that commands can accept that name."""
+COMPOSE_PROJECT_LABEL = "com.docker.compose.project"
 RUN_OF = "shoal.run-of"
 """Service label of a one-off container from `project run`: the service that it was copied from."""
 
@@ -25,7 +26,7 @@ RUN_OF = "shoal.run-of"
 def anonymous_volume_name(service_name: str, replica: str, target: str) -> str:
     """Return the name of a replica's anonymous volume, such as `shop_db.1_var-lib-mysql`.
 
-    Service names contain no dot, so the name cannot belong to another service.
+    No service is named like a replica, so the name cannot belong to another service.
     """
     path = re.sub(r"[^A-Za-z0-9_.]+", "-", target).strip("-")
     # `/a-b` and `/a/b` must not share a volume.
@@ -36,6 +37,19 @@ def anonymous_volume_name(service_name: str, replica: str, target: str) -> str:
 def compose_container_name(project: str, service_name: str, replica: str) -> str:
     """Return the name that Compose gives a replica's container, such as `shop-web-2`."""
     return f"{project}-{service_name.removeprefix(f'{project}_')}-{replica}"
+
+
+def build_compose_labels(project: str, service_name: str, slot: int) -> dict[str, str]:
+    """Return the labels by which tools identify a Compose container.
+
+    `config-hash` is omitted, because `docker compose` manages the containers that have it.
+    """
+    return {
+        COMPOSE_PROJECT_LABEL: project,
+        "com.docker.compose.service": service_name.removeprefix(f"{project}_"),
+        "com.docker.compose.container-number": str(slot or 1),
+        "com.docker.compose.oneoff": "False",
+    }
 
 
 def default_hostname(project: str, service_name: str, replica: str) -> str:

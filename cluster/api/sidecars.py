@@ -6,6 +6,9 @@ namespaces with the main task's container, for example the network of a VPN clie
 
 from typing import NamedTuple
 
+from cluster.api.replicas import RUN_OF
+from cluster.api.specs import ServiceSpec
+
 NETWORK, PID, IPC = "network", "pid", "ipc"
 SHAREABLE_NAMESPACES = (NETWORK, PID, IPC)
 
@@ -25,3 +28,11 @@ def parse_main_service(text: str) -> MainService:
     if has_namespaces:
         return MainService(name, tuple(namespaces.split(",")))
     return MainService(name)
+
+
+def is_one_off(spec: ServiceSpec) -> bool:
+    """Return True for the job of a `project run`, the only kind of job that can be a sidecar.
+
+    It joins the first replica of its main service, and has no effect on that service's placement or updates.
+    """
+    return RUN_OF in spec.labels and spec.mode.replicated_job is not None

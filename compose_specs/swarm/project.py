@@ -11,6 +11,7 @@ from compose_specs.project import Project
 from compose_specs.swarm.hooks import add_rerun_labels, convert_hooks
 from compose_specs.swarm.host_paths import PathInspector, bind_mounts, should_embed_file
 from compose_specs.swarm.mounts import convert_mounts
+from compose_specs.swarm.names import with_valid_names
 from compose_specs.swarm.resources import (
     FileReader,
     config_requests,
@@ -19,7 +20,13 @@ from compose_specs.swarm.resources import (
     network_requests,
     secret_requests,
 )
-from compose_specs.swarm.service import build_extension_options, build_service_spec, published_port
+from compose_specs.swarm.service import (
+    build_extension_options,
+    build_service_spec,
+    is_always_pulled,
+    published_port,
+)
+from compose_specs.swarm.sidecars import flatten_sidecars
 from compose_specs.swarm.unsupported_keys import network_notes, service_notes
 from stack_specs.convert import ConfigRequest, SecretRequest, ServiceRequest, StackRequests
 from stack_specs.errors import FieldError
@@ -55,7 +62,8 @@ class ConvertedProject(msgspec.Struct, frozen=True, kw_only=True):
 def convert_project(project: Project, context: ConversionContext) -> ConvertedProject:
     """Convert a project to API requests. Raises StackError with the file and line."""
     try:
-        return _convert_project(project, context)
+        model = with_valid_names(flatten_sidecars(project.model))
+        return _convert_project(msgspec.structs.replace(project, model=model), context)
     except FieldError as error:
         raise project.locate_error(error) from error
 
@@ -141,6 +149,7 @@ def _convert_service(
         extensions=extensions,
         file=location.file or "",
         line=location.line,
+        always_pull=service.build is None and is_always_pulled(service),
         omits_restart=not service.restart and (service.deploy or Deploy()).restart_policy is None,
     )
 

@@ -3,6 +3,7 @@
 import base64
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
+from cluster.api.hostnames import dns_label_length_error
 from compose_specs.model import Config, FileMount, Model, Network, Secret, Service
 from compose_specs.swarm.sidecars import is_shared_namespace
 from stack_specs.convert import ConfigRequest, NetworkRequest, SecretRequest
@@ -119,7 +120,7 @@ def service_networks(model: Model, name: str, service: Service) -> list[dict[str
         return []
     # The API treats `host` and `none` as networks.
     if service.network_mode:
-        return [{"Target": service.network_mode}]
+        return [{"Target": "bridge" if service.network_mode == "default" else service.network_mode}]
     attachments = []
     for key, attachment in service.networks.items():
         network = model.networks[key]
@@ -131,7 +132,8 @@ def service_networks(model: Model, name: str, service: Service) -> list[dict[str
                 *(attachment.aliases if attachment else ()),
                 *_extra_aliases(model, name, service),
             ]
-            body["Aliases"] = [*dict.fromkeys(aliases)]
+            # Compose accepts names that are too long to resolve.
+            body["Aliases"] = [alias for alias in dict.fromkeys(aliases) if not dns_label_length_error(alias)]
         attachments.append(body)
     return sorted(attachments, key=lambda body: str(body["Target"]))
 

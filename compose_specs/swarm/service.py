@@ -88,6 +88,11 @@ def build_service_spec(
     return body
 
 
+def is_always_pulled(service: Service) -> bool:
+    """Return True if every deployment checks the registry, as it also does for a policy like `daily`."""
+    return service.pull_policy not in ("", "missing", "never", "build")
+
+
 # -- container spec ------------------------------------------------------------------------------------------
 def _container_spec(
     model: Model, service: Service, mounts: Sequence[Json], files: Sequence[Mapping[str, Json]]
@@ -97,8 +102,8 @@ def _container_spec(
         "Image": service.image,
         "Labels": {**service.labels, NAMESPACE_LABEL: model.name},
         # In the API, Command is the entrypoint and Args is the command.
-        "Command": _convert_command(service.entrypoint),
-        "Args": _convert_command(service.command),
+        "Command": _convert_entrypoint(service.entrypoint),
+        "Args": [*(service.command or ())],
         "Hostname": escape_template(service.hostname),
         "Env": [*_convert_environment(service.environment)],
         "Dir": service.working_dir,
@@ -137,8 +142,8 @@ def _container_spec(
     return body
 
 
-def _convert_command(command: list[str] | None) -> list[Json]:
-    """Convert a command or entrypoint. An empty list clears the image's default, sent as `[""]`."""
+def _convert_entrypoint(command: list[str] | None) -> list[Json]:
+    """Convert an entrypoint. An empty list clears the image's default, sent as `[""]`."""
     if command is None:
         return []
     return [*command] or [""]

@@ -4,9 +4,12 @@ On a swarm, a sidecar's tasks are co-located with those of its main service. The
 are shared in the same way.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+
+from msgspec.structs import replace
 
 from compose_specs.model import Model, Service
+from compose_specs.swarm.values import to_byte_count
 from stack_specs.errors import FieldError, KeyPath
 
 _NAMESPACES: Mapping[str, str] = {"network_mode": "network", "pid": "pid", "ipc": "ipc"}
@@ -44,12 +47,46 @@ def sidecar_option(model: Model, name: str, service: Service) -> str:
 
 
 def find_main_service(model: Model, name: str) -> str:
-    """Return the key of a sidecar's main service, or an empty string if it is not a sidecar."""
-    for key in _NAMESPACES:
-        mode = getattr(model.services[name], key) or ""
-        if is_shared_namespace(mode):
-            return _find_service(model, mode)
-    return ""
+    """Return the service at the end of a sidecar's chain of references, or "" if it is not a sidecar."""
+    main = _follow(model, name, _NAMESPACES)
+    return "" if main == name else main
+
+
+def _follow(model: Model, name: str, keys: Collection[str]) -> str:
+    """Follow the references in `keys` to the service that has none. A cycle ends the search."""
+    seen = set()
+    while name not in seen:
+        seen.add(name)
+        modes = filter(is_shared_namespace, (getattr(model.services[name], key) or "" for key in keys))
+        name = _find_service(model, next(modes, "")) or name
+    return name
+
+
+def flatten_sidecars(model: Model) -> Model:
+    """Make sidecars of sidecars refer to the main service, which owns all shared namespaces on a swarm.
+
+    A sidecar's own IPC namespace moves to the main service. Raises FieldError for any other namespace,
+    because that would change the sidecar's network or its first process.
+    """
+    services = dict(model.services)
+    for name in model.services:
+        main = find_main_service(model, name)
+        for key in _NAMESPACES:
+            owner = _follow(model, name, (key,))
+            if owner == name or (find_main_service(model, owner) or owner) != main:
+                continue
+            if owner != main:
+                if key != "ipc" or services[main].ipc in ("host", "none"):
+                    raise FieldError(
+                        ("services", name, key),
+                        f"{owner} is a sidecar of {main}, so it cannot share a namespace of its own",
+                        f"set `{key}: service:{main}` for both {owner} and {name}",
+                    )
+                shm_size = max(services[main].shm_size, services[owner].shm_size, key=to_byte_count)
+                services[main] = replace(services[main], ipc="shareable", shm_size=shm_size)
+                services[owner] = replace(services[owner], ipc=f"service:{main}")
+            services[name] = replace(services[name], **{key: f"service:{main}"})
+    return replace(model, services=services)
 
 
 def _require_service(model: Model, path: KeyPath, mode: str) -> str:

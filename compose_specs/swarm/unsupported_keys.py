@@ -7,6 +7,7 @@ application configured to use a VPN must not run outside it.
 from collections.abc import Iterator, Mapping
 
 from compose_specs.model import Attachment, Network, Service
+from compose_specs.swarm.service import is_always_pulled
 from compose_specs.swarm.sidecars import is_shared_namespace
 from stack_specs.errors import FieldError, KeyPath
 from stack_specs.plan_note import PlanNote
@@ -34,7 +35,10 @@ REJECTED_KEYS: Mapping[str, tuple[str, str]] = {
 """Service keys that would be unsafe or break the application if ignored, with the reason and a hint."""
 _UNSHAREABLE_NAMESPACES = ("uts", "cgroup")
 """Namespaces that tasks cannot share with another container. See `sidecars` for the others."""
-_IGNORED_ATTACHMENT_KEYS: Mapping[str, str] = {
+_ATTACHMENT_NOTES: Mapping[str, str] = {
+    "ipv4_address": (
+        "reaches the service, but its container can't bind to this address, and connects from another one"
+    ),
     "ipv6_address": "ignored: use the service name, which routes to all of its tasks",
     "link_local_ips": "ignored: the swarm assigns task addresses",
     "mac_address": IGNORED_KEYS["mac_address"],
@@ -57,6 +61,10 @@ def service_notes(name: str, service: Service) -> Iterator[PlanNote]:
     for key, reason in IGNORED_KEYS.items():
         if getattr(service, key):
             yield PlanNote(path=(*path, key), text=reason)
+    if is_always_pulled(service) and service.pull_policy != "always":
+        yield PlanNote(
+            path=(*path, "pull_policy"), text="the interval is ignored: every `up` checks the registry"
+        )
     for network, attachment in service.networks.items():
         yield from _attachment_notes((*path, "networks", network), attachment)
 
@@ -70,7 +78,7 @@ def _reject_shared_namespace(path: KeyPath, key: str, value: str) -> None:
 
 
 def _attachment_notes(path: KeyPath, attachment: Attachment | None) -> Iterator[PlanNote]:
-    for key, reason in _IGNORED_ATTACHMENT_KEYS.items():
+    for key, reason in _ATTACHMENT_NOTES.items():
         if attachment is not None and getattr(attachment, key):
             yield PlanNote(path=(*path, key), text=reason)
 

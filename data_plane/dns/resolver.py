@@ -99,7 +99,8 @@ class _NetworkIndex:
     def find_ptr_record(self, address: str) -> bytes | None:
         """Return the PTR record for an address, or None."""
         name = self.pointers.get(self.to_ipv4(address))
-        if name is None:
+        # A Compose name can be too long for DNS.
+        if name is None or not 0 < len(wire.encode_name(f"{name}.{self.zone.name}")) <= 255:
             return None
         return wire.encode_ptr_record(f"{name}.{self.zone.name}")
 

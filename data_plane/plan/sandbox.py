@@ -17,10 +17,13 @@ from worker.interfaces import EngineNetwork
 def find_predefined_network(task: AssignedTask) -> str:
     """Return the predefined engine network that the task requests, or "".
 
-    The data plane does not manage such tasks.
+    The data plane does not manage such tasks. It cannot forward ports to the engine's `bridge`, so a task
+    that publishes any gets the gateway bridge instead.
     """
     attached = {attachment.network_id for attachment in task.attachments}
     for network in task.spec.networks:
+        if network.target == "bridge" and task.has_ingress_ports:
+            continue
         if network.target in PREDEFINED_NETWORKS and network.target not in attached:
             return network.target
     return ""

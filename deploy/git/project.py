@@ -38,6 +38,7 @@ from deploy.manifest import Location
 from deploy.pending import RenderedStack
 from deploy.project import build
 from deploy.project.mount_checks import check_mounts
+from deploy.project.published_images import use_published_images
 from deploy.project.render import COMPOSE_POLICIES, UpOptions, render_project
 from stack_specs.errors import FieldError, KeyPath, StackError, format_key_path
 
@@ -158,6 +159,7 @@ def build_commit_project(
     for warning in warnings:
         context.warn_once(warning)
     check_mounts(context, project, is_local=False)
+    project = use_published_images(context, project)
     read, services = _CommitTree(root, files).read, build.get_buildable_services(project.model)
     policies = replace(COMPOSE_POLICIES, prune=job.job.prune)
     if job.is_preview:

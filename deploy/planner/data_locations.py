@@ -29,6 +29,7 @@ from typing import Any
 from cluster.api.project_data import HostPathInfo, NodeDataReport
 from cluster.api.sticky_paths import is_host_path, is_subpath, sticky_path_error
 from deploy.data import DataRequirements, MountSource, PlacementPlan
+from deploy.planner.host_groups import PlannedGroup
 from stack_specs.errors import FieldError
 from stack_specs.plan_note import PlanNote
 
@@ -42,6 +43,8 @@ _UNKNOWN_CONTENTS = HostPathInfo(kind="folder", size=1)
 
 NewGroup = tuple[Set[str], Sequence[NodeDataReport]]
 """Services that must run together, and the nodes on which their data can be created."""
+_LocatedGroup = tuple[list[MountSource], list[MountSource], list[NodeDataReport]]
+"""Co-located sources, those among them that do not exist yet, and their candidate nodes."""
 NodeSelector = Callable[[Sequence[NewGroup]], Sequence[NodeDataReport]]
 """Picks a node for each group."""
 
@@ -135,6 +138,7 @@ def plan_placement(
     deployed_paths: Mapping[str, str] = {},
     overrides: Mapping[str, str] = {},
     in_use: Collection[str] = (),
+    host_groups: Sequence[PlannedGroup] = (),
 ) -> PlacementPlan:
     """Choose nodes for all mount sources.
 
@@ -145,7 +149,7 @@ def plan_placement(
     Raises AmbiguousLocationError if the user must choose, or FieldError if placement is impossible.
     """
     plan = PlacementPlan(volumes=_resolve_overrides(overrides, nodes))
-    located: list[tuple[list[MountSource], list[MountSource], list[NodeDataReport]]] = []
+    located: list[_LocatedGroup] = []
     for group in group_colocated_sources(sources):
         holders: dict[str, Sequence[NodeDataReport]] = {}
         for source in group:
@@ -175,6 +179,8 @@ def plan_placement(
             candidates = _candidates_for_new_data(group, candidates, local_node_id)
         located.append((group, new_sources, candidates))
 
+    for host_group in host_groups:
+        located = _place_together(host_group, located, select_nodes)
     # New data needs a single node, whereas a share is usable from every candidate.
     new_groups = [(_colocated_services(group), candidates) for group, new, candidates in located if new]
     selected = iter(select_nodes(new_groups) if new_groups else ())
@@ -182,6 +188,28 @@ def plan_placement(
         group_nodes = [next(selected)] if new_sources else candidates
         plan = _merge_plans(plan, _plan_group(group, new_sources, group_nodes, nodes))
     return plan
+
+
+def _place_together(
+    host_group: PlannedGroup, located: list[_LocatedGroup], select_nodes: NodeSelector
+) -> list[_LocatedGroup]:
+    """Restrict the new data of a host group to one node, if one suits all of the group's data."""
+    related = [entry for entry in located if _colocated_services(entry[0]) & host_group.services]
+    if not any(new for _, new, _ in related):
+        return located
+    common = [node for node in related[0][2] if all(node in candidates for _, _, candidates in related)]
+    if not common:
+        return located
+
+    def rank(node: NodeDataReport) -> tuple[int, int]:
+        return len(host_group.services.intersection(node.fits)), len(host_group.running.get(node.id, ()))
+
+    best = max(map(rank, common))
+    try:
+        selected = [*select_nodes([(host_group.services, [node for node in common if rank(node) == best])])]
+    except FieldError:
+        return located  # no node has room for the whole group
+    return [(entry[0], entry[1], selected) if entry[1] and entry in related else entry for entry in located]
 
 
 def _resolve_overrides(overrides: Mapping[str, str], nodes: Iterable[NodeDataReport]) -> dict[str, str]:

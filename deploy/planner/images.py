@@ -116,7 +116,11 @@ def find_deployed_node_images(services: Iterable[ServiceRequest], existing: Exis
     for request in services:
         service = existing.services.get(request.name) or {}
         is_same = ((service.get("Spec") or {}).get("Labels") or {}).get(STACK_IMAGE_LABEL) == request.image
-        if is_same and (service.get("Shoal") or {}).get("ImageFrom") == _FROM_NODES:
+        if (
+            is_same
+            and not request.always_pull
+            and (service.get("Shoal") or {}).get("ImageFrom") == _FROM_NODES
+        ):
             names.add(request.name)
     return names
 
@@ -206,7 +210,7 @@ def use_pulled_images(
         # Keep the pinned digest if the node does not have the image.
         pulled_digests = local_digests.get(name) or [digest]
         digest_differs = request.name in existing.services and digest not in pulled_digests
-        if not digest_differs or _fetch_last_tag_time(api, name) <= deploy_time:
+        if request.always_pull or not digest_differs or _fetch_last_tag_time(api, name) <= deploy_time:
             return request
         body = copy_body(request)
         body["TaskTemplate"]["ContainerSpec"]["Image"] = f"{name}@{pulled_digests[0]}"

@@ -42,7 +42,9 @@ from deploy.planner.data_locations import (
     parent_directories,
     plan_placement,
 )
+from deploy.planner.host_groups import PlannedGroup
 from stack_specs.errors import FieldError
+from stack_specs.names import NAMESPACE_LABEL
 from stack_specs.plan_note import PlanNote
 from stack_specs.requests import ServiceRequest, copy_body
 
@@ -68,6 +70,8 @@ def place(
     requests: Sequence[ServiceRequest],
     services: Mapping[str, Json],
     choices: Mapping[str, str],
+    *,
+    host_groups: Sequence[PlannedGroup] = (),
 ) -> PlacementPlan:
     """Decide where each service must run. Raises FieldError or PlanError if no placement is possible.
 
@@ -122,6 +126,7 @@ def place(
                 deployed_paths=pinned_paths,
                 overrides=overrides,
                 in_use=in_use,
+                host_groups=host_groups,
             )
         except AmbiguousLocationError as error:
             name = error.item.name
@@ -361,6 +366,7 @@ def _check_compose_stopped(api: PlannerApi, name: str, nodes: Iterable[NodeDataR
             continue
         label = f"com.docker.compose.project={name}"
         containers = api.list(f"/shoal/nodes/{node.id}/containers/json", {"label": [label]})
+        containers = [item for item in containers if NAMESPACE_LABEL not in item["Labels"]]
         message = (
             f"project {name} is already running under Docker Compose on {node.name} "
             f"({', '.join(node.containers)}). Stop it first with `docker compose -p {name} down` on that "

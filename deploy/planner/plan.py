@@ -43,6 +43,7 @@ from deploy.planner import confirmations, images, policies, prepare
 from deploy.planner.api import PlanError, PlannerApi, is_transient
 from deploy.planner.existing import ExistingStack, fetch_repository_url, fetch_stack, fetch_stored_file
 from deploy.planner.exited_services import find_exited_services, find_failed_updates
+from deploy.planner.host_groups import describe_host_groups, fetch_host_groups
 from deploy.planner.images import ImageLookups
 from deploy.planner.placement import apply_placement, place
 from deploy.planner.prepare import PreparedStack
@@ -85,8 +86,13 @@ def plan_deployment(
         # Read the file first. If a deploy intervenes, its version is then outdated and the commit fails.
         stored_file = fetch_stored_file(api, manifest.stack)
         existing = policies.exclude_untouched(manifest, fetch_stack(api, manifest.stack))
+        manifest = policies.keep_empty_arguments(manifest, stored_file, existing)
+        requests = manifest.objects.services
+        with _rejecting(manifest, code="invalid_manifest"):
+            groups = fetch_host_groups(api, requests, existing.services) if manifest.file.is_project else []
+        manifest = replace(manifest, notes=(*manifest.notes, *describe_host_groups(groups)))
         with _rejecting(manifest, code="placement_failed"):
-            placement = place(api, manifest.data, manifest.objects.services, existing.services, choices)
+            placement = place(api, manifest.data, requests, existing.services, choices, host_groups=groups)
         if placement.ambiguous:
             required = tuple(confirmations.confirm_placement(placement))
             return PlannedDeployment(Plan(stack=manifest.stack, placement=placement, confirmations=required))

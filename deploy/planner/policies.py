@@ -77,6 +77,28 @@ def get_restart_triggers(request: ServiceRequest) -> list[str]:
 
 
 # -- values from the deployed services -----------------------------------------------------------------------
+def keep_empty_arguments(
+    manifest: Manifest, stored_file: Mapping[str, Json], existing: ExistingStack
+) -> Manifest:
+    """Keep the empty argument that Shoal 1.0 deployed for `command: []`, until the file is edited.
+
+    Otherwise, an unchanged project would restart after an upgrade.
+    """
+    if not manifest.file.is_project or manifest.file.text != stored_file.get("Text"):
+        return manifest
+
+    def keep(request: ServiceRequest) -> ServiceRequest:
+        deployed = existing.services.get(request.name)
+        if deployed is None or deployed["Spec"]["TaskTemplate"]["ContainerSpec"].get("Args") != [""]:
+            return request
+        body = copy_body(request)
+        body["TaskTemplate"]["ContainerSpec"].setdefault("Args", [""])
+        return replace(request, body=body)
+
+    services = tuple(map(keep, manifest.objects.services))
+    return replace(manifest, objects=replace(manifest.objects, services=services))
+
+
 def reuse_deployed_image(request: ServiceRequest, deployed: Json) -> ServiceRequest:
     """Return the request with the deployed image. Raises FieldError if there is none."""
     image = deployed and (deployed["Spec"].get("Labels") or {}).get(STACK_IMAGE_LABEL)

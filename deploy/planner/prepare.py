@@ -400,7 +400,7 @@ def _carry_over_deployed_state(
     if newer := auto_updates.get_auto_updated_image(request, existing):
         _keep_image(task, current_task, newer)
         return False
-    if resolve_image == "always":
+    if resolve_image == "always" or (request.always_pull and resolve_image == "changed"):
         return True
     if request.image == _labels(existing["Spec"]).get(STACK_IMAGE_LABEL):
         _keep_image(task, current_task, current_task["ContainerSpec"]["Image"])

@@ -43,7 +43,7 @@ def get_buildable_services(model: Model) -> dict[str, Service]:
 
 def get_image_name(project: str, name: str, service: Service) -> str:
     """Return the service's `image`, or the Compose default PROJECT-SERVICE."""
-    return service.image or f"{project}-{name}"
+    return service.image or f"{project}-{name}".lower()
 
 
 def build_all(

@@ -17,6 +17,7 @@ from compose_specs.project import Project
 from compose_specs.project_loader import read_project
 from deploy.manifest import Policies
 from deploy.pending import RenderedStack
+from deploy.project.published_images import use_published_images
 from deploy.project.render import UpOptions, convert_with_images, render_project
 
 VIRTUAL_DIR = "/project"
@@ -60,7 +61,7 @@ def parse_edited_project(text: str, name: str, variables: Mapping[str, str], rea
 
 def render_edited_project(context: ClientContext, edited: EditedProject, policies: Policies) -> RenderedStack:
     """Return the manifest of the edited project. Raises CliError."""
-    project, targets = _strip_local_mounts(edited.project)
+    project, targets = _strip_local_mounts(use_published_images(context, edited.project))
     policies = replace(
         policies,
         reuse_images=tuple(name for name, service in project.model.services.items() if service.build),

@@ -19,6 +19,8 @@ from cluster.aio.byte_stream import ByteStream
 from cluster.api.errors import FailedPrecondition, InvalidArgument, ShoalError, Unavailable
 from cluster.api.ids import Id
 from cluster.api.objects import Task
+from cluster.api.replicas import CONTAINER_NAME_LABEL
+from cluster.api.states import TaskState
 from cluster.http.connection import AsyncConnection, HangupMonitor
 from docker_api.http.messages import (
     ApiRequest,
@@ -44,7 +46,7 @@ READ_TIMEOUT = 1.0
 MAX_TRACKED_EXECS = 10_000
 """Size limit of the exec-to-node cache. Engines discard an exec a few minutes after it exits."""
 _PATH = re.compile(r"/(?P<kind>containers|exec)/(?P<id>[^/]+)(?:/(?P<verb>[a-z]+))?")
-_TASK_CONTAINER_REF = re.compile(r"[0-9a-f]{12,64}|/?[\w-]+\.[\w-]+\.[\w-]+")
+_TASK_CONTAINER_REF = re.compile(r"[0-9a-f]{12,64}|/?[\w.-]+\.[\w-]+\.[\w-]+")
 _CONTAINER_ID = re.compile(r"[0-9a-f]{12,64}")
 _SIGNAL_VERBS = ("kill", "pause", "unpause")
 """Not supported by nodes below feature level 11."""
@@ -114,7 +116,9 @@ class _RemoteExec(NamedTuple):
 class RemoteContainers:
     """Resolves containers and execs on other nodes. Implements `engine_proxy.RemoteResolver`."""
 
-    def __init__(self, nodes: NodeStreams) -> None:
+    def __init__(self, nodes: NodeStreams, *, compose_names: bool = False) -> None:
+        """`compose_names` is not for teams: a name can pass to another task after it is authorized."""
+        self._compose_names = compose_names
         self._nodes = nodes
         self._execs: OrderedDict[str, _RemoteExec] = OrderedDict()
         self._hangup_monitor: HangupMonitor | None = None
@@ -140,6 +144,8 @@ class RemoteContainers:
             return self._resolve_exec(name, method, verb, passthrough)
 
         task = find_remote_task(snapshot, name, local_node_id=self._nodes.node_id)
+        if task is None and self._compose_names:
+            task = _find_named_task(snapshot, name, self._nodes.node_id)
         # The client may have learned of the container from a more up-to-date manager.
         if task is None and _TASK_CONTAINER_REF.fullmatch(name):
             snapshot = await self._try_read_snapshot() or snapshot
@@ -257,6 +263,18 @@ def find_remote_task(snapshot: Snapshot, name: str, *, local_node_id: Id) -> Tas
     if name.removeprefix("/") == format_container_name(snapshot, task):
         return task
     return None
+
+
+def _find_named_task(snapshot: Snapshot, name: str, local_node_id: Id) -> Task | None:
+    """Return the task on another node that runs under this Compose `container_name`, if it is unique."""
+    tasks = [
+        task
+        for service in snapshot.services.values()
+        if service.spec.labels.get(CONTAINER_NAME_LABEL) == name
+        for task in snapshot.tasks_of(service.id).values()
+        if task.state is TaskState.RUNNING
+    ]
+    return tasks[0] if len(tasks) == 1 and tasks[0].node_id != local_node_id else None
 
 
 def _get_container_id(task: Task) -> str:

@@ -16,6 +16,7 @@ from docker_api.http.messages import (
     ApiResponse,
     EnginePassthrough,
     Json,
+    Query,
     Response,
     json_response,
     to_api_response,
@@ -31,6 +32,12 @@ from docker_api.passthrough.cluster_networks import (
     translate_network_event,
 )
 from docker_api.passthrough.container_lists import translate_container_query
+from docker_api.passthrough.container_names import (
+    expand_name_filter,
+    find_named_container,
+    mentions_container_name,
+    with_compose_name,
+)
 from docker_api.passthrough.prune import (
     CONTAINERS,
     NETWORKS,
@@ -75,6 +82,10 @@ def _is_engine_socket(path: object) -> bool:
 
 
 # -- routes --------------------------------------------------------------------------------------------------
+def _needs_translation(body: bytes) -> bool:
+    return mentions_task_bridge(body) or mentions_container_name(body)
+
+
 class RequestRewriter:
     """Handlers for the proxied requests that need rewriting."""
 
@@ -137,26 +148,32 @@ class RequestRewriter:
 
     async def list_containers(self, request: ApiRequest) -> Response:
         """List containers, translating bridge names to swarm network names."""
-        query = translate_container_query(request.query, self._mapper.find_bridge)
+        expanded = await expand_name_filter(self._client, request.query)
+        query = translate_container_query(
+            Query(expanded) if expanded else request.query, self._mapper.find_bridge
+        )
 
         async def translate_response(reply: EngineResponse) -> ApiResponse:
             # Fast path: most lists need no translation and are not parsed.
-            if not reply.ok or (query.is_task is None and not mentions_task_bridge(reply.body)):
+            if not reply.ok or (query.is_task is None and not _needs_translation(reply.body)):
                 return to_api_response(reply)
             containers = filter(query.includes, reply.json() or ())
             return json_response(
-                [translate_container_networks(container, self._mapper) for container in containers]
+                [
+                    translate_container_networks(with_compose_name(container), self._mapper)
+                    for container in containers
+                ]
             )
 
-        return EnginePassthrough(query=query.text, transform_response=translate_response)
+        return EnginePassthrough(query=query.text or expanded, transform_response=translate_response)
 
     async def inspect_container(self, _: ApiRequest) -> Response:
         """Inspect a container, translating bridge names to swarm network names."""
 
         async def translate_response(reply: EngineResponse) -> ApiResponse:
-            if not reply.ok or not mentions_task_bridge(reply.body):
+            if not reply.ok or not _needs_translation(reply.body):
                 return to_api_response(reply)
-            return json_response(translate_container_networks(reply.json(), self._mapper))
+            return json_response(translate_container_networks(with_compose_name(reply.json()), self._mapper))
 
         return EnginePassthrough(transform_response=translate_response)
 
@@ -164,7 +181,14 @@ class RequestRewriter:
         """Connect a container to a network. On a swarm network, the managers allocate its address first."""
         body = await request.json(dict[str, Any])
         validate_container_body(body)
-        container = {"Name": await self._fetch_container_name(body.get("Container") or "")}
+        reference = body.get("Container") or ""
+        name = await self._fetch_container_name(reference)
+        if not name and (named := await find_named_container(self._client, reference)):
+            # The engine's DNS server knows only the task's name.
+            config = body.get("EndpointConfig") or {}
+            config = {**config, "Aliases": [*(config.get("Aliases") or ()), reference]}
+            body = {**body, "Container": named["Id"], "EndpointConfig": config}
+        container = {"Name": name or reference}
         network, settings = request.params["id"], body.get("EndpointConfig") or {}
         endpoint = await self._mapper.prepare_endpoint(network, settings, container=container)
         if endpoint is None:
@@ -185,10 +209,10 @@ class RequestRewriter:
         )
 
     async def _fetch_container_name(self, container: str) -> str:
-        """Resolve a container name or ID to the name by which it is discovered on the network."""
+        """Resolve a container name or ID to its name on the network, or to "" if the engine lacks it."""
         reply = await self._client.request("GET", f"/containers/{quote_path_segment(container)}/json")
         if not reply.ok:
-            return container
+            return ""
         return str(reply.json()["Name"]).lstrip("/")
 
     async def disconnect(self, request: ApiRequest) -> Response:

@@ -43,6 +43,7 @@ from docker_api.resources.stack_check import DeployRequest, parse_service_reques
 from docker_api.resources.volumes import EngineClientFactory
 from engine.docker.client import EngineClient, quote_path_segment
 from engine.docker.image_mounts import seed_volume
+from worker.interfaces import TASK_LABEL
 from worker.volumes.host_paths import ensure_host_directory, inspect_host_paths
 
 NODE_QUERY_TIMEOUT = 10.0
@@ -283,7 +284,11 @@ async def _list_project_containers(client: EngineClient, project: str) -> tuple[
     reply = await client.request("GET", "/containers/json", query=urlencode({"filters": filters}))
     if not reply.ok:
         raise reply.error
-    return tuple(container["Names"][0].removeprefix("/") for container in reply.json())
+    return tuple(
+        container["Names"][0].removeprefix("/")
+        for container in reply.json()
+        if TASK_LABEL not in (container.get("Labels") or {})
+    )
 
 
 # -- node-level handlers -------------------------------------------------------------------------------------

@@ -171,7 +171,7 @@ def _find_slot_tasks(snapshot: Snapshot, reference: str) -> list[Task]:
 
     For global services, the node ID replaces the slot number.
     """
-    name, _, slot = reference.partition(".")
+    name, _, slot = reference.rpartition(".")
     service = snapshot.get_by_name(Kind.SERVICE, name) if slot else None
     if service is None:
         return []

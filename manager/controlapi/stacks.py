@@ -34,6 +34,7 @@ from manager.controlapi.revisions import (
     with_network_names,
 )
 from manager.controlapi.rollback import build_rollback
+from manager.controlapi.service_warnings import is_warning_resolved
 from manager.deployments.migrations import list_skipped_jobs, set_migration_state, should_migrate
 from manager.secrets.secret_consumers import iter_repository_consumers, require_valid_secret
 from manager.store.apply import apply_change_set
@@ -202,7 +203,11 @@ def _admit_parts(
         if rejection is not None:
             raise FailedPrecondition(str(rejection), code="concurrent_modification")
         changes += part_changes
-    return next_snapshot, changes, tuple(warnings)
+    return (
+        next_snapshot,
+        changes,
+        tuple(text for text in warnings if not is_warning_resolved(next_snapshot, text)),
+    )
 
 
 def _release_held_back_files(snapshot: Snapshot, part: Command) -> Snapshot:

@@ -10,7 +10,7 @@ from itertools import count
 
 from cluster.api.exit_reasons import WAITING_FOR_SERVICE
 from cluster.api.objects import Service, Task, Template
-from cluster.api.sidecars import parse_main_service
+from cluster.api.sidecars import is_one_off, parse_main_service
 from cluster.api.specs import Mode, replica_count, service_mode
 from cluster.api.states import TaskState
 from manager.orchestrator.drift import is_node_schedulable
@@ -64,6 +64,8 @@ def explain_missing_sidecar_tasks(snapshot: Snapshot, service: Service) -> str:
     main = find_main_service(snapshot, sidecar)
     if main is None:
         return f"{WAITING_FOR_SERVICE}{parse_main_service(sidecar.companion_of).name}, which does not exist"
+    if is_one_off(service.spec):
+        return "" if snapshot.tasks_of(service.id) else f"{WAITING_FOR_SERVICE}{main.spec.name}"
     if service_mode(service.spec) is not service_mode(main.spec):
         return (
             f"a sidecar must use the same mode as its main service, but service {main.spec.name} is "

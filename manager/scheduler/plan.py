@@ -21,6 +21,7 @@ from cluster.api.states import Kind, TaskState
 from cluster.api.sticky_paths import describe_volume
 from manager.scheduler.feasibility_cache import FeasibilityCache, is_schedulable
 from manager.scheduler.filters import Filter, check_node_filters, format_scheduling_error
+from manager.scheduler.host_affinity import HostAffinityResolver
 from manager.scheduler.node_set import NodeSet
 from manager.scheduler.requirements import (
     Requirements,
@@ -192,6 +193,7 @@ class _SchedulingPass:
         self.unschedulable: list[Id] = []
         self.deferred: list[Id] = []
         self.volume_affinities = VolumeAffinityResolver(snapshot)
+        self._host_affinities = HostAffinityResolver(snapshot)
         self._snapshot = snapshot
         self._node_set = node_set
         self._predecessors = predecessors
@@ -278,8 +280,8 @@ class _SchedulingPass:
     def _assign_to_best_node(
         self, task: Task, requirements: Requirements, affinity: VolumeAffinity, picker: "_NodePicker"
     ) -> None:
-        """Assign the task to the highest-ranked feasible node, unless its new volumes have a planned node."""
-        planned = affinity.planned_node
+        """Assign the task to the node of its new volumes or host group, or else the highest-ranked one."""
+        planned = affinity.planned_node or self._host_affinities.resolve(task)
         if planned and self._check_node(planned, task, requirements.exclude_nodes(affinity.fenced)) is None:
             self._assign(
                 task, affinity, planned, self._node_set.add_task(task.service_id, planned, requirements)

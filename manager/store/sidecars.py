@@ -9,9 +9,9 @@ from itertools import islice
 
 from cluster.api.ids import Id
 from cluster.api.objects import Service, Task, Template
-from cluster.api.sidecars import parse_main_service
+from cluster.api.sidecars import is_one_off, parse_main_service
 from cluster.api.specs import replica_count
-from cluster.api.states import Kind
+from cluster.api.states import Kind, TaskState
 from manager.store.indexes import Slot
 from manager.store.snapshot import Snapshot
 
@@ -23,6 +23,8 @@ def find_sidecars(snapshot: Snapshot, service_id: Id) -> Mapping[Id, Template]:
         return {}
     sidecars = {}
     for dependent_id in snapshot.dependents_of(service.spec.name):
+        if is_one_off(snapshot.services[dependent_id].spec):
+            continue
         version = snapshot.services[dependent_id].template_version
         template = snapshot.templates.get((dependent_id, version))
         if template is not None and find_main_service(snapshot, template) is service:
@@ -82,9 +84,15 @@ def can_host_sidecars(snapshot: Snapshot, task: Task) -> bool:
     return task.service_id in snapshot.services and task.is_desired and not task.state.is_terminal
 
 
+def is_started_one_off(snapshot: Snapshot, task: Task) -> bool:
+    """Return True for a one-off sidecar whose command may have run. It ends with its main task."""
+    service = snapshot.services.get(task.service_id) if task.main_task_id else None
+    return service is not None and is_one_off(service.spec) and task.state >= TaskState.STARTING
+
+
 def is_orphaned_sidecar(snapshot: Snapshot, task: Task) -> bool:
     """Return True for a sidecar task whose main task has terminated or is being shut down."""
-    if not task.main_task_id:
+    if not task.main_task_id or is_started_one_off(snapshot, task):
         return False
     main = snapshot.tasks.get(task.main_task_id)
     return main is None or not can_host_sidecars(snapshot, main)

@@ -220,7 +220,7 @@ def test_a_fixed_address_leads_to_the_service() -> None:
     """
     plan = on_swarm(text)
     assert plan.requests.services[0].extensions["network_ip"] == {"shop_lan": "172.20.0.2"}
-    assert not plan.notes
+    assert [note.path[-1] for note in plan.notes] == ["ipv4_address"]
 
 
 def test_text_with_braces_stays_text() -> None:

@@ -9,11 +9,13 @@ from cluster.api.changes import Put
 from cluster.api.extensions import Dependency, Extensions
 from cluster.api.features import FEATURE_LEVEL, SIDECARS
 from cluster.api.objects import Volume
+from cluster.api.replicas import RUN_OF
 from cluster.api.specs import (
     SECOND,
     ContainerSpec,
     GlobalMode,
     Mount,
+    ReplicatedJobMode,
     Reservations,
     Resources,
     RestartPolicy,
@@ -246,3 +248,28 @@ def test_update_to_a_sidecar_keeps_the_old_tasks_until_the_main_service_exists(w
     world.update(make_web(replicas=2), extensions=BESIDE)
     world.wait(10)
     assert places(world) == before
+
+
+@pytest.mark.parametrize("state", [TaskState.FAILED, TaskState.SHUTDOWN])
+def test_one_off_sidecar_is_not_repeated_when_its_main_task_fails(world, make_web, state):
+    world.create(make_web(name="vpn", replicas=1), "s2")
+    spec = make_web()
+    job = replace(
+        spec,
+        labels={RUN_OF: "web"},
+        mode=ServiceMode(replicated_job=ReplicatedJobMode()),
+        update_config=None,
+        task_template=replace(spec.task_template, restart_policy=RestartPolicy(condition="none")),
+    )
+    world.create(job, extensions=BESIDE)
+    world.settle()
+    (task,) = world.tasks()
+    assert task.main_task_id == world.running("s2")[0].id
+    assert task.state is TaskState.RUNNING
+
+    world.report(task.main_task_id, TaskState.FAILED)
+    world.orchestrate()
+    world.report(task.id, state)
+    world.wait(10)
+    assert world.running("s2")
+    assert [other.id for other in world.tasks()] == [task.id]
