@@ -56,6 +56,7 @@ nav:
           - guides/gitops.md
           - guides/rollback.md
           - guides/https.md
+          - guides/dns.md
           - guides/image-updates.md
       - Store data:
           - guides/run-a-database.md

@@ -95,7 +95,7 @@ install_test_servers() {
     is_root || return 0
     for package in $servers; do
         service=$package
-        case $package in openssh-server) service=ssh ;; nginx-light) service=nginx ;; esac
+        case $package in openssh-server) service=ssh ;; nginx-light) service=nginx ;; pdns-server) service=pdns ;; esac
         for unit in "$service.socket" "$service.service"; do systemctl disable "$unit" >/dev/null 2>&1 || true; done
         update-rc.d "$service" disable >/dev/null 2>&1 || true
         echo "The tests need $package. Its service is disabled; to use it: systemctl enable --now $service"
@@ -119,8 +119,9 @@ for group in ${groups:-node}; do
         test)
             install $NETWORK $FEATURES $SLOW_LINKS busybox-static pebble redis-tools sudo wireguard-go chromium-headless-shell
             install_docker
-            TEST_SERVERS="$TEST_SERVERS prometheus"
+            TEST_SERVERS="$TEST_SERVERS prometheus pdns-server"
             install_test_servers
+            SHOAL_NO_SERVICE_START=1 install pdns-backend-sqlite3
             ;;
         apps)
             install $NETWORK $FEATURES $SLOW_LINKS busybox-static mmdebstrap pebble sudo age pass

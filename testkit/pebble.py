@@ -22,6 +22,14 @@ from testkit.waits import WAIT_TIMEOUT, wait_until
 _MANAGEMENT = "127.0.0.1:8055"
 
 
+def claim_resolver_address(host: Host) -> str:
+    """Make the nameserver address in resolv.conf local to the lab host, and return it."""
+    (server, *_) = parse_resolv_conf(Path("/etc/resolv.conf").read_text()).nameservers
+    if not server.startswith("127."):
+        host.run("ip", "addr", "replace", f"{server}/32", "dev", "lo")
+    return server
+
+
 class Pebble:
     def __init__(self, host: Host, resolvers: Sequence[Host], directory: Path) -> None:
         """Each host in `resolvers` gets a test DNS server at the nameserver address in resolv.conf."""
@@ -44,14 +52,11 @@ class Pebble:
         (directory / "pebble.json").write_text(json.dumps({"pebble": settings}))
 
     def start_dns(self) -> None:
-        (server, *_) = parse_resolv_conf(Path("/etc/resolv.conf").read_text()).nameservers
         for host in self._resolvers:
-            if not server.startswith("127."):
-                host.run("ip", "addr", "replace", f"{server}/32", "dev", "lo")
+            server = claim_resolver_address(host)
             flags = ("-http01", "", "-https01", "", "-tlsalpn01", "", "-defaultIPv4", "", "-defaultIPv6", "")
             command = ("pebble-challtestsrv", "-dns01", f"{server}:53", "-management", _MANAGEMENT, *flags)
             self._dns_servers.append(host.start(*command, log=self._directory / "dns.log"))
-        self._name_server = f"{server}:53"
         for host in self._resolvers:
             wait_until(
                 partial(self._call_management_api, host, "clear-a", {"host": "none"}),
@@ -84,7 +89,7 @@ class Pebble:
             "-config",
             str(self._directory / "pebble.json"),
             "-dnsserver",
-            self._name_server,
+            f"{claim_resolver_address(self._host)}:53",
         )
         self._process = self._host.start(
             *command, log=self._directory / "log", env={"PATH": "/usr/bin:/bin", "PEBBLE_VA_NOSLEEP": "1"}

@@ -105,7 +105,11 @@ reboot = Command(
         Flag("cancel", SWITCH, "Cancel the reboot that is running or halted"),
         Flag("detach", SWITCH, "Exit without waiting for the reboots", short="d"),
         Flag("dry-run", SWITCH, "Show the order of the nodes and the tasks that would be down"),
-        Flag("force", SWITCH, "Exceed a disruption budget if too many replicas are pinned to one node"),
+        Flag(
+            "force",
+            SWITCH,
+            "Proceed if pinned replicas exceed a disruption budget, or if the DNS provider fails",
+        ),
         Flag("required", SWITCH, "Reboot the nodes whose host needs a reboot"),
         Flag("resume", SWITCH, "Continue a halted reboot, or follow a running one"),
         Flag("timeout", POSITIVE_DURATION, "Maximum time for each step of a node (ms|s|m|h) (default 15m)"),

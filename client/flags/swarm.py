@@ -25,6 +25,7 @@ HOST_PATHS_LABEL = "io.shoal.allow-host-paths"
 NOTIFY_LABEL = "io.shoal.notify"
 ACME_RETRY_LABEL = "io.shoal.acme-retry"
 """Changing this label makes the managers retry certificate issuance immediately. Set to the current time."""
+DNS_ADOPT_LABEL = "io.shoal.dns-adopt"
 KNOWN_HOSTS_LABEL = "io.shoal.backup-known-hosts"
 _PREFIX = "io.shoal."
 BOOLEAN_LABELS = {
@@ -51,6 +52,8 @@ STRING_LABELS = {
         "acme-server",
         "auto-update-at",
         "console",
+        "dns-failover",
+        "dns-provider",
         "keep-logs",
         "web-address",
         "backup-keys",
@@ -198,8 +201,7 @@ SETTINGS = (
     Flag(
         "acme-dns",
         TEXT,
-        "DNS-01 challenge provider, required for wildcard certificates (rfc2136=SECRET, where the secret "
-        "contains the DNS server and key)",
+        "DNS provider for wildcard and private certificates (PROVIDER=SECRET, e.g. cloudflare=dns-key)",
     ),
     Flag(
         "acme-eab",
@@ -257,6 +259,15 @@ SETTINGS = (
     Flag("cert-expiry", DURATION, "Node certificate lifetime (ns|us|ms|s|m|h)", default="2160h0m0s"),
     Flag("console", HOSTNAME, "Web console hostname (e.g. console.example.org)"),
     Flag("dispatcher-heartbeat", DURATION, "Node heartbeat interval (ns|us|ms|s|m|h)", default="1s"),
+    Flag("dns-adopt", LIST, "Let DNS failover replace the existing address records of a hostname"),
+    Flag(
+        "dns-failover",
+        TEXT,
+        "Comma-separated DNS zones in which to point hostnames at the working ingress nodes",
+    ),
+    Flag(
+        "dns-provider", TEXT, "DNS provider for --dns-failover (PROVIDER=SECRET; default: that of --acme-dns)"
+    ),
     Flag("external-ca", EXTERNAL_CA, "External certificate signing endpoints"),
     Flag("forbid-host-path", LIST, "Remove a path added with --allow-host-path"),
     Flag(
@@ -395,6 +406,8 @@ def merge_swarm_flags(spec: Mapping[str, Any], flags: Flags) -> dict[str, Any]:
     labels = dict(updated.get("Labels") or {})
     _update_host_paths(labels, flags)
     _update_receivers(labels, flags)
+    for hostname in flags.get_list("dns-adopt"):  # an empty value cancels the pending adoptions
+        labels[DNS_ADOPT_LABEL] = hostname and f"{labels.get(DNS_ADOPT_LABEL, '')},{hostname}".lstrip(",")
     for flag, label in BOOLEAN_LABELS.items():
         if flag in flags:
             labels[label] = str(flags.is_enabled(flag)).lower()

@@ -12,6 +12,7 @@ import base64
 import hashlib
 import io
 import tarfile
+import tomllib
 import zipfile
 from collections.abc import Iterator, Mapping
 from importlib.metadata import Distribution, PackageNotFoundError, distribution
@@ -149,13 +150,20 @@ def _format_record_line(path: str, content: bytes) -> str:
     return f"{path},sha256={digest},{len(content)}\n"
 
 
+def _list_requirements(installed: Distribution) -> list[str]:
+    """The metadata of an editable installation lacks the dependencies that were added since."""
+    if _find_host_files() == _ROOT:
+        return list(tomllib.loads((_ROOT / "pyproject.toml").read_text("utf-8"))["project"]["dependencies"])
+    return [line for line in installed.requires or () if "extra ==" not in line]
+
+
 def _format_metadata(installed: Distribution) -> dict[str, str]:
     """Return the files of the .dist-info directory. Requirements keep their markers for the host's pip."""
     fields = [
         "Metadata-Version: 2.1",
         f"Version: {VERSION}",  # the metadata of an editable installation can be stale
         *(f"{key}: {installed.metadata[key]}" for key in ("Name", "Requires-Python")),
-        *(f"Requires-Dist: {line}" for line in installed.requires or () if "extra ==" not in line),
+        *(f"Requires-Dist: {line}" for line in _list_requirements(installed)),
     ]
     scripts = (f"{point.name} = {point.value}" for point in installed.entry_points)
     return {

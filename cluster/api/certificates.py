@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from cluster.api.dns_providers import parse_provider_setting
 from cluster.api.values import Value
 
 ACME_EMAIL_LABEL = "io.shoal.acme-email"
@@ -26,8 +27,6 @@ ACME_RETRY_LABEL = "io.shoal.acme-retry"
 ACME_LABELS = (ACME_EMAIL_LABEL, ACME_SERVER_LABEL, ACME_ROOT_LABEL, ACME_DNS_LABEL, ACME_EAB_LABEL)
 
 LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"
-RFC2136 = "rfc2136"
-"""DNS provider for servers that accept RFC 2136 dynamic updates, such as BIND, Knot and PowerDNS."""
 
 _EMAIL_PATTERN = re.compile(r"[^\s<>@,]+@[^\s<>@,]+")
 _HOSTNAME_PATTERN = re.compile(
@@ -45,9 +44,10 @@ class AcmeSettings(NamedTuple):
     root: str = ""
     """PEM root CA for verifying the ACME server. If empty, the system trust store is used."""
     dns_secret: str = ""
-    """Name of the secret that holds the dynamic DNS server and key, if any."""
+    """Name of the secret that holds the credentials of `dns_provider`, if any."""
     eab_secret: str = ""
     """Name of the secret that holds the external account binding (EAB) key, if any."""
+    dns_provider: str = ""
 
 
 def parse_acme_settings(labels: Mapping[str, str]) -> AcmeSettings | None:
@@ -74,16 +74,11 @@ def parse_acme_settings(labels: Mapping[str, str]) -> AcmeSettings | None:
             f"label {ACME_SERVER_LABEL}: invalid ACME directory URL {server[:80]!r}: expected an HTTPS URL "
             f"such as {LETS_ENCRYPT}"
         )
-    provider, equals, secret = labels.get(ACME_DNS_LABEL, "").partition("=")
-    if provider and (provider != RFC2136 or not equals or not secret):
-        raise ValueError(
-            f"label {ACME_DNS_LABEL}: unsupported value {provider[:80]!r}: expected {RFC2136}=SECRET, where "
-            "SECRET is a secret name"
-        )
+    provider, secret = parse_provider_setting(labels, ACME_DNS_LABEL)
     root = labels.get(ACME_ROOT_LABEL, "")
     if root and "-----BEGIN CERTIFICATE-----" not in root:
         raise ValueError(f"label {ACME_ROOT_LABEL}: no PEM certificate found")
-    return AcmeSettings(email, server, root, secret, labels.get(ACME_EAB_LABEL, ""))
+    return AcmeSettings(email, server, root, secret, labels.get(ACME_EAB_LABEL, ""), provider)
 
 
 def parse_web_addresses(labels: Mapping[str, str]) -> tuple[str, ...]:

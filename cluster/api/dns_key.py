@@ -6,9 +6,10 @@ each client's defaults.
 
 import re
 from base64 import b64decode
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+DEFAULT_TTL, MAX_TTL = 60, 86400
 DNS_KEY_HINT = "expected server=HOST, key=NAME and secret=BASE64 on separate lines"
 _MD5 = "hmac-md5.sig-alg.reg.int"
 TSIG_ALGORITHMS: Mapping[str, str] = {
@@ -41,6 +42,7 @@ _SETTING_ALIASES: Mapping[str, str] = {
     "secret": "secret",
     "algorithm": "algorithm",
     "sign_query": "sign_query",
+    "ttl": "ttl",
 }
 
 
@@ -54,6 +56,8 @@ class DnsKey(NamedTuple):
     algorithm: str
     signs_queries: bool = False
     """Sign queries as well as updates. BIND can select a view by key."""
+    ttl: int = DEFAULT_TTL
+    """Of new address records, in seconds."""
 
 
 # -- Parsing -------------------------------------------------------------------------------------------------
@@ -61,21 +65,22 @@ def parse_dns_key(data: bytes) -> DnsKey:
     """Parse the secret's data. Raises ValueError, whose message never includes key material."""
     settings: dict[str, str] = {}
     default_algorithm = _DEFAULT_ALGORITHM
-    for line in data.decode("utf-8-sig", "replace").splitlines():
-        name, equals, value = line.partition("=")
-        # Accept shell syntax.
-        name = name.strip().lower().removeprefix("export ").strip()
+    for name, value in iter_settings(data):
         prefix = next((prefix for prefix in _DEFAULT_ALGORITHM_BY_PREFIX if name.startswith(prefix)), "")
         setting = _SETTING_ALIASES.get(name.removeprefix(prefix))
         # Skip comments and unrelated settings.
-        if not equals or setting is None:
+        if setting is None:
             continue
-        settings[setting] = _parse_value(value)
+        settings[setting] = value
         default_algorithm = _DEFAULT_ALGORITHM_BY_PREFIX.get(prefix, default_algorithm)
     for name in ("server", "key", "secret"):
         if not settings.get(name):
             raise ValueError(f"missing {name}=...; {DNS_KEY_HINT}")
     host, port = _parse_server(settings["server"], settings.get("port") or "53")
+    try:
+        ttl = parse_ttl(settings.get("ttl", ""))
+    except ValueError:
+        ttl = DEFAULT_TTL  # existing secrets may have any value, which earlier versions ignored
     return DnsKey(
         host=host,
         port=port,
@@ -83,7 +88,23 @@ def parse_dns_key(data: bytes) -> DnsKey:
         secret=_validate_key(settings["secret"]),
         algorithm=_parse_algorithm(settings.get("algorithm") or default_algorithm),
         signs_queries=settings.get("sign_query", "").lower() == "true",
+        ttl=ttl,
     )
+
+
+def iter_settings(data: bytes) -> Iterator[tuple[str, str]]:
+    """Yield the lowercase name and the value of each NAME=VALUE line. Accepts shell syntax."""
+    encoding = "utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
+    for line in data.decode(encoding, "replace").splitlines():
+        name, equals, value = line.partition("=")
+        if equals:
+            yield name.strip().lower().removeprefix("export ").strip(), _parse_value(value)
+
+
+def parse_ttl(text: str) -> int:
+    if text and not (re.fullmatch("[0-9]{1,5}", text) and 2 <= int(text) <= MAX_TTL):
+        raise ValueError(f"invalid ttl: expected a number of seconds from 2 to {MAX_TTL}")
+    return int(text or DEFAULT_TTL)
 
 
 def _parse_server(host: str, port: str) -> tuple[str, int]:

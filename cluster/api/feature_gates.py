@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from cluster.api import features
 from cluster.api.accounts import Accounts, Session
 from cluster.api.backup_settings import BACKUP_LABELS
-from cluster.api.certificates import ACME_EAB_LABEL, ACME_LABELS, WEB_ADDRESS_LABEL
+from cluster.api.certificates import ACME_DNS_LABEL, ACME_EAB_LABEL, ACME_LABELS, WEB_ADDRESS_LABEL
 from cluster.api.changes import AuditEntry, Change, Put, Remove, Scale
 from cluster.api.cluster_spec import (
     ALLOW_PRIVILEGED_LABEL,
@@ -65,6 +65,8 @@ from cluster.api.commands import (
 )
 from cluster.api.compose_names import is_extended_name
 from cluster.api.deployments import PROTECT_REVISIONS_LABEL, Deployment, Revision
+from cluster.api.dns_failover import DNS_FAILOVER_LABELS
+from cluster.api.dns_providers import LEXICON_PROVIDERS
 from cluster.api.endpoint import is_encrypted
 from cluster.api.extensions import Extensions, options_by_field
 from cluster.api.features import Feature
@@ -121,6 +123,7 @@ LABEL_FEATURES: Mapping[str, Feature] = {
     STICKY_VOLUMES_LABEL: features.VOLUME_PINNING,
     **dict.fromkeys(ACME_LABELS, features.CERTIFICATES),
     WEB_ADDRESS_LABEL: features.CERTIFICATES,
+    **dict.fromkeys(DNS_FAILOVER_LABELS, features.DNS_PROVIDERS),
     ACME_EAB_LABEL: features.ACME_EAB,
     TRUSTED_PROXIES_LABEL: features.TRUSTED_PROXIES,
     CONSOLE_LABEL: features.SWARM_CONSOLE,
@@ -374,6 +377,7 @@ def _feature_for_cluster(cluster: Cluster) -> Feature | None:
         features.CLUSTER_BACKUPS: cluster.backups is not None or cluster.restore is not None,
         features.NOTIFICATIONS: cluster.notifications is not None,
         features.CERTIFICATES: cluster.acme_account is not None,
+        features.DNS_PROVIDERS: cluster.dns is not None,
         features.TEAMS: teams is not None,
         features.CREDENTIAL_REVOCATION: teams is not None and bool(teams.issued or teams.tracks_all_issued),
         features.ACCOUNTS: teams is not None and _has_accounts(teams),
@@ -522,6 +526,8 @@ def _feature_for_labels(labels: Labels) -> Feature | None:
     # Any other value matches the behavior of older versions.
     if labels.get(ALLOW_PRIVILEGED_LABEL) == "false":
         required.append(features.HOST_ACCESS)
+    if labels.get(ACME_DNS_LABEL, "").partition("=")[0] in LEXICON_PROVIDERS:
+        required.append(features.DNS_PROVIDERS)
     if any(NotificationEvent.SOON in receiver.events for receiver in configured_receivers(labels)):
         required.append(features.FORECASTS)
     return _highest_feature(required)

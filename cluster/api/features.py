@@ -294,6 +294,8 @@ BACKUP_POLICIES = Feature(14, "storing a backup policy with its volume")
 """Volume.backup_policy, SetBackupPolicy and VolumeRequest.retention_group. Below this level, only services
 have backup settings, and the default retention policy deletes nothing.
 """
+DNS_PROVIDERS = Feature(14, "using DNS providers and DNS failover")
+"""Cluster.dns, the failover settings, and ACME challenges through any provider but RFC 2136."""
 EARLIER_UNDO = Feature(14, "undoing a restore other than the last one")
 """A backup ID of the form `former-ID` in RestoreVolume. An older leader would look for it in the repository.
 """

@@ -48,7 +48,7 @@ class Reboot(Value, frozen=True, kw_only=True):
     boot_ids: Mapping[Id, str] = {}
     """Each node's boot ID at the time of the request. A node with another ID has rebooted since."""
     force: bool = False
-    """Exceed a disruption budget if waiting cannot help."""
+    """Exceed a disruption budget if waiting cannot help, and don't wait for a failing DNS provider."""
     current: NodeReboot | None = None
     moved_services: tuple[Id, ...] = ()
     """Services to rebalance at the end."""

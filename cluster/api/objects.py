@@ -15,6 +15,7 @@ from cluster.api.certificates import AcmeAccount, IssuanceAttempt
 from cluster.api.cluster_backups import ClusterBackups, ClusterRestore
 from cluster.api.cluster_spec import ClusterSpec
 from cluster.api.deployments import Deployment, Revision
+from cluster.api.dns_failover import DnsState
 from cluster.api.endpoint import DataKey, NetworkAttachment
 from cluster.api.exit_reasons import NODE_INITIATED_EXITS, START_FAILED, UNHEALTHY
 from cluster.api.extensions import Device, DeviceRequest, Extensions
@@ -686,6 +687,7 @@ class Cluster(Value, frozen=True, kw_only=True, tag="cluster", tag_field="t"):
     """The current or most recent rolling maintenance."""
     backups: ClusterBackups | None = None
     restore: ClusterRestore | None = None
+    dns: DnsState | None = None
 
 
 # Each class has a tag that identifies its type in the Raft log and in snapshots.

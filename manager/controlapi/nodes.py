@@ -4,9 +4,11 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from cluster.api.certificates import WEB_ADDRESS_LABEL
 from cluster.api.changes import Expect, RecordRequest, Remove, TaskChange
 from cluster.api.commands import RemoveNode, UpdateNode
-from cluster.api.errors import FailedPrecondition, NotFound, OutOfSequence
+from cluster.api.dns_failover import parse_node_addresses
+from cluster.api.errors import FailedPrecondition, InvalidArgument, NotFound, OutOfSequence
 from cluster.api.features import format_level_mismatch
 from cluster.api.ids import Id
 from cluster.api.labels import DRAIN_FORCE
@@ -31,6 +33,11 @@ def update(snapshot: Snapshot, command: UpdateNode) -> Admission:
     if command.version < node.spec_version:
         raise OutOfSequence(f"node {node.id}")
     check_labels(command.spec.labels)
+    if command.spec.labels.get(WEB_ADDRESS_LABEL) != node.spec.labels.get(WEB_ADDRESS_LABEL):
+        try:
+            parse_node_addresses(command.spec.labels)
+        except ValueError as error:
+            raise InvalidArgument(str(error), code="invalid_value", field=WEB_ADDRESS_LABEL) from error
     preconditions: tuple[Expect, ...] = ()
     if command.spec.role is Role.MANAGER:
         _check_feature_level(snapshot, node)

@@ -21,6 +21,7 @@ from cluster.api.volumes import DRAIN_VOLUMES
 from manager.maintenance import rolling, workloads
 from manager.maintenance.rolling import TRANSFERRING_LEADERSHIP, LeaderView, Plan
 from manager.store.snapshot import Snapshot
+from manager.web.dns_records.plan import find_withdrawal_blocker
 
 
 def find_reboot_obstacle(snapshot: Snapshot, node: Node) -> str:
@@ -128,6 +129,7 @@ def _plan_shutdown(
         error
         or rolling.find_node_blocker(snapshot, operation, node, view)
         or workloads.find_shutdown_blocker(snapshot, node, current, force=operation.reboot.force)
+        or find_withdrawal_blocker(snapshot, node, view.at, force=operation.reboot.force)
     )
     must_transfer = not blocker and rolling.must_transfer_leadership(node, view)
     reason = TRANSFERRING_LEADERSHIP if must_transfer else blocker or "rebooting"

@@ -35,6 +35,8 @@ class LeaderView(Struct, frozen=True, kw_only=True):
     """The Raft members that respond and have caught up with the log."""
     has_heartbeat: Callable[[Id], bool]
     """True if the node is connected, and the stored statuses of its tasks are current."""
+    at: int = 0
+    """The time, in Unix nanoseconds."""
 
     def is_up(self, node: Node) -> bool:
         status = node.status

@@ -10,6 +10,7 @@ version remains in use.
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -17,7 +18,8 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key, l
 
 from cluster.api.backup_settings import BACKUP_KEYS_LABEL, BACKUP_SSH_KEY_LABEL, parse_restic_environment
 from cluster.api.certificates import ACME_DNS_LABEL, ACME_EAB_LABEL
-from cluster.api.dns_key import parse_dns_key
+from cluster.api.dns_failover import DNS_PROVIDER_LABEL
+from cluster.api.dns_providers import parse_dns_credentials
 from cluster.api.eab_key import parse_eab_key
 from cluster.api.errors import InvalidArgument
 from cluster.api.gitops import Repository, is_ssh_url
@@ -63,7 +65,6 @@ def iter_secret_consumers(snapshot: Snapshot) -> Iterator[SecretConsumer]:
 def iter_cluster_consumers(labels: Labels, cluster_id: Id = "") -> Iterator[SecretConsumer]:
     """Yield the cluster-level consumers, which are configured through labels on the cluster spec."""
     backups, certificates = "volume backups", "ACME certificates"
-    dns_secret = labels.get(ACME_DNS_LABEL, "").partition("=")[2]
     settings: list[tuple[str, str, SecretParser, str]] = [
         (
             labels.get(BACKUP_KEYS_LABEL, ""),
@@ -80,8 +81,11 @@ def iter_cluster_consumers(labels: Labels, cluster_id: Id = "") -> Iterator[Secr
     ]
     for receiver in configured_receivers(labels):
         settings.append((receiver.secret or "", "notify", parse_receiver, "notifications (--notify)"))
+    for label, purpose in ((ACME_DNS_LABEL, certificates), (DNS_PROVIDER_LABEL, "DNS failover")):
+        name, _, secret = labels.get(label, "").partition("=")
+        option = label.removeprefix("io.shoal.")
+        settings.append((secret, option, partial(parse_dns_credentials, name), f"{purpose} (--{option})"))
     settings += [
-        (dns_secret, "acme-dns", parse_dns_key, f"{certificates} (--acme-dns)"),
         (labels.get(ACME_EAB_LABEL, ""), "acme-eab", parse_eab_key, f"{certificates} (--acme-eab)"),
     ]
     with suppress(ValueError):  # ignore an invalid setting

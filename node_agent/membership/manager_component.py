@@ -40,6 +40,7 @@ from manager.raft.open_storage import open_storage
 from manager.raft.proposer import StoreMachine
 from manager.raft.transport import PeerStreams
 from manager.store.store import Store
+from manager.web.certificates.preflight import HttpPreflight
 from node_agent.console_server import ConsoleServer, open_console
 from node_agent.dependencies import NodeDependencies
 from node_agent.engines.old_images import OldImageRemover
@@ -220,6 +221,7 @@ def _build_manager(
             request_rejoin=rejoiner.step_down,
             open_console=partial(open_console, deps.runtime),
             probe_host=probe_host,
+            resolve_hostname=HttpPreflight(deps.clock).resolve,
             resolve_image=partial(_resolve_image, deps.open_registries),
             remove_images=OldImageRemover().remove,
         )

@@ -71,7 +71,11 @@ NOT_CONTROL_API = re.compile(
 """Commands that only read, or that a host executes. They are parsed here, and run in the integration tests."""
 NEEDS_USER_DATA = re.compile(r".*\b(FILE|SECRET|SERVICE)\b|shoal cluster upgrade$")
 """Only the user has the values of these placeholders, or the package. The integration tests run such commands."""
-SAMPLES = {"CONDITION": "node.role==manager", "YOU@EXAMPLE.COM": "ann@example.com"}
+SAMPLES = {
+    "io.shoal.web-address=ADDRESS": "io.shoal.web-address=192.0.2.1",
+    "CONDITION": "node.role==manager",
+    "YOU@EXAMPLE.COM": "ann@example.com",
+}
 _checked = set()
 
 

@@ -17,6 +17,9 @@ export function test_only_changed_settings_are_written() {
   const labels = writeSection(ACME, { "acme-dns": "dns-key", "acme-eab": "" }, {});
   equal(labels, { "io.shoal.acme-dns": "rfc2136=dns-key", "io.shoal.acme-eab": "" });
   equal(readSection(ACME, labels)["acme-dns"], "dns-key");
+  const hosted = { "io.shoal.acme-dns": "hetzner=old" };
+  equal(readSection(ACME, hosted)["acme-dns"], "old");
+  equal(writeSection(ACME, { "acme-dns": "new" }, hosted), { "io.shoal.acme-dns": "hetzner=new" });
 }
 
 export function test_sso_settings_share_one_label() {

@@ -75,7 +75,10 @@ def _check_restore(snapshot: Snapshot, restore: ClusterRestore) -> Problem:
         return _make_problem(
             "cluster-restoring", "the restore of this cluster is unfinished", reason, _RESUME
         )
-    reason = "scheduled jobs, Git syncs, image updates, certificate renewals, alerts and backups are paused"
+    reason = (
+        "scheduled jobs, Git syncs, image updates, certificate renewals, DNS failover, alerts and backups "
+        "are paused"
+    )
     return _make_problem("cluster-inactive", "this restored cluster is not active", reason, _ACTIVATE)
 
 

@@ -18,6 +18,7 @@ from manager.diagnostics.checks.cluster_backups import check_cluster_backups
 from manager.diagnostics.checks.console import check_console
 from manager.diagnostics.checks.deployments import check_deployments
 from manager.diagnostics.checks.disruptions import check_disruption_budgets
+from manager.diagnostics.checks.dns_records import check_dns_records
 from manager.diagnostics.checks.forecasts import forecast_problems
 from manager.diagnostics.checks.gitops import check_gitops_stacks
 from manager.diagnostics.checks.host_access import check_host_access
@@ -110,6 +111,7 @@ def build_cluster_status(
         *check_manager_count(snapshot),
         *check_host_access(snapshot),
         *check_certificates(snapshot, at),
+        *check_dns_records(snapshot),
         *check_console(snapshot, at),
         *check_user_certificates(snapshot, at),
         *check_deployments(snapshot, annotated),

@@ -23,6 +23,7 @@ from cluster.api.cluster_backups import (
 )
 from cluster.api.commands import UpdateService
 from cluster.api.deployments import DeploymentState
+from cluster.api.dns_failover import DnsState
 from cluster.api.errors import Internal, ShoalError
 from cluster.api.ids import Id
 from cluster.api.membership import RestoreRequest
@@ -111,6 +112,7 @@ def _inherit_settings(cluster: Cluster, source: Cluster, access: RepositoryAcces
         spec=replace(source.spec, labels={**labels, **cluster.spec.labels}, ca_config=ca_config),
         unlock_key=source.unlock_key,
         acme_account=source.acme_account,
+        dns=None if source.dns is None else DnsState(names=source.dns.names),
         teams=source.teams,
         backups=ClusterBackups(
             recipient=backups.recipient,

@@ -4,6 +4,7 @@ Each call performs one step of an order, so that an order can resume after a lea
 docs/design/certificates.md explains why no library is used.
 """
 
+import asyncio
 import base64
 import enum
 import hmac
@@ -37,6 +38,8 @@ REQUEST_TIMEOUT = 30.0
 """In seconds."""
 MAX_NONCE_ATTEMPTS = 5
 """Attempts per request, each with a fresh nonce. A CA may invalidate nonces at any time."""
+NONCE_INTERVAL = 0.1
+"""Seconds between `newNonce` requests. Let's Encrypt limits their burst to 10."""
 MAX_DETAIL_LENGTH = 300
 INVALID_DIRECTORY_MESSAGE = "the response is not a valid ACME directory"
 HTTP_01, DNS_01 = "http-01", "dns-01"
@@ -257,6 +260,7 @@ class HttpAcmeClient:
         self._account = account
         self._directory: Mapping[str, Any] = {}
         self._nonces: list[str] = []
+        self._nonce_lock, self._next_nonce_at = asyncio.Lock(), 0.0
         self._context = context
 
     async def ensure_account(self, email: str, eab: EabKey | None) -> AcmeAccount:
@@ -365,20 +369,25 @@ class HttpAcmeClient:
 
     async def _post(self, url: str, payload: object) -> HttpResponse:
         for attempt in range(MAX_NONCE_ATTEMPTS):
-            # After one bad nonce, assume that all cached nonces are stale.
-            if self._nonces and attempt == 0:
-                nonce = self._nonces.pop()
-            else:
-                nonce = await self._new_nonce()
+            nonce = self._nonces.pop() if self._nonces else await self._wait_for_nonce()
             body = self._signer.sign(payload, url=url, nonce=nonce, account=self._account.url)
             try:
                 return await self._request("POST", url, body)
             except AcmeError as error:
                 if error.kind != "badNonce" or attempt == MAX_NONCE_ATTEMPTS - 1:
                     raise
+                # Assume that all nonces are stale, except the one that came with this error.
+                del self._nonces[:-1]
         raise AssertionError
 
-    async def _new_nonce(self) -> str:
+    async def _wait_for_nonce(self) -> str:
+        """Request a nonce, unless another response provides one while this request waits for its turn."""
+        async with self._nonce_lock:
+            if not self._nonces:
+                await self._clock.sleep(max(0.0, self._next_nonce_at - self._clock.monotonic()))
+            if self._nonces:
+                return self._nonces.pop()
+            self._next_nonce_at = self._clock.monotonic() + NONCE_INTERVAL
         await self._request("HEAD", self._directory["newNonce"])
         if not self._nonces:
             raise CaUnavailable("the CA did not return a nonce")

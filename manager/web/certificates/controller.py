@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 from random import Random
 from typing import Protocol, TypeVar
 
@@ -25,7 +26,7 @@ from cluster.api.certificates import (
     hash_acme_settings,
 )
 from cluster.api.changes import Put, Remove
-from cluster.api.dns_key import DnsKey, parse_dns_key
+from cluster.api.dns_providers import DnsCredentials, parse_dns_credentials
 from cluster.api.eab_key import EabKey, parse_eab_key
 from cluster.api.errors import ShoalError
 from cluster.api.objects import Certificate
@@ -53,11 +54,11 @@ from manager.web.certificates.acme import (
     compute_thumbprint,
     generate_key,
 )
+from manager.web.certificates.dns_lookups import challenge_record_name
 from manager.web.certificates.dns_updates import (
     ChallengeZone,
     DnsProvider,
     DnsUpdateDenied,
-    challenge_record_name,
 )
 from manager.web.certificates.messages import explain_failure
 from manager.web.certificates.plan import (
@@ -88,6 +89,8 @@ PROPAGATION_TIMEOUT = 5.0
 """Seconds to wait for nodes to receive a new hostname."""
 ORDER_TIMEOUT = 180.0
 """Seconds allowed for the CA to validate a name and issue the certificate."""
+DNS_ORDER_TIMEOUT = 1200.0
+"""Also covers the provider's queue and the propagation of the challenge record."""
 INITIAL_POLL_DELAY, MAX_POLL_DELAY = 0.1, 3.0
 """Backoff bounds, in seconds, for polling an order."""
 ARI_POLL_INTERVAL, ARI_RETRY_DELAY = 6 * 3600.0, 900.0
@@ -115,7 +118,7 @@ class CertificateController:
         open_client: AcmeClientFactory,
         preflight: PreflightCheck,
         wait_propagated: WaitPropagated,
-        make_dns_provider: Callable[[DnsKey], DnsProvider],
+        make_dns_provider: Callable[[DnsCredentials], DnsProvider],
     ) -> None:
         self.stall_detector = StallDetector("certificate controller")
         self._store, self._proposer, self._clock, self._rng = store, proposer, clock, rng
@@ -248,18 +251,19 @@ class CertificateController:
             certificate = await self._put_certificate(
                 replace(certificate, attempt=replace(attempt, order=order))
             )
+        timeout = ORDER_TIMEOUT if zone is None else DNS_ORDER_TIMEOUT
         try:
-            async with self._clock.timeout(ORDER_TIMEOUT):
+            async with self._clock.timeout(timeout):
                 try:
                     chain = await self._issue(client, name, order.key, state, zone)
-                except DnsUpdateDenied:
+                except DnsUpdateDenied as denial:
                     if is_wildcard:
                         raise
                     # The key may only cover wildcard records. Fall back to HTTP-01.
-                    await self._run_preflight(snapshot, name, account)
+                    await self._run_fallback_preflight(snapshot, name, account, denial)
                     chain = await self._issue(client, name, order.key, state, None)
         except TimeoutError:
-            raise CaUnavailable(f"the ACME order did not complete within {ORDER_TIMEOUT:g} s") from None
+            raise CaUnavailable(f"the ACME order did not complete within {timeout:g} s") from None
         await self._put_certificate(with_issued_chain(certificate, settings.server, chain, order.key))
         log.info("obtained a new certificate for %s", name)
 
@@ -272,6 +276,16 @@ class CertificateController:
         # Every node's proxy needs the hostname and the account thumbprint before validation.
         await self._wait_for_nodes(max(versions))
         await self._preflight(snapshot, name, account.thumbprint)
+
+    async def _run_fallback_preflight(
+        self, snapshot: Snapshot, name: str, account: AcmeAccount, denial: DnsUpdateDenied
+    ) -> None:
+        """Report both causes, because a private name can only be validated through DNS."""
+        try:
+            await self._run_preflight(snapshot, name, account)
+        except ValidationBlocked as error:
+            reason = f"{error.reason}; DNS-01 also failed: {denial.reason}"
+            raise ValidationBlocked(reason, error.remediation, error.command) from None
 
     async def _issue(
         self, client: AcmeClient, name: str, key: bytes, state: OrderState, zone: ChallengeZone | None
@@ -312,13 +326,14 @@ class CertificateController:
             if is_wildcard:
                 raise ValidationBlocked(
                     "a wildcard certificate requires access to the domain's DNS records",
-                    "Create a secret with the DNS server address and TSIG key, then configure the swarm to "
-                    "use it",
-                    "shoal swarm update --acme-dns rfc2136=SECRET",
+                    "Create a secret with your DNS provider's credentials, then select both",
+                    "shoal swarm update --acme-dns PROVIDER=SECRET",
                 )
             return None
         zone = await self._make_dns_provider(
-            _parse_secret(snapshot, settings.dns_secret, parse_dns_key)
+            _parse_secret(
+                snapshot, settings.dns_secret, partial(parse_dns_credentials, settings.dns_provider)
+            )
         ).find_zone(name)
         if zone is None and is_wildcard:
             alias = challenge_record_name(name).removesuffix(".")

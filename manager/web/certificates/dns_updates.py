@@ -7,7 +7,6 @@ the CNAME target, often in a small zone dedicated to challenges.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from typing import Protocol
@@ -16,20 +15,26 @@ from cluster.aio.clock import Clock
 from cluster.api.dns_key import DnsKey
 from cluster.http.dial import resolve_host
 from cluster.text.escape import escape_control_chars
+from manager.web.certificates.dns_lookups import (
+    MAX_CNAME_DEPTH,
+    QUERY_TIMEOUT,
+    CnameLoop,
+    challenge_record_name,
+    find_cname_target,
+    list_name_servers,
+    resolve_cname,
+    wait_for_txt,
+)
 from manager.web.certificates.dnspython import dns, load_dnspython
 from manager.web.certificates.preflight import ValidationBlocked
 
-QUERY_TIMEOUT = 10.0
-"""In seconds."""
 PROPAGATION_TIMEOUT = 60.0
 """Seconds to wait for the zone's other name servers to receive a record."""
 TTL = 60
-MAX_CNAME_DEPTH = 8
-"""Roughly the limit that resolvers apply."""
 
 
 class DnsUpdateDenied(ValidationBlocked):
-    """The server hosts the zone, but the key is not authorized to update the record."""
+    """The record cannot be updated with these credentials."""
 
 
 class ChallengeZone(Protocol):
@@ -73,9 +78,9 @@ class Rfc2136Provider:
             # A CNAME chain may leave this server's zones and return to them.
             is_authoritative = bool(response.flags & dns.flags.AA)
             if is_authoritative:
-                alias = _find_cname_target(response, owner)
+                alias = find_cname_target(response, owner)
             else:
-                alias = await self._resolve_external_cname(owner)
+                alias = await resolve_cname(owner, self._resolver)
             if alias is not None:
                 owner = alias
                 continue
@@ -83,26 +88,7 @@ class Rfc2136Provider:
             if is_authoritative and zones:
                 return Rfc2136Zone(self, zones[0], owner)
             return None
-        raise ValidationBlocked(
-            f"CNAME loop detected at {challenge_record_name(name)[:-1]}",
-            "Fix the domain's CNAME records",
-        )
-
-    async def _resolve_external_cname(self, owner: dns.name.Name) -> dns.name.Name | None:
-        """Resolve the CNAME of a name for which this server is not authoritative."""
-        try:
-            resolver = self._resolver or dns.asyncresolver.Resolver()
-            result = await resolver.resolve(
-                owner, dns.rdatatype.CNAME, search=False, raise_on_no_answer=False, lifetime=QUERY_TIMEOUT
-            )
-        except dns.resolver.NXDOMAIN:
-            return None
-        except dns.exception.DNSException as error:
-            reason = escape_control_chars(str(error))
-            raise ValidationBlocked(
-                f"DNS lookup failed for {owner.to_text(True)}: {reason}", "Check the domain's name servers"
-            ) from None
-        return _find_cname_target(result.response, owner)
+        raise CnameLoop(name)
 
     async def query(self, name: dns.name.Name, rdtype: dns.rdatatype.RdataType) -> dns.message.Message:
         query = dns.message.make_query(name, rdtype, flags=0)
@@ -146,10 +132,8 @@ class Rfc2136Zone:
         update.add(owner, TTL, dns.rdatatype.TXT, f'"{text}"')
         await self._send_update(update)
         try:
-            with suppress(TimeoutError):  # one may lag indefinitely, and the CA may query another
-                async with self._server.clock.timeout(PROPAGATION_TIMEOUT):
-                    while not await self._check_propagation(text):
-                        await self._server.clock.sleep(1)
+            servers = list_name_servers(await self._server.query(self._zone, dns.rdatatype.NS))
+            await wait_for_txt(servers, owner.to_text(), text, self._server.clock, PROPAGATION_TIMEOUT)
             yield
         finally:
             update = dns.update.UpdateMessage(self._zone, keyring=self._server.key)
@@ -166,44 +150,6 @@ class Rfc2136Zone:
                 "Grant the TSIG key permission to update this TXT record",
             )
 
-    async def _check_propagation(self, text: str) -> bool:
-        """Return True if every responding name server of the zone serves the text."""
-        response = await self._server.query(self._zone, dns.rdatatype.NS)
-        servers: list[str] = []
-        for rrset in response.answer:
-            if rrset.rdtype is dns.rdatatype.NS:
-                servers += [record.target.to_text() for record in rrset]
-        return all(
-            await asyncio.gather(*(_check_nameserver(server, self._owner, text) for server in servers))
-        )
-
-
-async def _check_nameserver(server: str, owner: dns.name.Name, text: str) -> bool:
-    """Return True if the name server serves the text or is unreachable."""
-    query = dns.message.make_query(owner, dns.rdatatype.TXT, flags=0)
-    try:
-        (address, _), *_ = await resolve_host(server, 53)
-        response, _ = await dns.asyncquery.udp_with_fallback(query, address, timeout=QUERY_TIMEOUT / 2)
-    except (OSError, EOFError, dns.exception.DNSException):
-        return True
-    for rrset in response.answer:
-        if rrset.rdtype is dns.rdatatype.TXT and any(text.encode() in record.strings for record in rrset):
-            return True
-    return False
-
 
 def _get_rrsets(response: dns.message.Message) -> Sequence[dns.rrset.RRset]:
     return (*response.answer, *response.authority)
-
-
-def _find_cname_target(response: dns.message.Message, name: dns.name.Name) -> dns.name.Name | None:
-    for rrset in response.answer:
-        if rrset.rdtype is dns.rdatatype.CNAME and rrset.name == name:
-            target: dns.name.Name = rrset[0].target
-            return target
-    return None
-
-
-def challenge_record_name(name: str) -> str:
-    """Return the FQDN of the name's DNS-01 challenge record."""
-    return f"_acme-challenge.{name.removeprefix('*.')}."

@@ -17,6 +17,7 @@ from cluster.aio.clock import Clock
 from cluster.api.certificates import parse_web_addresses
 from cluster.api.cluster_spec import WEB_NODES_LABEL
 from cluster.api.constraints import matches_constraints, parse_constraint_list
+from cluster.api.dns_failover import parse_node_addresses
 from cluster.api.errors import ShoalError
 from cluster.api.objects import Node
 from cluster.api.wireguard import parse_endpoint_host
@@ -159,15 +160,17 @@ class HttpPreflight:
         public_addresses = set[str]()
         for host in parse_web_addresses(settings):
             with suppress(ValidationBlocked):  # the name itself may still resolve
-                public_addresses.update(await self._resolve(host))
+                public_addresses.update(await self.resolve(host))
         constraints = parse_constraint_list(settings.get(WEB_NODES_LABEL, ""))
         nodes = dict[str, str]()
         for node in snapshot.nodes.values():
             if matches_constraints(constraints, node):
+                with suppress(ValueError):
+                    public_addresses.update(parse_node_addresses(node.spec.labels))
                 nodes |= dict.fromkeys(
                     get_public_addresses(node), node.spec.name or node.description.hostname
                 )
-        addresses = await self._resolve(name)
+        addresses = await self.resolve(name)
         results = await asyncio.gather(
             *(self._probe(address, name, f"{SELF_CHECK_TOKEN}.{thumbprint}") for address in addresses)
         )
@@ -175,7 +178,7 @@ class HttpPreflight:
             name, results, nodes=dict(sorted(nodes.items())), public_addresses=sorted(public_addresses)
         )
 
-    async def _resolve(self, name: str) -> list[str]:
+    async def resolve(self, name: str) -> list[str]:
         """Resolve a name through DNS, ignoring /etc/hosts. An IP address is returned as is."""
         if ":" in name or name.replace(".", "").isdecimal():
             return [name]

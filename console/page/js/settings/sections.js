@@ -19,7 +19,7 @@ import { sentence } from "../words.js";
  * @property {string} [hint]
  * @property {boolean} [isMultiline]
  * @property {SecretSpec} [secret] Set if the value is the name of a secret.
- * @property {string} [prefix] Precedes the value in the label.
+ * @property {string} [prefix] The default `PROVIDER=` that precedes the value in the label.
  * @property {(values: Record<string, string>) => boolean} [appliesTo] The field is hidden if this is false.
  * @property {boolean} [isRequired] Whether the setting needs a value whenever it applies.
  *
@@ -31,6 +31,7 @@ import { sentence } from "../words.js";
  */
 
 const PREFIX = "io.shoal.";
+const PROVIDER = /^\w+=/;
 const isSftp = (/** @type {Record<string, string>} */ values) =>
   values["backup-repository"].startsWith("sftp:");
 
@@ -46,7 +47,7 @@ export const ACME = {
     {
       key: "acme-dns",
       label: "DNS-01 credentials",
-      hint: "An RFC 2136 server and key. Required for wildcard certificates.",
+      hint: "Required for wildcard certificates. For RFC 2136, unless --acme-dns selects another provider.",
       prefix: "rfc2136=",
       secret: {
         name: "acme-dns",
@@ -175,7 +176,7 @@ export function readSection({ settings, combinedLabel }, labels) {
   return Object.fromEntries(
     settings.map(({ key, prefix = "" }) => {
       const stored = (combinedLabel ? Object.fromEntries(pairs)[key] : labels[PREFIX + key]) ?? "";
-      return [key, (stored.startsWith(prefix) ? stored.slice(prefix.length) : stored).trim()];
+      return [key, (prefix ? stored.replace(PROVIDER, "") : stored).trim()];
     }),
   );
 }
@@ -210,7 +211,10 @@ export function writeSection(section, changes, labels) {
     return Object.fromEntries(
       settings
         .filter(({ key }) => key in changes)
-        .map(({ key, prefix = "" }) => [PREFIX + key, changes[key] && prefix + changes[key]]),
+        .map(({ key, prefix = "" }) => {
+          const provider = prefix && (labels[PREFIX + key]?.match(PROVIDER)?.[0] ?? prefix);
+          return [PREFIX + key, changes[key] && provider + changes[key]];
+        }),
     );
   }
   if (changes[settings[0].key] === "") return { [combinedLabel]: "" };

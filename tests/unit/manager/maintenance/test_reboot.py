@@ -8,9 +8,11 @@ from msgspec.structs import replace
 
 from cluster.api.changes import Put, TaskChange
 from cluster.api.commands import CancelMaintenance, RebootNodes, ResumeMaintenance
+from cluster.api.dns_failover import DnsName, DnsState
 from cluster.api.errors import Conflict, FailedPrecondition
 from cluster.api.exit_reasons import HOST_SHUTDOWN
 from cluster.api.extensions import Dependency, Extensions
+from cluster.api.features import FEATURE_LEVEL
 from cluster.api.objects import RaftMember
 from cluster.api.recoveries import Recovery
 from cluster.api.reports import RebootFailure, TaskStatus
@@ -21,6 +23,7 @@ from manager.controlapi.maintenance import list_managers
 from manager.diagnostics.reboot_preview import preview_reboot
 from manager.maintenance.reboot import plan_reboot
 from manager.maintenance.rolling import LeaderView, store_operation
+from manager.web.dns_records.plan import store_dns_state
 from testkit.assertions import mentions, raises_code
 from tests.remedies.admission import status
 from tests.unit.manager.orchestrator.budget_world import BudgetWorld
@@ -330,3 +333,24 @@ def test_status_notes_the_hosts_that_need_a_reboot():
     world.describe("n2", reboot_required=True)
     note = world.find("reboot_required")
     assert (note.is_note, note.ids, note.remediation.code) == (True, ("n2",), "reboot_nodes")
+
+
+def test_node_reboots_only_after_it_has_left_dns():
+    world = RebootWorld()
+    for number, node in enumerate(NODES, 1):
+        world.describe(node, feature_level=FEATURE_LEVEL)
+        world.edit(node, status=replace(world.now.nodes[node].status, addr=f"192.0.2.{number}"))
+    labels, cluster = {"io.shoal.dns-failover": "a.test", "io.shoal.dns-provider": "ovh=a"}, world.now.cluster
+    state = DnsState(names={"a.test": DnsName(addresses=("192.0.2.2",))})
+    world.do(
+        Put(
+            object=replace(cluster, spec=replace(cluster.spec, labels=labels), dns=state),
+            base=cluster.version,
+        )
+    )
+    world.reboot("n2")
+    world.run(6)
+    assert not world.rebooted
+    world.do(*store_dns_state(world.now, DnsState()))
+    world.run(6)
+    assert world.rebooted == ["n2"]

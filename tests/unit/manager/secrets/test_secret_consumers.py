@@ -62,6 +62,7 @@ OPTIONS: dict[str, tuple[Object, bytes | Callable[[Path], bytes], str]] = {
     "web-auth": (site(auth="x"), b"ann:secret", "web-auth"),
     "notify": (setting(notify="secret:x"), b"https://chat.example/", "notify"),
     "acme-dns": (setting(acme_dns="rfc2136=x"), b"server=ns1.example\nkey=k\nsecret=c2VjcmV0", "acme-dns"),
+    "dns-provider": (setting(dns_provider="hetzner=x"), b"auth_token=a", "dns-provider"),
     "acme-eab": (setting(acme_eab="x"), b"kid=a\nhmac=c2VjcmV0", "acme-eab"),
     "sign-in-provider": (
         setting(sign_in_provider="issuer=https://id.example,client=shoal,secret=x"),

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from cluster.api.changes import Put
 from cluster.api.cluster_backups import RecoveryFile, RepositoryAccess
 from cluster.api.commands import BackUpVolume, ControlClusterBackups, EnableClusterBackups, SetBackupPolicy
+from cluster.api.dns_failover import DnsName, DnsState
 from cluster.api.errors import ShoalError
 from cluster.api.extensions import Extensions
 from cluster.api.membership import InitRequest, RestoreRequest
@@ -26,6 +27,7 @@ from manager.volumes.cluster_backups.restored_state import (
     build_restored_state,
     select_volume_backup,
 )
+from manager.web.dns_records.plan import store_dns_state
 from node_agent.membership.init_cluster import build_initial_state
 from testkit.assertions import raises_code
 from tests.unit.manager.orchestrator.conftest import runs, web
@@ -317,3 +319,9 @@ def test_version_that_was_serving_comes_back_instead_of_a_failed_update():
     assert world.status()[0] == "paused"
     assert "good" in world.images()
     assert world.lose_all_hosts(1).images() == ["good", "good"]
+
+
+def test_restored_cluster_inherits_the_ownership_of_dns_records(world):
+    names = {"app.example.org": DnsName(addresses=("192.0.2.1",))}
+    world.do(*store_dns_state(world.now, DnsState(names=names, errors={"example.org": "timed out"})))
+    assert world.lose_all_hosts(1).now.cluster.dns == DnsState(names=names)

@@ -289,7 +289,7 @@ async def test_a_wildcard_takes_dns_and_then_serves_the_names_below_it() -> None
         await rig.clock.advance(2)
         (trouble,) = status(rig.now, at=rig.clock.wall()).problems
         assert trouble.remediation is not None
-        assert trouble.remediation.command == "shoal swarm update --acme-dns rfc2136=SECRET"
+        assert trouble.remediation.command == "shoal swarm update --acme-dns PROVIDER=SECRET"
         key = Secret(id="s", spec=SecretSpec(name="dns", data=b"server=192.0.2.1\nkey=k\nsecret=c2VjcmV0"))
         await rig.proposer.propose([Put(object=key)])
         rig.ca.refuses = AcmeError("unauthorized", "No TXT record found")
@@ -358,7 +358,10 @@ async def test_a_key_for_other_records_leaves_a_name_its_other_way() -> None:
             for host in (APP, "*.shop.example.org")
             if host in title
         }
-        assert (len(reasons), by_host) == (2, {APP: "it leads elsewhere", "*.shop.example.org": "REFUSED"})
+        assert (len(reasons), by_host) == (
+            2,
+            {APP: "it leads elsewhere; DNS-01 also failed: REFUSED", "*.shop.example.org": "REFUSED"},
+        )
         rig.blocked.clear()
         await rig.clock.advance(60)
         assert rig.has(APP)

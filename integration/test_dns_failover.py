@@ -1,0 +1,189 @@
+"""DNS providers and DNS failover, with PowerDNS and Pebble in namespaces that have no route out."""
+
+import shlex
+import shutil
+import tempfile
+import time
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from cluster.aio.clock import SystemClock
+from cluster.api.dns_providers import parse_dns_credentials
+from integration.chaos.machines import MachineCluster
+from integration.faults.rig import IMAGE, reachable
+from integration.test_certificates import answers
+from integration.test_node_reboot import boot, find_order, power_off, power_on
+from manager.web.dns_records.controller import open_zone
+from manager.web.dns_records.records import ProviderError, RecordChange
+from testkit.assertions import fails_with
+from testkit.netlab import Lab
+from testkit.pebble import Pebble
+from testkit.powerdns import API_KEY, TSIG_SECRET, ZONE, PowerDns
+from testkit.waits import wait_until
+
+pytestmark = pytest.mark.root
+APP, WILDCARD, SHOP = f"app.{ZONE}", f"*.app.{ZONE}", f"shop.app.{ZONE}"
+TTL = 5
+
+
+@pytest.fixture
+def directory():
+    """Short enough for Unix sockets."""
+    path = Path(tempfile.mkdtemp(prefix="dns-"))
+    yield path
+    shutil.rmtree(path, ignore_errors=True)
+
+
+@pytest.mark.parametrize("provider", ["powerdns", "rfc2136"])
+async def test_zone_changes_only_the_given_values(provider, directory):
+    with Lab("dns") as lab:
+        host = lab.host("ns", "10.99.0.53/24")
+        server = PowerDns(host, (), directory)
+        server.put(ZONE, "A", "192.0.2.1", "192.0.2.2", ttl=120)
+        server.put(WILDCARD, "A", "192.0.2.1")
+        server.put(f"www.{ZONE}", "CNAME", f"{ZONE}.")
+        server.put(f"sub.{ZONE}", "NS", "ns.test.")
+        before, secret = server.dump(), server.secrets[provider]
+        zone = open_zone(parse_dns_credentials(provider, secret.encode()), ZONE, SystemClock())
+        wrong = secret.replace(API_KEY, "wrong").replace(TSIG_SECRET, "d3Jvbmc=").encode()
+        with host.inside():
+            records = await zone.read([WILDCARD, SHOP, f"sub.{ZONE}", f"www.{ZONE}"])
+            assert {(record.name, record.type, record.value.rstrip(".")) for record in records} == {
+                (WILDCARD, "A", "192.0.2.1"),
+                (f"sub.{ZONE}", "NS", "ns.test"),
+                (f"www.{ZONE}", "CNAME", ZONE),
+            }
+            rejections = await zone.apply(
+                [
+                    RecordChange(WILDCARD, "A", delete=("192.0.2.1",), expected=("192.0.2.1", "192.0.2.9")),
+                    RecordChange(ZONE, "A", ("192.0.2.3",), ("192.0.2.1",), ("192.0.2.1", "192.0.2.2")),
+                    RecordChange(SHOP, "AAAA", add=("2001:db8::1",), expected=()),
+                    RecordChange(APP, "TXT", add=("base", "wildcard")),
+                    RecordChange(APP, "TXT", delete=("base",)),
+                ]
+            )
+            with pytest.raises(ProviderError):
+                await open_zone(parse_dns_credentials(provider, wrong), ZONE, SystemClock()).read([ZONE])
+        assert list(rejections) == [WILDCARD]
+        assert before - server.dump() == {(ZONE, "A", "192.0.2.1", 120)}
+        assert server.dump() - before == {
+            (ZONE, "A", "192.0.2.3", 120),
+            (SHOP, "AAAA", "2001:db8::1", 60),
+            (APP, "TXT", '"wildcard"', 60),
+        }
+
+
+def wait_for_finding(manager, code):
+    def find():
+        status = manager.get("/shoal/status")
+        return next((one for one in (*status["Troubles"], *status["Notes"]) if one["Code"] == code), None)
+
+    return wait_until(find, what=f"status reports {code}")
+
+
+@pytest.mark.soak
+@pytest.mark.engine
+def test_records_follow_the_working_nodes(archive, directory, request):
+    with MachineCluster(directory) as cluster:
+        daemons = [cluster.add(name) for name in ("m1", "m2", "m3")]
+        first, outside = daemons[0], cluster.client()
+        for daemon in daemons:
+            (daemon.folder / "orders").mkdir()
+            boot(daemon)
+            daemon.import_image(IMAGE, archive, "ENV PATH=/bin")
+        first.enter_by_api("init", AdvertiseAddr=first.address)
+        for daemon in daemons[1:]:
+            cluster.join(daemon, first, "manager")
+        wait_until(lambda: len(reachable(first)) == 3, what="three managers are reachable")
+        first.set_heartbeat("2s")
+        server = PowerDns(outside, [daemon.host for daemon in daemons], directory)
+        request.addfinalizer(server.close)
+        server.put(f"mail.{ZONE}", "A", *(daemon.address for daemon in daemons))
+        server.put(APP, "TXT", '"v=spf1 -all"')
+        server.put(f"_acme-challenge.{APP}", "TXT", '"of another client"')
+        unrelated = server.dump()
+        server.put(APP, "A", first.address, ttl=TTL)
+
+        def wait_for_records(*, without=None):
+            addresses = {daemon.address for daemon in daemons if daemon is not without}
+            expected = unrelated | {(name, "A", one, TTL) for name in (APP, WILDCARD) for one in addresses}
+            wait_until(lambda: server.dump() == expected, what=f"the zone has {addresses}", seconds=120)
+            assert server.resolve(APP) == server.resolve(SHOP) == addresses
+
+        routes = (
+            "--web",
+            f"{APP}=80",
+            "--web",
+            f"{WILDCARD}=80",
+            "--mode",
+            "global",
+            "--stop-signal",
+            "KILL",
+        )
+        first.shoal("service", "create", "-d", "--name", "site", *routes, IMAGE, "httpd", "-f", "-h", "/etc")
+        assert APP in wait_for_finding(first, "dns_single_node")["Title"]
+
+        # Enable failover by following the advice of `status`.
+        with fails_with("--dns-provider"):
+            first.shoal("swarm", "update", "--dns-failover", ZONE)
+        secrets = {name: f"{text}ttl={TTL}\n".encode() for name, text in server.secrets.items()}
+        first.shoal("secret", "create", "tsig", "-", stdin=secrets["rfc2136"])
+        first.shoal("secret", "create", "api", "-", stdin=secrets["powerdns"].replace(b"api-key", b"old"))
+        settings = ("--dns-provider", "powerdns=api", "--dns-failover", ZONE, "--web-address", first.address)
+        first.shoal("swarm", "update", *settings)
+        assert "401" in wait_for_finding(first, "dns_provider_failed")["Reason"]
+        wait_for_finding(first, "dns_address_unknown")
+        for daemon in daemons:
+            first.shoal(
+                "node", "update", "--label-add", f"io.shoal.web-address={daemon.address}", daemon.name
+            )
+        first.shoal("secret", "update", "api", "-", stdin=secrets["powerdns"])
+        adopt = ("swarm", "update", "--dns-adopt", APP)
+        assert shlex.join(adopt) in str(wait_for_finding(first, "dns_records_unmanaged"))
+        assert server.resolve(APP) == {first.address}
+        first.shoal(*adopt)
+        wait_for_records()
+
+        with closing(Pebble(outside, (), directory / "ca")) as ca:
+            ca.start()
+            acme = ("--acme-email", "ops@example.org", "--acme-server", ca.url, "--acme-root", str(ca.root))
+            first.shoal("swarm", "update", *acme, "--acme-dns", "powerdns=api")
+            visit = ("curl", "-sf", "-m", "10", "--noproxy", "*", "--cacert", str(ca.issuer()))
+            for url in (f"https://{name}/hostname" for name in (APP, SHOP)):
+                wait_until(lambda url=url: answers(outside, *visit, url), what=f"{url} has a certificate")
+
+        # A planned reboot.
+        node = next(daemon for daemon in daemons if daemon is not cluster.leader())
+        last_published = time.monotonic()
+        first.shoal("node", "reboot", "--detach", node.name)
+
+        def is_ordered():
+            nonlocal last_published
+            now, order = time.monotonic(), find_order(cluster)
+            if node.address in server.resolve(APP) | server.resolve(SHOP):
+                last_published = now
+            return order
+
+        wait_until(is_ordered, what="the reboot is ordered", seconds=120)
+        assert time.monotonic() - last_published > TTL
+        assert outside.run(*visit, "--connect-to", f"::{node.address}:", f"https://{APP}/hostname")
+        power_off(cluster, node.name)
+        power_on(cluster, node.name)
+        wait_for_records()
+
+        # Power failures.
+        for provider, is_leader in (("powerdns=api", True), ("rfc2136=tsig", False)):
+            leader = cluster.leader()
+            leader.shoal("swarm", "update", "--dns-provider", provider)
+            node = next(daemon for daemon in daemons if (daemon is leader) == is_leader)
+            started = time.monotonic()
+            cluster.machines[node.name].power_off()
+            wait_for_records(without=node)
+            assert time.monotonic() - started < 30
+            print(f"{provider}: {node.name} was withdrawn after {time.monotonic() - started:.1f} s")
+            assert outside.run(*visit, f"https://{SHOP}/hostname")
+            power_on(cluster, node.name)
+            wait_for_records()
+        assert not any(API_KEY in daemon.log.read_text() for daemon in daemons)

@@ -1,0 +1,98 @@
+"""DNS-01 challenge records at the providers that Lexicon supports."""
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import NamedTuple
+
+from cluster.aio.clock import Clock
+from cluster.api.dns_key import DnsKey
+from cluster.api.dns_providers import DnsCredentials, LexiconCredentials
+from manager.web.certificates import dns_lookups
+from manager.web.certificates.dns_updates import DnsProvider, DnsUpdateDenied, Rfc2136Provider
+from manager.web.dns_records.lexicon_zone import LexiconZone
+from manager.web.dns_records.records import ProviderError, RecordChange
+
+log = logging.getLogger(__name__)
+
+PROPAGATION_TIMEOUT = 600.0
+"""Seconds to wait for the zone's name servers to receive a record."""
+UNVERIFIED_DELAY = 60.0
+"""Seconds to wait instead if the leader cannot reach any of them."""
+FAILURE_PAUSE = 30.0
+"""Seconds for which a zone's error is reused, so that the retries of many names don't each send requests."""
+
+
+class DnsProviders:
+    """Selects the provider for a secret. Orders with the same credentials share one."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._lexicon: LexiconProvider | None = None
+
+    def get(self, credentials: DnsCredentials) -> DnsProvider:
+        if isinstance(credentials, DnsKey):
+            return Rfc2136Provider(credentials, self._clock)
+        if self._lexicon is None or self._lexicon.credentials != credentials:
+            self._lexicon = LexiconProvider(credentials, self._clock)
+        return self._lexicon
+
+
+class LexiconProvider:
+    """Implements `DnsProvider`. Makes one change at a time, because some providers rewrite a whole zone."""
+
+    def __init__(self, credentials: LexiconCredentials, clock: Clock) -> None:
+        self.credentials, self.clock = credentials, clock
+        self._lock = asyncio.Lock()
+        self._failures: dict[str, tuple[float, str]] = {}
+        """Expiry time and message by zone. A rate limit applies to all zones, and has an empty key."""
+
+    async def find_zone(self, name: str) -> "LexiconChallenge":
+        return LexiconChallenge(self, *await dns_lookups.locate_challenge(name))
+
+    async def apply(self, zone: str, change: RecordChange) -> str:
+        """Return the error, or an empty string."""
+        async with self._lock:
+            now = self.clock.monotonic()
+            self._failures = {key: failure for key, failure in self._failures.items() if failure[0] > now}
+            if failure := self._failures.get("") or self._failures.get(zone):
+                return failure[1]
+            try:
+                rejections = await LexiconZone(self.credentials, zone, self.clock).apply([change])
+            except ProviderError as error:
+                until = self.clock.monotonic() + (error.retry_after or FAILURE_PAUSE)
+                self._failures["" if error.retry_after else zone] = until, str(error)
+                return str(error)
+            return rejections.get(change.name, "")
+
+
+class LexiconChallenge(NamedTuple):
+    """Implements `ChallengeZone`."""
+
+    provider: LexiconProvider
+    zone: str
+    owner: str
+
+    @asynccontextmanager
+    async def publish_txt(self, text: str) -> AsyncIterator[None]:
+        """A canceled order keeps its record, which the leader that resumes the order needs."""
+        if error := await self.provider.apply(self.zone, RecordChange(self.owner, "TXT", add=(text,))):
+            raise DnsUpdateDenied(
+                f"cannot create the TXT record {self.owner}: {error}",
+                f"Check that the provider hosts zone {self.zone}, and that the credentials can edit it",
+            )
+        try:
+            servers, clock = await dns_lookups.resolve_name_servers(self.zone), self.provider.clock
+            if not await dns_lookups.wait_for_txt(servers, self.owner, text, clock, PROPAGATION_TIMEOUT):
+                await clock.sleep(UNVERIFIED_DELAY)
+            yield
+        except Exception:
+            await self._delete(text)
+            raise
+        await self._delete(text)
+
+    async def _delete(self, text: str) -> None:
+        # By value, because a wildcard and its base name share the record name.
+        if error := await self.provider.apply(self.zone, RecordChange(self.owner, "TXT", delete=(text,))):
+            log.warning("cannot delete the TXT record %s: %s", self.owner, error)

@@ -1,0 +1,1 @@
+"""Records at DNS providers, and DNS failover. See docs/guides/dns.md."""

@@ -1,0 +1,262 @@
+"""Decides how DNS failover changes a zone, from the store and the zone's records. No I/O.
+
+Two invariants hold at every step, under any failure of the leader or the provider:
+
+- Only owned records are deleted. Ownership is committed before a record is created, and ends only when a
+  later listing shows that the record is gone.
+- A record is deleted only if the listing already shows a desired address for the same name.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from cluster.api.changes import Change, Put
+from cluster.api.dns_failover import (
+    DNS_ADOPT_LABEL,
+    MAX_HOSTNAMES,
+    DnsName,
+    DnsObstacle,
+    DnsState,
+    FailoverSettings,
+    parse_failover_settings,
+)
+from cluster.api.ids import Id
+from cluster.api.objects import Node
+from cluster.api.specs import SECOND
+from cluster.api.wireguard import is_private_address
+from cluster.text.escape import escape_control_chars
+from manager.store.snapshot import Snapshot
+from manager.web.dns_records import nodes
+from manager.web.dns_records.records import ADDRESS_TYPES, ALIAS_TYPES, Record, RecordChange
+from manager.web.routes import get_allocated_routes, get_console_hostname
+
+PROPAGATION_MARGIN = 10
+"""Seconds added to the TTL, for a change to reach the provider's name servers."""
+MAX_FOREIGN_VALUES = 4
+
+
+class Hostname(NamedTuple):
+    name: str
+    is_served: bool = True
+    is_trusted: bool = True
+    """False if only the services of team members request it."""
+
+
+class ZonePlan(NamedTuple):
+    changes: Sequence[Change]
+    """Must be committed before `edits` are applied."""
+    edits: Sequence[RecordChange]
+
+
+def get_failover_settings(snapshot: Snapshot) -> FailoverSettings:
+    """Failover is disabled in a restored cluster until it is activated."""
+    try:
+        return FailoverSettings() if snapshot.is_inactive else parse_failover_settings(snapshot.settings)
+    except ValueError:
+        return FailoverSettings()  # another version may have stored settings that this one rejects
+
+
+def get_dns_state(snapshot: Snapshot) -> DnsState:
+    return DnsState() if snapshot.cluster is None else snapshot.cluster.dns or DnsState()
+
+
+def store_dns_state(snapshot: Snapshot, state: DnsState, adopted: Set[str] = frozenset()) -> list[Change]:
+    cluster = snapshot.cluster
+    if cluster is None or (state == get_dns_state(snapshot) and not adopted):
+        return []
+    spec = cluster.spec
+    if adopted:
+        pending = ",".join(name for name in get_failover_settings(snapshot).adopt if name not in adopted)
+        spec = replace(spec, labels={**spec.labels, DNS_ADOPT_LABEL: pending})
+    return [Put(object=replace(cluster, dns=state, spec=spec), base=cluster.version)]
+
+
+# -- hostnames -----------------------------------------------------------------------------------------------
+def list_served_hostnames(snapshot: Snapshot) -> list[Hostname]:
+    trusted = {get_console_hostname(snapshot): True}
+    for service in snapshot.services.values():
+        for route in get_allocated_routes(service):
+            trusted[route.host] = trusted.get(route.host, False) or not service.confined
+    # A wildcard's prefix can exceed the length limit of DNS.
+    return [
+        Hostname(name, is_trusted=trusted[name])
+        for name in sorted(trusted)
+        if "." in name and len(name) < 254
+    ]
+
+
+def rank_hostnames(snapshot: Snapshot) -> list[Hostname]:
+    """Return the served names in the listed zones and the names with owned records, most important first.
+
+    Only the first `MAX_HOSTNAMES` are managed. A team member's new names cannot displace a served name.
+    """
+    settings = get_failover_settings(snapshot)
+    owned = {name for name, entry in get_dns_state(snapshot).names.items() if entry.addresses}
+    served = [host for host in list_served_hostnames(snapshot) if settings.find_zone(host.name)]
+    served.sort(key=lambda host: (not host.is_trusted, host.name not in owned))
+    unused = sorted(owned - {host.name for host in served})
+    return [*served, *(Hostname(name, is_served=False) for name in unused)]
+
+
+def group_hostnames(snapshot: Snapshot) -> dict[str, list[Hostname]]:
+    """Return the managed hostnames of each listed zone."""
+    settings = get_failover_settings(snapshot)
+    by_zone: dict[str, list[Hostname]] = {zone: [] for zone in settings.zones}
+    for host in rank_hostnames(snapshot)[:MAX_HOSTNAMES]:
+        if zone := settings.find_zone(host.name):
+            by_zone[zone].append(host)
+    return by_zone
+
+
+def list_names_to_read(zone: str, hostnames: Iterable[Hostname]) -> list[str]:
+    """Include the names whose delegations and wildcards could cover a hostname."""
+    names = {zone}
+    for host in hostnames:
+        parents = list(_iter_parents(host.name, zone))
+        names.update((host.name, *parents, *(f"*.{parent}" for parent in parents)))
+    return sorted(names)
+
+
+def _iter_parents(name: str, zone: str) -> Iterator[str]:
+    while len(name) > len(zone):
+        name = name.partition(".")[2]
+        yield name
+
+
+def find_published_addresses(snapshot: Snapshot) -> set[str]:
+    """Return the addresses that may be in the records that the leader maintains."""
+    settings = get_failover_settings(snapshot)
+    return {
+        address
+        for name, entry in get_dns_state(snapshot).names.items()
+        if entry.obstacle is None and settings.find_zone(name)
+        for address in entry.addresses
+    }
+
+
+# -- records -------------------------------------------------------------------------------------------------
+def plan_zone(
+    snapshot: Snapshot, zone: str, listing: Mapping[str, Sequence[Record]], desired: Set[str], at: int
+) -> ZonePlan:
+    """Plan the next step. `listing` has an entry for each name that was read, even without records."""
+    state, adopt = get_dns_state(snapshot), get_failover_settings(snapshot).adopt
+    kept = {host.name for host in rank_hostnames(snapshot)[:MAX_HOSTNAMES]}
+    names = {name: entry for name, entry in state.names.items() if name in kept}
+    cached_until = {address: until for address, until in state.cached_until.items() if until > at}
+    labeled = {address for node in snapshot.nodes.values() for address in nodes.get_labeled_addresses(node)}
+    is_private = bool(desired) and all(map(is_private_address, desired)) and labeled.isdisjoint(desired)
+    edits, adopted = list[RecordChange](), set[str]()
+    for host in group_hostnames(snapshot).get(zone, ()):
+        if host.name not in listing:
+            continue
+        before, may_adopt = state.names.get(host.name, DnsName()), host.name in adopt and host.is_served
+        present = _get_values(listing[host.name], ADDRESS_TYPES)
+        owned = present if may_adopt else present & set(before.addresses)
+        obstacle, foreign = None, present - owned
+        if targets := _find_alias_targets(host.name, zone, listing):
+            obstacle, foreign = DnsObstacle.ALIAS, targets
+        elif foreign and not owned:
+            obstacle = DnsObstacle.FOREIGN
+        elif is_private and not all(map(is_private_address, owned)):
+            obstacle = DnsObstacle.PRIVATE
+        elif not before.addresses and not may_adopt:
+            obstacle, foreign = _check_new_name(host, zone, listing, state)
+        if obstacle is None and desired and (host.is_served or owned):
+            stale = owned - desired if present & desired else set()
+            edits += _build_edits(host.name, present, add=desired - present, delete=stale)
+            owned = owned | (desired - present)
+        if may_adopt and owned:
+            adopted.add(host.name)
+        ttl = max((record.ttl for record in listing[host.name] if record.type in ADDRESS_TYPES), default=0)
+        for address in set(before.addresses) - owned:
+            until = at + (max(ttl, before.ttl) + PROPAGATION_MARGIN) * SECOND
+            cached_until[address] = max(until, cached_until.get(address, 0))
+        names[host.name] = DnsName(
+            addresses=tuple(sorted(owned)),
+            ttl=ttl,
+            foreign=tuple(
+                escape_control_chars(value[:253]) for value in sorted(foreign)[:MAX_FOREIGN_VALUES]
+            ),
+            obstacle=obstacle,
+        )
+    return ZonePlan(
+        store_dns_state(snapshot, replace(state, names=names, cached_until=cached_until), adopted), edits
+    )
+
+
+def _get_values(records: Iterable[Record], types: Sequence[str]) -> set[str]:
+    return {record.value.removesuffix(".") for record in records if record.type in types}
+
+
+def _find_alias_targets(name: str, zone: str, listing: Mapping[str, Sequence[Record]]) -> set[str]:
+    targets = _get_values(listing[name], ALIAS_TYPES)
+    for owner in {name, *_iter_parents(name, zone)} - {zone}:
+        targets |= _get_values(listing[owner], ("NS",))
+    return targets
+
+
+def _check_new_name(
+    host: Hostname, zone: str, listing: Mapping[str, Sequence[Record]], state: DnsState
+) -> tuple[DnsObstacle | None, set[str]]:
+    """A name without address records can still be in use: a new record would hide a wildcard above it."""
+    has_mail = bool(_get_values(listing[host.name], ("MX",)))
+    for parent in _iter_parents(host.name, zone):
+        wildcard = f"*.{parent}"
+        values = _get_values(listing[wildcard], (*ADDRESS_TYPES, *ALIAS_TYPES))
+        if foreign := values - set(state.names.get(wildcard, DnsName()).addresses):
+            return DnsObstacle.FOREIGN, foreign
+        has_mail = has_mail or bool(_get_values(listing[wildcard], ("MX",)))
+        if values:
+            break
+    if not host.is_trusted and (has_mail or host.name == zone or host.name.startswith("*.")):
+        return DnsObstacle.RESERVED, set()
+    return None, set()
+
+
+def _build_edits(name: str, present: Set[str], *, add: Set[str], delete: Set[str]) -> Iterator[RecordChange]:
+    for kind in ADDRESS_TYPES:
+        added, deleted, expected = (
+            tuple(sorted(address for address in addresses if (":" in address) == (kind == "AAAA")))
+            for addresses in (add, delete, present)
+        )
+        if added or deleted:
+            yield RecordChange(name, kind, added, deleted, expected)
+
+
+# -- reboots and diagnostics ---------------------------------------------------------------------------------
+def find_withdrawal_blocker(snapshot: Snapshot, node: Node, at: int, *, force: bool) -> str:
+    """Return why visitors may still be sent to the node, or an empty string if waiting would not help."""
+    zones, state = get_failover_settings(snapshot).zones, get_dns_state(snapshot)
+    if not zones:
+        return ""
+    addresses = nodes.map_ingress_addresses(snapshot)
+    others = {
+        address for other in nodes.find_working_nodes(snapshot) - {node.id} for address in addresses[other]
+    }
+    own = {*nodes.get_labeled_addresses(node), *nodes.get_own_addresses(node)} - others
+    if not others:
+        return ""
+    if own & find_published_addresses(snapshot):
+        error = next((state.errors[zone] for zone in zones if zone in state.errors), "")
+        if not error:
+            return "withdrawing its address from DNS"
+        if not force:
+            return f"cannot withdraw its address from DNS ({error}). A reboot with --force does not wait"
+    if any(state.cached_until.get(address, 0) > at for address in own):
+        return "waiting for the TTL of its DNS records"
+    return ""
+
+
+def find_single_node(snapshot: Snapshot, resolved: Set[str]) -> Id:
+    """Return the node that all of a hostname's addresses lead to, or an empty string."""
+    # A node does not report the IPv6 address that usually accompanies its IPv4 address.
+    addresses = {address for address in resolved if ":" not in address} or resolved
+    matches = [
+        node.id
+        for node in snapshot.nodes.values()
+        if not node.has_left
+        and addresses <= {*nodes.get_labeled_addresses(node), *nodes.get_own_addresses(node)}
+    ]
+    return matches[0] if addresses and len(matches) == 1 else ""

@@ -1,0 +1,274 @@
+"""DNS failover against a zone in memory. integration/test_dns_failover.py covers the real providers."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+from msgspec.structs import replace
+
+from cluster.aio.supervise import background
+from cluster.api.changes import Put, Remove
+from cluster.api.cluster_backups import ClusterRestore
+from cluster.api.dns_failover import DnsObstacle
+from cluster.api.features import FEATURE_LEVEL
+from cluster.api.maintenance import Maintenance, NodeReboot, Reboot, RebootPhase
+from cluster.api.objects import Node, NodeDescription, NodeStatus, Secret
+from cluster.api.specs import NodeSpec, SecretSpec
+from cluster.api.states import Availability, Kind, NodeState
+from cluster.api.volumes import VolumeBackup
+from cluster.api.web import INGRESS_UNAVAILABLE_PREFIX
+from manager.web.dns_records.controller import DnsFailoverController
+from manager.web.dns_records.monitor import HostnameMonitor
+from manager.web.dns_records.plan import find_withdrawal_blocker, get_dns_state
+from manager.web.dns_records.records import ProviderError, Record
+from tests.remedies.admission import status
+from tests.unit.manager.web.certificates.rig import Rig
+
+APP = "app.example.org"
+ONE, TWO, THREE, FOREIGN = "203.0.113.1", "203.0.113.2", "203.0.113.3", "198.51.100.1"
+
+
+class World(Rig):
+    """Also the zone."""
+
+    def __init__(self):
+        super().__init__()
+        self.records, self.requests = set(), 0
+        self.error = self.error_after_write = None
+        self.ignored = set()
+        """Names for which the provider acknowledges new records, but does not create them."""
+
+    async def read(self, names):
+        self.requests += 1
+        if self.error:
+            raise self.error
+        return [record for record in self.records if record.name in names]
+
+    async def apply(self, changes):
+        self.requests += 1
+        for name, kind, add, delete, expected in changes:
+            assert set(expected) == {record.value for record in self.records if record[:2] == (name, kind)}
+            self.records |= {Record(name, kind, value, 60) for value in add if name not in self.ignored}
+            self.records -= {Record(name, kind, value, 60) for value in delete}
+        self.error = self.error_after_write
+        return {}
+
+    def resolve(self, name=APP):
+        return {record.value for record in self.records if record.name == name}
+
+    async def edit(self, item, **fields):
+        await self.proposer.propose([Put(object=replace(item, **fields), base=item.version)])
+
+    async def set_status(self, *node_ids, **fields):
+        for node in (self.now.nodes[node_id] for node_id in node_ids):
+            await self.edit(node, status=replace(node.status, **fields))
+
+    async def start_reboot(self, node_id):
+        current = NodeReboot(node_id=node_id, phase=RebootPhase.DRAINING, availability=Availability.ACTIVE)
+        await self.edit(self.now.cluster, maintenance=Maintenance(id="r", reboot=Reboot(current=current)))
+
+    def is_blocked(self, node_id, *, force=False):
+        return bool(
+            find_withdrawal_blocker(self.now, self.now.nodes[node_id], self.clock.wall(), force=force)
+        )
+
+    def list_codes(self):
+        found = status(self.now, at=self.clock.wall())
+        return [one.code for one in (*found.problems, *found.notes) if one.code.startswith("dns_")]
+
+    @asynccontextmanager
+    async def leading(self):
+        async with background(
+            DnsFailoverController(self.store, self.proposer, self.clock, lambda *_: self).run
+        ):
+            await self.clock.advance(4)
+            yield
+
+    async def lead(self, seconds=6):
+        async with self.leading():
+            await self.clock.advance(seconds)
+
+
+@pytest.fixture
+async def world():
+    world = await World().found(APP, dns_failover="example.org", dns_provider="powerdns=key")
+    await world.edit(Secret(id="s", spec=SecretSpec(name="key", data=b"auth_token=x")))
+    for number, address in enumerate((ONE, TWO, THREE), 1):
+        description = NodeDescription(hostname=f"n{number}", feature_level=FEATURE_LEVEL)
+        ready = NodeStatus(state=NodeState.READY, addr=address)
+        await world.edit(Node(id=f"n{number}", description=description, status=ready))
+    return world
+
+
+async def test_failed_nodes_are_withdrawn_but_never_the_last(world):
+    await world.serve("www.notexample.org")
+    await world.lead()
+    assert (world.resolve(), len(world.records), world.list_codes()) == ({ONE, TWO, THREE}, 3, [])
+    await world.set_status("n1", state=NodeState.DOWN)
+    node = world.now.nodes["n2"]
+    await world.edit(node, description=replace(node.description, problems=(INGRESS_UNAVAILABLE_PREFIX,)))
+    await world.lead()
+    assert world.resolve() == {THREE}
+    await world.set_status("n3", state=NodeState.DOWN)
+    await world.lead()
+    assert world.resolve() == {THREE}
+
+
+async def test_old_address_stays_until_a_new_one_is_listed_and_other_names_proceed(world):
+    world.records.add(Record(APP, "A", FOREIGN, 60))
+    world.ignored.add(APP)
+    await world.serve(*(f"h{number}.example.org" for number in range(30)))
+    await world.set_labels(dns_adopt=APP)
+    await world.lead()
+    assert (world.resolve(), len(world.records)) == ({FOREIGN}, 91)
+    assert world.list_codes() == ["dns_provider_failed"]
+
+
+async def test_flapping_is_damped(world):
+    async with world.leading():
+        requests = world.requests
+        for state in (NodeState.DOWN, NodeState.READY):
+            await world.set_status("n1", state=state)
+            await world.clock.advance(3)
+        assert world.requests == requests
+        for delay in (30, 60):
+            await world.set_status("n1", state=NodeState.DOWN)
+            await world.clock.advance(10)
+            await world.set_status("n1", state=NodeState.READY)
+            await world.clock.advance(delay - 2)
+            assert ONE not in world.resolve()
+            await world.clock.advance(6)
+            assert ONE in world.resolve()
+
+
+async def test_adoption_applies_once(world):
+    foreign = Record(APP, "A", FOREIGN, 60)
+    world.records.add(foreign)
+    await world.lead()
+    assert (world.resolve(), world.list_codes()) == ({FOREIGN}, ["dns_records_unmanaged"])
+    await world.set_labels(dns_adopt=APP)
+    await world.lead()
+    assert (world.resolve(), world.list_codes()) == ({ONE, TWO, THREE}, [])
+    world.records.add(foreign)
+    await world.set_status("n1", state=NodeState.DOWN)
+    await world.lead()
+    assert world.resolve() == {TWO, THREE, FOREIGN}
+    world.records = {foreign}
+    await world.lead()
+    assert world.resolve() == {FOREIGN}
+
+
+@pytest.mark.parametrize(
+    ("host", "existing", "obstacle"),
+    [
+        ("mail.example.org", ("mail.example.org", "A", ONE), DnsObstacle.FOREIGN),
+        ("mail.example.org", ("mail.example.org", "AAAA", "2001:db8::1"), DnsObstacle.FOREIGN),
+        ("a.b.example.org", ("*.example.org", "A", FOREIGN), DnsObstacle.FOREIGN),
+        ("a.example.org", ("*.example.org", "CNAME", "cdn.test."), DnsObstacle.FOREIGN),
+        ("www.example.org", ("www.example.org", "CNAME", "cdn.test."), DnsObstacle.ALIAS),
+        ("a.b.example.org", ("b.example.org", "NS", "ns.test."), DnsObstacle.ALIAS),
+        ("lists.example.org", ("lists.example.org", "MX", "1 mx.test."), DnsObstacle.RESERVED),
+        ("example.org", ("example.org", "NS", "ns.test."), DnsObstacle.RESERVED),
+        ("*.example.org", ("example.org", "NS", "ns.test."), DnsObstacle.RESERVED),
+        ("new.example.org", ("example.org", "NS", "ns.test."), None),
+    ],
+)
+async def test_team_member_gets_only_unused_names(world, host, existing, obstacle):
+    world.records.add(Record(*existing, 60))
+    before = world.resolve(host)
+    await world.edit(await world.serve(host), confined=True)
+    await world.lead()
+    assert get_dns_state(world.now).names[host].obstacle is obstacle
+    assert world.resolve(host) == (before if obstacle else {ONE, TWO, THREE})
+
+
+async def test_private_addresses_do_not_replace_public_ones(world):
+    world.records.add(Record(APP, "A", ONE, 60))
+    await world.set_status("n1", "n2", "n3", addr="10.0.0.1")
+    await world.set_labels(dns_adopt=APP)
+    await world.lead()
+    assert (world.resolve(), world.list_codes()) == ({ONE}, ["dns_records_unmanaged"])
+    await world.edit(
+        world.now.nodes["n2"], spec=NodeSpec(labels={"io.shoal.web-address": f"{TWO},2001:DB8:0::2"})
+    )
+    await world.lead()
+    assert (world.resolve(), world.list_codes()) == ({TWO, "2001:db8::2"}, ["dns_address_unknown"])
+
+
+async def test_ownership_and_rate_limit_survive_a_change_of_leader(world):
+    world.error_after_write = ProviderError("rate limit exceeded", retry_after=30)
+    await world.lead()
+    world.error = world.error_after_write = None
+    requests = world.requests
+    await world.set_status("n1", state=NodeState.DOWN)
+    await world.lead()
+    assert (world.requests, world.list_codes()) == (requests, ["dns_provider_failed"])
+    await world.lead(12)
+    assert (world.resolve(), world.list_codes()) == ({TWO, THREE}, [])
+
+
+async def test_records_of_a_removed_service_are_maintained_until_they_are_deleted(world):
+    await world.lead()
+    await world.proposer.propose([Remove(kind=Kind.SERVICE, id="0"), Remove(kind=Kind.NODE, id="n1")])
+    await world.lead()
+    assert world.resolve() == {TWO, THREE}
+    world.records.clear()
+    await world.lead()
+    assert not world.records
+    assert not get_dns_state(world.now).names
+
+
+async def test_restored_cluster_changes_nothing_until_it_is_activated(world):
+    await world.lead()
+    await world.edit(
+        world.now.cluster, restore=ClusterRestore(source_cluster="old", backup=VolumeBackup(id="b"))
+    )
+    await world.set_status("n1", "n2", "n3", addr=FOREIGN)
+    requests = world.requests
+    async with world.leading():
+        await world.clock.advance(60)
+        assert world.requests == requests
+        await world.edit(world.now.cluster, restore=None)
+        await world.clock.advance(5)
+    assert world.resolve() == {FOREIGN}
+
+
+async def test_reboot_waits_for_the_withdrawal_and_the_ttl(world):
+    await world.lead()
+    await world.start_reboot("n1")
+    assert world.is_blocked("n1", force=True)
+    world.error = ProviderError("the API is not responding")
+    await world.lead()
+    assert world.is_blocked("n1")
+    assert not world.is_blocked("n1", force=True)
+    world.error = None
+    await world.lead(56)
+    assert world.resolve() == {TWO, THREE}
+    assert world.is_blocked("n1")
+    async with world.leading():
+        await world.clock.advance(10)
+        assert not world.is_blocked("n1")
+        await world.edit(world.now.cluster, maintenance=None)
+        await world.clock.advance(2)
+    assert ONE in world.resolve()
+
+
+async def test_reboot_of_the_last_working_node_does_not_wait(world):
+    await world.set_status("n2", "n3", state=NodeState.DOWN)
+    await world.lead()
+    await world.start_reboot("n1")
+    await world.lead()
+    assert world.resolve() == {ONE}
+    assert not world.is_blocked("n1")
+
+
+@pytest.mark.parametrize(
+    ("addresses", "codes"), [([ONE], ["dns_single_node"]), ([ONE, TWO], []), ([FOREIGN], []), ([], [])]
+)
+async def test_hostname_of_a_single_node_is_noted(world, addresses, codes):
+    async def resolve(_):
+        return addresses
+
+    await world.set_labels(dns_failover="")
+    async with background(HostnameMonitor(world.store, world.proposer, world.clock, resolve).run):
+        await world.clock.advance(11)
+    assert world.list_codes() == codes
