@@ -55,6 +55,12 @@ def redact_hints(snapshot: Snapshot, scope: Scope, texts: Sequence[str]) -> list
     ]
 
 
+def redact_response(snapshot: Snapshot, scope: Scope, text: str) -> str:
+    """Redact an error or warning about a user's command, and any suggestion to change a hidden object."""
+    redacted = redact_message(snapshot, scope, text)
+    return text if redacted == text else replace_denied_command(redacted, can_deploy=bool(scope.deploy_teams))
+
+
 def replace_denied_command(text: str, *, can_deploy: bool) -> str:
     """Truncate a message at the first command that the user cannot run, and add whom to contact.
 

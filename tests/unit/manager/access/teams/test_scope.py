@@ -331,6 +331,12 @@ FORBIDDEN = {
         {"reason": "foreign_name"},
         "tasks.bank_db",
     ),
+    "another team's hostname": (
+        made(service("shop_db"), web=web("bank.example.org")),
+        "hostname_conflict",
+        {"hostname": "bank.example.org"},
+        "administrator",
+    ),
     "a path of another team's host name": (
         made(service("shop_db"), web=web("bank.example.org", "/login")),
         "hostname_conflict",
