@@ -153,6 +153,8 @@ class Backend(Value, frozen=True, kw_only=True):
     """Not ready, but receives traffic while the service has no ready task. Compose projects only."""
     role: str = ""
     """See `cluster.api.roles`. Several backends can claim to be the primary."""
+    affinity_index: int = 0
+    """See `Task.affinity_index`."""
 
 
 class ServiceNetwork(Value, frozen=True, kw_only=True):

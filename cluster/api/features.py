@@ -307,6 +307,12 @@ ONE_OFF_SIDECARS = Feature(14, "running a one-off container in the namespaces of
 """A job with Extensions.companion_of. An older leader would run it again when its main task is replaced."""
 READINESS_TIMES = Feature(14, "recording when the readiness of a task changed")
 """Task.unchanged_since. Implicit: below this level, every change to a task restarts its grace periods."""
+REQUEST_LOGS = Feature(14, "logging HTTP requests")
+"""Web.log and TaskLogOptions.requests_of. An older manager would drop them."""
+RATE_LIMITS = Feature(14, "setting the rate limit of a service")
+"""Web.rate_limit. An older manager would drop it."""
+AFFINITY_INDEXES = Feature(14, "session affinity to several tasks in one slot")
+"""Task.affinity_index. Implicit: it is set only if every node supports it."""
 
 
 def format_level_mismatch(node_name: str, level: int, cluster_level: int) -> str:

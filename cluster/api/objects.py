@@ -381,6 +381,8 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
     """For a stateful task, the service's replica count when the task was created."""
     port_history: PortHistory | None = None
     """Shoal extension: see `manager.orchestrator.port_history`."""
+    affinity_index: int = 0
+    """Distinguishes tasks that share a slot, such as a canary and its predecessor, for session affinity."""
     unchanged_since: int = 0
     """`state_since` of a running task, if that is earlier than `updated_at`. Set by the store."""
 

@@ -4,6 +4,7 @@ No I/O. `service_state` aggregates the entries of all services.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from itertools import count
 
 import msgspec
 from msgspec.structs import replace
@@ -23,6 +24,8 @@ from data_plane.plan.zone import NameTargets, ServiceNames
 
 _SHORT_ID_LENGTH = 12
 """Length of a short container ID, which is also the container's default hostname."""
+_AFFINITY_INDEXES, _AFFINITY_STRIDE = 4, 500
+"""The routing mesh can distinguish about 2,000 sticky slots."""
 
 
 class ServiceOnNetwork(Value, frozen=True, kw_only=True):
@@ -91,15 +94,24 @@ class NodeContext(Value, frozen=True, kw_only=True):
             return ""
         return routing_mesh_address(self.mesh_subnet, peer.number)
 
-    def get_sticky_slot(self, backend: Backend) -> int:
-        """Return the task's cluster-wide number for sticky sessions.
+    def assign_sticky_slots(self, backends: Iterable[Backend]) -> dict[Id, int]:
+        """Give each task a unique number for sticky sessions, which is the same on all nodes.
 
-        This is the task's slot, or the node number for global services, which have no slots.
+        It is based on the task's slot, or on its node number for a global service. Tasks that were created
+        without an affinity index can collide. The last ready one then keeps the number, as on older nodes.
         """
-        if backend.slot:
-            return backend.slot
-        peer = self.peers.get(backend.node_id)
-        return 0 if peer is None else peer.number
+        owners, displaced = dict[int, Id](), list[tuple[int, Id]]()
+        for backend in sorted(
+            backends, key=lambda backend: (backend.ready, backend.fallback, backend.task_id), reverse=True
+        ):
+            peer = self.peers.get(backend.node_id)
+            base = backend.slot or (0 if peer is None else peer.number)
+            number = base + backend.affinity_index % _AFFINITY_INDEXES * _AFFINITY_STRIDE
+            if owners.setdefault(number, backend.task_id) != backend.task_id:
+                displaced.append((number, backend.task_id))
+        for number, task_id in displaced:
+            owners[next(free for free in count(number + _AFFINITY_STRIDE) if free not in owners)] = task_id
+        return {task_id: number for number, task_id in owners.items()}
 
     def filter_preferred(self, service: ServiceEndpoint, ready: Iterable[Backend]) -> list[Backend]:
         """Return the local backends if the service prefers them, otherwise an empty list."""
@@ -419,8 +431,9 @@ def _build_published_ports(
     if service.web is not None:
         web_ports = service.web.ports.values()
         if service.web.sticky:
+            numbers = nodes.assign_sticky_slots(service.backends)
             sticky_slots = {
-                nodes.get_sticky_slot(backend): destination
+                numbers[backend.task_id]: destination
                 for backend, destination in _iter_destinations(nodes, ready, addresses)
             }
 

@@ -176,6 +176,7 @@ def task_to_backend(snapshot: Snapshot, task: Task, service_name: str) -> Backen
         task_id=task.id,
         node_id=task.node_id,
         slot=task.slot,
+        affinity_index=task.affinity_index,
         ready=is_available and task.is_ready,
         fallback=is_available
         and not task.is_ready

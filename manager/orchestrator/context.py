@@ -13,12 +13,13 @@ from msgspec.structs import replace
 
 from cluster.api.changes import Change, Expect, Put, Remove, TaskChange
 from cluster.api.constraints import Constraint, matches_constraints
+from cluster.api.features import AFFINITY_INDEXES
 from cluster.api.ids import Id, IdGenerator
 from cluster.api.objects import Service, Task, Template
 from cluster.api.port_mismatch import PortHistory
 from cluster.api.reports import TaskStatus
 from cluster.api.specs import replica_count
-from cluster.api.states import Kind, TaskState
+from cluster.api.states import Kind, NodeState, TaskState
 from manager.jobs.cronjob import find_cronjob_service
 from manager.orchestrator.dependencies import (
     get_wait_reason,
@@ -184,6 +185,7 @@ class ReconcileContext:
             hostname=choose_replica_hostname(self.snapshot, service, slot),
             peer_count=replica_count(service.spec) if self._is_stateful(service) else 0,
             port_history=self._get_port_history(service),
+            affinity_index=self._choose_affinity_index(service, slot),
         )
         self.changes.append(Put(object=task))
 
@@ -201,6 +203,24 @@ class ReconcileContext:
             job_iteration=service.job_iteration,
         )
         self.changes.append(Put(object=task))
+
+    def _choose_affinity_index(self, service: Service, slot: Slot) -> int:
+        """Return the lowest index that no live task in the slot has, so that those keep their sessions."""
+        web = service.extensions.web or (service.endpoint.web if service.endpoint else None)
+        if web is None or not web.sticky or self._is_stateful(service):
+            return 0
+        # An older node would ignore the index, and reject the other nodes' cookies.
+        levels = (
+            node.description.feature_level
+            for node in self.snapshot.nodes.values()
+            if node.status.state is not NodeState.DOWN
+        )
+        if min((self.snapshot.feature_level, *levels)) < AFFINITY_INDEXES.level:
+            return 0
+        used = {
+            task.affinity_index for task in self.snapshot.tasks_of_slot(*slot) if not task.state.is_terminal
+        }
+        return min(set(range(len(used) + 1)) - used)
 
     def _get_port_history(self, service: Service) -> PortHistory | None:
         key = (service.id, service.template_version)
