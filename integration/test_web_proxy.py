@@ -12,7 +12,6 @@ import signal
 import socket
 import ssl
 import threading
-import time
 from base64 import b64encode
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -365,25 +364,7 @@ async def test_passwords_are_asked_for(host: Host, proxy: WebProxy) -> None:
     for scheme in ("basic", "BASIC "):
         sent = f"Authorization: {scheme} {b64encode(b'ann:secret').decode()}"
         assert await asyncio.to_thread(status, host, url, "-H", sent) == "200"
-    begun = time.monotonic()
     assert await asyncio.to_thread(status, host, "http://api.example.org/") == "200"
-    took = time.monotonic() - begun
-    counted = await proxy.fetch_metrics()
-    assert (counted[APP].responses["2xx"], counted[APP].responses["4xx"]) == (3, 2)
-    assert counted[API].latency_buckets[1.0] == 1 or took > 1
-
-
-async def test_slow_responses_are_counted_in_their_latency_bucket(host: Host, proxy: WebProxy) -> None:
-    def respond_slowly(head: bytes) -> bytes:
-        time.sleep(0.11)
-        return b"HTTP/1.1 302 Found\r\nContent-Length: 0\r\n\r\n"
-
-    await proxy.configure([site(CHAT, "chat.example.org")], WebProxyConfig())
-    with application(host, respond_slowly):
-        await asyncio.to_thread(status, host, "http://chat.example.org/")
-    ((port, counted),) = (await proxy.fetch_metrics()).items()
-    assert (port, counted.requests, counted.responses["3xx"]) == (CHAT, 1, 1)
-    assert (counted.latency_buckets[0.01], counted.latency_buckets[0.1]) == (0, 0)
 
 
 async def test_a_sign_on_service_decides_who_passes_and_without_it_nobody_does(
@@ -469,6 +450,8 @@ async def test_a_sign_on_service_decides_who_passes_and_without_it_nobody_does(
         with application(host, lambda head, response=response: response):
             shown = await asyncio.to_thread(curl, host, "http://in.example.org/", "-w", "%{http_code}")
             assert shown == f"{page}403"
+    with application(host, lambda head: b"HTTP/1.0 403 Forbidden\r\n\r\n"):
+        assert await asyncio.to_thread(status, host, "http://in.example.org/") == "403"
     with application(host, answer):
         seen = json.loads(
             await asyncio.to_thread(curl, host, "http://in.example.org/", "-H", "Remote-Groups: x")

@@ -97,7 +97,7 @@ def _format_device_limits(limits: Iterable[ApiFields]) -> Value:
 
 def _format_web(fields: ApiFields) -> Value:
     """Return the `web` options, or just the route list if nothing else is set."""
-    parts = dict(_export_options(SUBOPTIONS["web"], fields))
+    parts = {name.replace("-", "_"): value for name, value in _export_options(SUBOPTIONS["web"], fields)}
     if parts.keys() == {"routes"}:
         return parts["routes"]
     return parts

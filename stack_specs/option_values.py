@@ -112,8 +112,8 @@ def parse_duration_or_off(raw: Any) -> int:
     return parse_duration(raw)
 
 
-def parse_cron(raw: Any) -> str:
-    """Return a cron expression, restoring an `off` that YAML parsed as false."""
+def parse_text_or_off(raw: Any) -> str:
+    """Return a string, restoring an `off` that YAML parsed as false."""
     return "off" if _normalize(raw) == "false" else parse_string(raw)
 
 

@@ -63,7 +63,7 @@ def _parse_command(raw: Any) -> list[str]:
 
 def _parse_backup_schedule(raw: Any) -> str:
     """Parse a backup schedule. `off` or an empty string clears it."""
-    schedule = parse_string(option_values.parse_cron(raw)).strip()
+    schedule = parse_string(option_values.parse_text_or_off(raw)).strip()
     return "" if schedule.lower() == "off" else schedule
 
 
@@ -79,7 +79,8 @@ _PARSERS: Mapping[ValueSyntax, Parser] = {
     ValueSyntax.SWAPPINESS: option_values.parse_swappiness,
     ValueSyntax.DURATION: option_values.parse_duration,
     ValueSyntax.DURATION_OR_OFF: option_values.parse_duration_or_off,
-    ValueSyntax.CRON: option_values.parse_cron,
+    ValueSyntax.TEXT_OR_OFF: option_values.parse_text_or_off,
+    ValueSyntax.CRON: option_values.parse_text_or_off,
     ValueSyntax.TIMES: _parse_backup_schedule,
     ValueSyntax.COMMAND: _parse_command,
     ValueSyntax.FILES_IN_PLACE: hot_reload.parse_reload_value,

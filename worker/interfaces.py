@@ -214,6 +214,17 @@ class StreamingExec(Protocol):
         """
 
 
+class RequestBatch(Value, frozen=True, kw_only=True):
+    """New lines of the HTTP ingress request log."""
+
+    lines: Mapping[Id, Sequence[tuple[int, str]]] = {}
+    """Timestamps in nanoseconds and lines, by service."""
+    skipped: frozenset[Id] = frozenset()
+    """Services with more lines than the rate limit allows."""
+    has_overflowed: bool = False
+    """True if the proxy may have dropped lines of any service."""
+
+
 class LogLine(Value, frozen=True, kw_only=True):
     """A line of a container's log."""
 

@@ -48,12 +48,16 @@ SERVICE_LOG_FLAGS = (
     Flag("timestamps", SWITCH, "Prefix each line with its timestamp", short="t"),
     Flag("until", TEXT, "Show logs before a timestamp or relative time (same format as --since)"),
 )
+_REQUESTS_FLAG = Flag("requests", SWITCH, "Show the HTTP request log instead of task output (see --web-log)")
 
 
 # -- request -------------------------------------------------------------------------------------------------
 def _logs(session: Session, parsed: ParsedArguments) -> None:
     """Print the logs of a service, a task or a stack."""
     name = parsed.args[0]
+    if parsed.flags.is_enabled("requests"):
+        stream_logs(session, parsed.flags, f"/services/{name}/logs", {}, slot_width=1)
+        return
     service = get_or_none(session.client, f"/services/{name}")
     if service is not None:
         replicas = ((service["Spec"].get("Mode") or {}).get("Replicated") or {}).get("Replicas") or 1
@@ -161,6 +165,15 @@ def _build_query(session: Session, flags: Flags) -> dict[str, object]:
             query["grep"] = pattern
         if "around" in flags:
             query["around"] = flags.number("around")
+    if flags.is_enabled("requests"):
+        from client.services import feature_gate  # noqa: PLC0415 - only needed for --requests
+
+        if flags.has_any("errors", "run"):
+            raise CliError(
+                "--requests cannot be combined with --errors or --run. For failures, use --grep status=5"
+            )
+        feature_gate.check_options_supported(session.client, {"--requests": feature_gate.REQUEST_LOGS})
+        query["requests"] = True
     if "run" in flags:
         query["run"] = flags.text("run")
     return query | parse_time_range(flags)
@@ -230,7 +243,7 @@ class PrefixFormatter:
             details[log_decoder.NODE_ID_KEY],
             details[log_decoder.SERVICE_ID_KEY],
         )
-        if not task_id:  # a manager's message about a node
+        if not task_id:  # a request, or a manager's message about a node
             if self._flags.is_enabled("no-resolve"):
                 return node_id
             return self._names.get_node_name(node_id)
@@ -281,6 +294,7 @@ logs_command = Command(
     arguments="SERVICE|TASK",
     flags=(
         *SERVICE_LOG_FLAGS,
+        _REQUESTS_FLAG,
         Flag("run", UINT, "Job run number to show logs for (see `service runs`)"),
     ),
     complete="service",
@@ -290,6 +304,6 @@ stack_logs = Command(
     _logs,
     help="Show the logs of all services in a stack",
     arguments="STACK",
-    flags=SERVICE_LOG_FLAGS,
+    flags=(*SERVICE_LOG_FLAGS, _REQUESTS_FLAG),
     complete="stack",
 )

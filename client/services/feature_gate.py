@@ -72,7 +72,7 @@ SETTING_LEVELS = {
 LABEL_PREFIX = "io.shoal."
 STICKY_LABEL = f"{LABEL_PREFIX}sticky"
 """Label that pins tasks to their volume's node. Older daemons ignore it."""
-DATA_VERSIONS, LOG_SEARCH, VOLUME_HOMES = 3, 5, 6
+DATA_VERSIONS, LOG_SEARCH, VOLUME_HOMES, REQUEST_LOGS = 3, 5, 6, 14
 
 
 # -- service and cluster options -----------------------------------------------------------------------------
@@ -138,6 +138,9 @@ def _iter_required_levels(fields: Mapping[str, Any]) -> Iterator[tuple[str, int]
         if field == "Web" and value:
             # If these options were ignored, the hostnames would be publicly accessible.
             yield from ((f"web {part.lower()}", 10) for part in ("Login", "Allow") if value.get(part))
+            yield from (
+                (f"web {_humanize_field_name(part)}", 14) for part in ("RateLimit", "Log") if value.get(part)
+            )
         if field in EXTENSIONS_WITH_HOST and value and value.get("Host"):
             yield f"{_humanize_field_name(field)} host", 4
 

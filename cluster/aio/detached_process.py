@@ -20,6 +20,7 @@ def spawn_detached(
     log: Path,
     log_flag: int,
     pass_fds: Sequence[int] = (),
+    stdin: int = subprocess.DEVNULL,
 ) -> int:
     """Start a process in a new session and return its PID. The caller must reap it. Raises OSError.
 
@@ -29,7 +30,7 @@ def spawn_detached(
         process = subprocess.Popen(
             command,
             env=environment,
-            stdin=subprocess.DEVNULL,
+            stdin=stdin,
             stdout=output,
             stderr=output,
             start_new_session=True,
@@ -58,6 +59,7 @@ class DetachedProcess:
         log: Path,
         environment: Mapping[str, str] | None = None,
         pass_fds: Sequence[int] = (),
+        stdin: int = subprocess.DEVNULL,
     ) -> None:
         """Start the process in a new session, with its output redirected to `log`. Raises OSError."""
         if self._child_pid:
@@ -65,7 +67,7 @@ class DetachedProcess:
             self._previous_pids.append(self._child_pid)
         # Truncate the log so that it does not grow with every restart.
         self._child_pid = spawn_detached(
-            command, environment or os.environ, log=log, log_flag=os.O_TRUNC, pass_fds=pass_fds
+            command, environment or os.environ, log=log, log_flag=os.O_TRUNC, pass_fds=pass_fds, stdin=stdin
         )
 
     def reap(self) -> bool:

@@ -246,6 +246,8 @@ class TaskLogOptions(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=
     """Service or removed task whose retained logs to read. Set only in entries keyed by node ID instead of
     task ID. A non-empty `prefix` then requests per-task prefixes.
     """
+    requests_of: tuple[Id, ...] = ()
+    """Services whose HTTP request log to read. Set only in entries keyed by node ID."""
 
 
 class LogRange(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):

@@ -306,8 +306,8 @@ def _feature_for_change(change: Change) -> Feature | None:  # noqa: PLR0912
             return _feature_for_network(network)
         case Put(object=Service() as service):
             return _feature_for_service(service)
-        case Put(object=Task(hostname=hostname, port_history=history)) if hostname or history:
-            return features.PORT_HISTORY if history else features.REPLICA_IDENTITY
+        case Put(object=Task() as task):
+            return _feature_for_task(task)
         case Put(object=Node(status=status)) if status.restart_window or status.outage is not None:
             return features.ANNOUNCED_DOWNTIME if status.outage is None else features.FENCING
         case Put(object=Cluster() as cluster):
@@ -332,6 +332,14 @@ def _feature_for_change(change: Change) -> Feature | None:  # noqa: PLR0912
             return features.AUDIT
         case _:
             return None
+
+
+def _feature_for_task(task: Task) -> Feature | None:
+    if task.affinity_index:
+        return features.AFFINITY_INDEXES
+    if task.port_history:
+        return features.PORT_HISTORY
+    return features.REPLICA_IDENTITY if task.hostname else None
 
 
 def _feature_for_network(network: Network) -> Feature | None:
@@ -496,6 +504,10 @@ def _feature_for_extensions(extensions: Extensions) -> Feature | None:
     if extensions.backup_keep.strip() == RETAIN_ALL:
         required.append(features.BACKUP_MAINTENANCE)
     web = extensions.web or Web()
+    if web.log:
+        required.append(features.REQUEST_LOGS)
+    if web.rate_limit:
+        required.append(features.RATE_LIMITS)
     if web.login is not None or web.allow:
         required.append(features.WEB_RULES)
     if web.login is not None and (web.login.accounts or web.login.teams):

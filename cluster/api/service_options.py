@@ -33,6 +33,7 @@ class ValueSyntax(StrEnum):
     SWAPPINESS = auto()
     DURATION = auto()
     DURATION_OR_OFF = auto()
+    TEXT_OR_OFF = auto()
     CRON = auto()
     TIMES = auto()
     """Like CRON, but `off` is equivalent to no schedule."""
@@ -622,6 +623,20 @@ SUBOPTIONS: Mapping[str, tuple[Option, ...]] = {
         ),
         Option("compress", "Compress", ValueSyntax.SWITCH, "Compress HTTP responses"),
         Option("plain", "Plain", ValueSyntax.SWITCH, "Serve plain HTTP only, without TLS"),
+        Option(
+            "rate-limit",
+            "RateLimit",
+            ValueSyntax.TEXT_OR_OFF,
+            "Maximum requests from one client address to each node (e.g. 20/s, 100/m, 1000/h, or off)",
+        ),
+        Option(
+            "log",
+            "Log",
+            ValueSyntax.TEXT_OR_OFF,
+            "Requests to log (errors for failed and slow ones, all, off)",
+            default='"errors"',
+            complete="errors|all|off",
+        ),
     ),
 }
 """Suboptions of compound options, such as the readiness interval. Each has a flag and a label."""

@@ -6,6 +6,7 @@ proxy forwards requests to these ports, and gets its certificates and ACME chall
 `WebProxyConfig`.
 """
 
+import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from ipaddress import ip_network
@@ -115,7 +116,25 @@ client.
 FORWARD_AUTH_COOKIE = "__Host-shoal-pass"
 """Session cookie that identifies a console user on an application's hostname."""
 RATE_LIMIT_WINDOW_SECONDS = 10
-"""Window over which the proxy counts requests per client address."""
+"""Window over which the proxy counts requests for a rate limit from Traefik labels."""
+RATE_LIMIT_UNITS = {"s": 1, "m": 60, "h": 3600}
+"""Windows of `Web.rate_limit`, in seconds."""
+MAX_RATE_LIMIT = 1_000_000
+LOG_ERRORS, LOG_ALL, LOG_OFF = LOG_MODES = ("errors", "all", "off")
+"""Which requests are logged. `LOG_ERRORS` is the default, and includes slow requests."""
+
+
+def parse_rate_limit(text: str) -> tuple[int, int] | None:
+    """Parse a limit such as `20/s` into requests and seconds, or None if it is off. Raises ValueError."""
+    if text in ("", "0", "off"):
+        return None
+    match = re.fullmatch(r"([0-9]{1,7})/([smh])", text)
+    if match is None or not 1 <= int(match[1]) <= MAX_RATE_LIMIT:
+        raise ValueError(
+            f"invalid rate limit {text[:80]!r}: expected 1 to {MAX_RATE_LIMIT} requests per second, minute "
+            "or hour, such as 20/s, 100/m or 1000/h, or off"
+        )
+    return int(match[1]), RATE_LIMIT_UNITS[match[2]]
 
 
 class WebRules(Value, frozen=True, kw_only=True):
@@ -202,6 +221,10 @@ class Web(Value, frozen=True, kw_only=True):
     login: WebLogin | None = None
     allow: tuple[str, ...] = ()
     """See `WebRules`."""
+    rate_limit: str = ""
+    """Requests that each client may send to each node. See `parse_rate_limit`."""
+    log: str = ""
+    """One of `LOG_MODES`, or empty for the default."""
 
     @property
     def has_access_control(self) -> bool:
@@ -222,6 +245,9 @@ class WebSite(Value, frozen=True, kw_only=True):
     """Lowercase hex SHA-256 of each accepted `Authorization` header. If empty, basic auth is disabled."""
     compress: bool = False
     plain: bool = False
+    rate_limit: tuple[int, int] | None = None
+    """Requests, and the window in seconds. Not in `WebRules`, which would make the routes non-public."""
+    log: str = ""
 
 
 def is_subpath(path: str, parent: str) -> bool:

@@ -16,12 +16,14 @@ from cluster.api.values import Value
 from cluster.api.web import (
     FORWARD_AUTH_COOKIE,
     FORWARDED_HEADERS,
-    LATENCY_BUCKETS,
+    LOG_ALL,
+    LOG_OFF,
     PROXY_PROTOCOL,
+    RATE_LIMIT_UNITS,
     RATE_LIMIT_WINDOW_SECONDS,
 )
 from data_plane.plan.published_ports import PROXY_PORTS
-from data_plane.web.metrics import COUNTED_STATUS_CLASSES, METRICS_TABLE, latency_offset
+from data_plane.web.metrics import BUCKET_FACTOR, BUCKETS_MAP, CLASS_FACTOR, METRICS_TABLE
 from data_plane.web.plan import (
     ACME_ACCOUNT_KEY,
     BASIC_AUTH_FLAG,
@@ -29,10 +31,12 @@ from data_plane.web.plan import (
     CONSOLE_FLAG,
     HTTP2_FLAG,
     INVALID_PATH,
+    LOG_FLAG,
     OPTIONS_MARKER,
     PEER_COUNT_KEY,
     PEERS_MAP,
     PLAIN_FLAG,
+    RATE_FLAG,
     REDIRECT_MARKER,
     RULES_MARKER,
     SECURE_FLAG,
@@ -44,6 +48,7 @@ from data_plane.web.plan import (
     TRUSTED_PROXIES_MAP,
     USERS_MAP,
 )
+from data_plane.web.request_log import LOG_FORMAT, MAX_LINE_BYTES, SLOW_REQUEST_MS
 from data_plane.web.rules import CONSOLE_PORT, RATE_LIMIT_KEY, RULES_SCRIPT
 
 CRT_LIST_FILE = "certificates"
@@ -78,8 +83,14 @@ AUTH_PROXY = "login"
 """The internal listener for forward auth requests. See `_render_auth_proxy`."""
 LUA_FILE = "rules.lua"
 """The Lua script that enforces per-route rules."""
-_RATE_TABLE = "rates"
-"""Stick table of per-client request rates for rate-limited sites."""
+GRACEFUL_CLOSE_OPTION = "option idle-close-on-response"
+"""A replaced process closes a client's connection after its next response, instead of while it is idle."""
+_RATE_WINDOWS = sorted({RATE_LIMIT_WINDOW_SECONDS, *RATE_LIMIT_UNITS.values()})
+"""Each window has a stick table of per-client request rates."""
+_GENERATED_HEADER = "x-shoal-generated"
+"""Marks an error that a loopback frontend generated, for the request log."""
+_LOGS_ALL, _LOGS_NOTHING = (f"{{ var(txn.site) -m sub :{LOG_FLAG}{mode} }}" for mode in (LOG_ALL, LOG_OFF))
+_IS_REDIRECT = f"{{ var(txn.site) -m sub {REDIRECT_MARKER} }}"
 _AVG_REUSE = 100
 """Average number of requests per backend connection. A connection is pinned to one task, so recycling
 connections lets new tasks receive traffic.
@@ -91,6 +102,12 @@ _REQUEST_LIMITS = """  tune.bufsize 40960
 flow control window for uploads.
 
 A larger buffer would cost CPU time on every GET, because HAProxy copies the whole buffer for retries.
+"""
+_CACHE_SIZES = """  tune.pattern.cache-size 0
+.if version_atleast(3.0)
+  tune.memory.hot-size 4194304
+.endif"""
+"""The patterns are cheaper to match than to cache, and a thread's default memory cache holds only 12 buffers.
 """
 _PROXY_HEADERS = (
     "(x.|cloudfront.)?forwarded.*|(.*.)?(real|client|connecting).ip(v6)?|x.original.*|x.rewrite.url|"
@@ -162,28 +179,25 @@ def render_haproxy_config(settings: ProxySettings) -> str:
     is_token = f"{is_path} {{ {thumbprint} -m found }}"
     is_plain = f"{{ var(txn.site) -m sub :{PLAIN_FLAG} }}"
     site = f"concat(/,txn.path,?),map_beg({SITES_MAP})"
-    is_secure = "{ var(txn.scheme) -m str https }"
-    # The console handles passwords, so it returns an error instead of being served over plain HTTP.
-    is_console = f"{{ var(txn.site) -m sub {OPTIONS_MARKER}:{CONSOLE_FLAG} }}"
-    no_cert_message = "the console has no TLS certificate yet; for details, run shoal status"
-    no_cert_response = f'status 503 {_TEXT} "{no_cert_message}" hdr Retry-After 5'
-    has_rules = f"{{ var(txn.site) -m sub {RULES_MARKER} }}"
-    trusted = f"{{ var(txn.said) -m str {FORWARDED_HEADERS} }}"
+    trusted = "{ var(txn.trusted) -m found }"
+    is_trusted_proxy = f"{{ src,map_ip({TRUSTED_PROXIES_MAP}) -m str {FORWARDED_HEADERS} }}"
     has_scheme = "{ req.hdr(x-forwarded-proto,1) -i http https }"
     key_auth = f"%[path,field(4,/)].%[{thumbprint}]"
     has_port = "{ var(txn.port) -m int gt 0 }"
-    needs_tls = f"{{ var(txn.site) -m sub :{SECURE_FLAG} }}"
-    has_rate = f"{{ var(txn.rules) -m beg {RATE_LIMIT_KEY}= }}"
-    has_limit = "{ var(txn.most) -m found }"
-    is_over_limit = f"{has_limit} {{ sc_http_req_rate(1),sub(txn.most) gt 0 }}"
-    is_allowed = "{ var(txn.passed) -m bool }"
-    auth_unavailable = f'status 503 {_TEXT} "authentication is temporarily unavailable" hdr Retry-After 5'
+    was_non_canonical = "{ var(txn.normalized) -m found }"
+    # Most requests need none of the access rules, and evaluating their conditions costs CPU time.
+    is_unrestricted = (
+        f"{{ var(txn.site),field(1,{OPTIONS_MARKER}),concat(/,txn.scheme),ltrim(0123456789) "
+        f"-m str :{SECURE_FLAG}/https :{PLAIN_FLAG}/http :{PLAIN_FLAG}/https /http /https }} "
+        f"!{{ var(txn.port) -m int {CONSOLE_PORT} }} !{_HAS_AUTH_COOKIE}"
+    )
     return f"""global
   default-path config{owner}
   stats socket {settings.control_socket} mode 600 level admin expose-fd listeners
   nbthread {settings.threads}
 {_FILE_LIMIT}
 {_REQUEST_LIMITS}
+{_CACHE_SIZES}
   ssl-default-bind-options ssl-min-ver TLSv1.2
   ssl-default-bind-curves X25519:P-256
 {_render_lua_load(settings)}defaults
@@ -195,31 +209,32 @@ def render_haproxy_config(settings: ProxySettings) -> str:
   timeout server 1h
   timeout tunnel 24h
   option clitcpka
+.if version_atleast(2.6)
+  {GRACEFUL_CLOSE_OPTION}
+.endif
   retries 3
   http-error status 503 content-type text/plain string "the service has no ready tasks" hdr Retry-After 5
 frontend web
   bind {plain}
   bind {secure} ssl crt-list {CRT_LIST_FILE} strict-sni alpn h2,http/1.1
   tcp-request connection expect-proxy layer4 if {{ src,map_ip({TRUSTED_PROXIES_MAP}) -m str {PROXY_PROTOCOL} }}
-  http-request set-var(txn.scheme) str(http)
-  http-request set-var(txn.scheme) str(https) if {{ ssl_fc }}
-  http-request set-var(txn.said) src,map_ip({TRUSTED_PROXIES_MAP})
+  log fd@0 len {MAX_LINE_BYTES} format raw local0 notice
+  log-format "{LOG_FORMAT}"
+  http-request set-var(txn.scheme) ssl_fc,iif(https,http)
+  http-request set-var(txn.trusted) bool(1) if {is_trusted_proxy}
   http-request set-var(txn.scheme) req.hdr(x-forwarded-proto,1),lower if {trusted} {has_scheme}
   http-request set-src req.hdr_ip(x-forwarded-for,-1) if {trusted}
-  http-request set-src req.hdr_ip(x-forwarded-for,-2) if {trusted} {{ src,map_ip({TRUSTED_PROXIES_MAP}) -m str {FORWARDED_HEADERS} }}
+  http-request set-src req.hdr_ip(x-forwarded-for,-2) if {trusted} {is_trusted_proxy}
   http-request set-var(txn.path) path,ltrim(/)
-  http-request set-var(txn.path) str({INVALID_PATH}) if {_NON_CANONICAL}
-  http-request set-var(txn.path) {_CANONICAL_PATH} if {_NON_CANONICAL}
-  http-request set-var(txn.path) str({INVALID_PATH}) if {_NON_CANONICAL} {{ var(txn.path) -m reg '(^|/)[.][.](/|$)' }}
+  http-request set-var(txn.normalized) str({INVALID_PATH}),set-var(txn.path) if {_NON_CANONICAL}
+  http-request set-var(txn.path) {_CANONICAL_PATH} if {was_non_canonical}
+  http-request set-var(txn.path) str({INVALID_PATH}) if {was_non_canonical} {{ var(txn.path) -m reg '(^|/)[.][.](/|$)' }}
   http-request set-var(txn.host) req.fhdr(host),field(1,:),field(1,/),lower,rtrim(.)
   http-request set-var(txn.site) var(txn.host),{site}
   http-request set-var(txn.site) var(txn.host),regsub(^[^.]*,*),{site} unless {{ var(txn.site) -m found }}
   http-request return status 200 content-type text/plain lf-string "{key_auth}" if {is_token} !{is_plain}
-  http-request redirect code 308 prefix %[var(txn.site),field(2,{REDIRECT_MARKER})] if {{ var(txn.site) -m sub {REDIRECT_MARKER} }}
-  http-request set-var(txn.port) var(txn.site),field(1,:{RULES_MARKER}{OPTIONS_MARKER}|)
-  http-request return status 404 {_TEXT} "no service matches this hostname and path" unless {has_port}
-  http-request redirect code 308 location https://%[var(txn.host)]%[pathq] if !{is_secure} {needs_tls}
-  http-request return {no_cert_response} if {is_console} !{is_secure}
+  http-request set-var(txn.port) var(txn.site),field(1,:{RULES_MARKER}{OPTIONS_MARKER}{REDIRECT_MARKER}),add(0)
+  http-request return status 404 {_TEXT} "no service matches this hostname and path" unless {has_port} || {_IS_REDIRECT}
   http-request track-sc0 var(txn.port) table {METRICS_TABLE}
   http-request set-var(txn.since) date(0,ms)
   http-request del-header '^({_PROXY_HEADERS})$' -m reg unless {trusted}
@@ -230,25 +245,12 @@ frontend web
   http-request set-header X-Forwarded-Port %[dst_port] unless {trusted} {{ req.hdr(x-forwarded-port) -m found }}
   http-request set-header X-Forwarded-Proto %[var(txn.scheme)]
   http-request set-header X-Real-IP %[src]
-  http-request set-var(txn.rules) var(txn.site),field(1,{OPTIONS_MARKER}),field(2,{RULES_MARKER}) if {has_rules}
-  http-request set-var(txn.most) var(txn.rules),field(1,&),field(2,=) if {has_rules} {has_rate}
-  http-request track-sc1 src,concat(/,txn.port) table {_RATE_TABLE} if {has_limit}
-  http-request return status 429 {_TEXT} "too many requests" hdr Retry-After 10 if {is_over_limit}
-{_IF_LUA}  http-request lua.pass {_socket_path(settings, AUTH_PROXY)} if {has_rules}
-.endif
-  http-request return {auth_unavailable} if {has_rules} !{is_allowed}
-  http-request set-header Cookie {_OTHER_COOKIES} if {_HAS_AUTH_COOKIE} {{ req.fhdr_cnt(cookie) eq 1 }}
-  http-request replace-header Cookie '^(.*; *)?{FORWARD_AUTH_COOKIE}=[^;]*;? *(.*)$' '\\1\\2' if {_HAS_AUTH_COOKIE}
   http-request set-header Connection close if {{ rand({_AVG_REUSE}) eq 0 }} !{{ req.hdr(upgrade) -m found }}
   http-request set-dst ipv4(127.0.0.1)
   http-request set-dst-port var(txn.port)
-  http-response set-var(txn.took) date(0,ms),sub(txn.since)
-{_IF_LUA}  http-response lua.answer if {is_allowed}
-.endif
-{_render_metrics()}{_render_routing()}backend {METRICS_TABLE}
-  stick-table type integer size 40k store http_req_cnt,http_err_cnt,http_fail_cnt,gpc0,gpc1
-backend {_RATE_TABLE}
-  stick-table type string len 64 size 100k expire {RATE_LIMIT_WINDOW_SECONDS}s store http_req_rate({RATE_LIMIT_WINDOW_SECONDS}s)
+  http-request set-log-level notice
+  http-request allow if {is_unrestricted}
+{_render_access_rules(settings)}{_render_response_rules()}{_render_routing()}{"".join(_render_tables())}\
 {"".join(_render_backends(settings))}{_render_loopback(settings)}{_render_auth_proxy(settings)}"""
 
 
@@ -260,19 +262,89 @@ def _bind_addresses(port: int, *, ipv6: bool) -> str:
 
 
 # -- Configuration sections ----------------------------------------------------------------------------------
-def _render_metrics() -> str:
-    """Render the rules that count responses by status class and latency bucket."""
-    rules = [
-        f"sc-inc-gpc{index}(0) if {{ status {codes} }}"
-        for index, codes in enumerate(COUNTED_STATUS_CLASSES.values())
-    ]
-    # Only the first matching track rule takes effect.
-    for seconds in reversed(LATENCY_BUCKETS):
-        is_slower = f"{{ var(txn.took) -m int gt {seconds * 1000:.0f} }}"
-        rules.append(
-            f"track-sc2 var(txn.port),add({latency_offset(seconds)}) table {METRICS_TABLE} if {is_slower}"
-        )
-    return "".join(f"  http-response {rule}\n" for rule in rules)
+def _render_access_rules(settings: ProxySettings) -> str:
+    """Render the redirects, the rate limit and the call of the Lua script.
+
+    Response rules do not run for these responses, so each is counted, and its logging decided, in advance.
+    """
+    is_insecure = "!{ var(txn.scheme) -m str https }"
+    needs_tls = f"{is_insecure} {{ var(txn.site) -m sub :{SECURE_FLAG} }}"
+    # The console handles passwords, so it returns an error instead of being served over plain HTTP.
+    is_console = f"{{ var(txn.site) -m sub {OPTIONS_MARKER}:{CONSOLE_FLAG} }}"
+    no_cert_message = "the console has no TLS certificate yet; for details, run shoal status"
+    has_rules = "{ var(txn.rules) -m found }"
+    is_denied = f"{has_rules} !{{ var(txn.passed) -m bool }}"
+    has_reply = "{ var(txn.reply) -m found }"
+    return f"""  http-request set-log-level silent unless {_LOGS_ALL}
+  http-request track-sc2 var(txn.port),add({BUCKET_FACTOR + 3 * CLASS_FACTOR}) table {METRICS_TABLE} if {_IS_REDIRECT} || {needs_tls}
+  http-request redirect code 308 prefix %[var(txn.site),field(2,{REDIRECT_MARKER})] if {_IS_REDIRECT}
+  http-request redirect code 308 location https://%[var(txn.host)]%[pathq] if {needs_tls}
+  http-request return status 503 {_TEXT} "{no_cert_message}" hdr Retry-After 5 if {is_insecure} {is_console}
+  http-request set-var(txn.rules) var(txn.site),field(1,{OPTIONS_MARKER}),field(2,{RULES_MARKER}) if {{ var(txn.site) -m sub {RULES_MARKER} }}
+{_render_rate_limit()}  http-request set-log-level notice unless {_LOGS_NOTHING}
+{_IF_LUA}  http-request lua.pass {_socket_path(settings, AUTH_PROXY)} if {has_rules}
+  http-request set-var(txn.cause) str(auth) if {is_denied}
+{_render_accounting("http-request", "var(txn.reply)", has_reply)}  http-request lua.reply if {has_reply}
+.endif
+  http-request return status 503 {_TEXT} "authentication is temporarily unavailable" hdr Retry-After 5 if {is_denied}
+  http-request set-header Cookie {_OTHER_COOKIES} if {_HAS_AUTH_COOKIE} {{ req.fhdr_cnt(cookie) eq 1 }}
+  http-request replace-header Cookie '^(.*; *)?{FORWARD_AUTH_COOKIE}=[^;]*;? *(.*)$' '\\1\\2' if {_HAS_AUTH_COOKIE}
+"""
+
+
+def _render_rate_limit() -> str:
+    """Render the rules that limit each IPv4 address and each IPv6 /64.
+
+    Rejected requests do not count, or a client slightly above the limit would get no response at all.
+    """
+    of_site = f"{{ var(txn.site) -m sub :{RATE_FLAG} }}"
+    of_route = f"{{ var(txn.rules) -m beg {RATE_LIMIT_KEY}= }}"
+    has_limit = "{ var(txn.most) -m found }"
+    tracking = "".join(
+        f"  http-request track-sc1 var(txn.client),concat(/,txn.port) table rates-{seconds} "
+        f"if {{ var(txn.window) -m int {seconds} }}\n"
+        for seconds in _RATE_WINDOWS
+    )
+    return f"""  http-request set-var(txn.most) var(txn.site),field(2,@) if {of_site}
+  http-request set-var(txn.window) var(txn.site),field(3,@) if {has_limit}
+  http-request set-var(txn.most) var(txn.rules),field(1,&),field(2,=) if {of_route}
+  http-request set-var(txn.window) int({RATE_LIMIT_WINDOW_SECONDS}) if {of_route}
+  http-request set-var(txn.client) src,ipmask(32,64) if {has_limit}
+  http-request set-var(txn.client) src if {has_limit} {{ src ::ffff:0:0/96 }}
+{tracking}  http-request return status 429 {_TEXT} "too many requests" hdr Retry-After %[var(txn.window)] if {has_limit} {{ sc_gpc0_rate(1),sub(txn.most) ge 0 }}
+  http-request sc-inc-gpc0(1) if {has_limit}
+"""
+
+
+def _render_accounting(ruleset: str, status: str, condition: str = "") -> str:
+    """Render the rules that count a response, and keep it out of the log if it is fast and successful."""
+    only_if = f" if {condition}" if condition else ""
+    is_ordinary = f"{{ {status} -m int lt 500 }} {{ var(txn.took) -m int le {SLOW_REQUEST_MS} }}"
+    return f"""  {ruleset} set-var(txn.key) date(0,ms),sub(txn.since),set-var(txn.took),map_int_int({BUCKETS_MAP}),add(txn.port){only_if}
+  {ruleset} track-sc2 {status},div(100),mul({CLASS_FACTOR}),add(txn.key) table {METRICS_TABLE}{only_if}
+  {ruleset} set-log-level silent if {is_ordinary} !{_LOGS_ALL}
+"""
+
+
+def _render_response_rules() -> str:
+    """Render the rules for responses. Only `http-after-response` sees the errors that HAProxy generates."""
+    is_uncounted = "!{ sc_tracked(2) }"
+    is_generated = f"{{ res.hdr({_GENERATED_HEADER}) -m found }}"
+    return f"""{_IF_LUA}  http-response lua.answer if {{ var(txn.edits_response) -m found }}
+.endif
+{_render_accounting("http-response", "status")}  http-response allow if {{ status lt 400 }}
+  http-response set-var(txn.cause) str(proxy) if {is_generated}
+  http-response del-header {_GENERATED_HEADER}
+  http-after-response set-var(res.count) sc_inc_gpc0(0) if {is_uncounted} {{ status 400:499 }}
+  http-after-response set-var(res.count) sc_inc_gpc1(0) if {is_uncounted} {{ status ge 500 }}
+"""
+
+
+def _render_tables() -> Iterator[str]:
+    yield f"backend {METRICS_TABLE}\n  stick-table type integer size 1m store gpc0,http_req_cnt,gpc1\n"
+    for seconds in _RATE_WINDOWS:
+        yield f"backend rates-{seconds}\n"
+        yield f"  stick-table type string len 64 size 100k expire {seconds}s store gpc0_rate({seconds}s)\n"
 
 
 def _render_routing() -> str:
@@ -280,17 +352,17 @@ def _render_routing() -> str:
     has_options = f"{{ var(txn.site) -m sub {OPTIONS_MARKER} }}"
     compressed = f"{{ var(txn.site) -m sub :{COMPRESS_FLAG} }}"
     is_unsafe = f"!{{ method {_SAFE_METHODS} }}"
-    return f"""  use_backend {CONSOLE_FLAG}-once if {has_options} {{ var(txn.site) -m sub :{CONSOLE_FLAG} }} {is_unsafe}
-  use_backend {CONSOLE_FLAG} if {has_options} {{ var(txn.site) -m sub :{CONSOLE_FLAG} }}
-  use_backend {HTTP2_FLAG} if {has_options} {{ var(txn.site) -m sub :{HTTP2_FLAG} }}
-  use_backend {TLS_FLAG}-once if {has_options} {{ var(txn.site) -m sub :{TLS_FLAG} }} {is_unsafe}
-  use_backend {TLS_FLAG} if {has_options} {{ var(txn.site) -m sub :{TLS_FLAG} }}
-  use_backend options-once-{COMPRESS_FLAG} if {has_options} {is_unsafe} {compressed}
-  use_backend options-once if {has_options} {is_unsafe}
-  use_backend options-{COMPRESS_FLAG} if {has_options} {compressed}
-  use_backend options if {has_options}
-  use_backend once if {is_unsafe}
-  default_backend tasks
+    return f"""  use_backend tasks unless {has_options} || {is_unsafe}
+  use_backend once unless {has_options}
+  use_backend {CONSOLE_FLAG}-once if {{ var(txn.site) -m sub :{CONSOLE_FLAG} }} {is_unsafe}
+  use_backend {CONSOLE_FLAG} if {{ var(txn.site) -m sub :{CONSOLE_FLAG} }}
+  use_backend {HTTP2_FLAG} if {{ var(txn.site) -m sub :{HTTP2_FLAG} }}
+  use_backend {TLS_FLAG}-once if {{ var(txn.site) -m sub :{TLS_FLAG} }} {is_unsafe}
+  use_backend {TLS_FLAG} if {{ var(txn.site) -m sub :{TLS_FLAG} }}
+  use_backend options-once-{COMPRESS_FLAG} if {is_unsafe} {compressed}
+  use_backend options-once if {is_unsafe}
+  use_backend options-{COMPRESS_FLAG} if {compressed}
+  default_backend options
 """
 
 
@@ -305,7 +377,11 @@ def _render_backends(settings: ProxySettings) -> Iterator[str]:
     servers = f"{use_task}{_task_server(settings, ' weight 0')}{loop}"
     tls_servers = f"{use_task}{_task_server(settings, f'{_TLS_OPTIONS} weight 0')}{loop_tls}"
     compression = f"  compression algo gzip\n  compression type {_COMPRESSED_TYPES}\n"
-    once = f"{_NO_REUSE_OPTIONS}  use-server {_LOOP} if !{{ http_first_req }}\n"
+    # Redispatch is safe, because nothing has been sent if the connection fails.
+    once = (
+        f"{_NO_REUSE_OPTIONS}{_REDISPATCH_OPTIONS}"
+        f".if version_before(3.0)\n  use-server {_LOOP} if !{{ http_first_req }}\n.endif\n"
+    )
     for plain, special, options in (("tasks", "options", _RETRY_OPTIONS), ("once", "options-once", once)):
         yield f"backend {plain}\n{options}{servers}"
         yield f"backend {special}\n{options}{_site_options()}{servers}"
@@ -317,9 +393,8 @@ def _render_backends(settings: ProxySettings) -> Iterator[str]:
         f"{_console_errors()}  use-server {CONSOLE_FLAG} if TRUE\n{_console_server(settings, ' weight 0')}"
     )
     yield f"backend {CONSOLE_FLAG}\n{_RETRY_OPTIONS}{console}{loop}"
-    # Buffer requests, because unauthenticated clients can post forms slowly. Redispatch is safe, because
-    # nothing has been sent if the connection fails.
-    yield f"backend {CONSOLE_FLAG}-once\n{once}{_REDISPATCH_OPTIONS}  option http-buffer-request\n{console}{loop}"
+    # Buffer requests, because unauthenticated clients can post forms slowly.
+    yield f"backend {CONSOLE_FLAG}-once\n{once}  option http-buffer-request\n{console}{loop}"
     # gRPC bypasses the loopback frontend, because HTTP/1.1 would lose trailers-only error responses.
     http2_options = f"{_NO_REUSE_OPTIONS}  use-server {_LOOP} if !{{ http_first_req }} !{_IS_GRPC}\n"
     http2_servers = f"{use_task}{_task_server(settings, ' proto h2 weight 0')}{loop_http2}"
@@ -348,19 +423,23 @@ def _render_loopback(settings: ProxySettings) -> str:
 
     If a task closes the connection without a response, HAProxy returns an error only for the first request on
     a client connection. It aborts later requests, and all HTTP/2 requests, in a way that makes the client
-    retry. Through a loopback frontend, every request is the first on its connection. Unsafe requests use it
-    from the start, and safe requests use it when retried.
+    retry. Through a loopback frontend, every request is the first on its connection. Retries always use it.
+    Unsafe requests use it from the start, except with HAProxy 3, which reports the failure of any new backend
+    connection.
     """
+    options = f"""{_NO_REUSE_OPTIONS}  http-response set-var(txn.answered) bool(1)
+  http-after-response set-header {_GENERATED_HEADER} 1 if !{{ var(txn.answered) -m found }} {{ status ge 500 }}
+"""
     return f"""frontend {_LOOP}
 {_bind_unix(settings, _LOOP)} accept-proxy
   use_backend last-{CONSOLE_FLAG} if {{ dst_port {CONSOLE_PORT} }}
   default_backend last
 backend last
-{_NO_REUSE_OPTIONS}{_task_server(settings)}listen {_LOOP_TLS}
+{options}{_task_server(settings)}listen {_LOOP_TLS}
 {_bind_unix(settings, _LOOP_TLS)} accept-proxy
-{_NO_REUSE_OPTIONS}{_task_server(settings, _TLS_OPTIONS)}listen {_LOOP_HTTP2}
+{options}{_task_server(settings, _TLS_OPTIONS)}listen {_LOOP_HTTP2}
 {_bind_unix(settings, _LOOP_HTTP2)} accept-proxy
-{_NO_REUSE_OPTIONS}{_task_server(settings, " proto h2")}{_render_console_failover(settings)}"""
+{options}{_task_server(settings, " proto h2")}{_render_console_failover(settings)}"""
 
 
 def _render_console_failover(settings: ProxySettings) -> str:
@@ -447,13 +526,15 @@ def _site_options() -> str:
     """
     locked, sticky = (f"{{ var(txn.site) -m sub :{flag} }}" for flag in (BASIC_AUTH_FLAG, STICKY_FLAG))
     is_same_port = "{ var(txn.seat),field(1,.),strcmp(txn.port) eq 0 }"
+    is_unauthorized = f"{locked} !{{ var(txn.port),concat(.,txn.sent),map({USERS_MAP}) -m found }}"
     needs_slot = "{ var(txn.count) -m found }"
     cookie = "shoal=%[var(txn.seat)]; Path=%[var(txn.site),field(2,|)]; HttpOnly"
     # The name of the scheme is case-insensitive (RFC 9110, section 11.1).
     credentials = """'req.fhdr(authorization),regsub("^basic +","Basic ",i),sha2(256),hex,lower'"""
     slot_cookie = r"""'req.fhdr(cookie),regsub("^(.*; *)?shoal=([^;]*).*$","\\2")'"""
     return f"""  http-request set-var(txn.sent) {credentials} if {locked}
-  http-request auth realm shoal if {locked} !{{ var(txn.port),concat(.,txn.sent),map({USERS_MAP}) -m found }}
+  http-request set-log-level silent if {is_unauthorized} !{_LOGS_ALL}
+  http-request auth realm shoal if {is_unauthorized}
   http-request set-var(txn.seat) req.cook(shoal) if {sticky}
   http-request set-var(txn.seat) {slot_cookie} if {sticky} !{{ var(txn.seat) -m found }}
   http-request set-var(txn.task) var(txn.seat),map({STICKY_MAP}) if {sticky} {is_same_port}

@@ -13,7 +13,6 @@ from data_plane.plan.node_state import EndpointView
 from data_plane.plan.published_ports import PROXY_PORTS, SshListener, would_block_ssh
 from data_plane.web.console_socket import ConsoleForwarder, ConsoleSocket, reject_connection
 from data_plane.web.driver import ProxyUnavailable, WebProxy, lookup_proxy_owner
-from data_plane.web.metrics import SiteMetrics, sum_site_metrics
 from data_plane.web.plan import StickyBackends, build_console_ca_bundle
 
 
@@ -149,17 +148,6 @@ class IngressController:
                 ),
             )
         return ()
-
-    async def fetch_metrics(self, services: Iterable[ServiceEndpoint]) -> dict[Id, SiteMetrics]:
-        """Return the request metrics of each service that has hostnames."""
-        sites = {service.service_id: service.web for service in services if service.web}
-        metrics_by_port = await self._proxy.fetch_metrics() if sites else {}
-        return {
-            service_id: sum_site_metrics(
-                metrics_by_port[port] for port in site.ports.values() if port in metrics_by_port
-            )
-            for service_id, site in sites.items()
-        }
 
     async def run(self) -> None:
         """Forward console connections until cancelled."""

@@ -27,12 +27,19 @@ from data_plane.plan.published_ports import PROXY_PORTS
 from data_plane.web.configuration import (
     CHROOT_DIR,
     CRT_LIST_FILE,
+    GRACEFUL_CLOSE_OPTION,
     LUA_FILE,
     PEER_CA_FILE,
     ProxySettings,
     render_haproxy_config,
 )
-from data_plane.web.metrics import METRICS_TABLE, SiteMetrics, parse_metrics_table
+from data_plane.web.metrics import (
+    BUCKETS_MAP,
+    METRICS_TABLE,
+    CounterReading,
+    parse_counters,
+    render_buckets_map,
+)
 from data_plane.web.plan import (
     CONSOLE_FLAG,
     MAP_NAMES,
@@ -42,8 +49,10 @@ from data_plane.web.plan import (
     StickyBackends,
     block_oversized_routes,
     build_proxy_maps,
+    disable_keep_alive,
     to_certificate_file,
 )
+from data_plane.web.request_log import RequestPipe
 from data_plane.web.rules import RULES_SCRIPT
 
 PROXY_SOCKET = "web.sock"
@@ -55,9 +64,12 @@ MINIMUM_VERSION = (2, 4)
 _NOBODY = 65534
 _START_TIMEOUT = 30.0
 _COMMAND_TIMEOUT = 5.0
+_KEEP_ALIVE_DRAIN_TIMEOUT = 3.0
 _MAX_COMMAND_BYTES = 36_000
 """A command must fit in one HAProxy buffer."""
 _CONFIG_FILE = "haproxy.cfg"
+_MALLOC_SETTINGS = {"GLIBC_TUNABLES": "glibc.malloc.trim_threshold=16777216:glibc.malloc.tcache_count=256"}
+"""By default, glibc returns freed buffers to the kernel, and the next requests fault them in again."""
 
 
 class ProxyUnavailable(Exception):
@@ -122,6 +134,8 @@ class WebProxy:
         self._process = DetachedProcess()
         self._maps: dict[str, Mapping[str, str]] = {}
         """Cache of the maps known to be loaded in HAProxy."""
+        self.request_pipe = RequestPipe(control.with_suffix(".requests"))
+        self.totals_path = directory / "totals"
 
     @property
     def console_socket(self) -> Path:
@@ -163,6 +177,10 @@ class WebProxy:
         connections, ignored if this host lacks it. `ca_bundle` comes from `plan.build_console_ca_bundle`;
         None keeps the current one.
         """
+        try:
+            self.request_pipe.open()
+        except OSError as error:
+            raise ProxyUnavailable(f"cannot open the request log: {error}") from error
         self._process.reap()
         pid = await self._query_pid()
         # The process may just be busy, and a second one could not bind the ports.
@@ -184,12 +202,15 @@ class WebProxy:
         if not pid:
             self._check_ports_free()
         self._maps.clear()
+        if pid:
+            await self._drain_keep_alive_connections(executable)
         self._process.watch(await self._start(executable, config_text, ca_bundle, previous_pid=pid))
         return True
 
     async def stop(self) -> None:
         """Terminate HAProxy if it is running, dropping its connections, and delete its saved state."""
         self.close()
+        self.request_pipe.path.unlink(missing_ok=True)
         if not self._control_socket.exists():
             return
         pid = await self._query_pid()
@@ -206,6 +227,7 @@ class WebProxy:
 
     def close(self) -> None:
         """Stop watching HAProxy, leaving it running."""
+        self.request_pipe.close()
         self._process.unwatch()
         self._process.is_alive = False
         self._maps.clear()
@@ -261,6 +283,29 @@ class WebProxy:
                         f"port {port} is in use by {describe_socket_owners(sockets)}. Free the port"
                     )
 
+    async def _drain_keep_alive_connections(self, executable: str) -> None:
+        """Prepare a process without `GRACEFUL_CLOSE_OPTION` for its replacement.
+
+        It would close its idle connections at once, and lose any request that a client is just sending. So
+        first make it close each connection after a response, which leaves only those that nobody is using.
+        """
+        with suppress(OSError, ProxyUnavailable):  # includes TimeoutError
+            is_configured = GRACEFUL_CLOSE_OPTION in (self._directory / _CONFIG_FILE).read_text()
+            if is_configured and not re.search(
+                r"\nVersion: 2\.[45]\.", await self._send_command("show info")
+            ):
+                return
+            async with asyncio.timeout(_COMMAND_TIMEOUT):
+                build = await asyncio.to_thread(subprocess.run, (executable, "-vv"), capture_output=True)
+            # Without Lua, a route with rules denies all requests.
+            if b"+LUA" not in build.stdout:
+                return
+            entries = (line.partition(" ") for line in (self._directory / SITES_MAP).read_text().splitlines())
+            await self._replace_map(SITES_MAP, {key: disable_keep_alive(value) for key, _, value in entries})
+            async with asyncio.timeout(_KEEP_ALIVE_DRAIN_TIMEOUT):
+                while "\nCurrConns: 0\n" not in await self._send_command("show info"):  # noqa: ASYNC110 - polls another process
+                    await asyncio.sleep(0.1)
+
     async def _start(self, executable: str, config_text: str, ca_bundle: bytes, *, previous_pid: int) -> int:
         """Write the configuration files, start HAProxy and return its PID.
 
@@ -274,6 +319,7 @@ class WebProxy:
             for name in (*MAP_NAMES, CRT_LIST_FILE):
                 (self._directory / name).touch(mode=0o600)
             self._write_atomic(LUA_FILE, RULES_SCRIPT)
+            self._write_atomic(BUCKETS_MAP, render_buckets_map().encode())
             self._write_atomic(PEER_CA_FILE, ca_bundle)
             self._write_atomic(_CONFIG_FILE, config_text.encode())
             try:
@@ -300,7 +346,13 @@ class WebProxy:
         if previous_pid:
             # -x takes over the listening sockets. -sf makes the old process drain and exit.
             command += ["-x", str(self._control_socket), "-sf", str(previous_pid)]
-        self._process.start(tuple(command), log=log)
+        # The configuration must name a fixed descriptor for the request log, and HAProxy never reads stdin.
+        self._process.start(
+            tuple(command),
+            log=log,
+            environment={**_MALLOC_SETTINGS, **os.environ},
+            stdin=self.request_pipe.open(),
+        )
         try:
             async with asyncio.timeout(_START_TIMEOUT):
                 while not self._process.reap():
@@ -430,12 +482,12 @@ class WebProxy:
         # HAProxy prints a ">" prompt per command and a "+" prompt per payload line.
         return [part.lstrip("+ ") for part in response.split("\n> ")[1:-1]]
 
-    async def fetch_metrics(self) -> dict[int, SiteMetrics]:
-        """Return the metrics since HAProxy started, keyed by port. Empty if it is not running."""
+    async def fetch_counters(self) -> CounterReading | None:
+        """Return the request counters since HAProxy started, or None if it is not responding."""
         try:
-            return parse_metrics_table(await self._send_command(f"show table {METRICS_TABLE}"))
+            return parse_counters(await self._send_command(f"show table {METRICS_TABLE}; show info"))
         except ProxyUnavailable:
-            return {}
+            return None
 
     # -- files -----------------------------------------------------------------------------------------------
     def _save(

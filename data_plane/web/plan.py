@@ -12,7 +12,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from cluster.api.values import Value
-from cluster.api.web import WebCertificate, WebProxyConfig, WebRoute, WebSite
+from cluster.api.web import LOG_ALL, LOG_OFF, WebCertificate, WebProxyConfig, WebRoute, WebRules, WebSite
 from cluster.text.hostnames import H2C, HTTPS
 from data_plane.plan.published_ports import sticky_slot_address
 from data_plane.web.rules import CONSOLE_PORT, SitesByName, encode_rules, iter_public_routes
@@ -46,6 +46,10 @@ SECURE_FLAG, PLAIN_FLAG, BASIC_AUTH_FLAG, COMPRESS_FLAG, STICKY_FLAG, HTTP2_FLAG
     "tls",
 )
 """Per-route flags that follow the port in `SITES_MAP` values."""
+LOG_FLAG = "log="
+"""Precedes the site's log mode, if it has one."""
+RATE_FLAG = "rate@"
+"""Precedes a rate limit, as in `rate@20@1@` for 20 requests in 1 second."""
 OPTIONS_MARKER = ";"
 """Precedes the flags that need request processing beyond a redirect."""
 RULES_MARKER = "^"
@@ -101,10 +105,10 @@ def build_proxy_maps(
     for site in sites:
         for route in site.routes:
             if route.to:
-                routes |= dict.fromkeys(
-                    _route_keys(route),
-                    f"{_NO_BACKEND}{REDIRECT_MARKER}{_redirect_origin(route.to, tls_hosts, sites_by_name)}",
-                )
+                # The port only attributes the redirect to its service.
+                owner = f"{max(site.ports.values(), default=0)}{_encode_log_mode(site)}"
+                origin = _redirect_origin(route.to, tls_hosts, sites_by_name)
+                routes |= dict.fromkeys(_route_keys(route), f"{owner}{REDIRECT_MARKER}{origin}")
             elif route.rules is not None:
                 if route.rules.port in site.ports:
                     routes |= dict.fromkeys(_route_keys(route), encode_target(site, route))
@@ -204,6 +208,10 @@ def _encode_target(
         target += f":{PLAIN_FLAG}"
     elif _has_certificate(route.host, tls_hosts):
         target += f":{SECURE_FLAG}"
+    target += _encode_log_mode(site)
+    if site.rate_limit is not None:
+        requests, seconds = site.rate_limit
+        target += f":{RATE_FLAG}{requests}@{seconds}@"
     if rules is not None and (text := encode_rules(rules, sites_by_name, console)):
         target += f"{RULES_MARKER}{text}"
     options = {
@@ -218,6 +226,19 @@ def _encode_target(
         return target
     cookie_path = f"|{route.path.partition(':')[0]}" if site.sticky else ""
     return f"{target}{OPTIONS_MARKER}{flags}{cookie_path}"
+
+
+def _encode_log_mode(site: WebSite) -> str:
+    return f":{LOG_FLAG}{site.log}" if site.log in (LOG_ALL, LOG_OFF) else ""
+
+
+def disable_keep_alive(target: str) -> str:
+    """Return a `SITES_MAP` value with an added rule that closes the client's connection after a response."""
+    if REDIRECT_MARKER in target:
+        return target
+    head, marker, options = target.partition(OPTIONS_MARKER)
+    rule = encode_rules(WebRules(response=("Connection: close",)), {}, "")
+    return f"{head}{'&' if RULES_MARKER in head else RULES_MARKER}{rule}{marker}{options}"
 
 
 def _build_sticky_entries(port: int, slots: Sequence[int]) -> dict[str, str]:

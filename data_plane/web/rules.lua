@@ -4,6 +4,8 @@
 -- once `pass` has set txn.passed: after an error in here, HAProxy would go on as if nobody had asked.
 
 local RESPONSE_SECONDS = 6
+-- Limits on the idle connections that each thread keeps for an auth service.
+local IDLE_SECONDS, MAX_IDLE_CONNECTIONS = 2, 256
 -- The seconds for which the answer about a visitor counts for further requests, and if nobody answers any more.
 local KEPT, KEPT_ALONE = 30, 300
 -- The seconds between two questions about a visitor while there is no new answer.
@@ -19,8 +21,19 @@ end
 
 -- These concern one connection, or a body.
 local PER_CONNECTION = set("connection keep-alive proxy-connection te trailer transfer-encoding upgrade content-length")
--- The question has no body, and its answer must not be "you know that already".
-local NOT_ASKED = set("host expect accept-encoding range if-match if-none-match if-modified-since if-unmodified-since if-range")
+-- Replacements that remove the client's headers from an auth request. That request has no body, must not get a
+-- partial or cached response, and sets some headers itself.
+local NOT_FORWARDED = {}
+for _, names in ipairs({
+  PER_CONNECTION,
+  set("expect accept-encoding range if-match if-none-match if-modified-since if-unmodified-since if-range"),
+  set("sec-websocket-key sec-websocket-version sec-websocket-protocol sec-websocket-extensions"),
+  set("host x-forwarded-method x-forwarded-uri x-original-method x-original-url x-shoal-port"),
+}) do
+  for name in pairs(names) do
+    NOT_FORWARDED[name] = ""
+  end
+end
 
 local function decoded(text)
   return (text:gsub("%%(%x%x)", function(code) return string.char(tonumber(code, 16)) end))
@@ -51,17 +64,24 @@ local function holds(names, name)
   return false
 end
 
--- Return a list of names with one value each. HAProxy counts the values of a header from 0.
-local function pairs_of(headers)
-  local found = {}
-  for name, values in pairs(headers) do
-    for number = 0, #values do
-      if values[number] then
-        table.insert(found, { name, values[number] })
+-- Return a table that maps a header name to true if one of the lists has it. It caches a limited number of names.
+local function header_matcher(first, second)
+  local size = 0
+  return setmetatable({}, {
+    __index = function(cache, name)
+      local is_match = holds(first, plain(name)) or holds(second, plain(name))
+      if size < 200 then
+        cache[name], size = is_match, size + 1
       end
-    end
-  end
-  return found
+      return is_match
+    end,
+  })
+end
+
+-- Prepare a response to the client. HAProxy counts it, and then calls the `reply` action.
+local function respond(txn, reply)
+  txn:set_priv(reply)
+  txn:set_var("txn.reply", reply.status)
 end
 
 local function is_allowed(txn, networks)
@@ -156,8 +176,10 @@ end
 
 -- Return the body of a response, or nil if it is incomplete.
 local function read_body(socket, length, is_chunked)
-  if not is_chunked then
-    return length == 0 and "" or socket:receive(length or "*a")
+  if not is_chunked and not length then
+    return socket:receive("*a") or ""
+  elseif not is_chunked then
+    return length == 0 and "" or socket:receive(length)
   end
   local chunks = {}
   while true do
@@ -173,66 +195,88 @@ local function read_body(socket, length, is_chunked)
   end
 end
 
--- Return a response with its headers as a list of pairs, or nil if it is incomplete. Only a denial is shown to
--- the client, so no other body is read.
+-- Return a response with its headers as a list of pairs, or nil if it is incomplete. The second result is true if
+-- the response was read exactly to its end. Otherwise, the rest could be taken for the next visitor's response.
 local function read_response(socket)
   local status, reason = (socket:receive("*l") or ""):match("^HTTP/1%.%d (%d%d%d) ?(.*)$")
-  local response = { status = tonumber(status), reason = reason, headers = {} }
-  local length, is_chunked
+  local headers, length, is_chunked, will_close = {}, nil, false, false
+  local response = { status = tonumber(status), reason = reason, headers = headers }
   local line = status and socket:receive("*l")
   while line and line ~= "" do
-    local name, value = line:match("^([^:]*): ?(.*)$")
-    name = name:lower()
-    table.insert(response.headers, { name, value })
+    -- HAProxy has normalized the line to `name: value`, with the name in lowercase.
+    local colon = line:find(":", 1, true)
+    local name, value = line:sub(1, colon - 1), line:sub(colon + 2)
+    headers[#headers + 1] = { name, value }
     length = name == "content-length" and tonumber(value) or length
     is_chunked = is_chunked or name == "transfer-encoding"
+    will_close = will_close or name == "connection"
     line = socket:receive("*l")
   end
   if not line then
     return nil
   elseif response.status < 200 then
-    return read_response(socket)
-  elseif response.status < 300 or response.status == 304 then
-    return response
+    return (read_response(socket))
+  elseif response.status == 204 or response.status == 304 then
+    return response, not will_close
   end
-  response.body = read_body(socket, length, is_chunked)
-  return response.body and response
+  -- Only the body of a denial is shown to the client.
+  local is_success, is_delimited = response.status < 300, is_chunked or length ~= nil
+  response.body = (is_delimited or not is_success) and read_body(socket, length, is_chunked)
+  if not response.body then
+    return is_success and response or nil
+  end
+  local is_at_end = is_chunked and socket:receive("*l") == "" or not is_chunked and #response.body == length
+  return response, is_at_end and not will_close
 end
 
--- Send a GET request to a unix socket of HAProxy itself, which validates the response and limits its size.
--- `core.httpclient` is missing in HAProxy 2.4.
-local function fetch(path, target, headers)
-  local lines = { "GET " .. target .. " HTTP/1.1" }
-  for name, values in pairs(headers) do
-    for _, value in ipairs(values) do
-      table.insert(lines, name .. ": " .. value)
-    end
+-- Idle connections by the port of the auth service, the most recent last. A request takes one for itself.
+local pools = {}
+
+-- Send a request and read its response. Afterwards, the socket is either in the pool or closed.
+local function exchange(socket, request, pool, now)
+  local response, is_reusable
+  if socket:send(request) == #request then
+    response, is_reusable = read_response(socket)
   end
-  local socket = core.tcp()
-  socket:settimeout(RESPONSE_SECONDS)
-  local is_sent = socket:connect("unix@" .. path) and socket:send(table.concat(lines, "\r\n") .. "\r\n\r\n")
-  local response = is_sent and read_response(socket)
-  socket:close()
+  if is_reusable and #pool < MAX_IDLE_CONNECTIONS then
+    pool[#pool + 1] = { socket, now }
+  else
+    socket:close()
+  end
   return response
 end
 
--- Return the headers of the question, as Traefik and nginx send them.
-local function question(txn, rules)
-  local headers = {}
-  for _, header in ipairs(pairs_of(txn.http:req_get_headers())) do
-    local name, value = header[1], header[2]
-    if not (PER_CONNECTION[name] or NOT_ASKED[name] or name:find("^sec%-websocket")) then
-      headers[name] = headers[name] or {}
-      table.insert(headers[name], value)
+-- Send a request to a unix socket of HAProxy itself, which validates the response and limits its size.
+-- `core.httpclient` is missing in HAProxy 2.4.
+local function fetch(path, port, request, now)
+  local pool = pools[port] or {}
+  pools[port] = pool
+  local idle = table.remove(pool)
+  if idle and now - idle[2] > IDLE_SECONDS then
+    idle[1]:close()
+  elseif idle then
+    local response = exchange(idle[1], request, pool, now)
+    if response then
+      return response
     end
   end
-  local method, uri = txn.f:method(), txn.f:pathq()
-  local url = headers["x-forwarded-proto"][1] .. "://" .. txn.f:req_fhdr("host") .. uri
-  headers["host"] = rules.host
-  headers["x-forwarded-method"], headers["x-forwarded-uri"] = { method }, { uri }
-  headers["x-original-method"], headers["x-original-url"] = { method }, { url }
-  headers["x-shoal-port"] = rules.port
-  return headers, url
+  local socket = core.tcp()
+  socket:settimeout(RESPONSE_SECONDS + IDLE_SECONDS)
+  if socket:connect("unix@" .. path) then
+    return exchange(socket, request, pool, now)
+  end
+  socket:close()
+end
+
+-- Return the auth request, with the headers that Traefik and nginx send, and the URL that the client requested.
+local function build_auth_request(txn, rules, uri)
+  local headers = ("\r\n" .. txn.f:req_hdrs()):gsub("\r\n([^:\r]*):[^\r]*", NOT_FORWARDED)
+  local method = txn.f:method()
+  local url = txn:get_var("txn.scheme") .. "://" .. txn.f:req_fhdr("host") .. uri
+  return "GET " .. rules.ask[1] .. " HTTP/1.1\r\nhost: " .. rules.host[1] .. "\r\nx-shoal-port: " .. rules.port[1]
+    .. "\r\nx-forwarded-method: " .. method .. "\r\nx-forwarded-uri: " .. uri
+    .. "\r\nx-original-method: " .. method .. "\r\nx-original-url: " .. url .. headers,
+    url
 end
 
 -- Answer the client with what the service said.
@@ -261,20 +305,20 @@ local function refuse(txn, rules, answer, url)
   if txn.f:method() ~= "HEAD" then
     reply:set_body(answer.body or "")
   end
-  txn:done(reply)
+  respond(txn, reply)
 end
 
 -- Tell the application who asks.
 local function introduce(txn, rules, said)
-  for name in pairs(txn.http:req_get_headers()) do
-    if holds(rules.take, plain(name)) or holds(rules.drop, plain(name)) then
+  for name in txn.f:req_hdr_names():gmatch("[^,]+") do
+    if rules.is_identity[name] then
       txn.http:req_del_header(name)
     end
   end
   local cookies = {}
   for _, header in ipairs(said) do
     local name, value = header[1], header[2]
-    if holds(rules.take, plain(name)) then
+    if rules.is_copied[name] then
       txn.http:req_add_header(name, value)
     elseif name == "set-cookie" then
       table.insert(cookies, value)
@@ -282,6 +326,7 @@ local function introduce(txn, rules, said)
   end
   if #cookies > 0 then
     txn:set_var("txn.cookies", table.concat(cookies, "\n"))
+    txn:set_var("txn.edits_response", true)
   end
 end
 
@@ -301,7 +346,8 @@ end
 local function is_signed_on(txn, rules, way)
   -- If the answer only depends on a cookie, there is no question for every picture.
   -- People who come back from signing in bring a ticket, which is not for the application.
-  local is_back = txn.f:pathq():find("shoal-ticket=", 1, true)
+  local uri = txn.f:pathq()
+  local is_back = uri:find("shoal-ticket=", 1, true)
   local cookie = rules.cookie and not is_back and read_cookie(txn, rules.cookie[1]) or ""
   -- The question names the teams that may use the application, so it is a part of the key.
   local visitor = cookie ~= "" and txn:get_var("txn.host") .. rules.ask[1] .. " " .. cookie
@@ -315,8 +361,8 @@ local function is_signed_on(txn, rules, way)
     known.ask_at = now + PAUSE -- one request asks, and others need not wait for it
   end
 
-  local headers, url = question(txn, rules)
-  local answer = fetch(way, rules.ask[1], headers)
+  local request, url = build_auth_request(txn, rules, uri)
+  local answer = fetch(way, rules.port[1], request, now)
   local status = answer and answer.status or 0
   if known and (status < 200 or status > 499) and now < known.ends_at then
     known.ask_at = now + PAUSE
@@ -390,7 +436,7 @@ local function answer_preflight(txn, rules)
   if origin then
     reply:add_header("access-control-allow-origin", origin)
   end
-  txn:done(reply)
+  respond(txn, reply)
 end
 
 local known, count = {}, 0
@@ -401,7 +447,9 @@ local function rules_of(txn)
     if count > 1000 then
       known, count = {}, 0
     end
-    known[text], count = read(text), count + 1
+    local rules = read(text)
+    rules.is_copied, rules.is_identity = header_matcher(rules.take), header_matcher(rules.take, rules.drop)
+    known[text], count = rules, count + 1
   end
   return known[text]
 end
@@ -410,7 +458,7 @@ end
 core.register_action("pass", { "http-req" }, function(txn, way)
   local rules = rules_of(txn)
   if rules.from and not is_allowed(txn, rules.from) then
-    txn:done(txn:reply({ status = 403, body = "this address is not open to you" }))
+    respond(txn, txn:reply({ status = 403, body = "Forbidden" }))
     return
   end
   if rules.preflight then
@@ -421,9 +469,9 @@ core.register_action("pass", { "http-req" }, function(txn, way)
     end
   end
   if rules.user and not has_password(txn, rules.user) then
-    local reply = txn:reply({ status = 401, body = "a password is needed" })
+    local reply = txn:reply({ status = 401, body = "Unauthorized" })
     reply:add_header("www-authenticate", 'Basic realm="traefik"')
-    txn:done(reply)
+    respond(txn, reply)
     return
   end
   if rules.ask and not is_signed_on(txn, rules, way) then
@@ -438,8 +486,15 @@ core.register_action("pass", { "http-req" }, function(txn, way)
       txn.http:req_add_header(name, value)
     end
   end
+  if rules.response or rules.origin then
+    txn:set_var("txn.edits_response", true)
+  end
   txn:set_var("txn.passed", true)
 end, 1)
+
+core.register_action("reply", { "http-req" }, function(txn)
+  txn:done(txn:get_priv())
+end)
 
 core.register_action("answer", { "http-res" }, function(txn)
   local rules = rules_of(txn)

@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from cluster.aio.clock import Clock
 from cluster.aio.line_search import validate_pattern
 from cluster.api.assignment import LogChunk, LogFormat
-from cluster.api.errors import InvalidArgument, NotFound
+from cluster.api.errors import FailedPrecondition, InvalidArgument, NotFound
+from cluster.api.features import REQUEST_LOGS
 from cluster.api.objects import Service, Task
 from cluster.api.schedules import NOT_RUN_STATES
 from cluster.api.states import Kind
@@ -66,6 +67,8 @@ class LogHandlers:
         """
         snapshot = await self._swarm.read()
         name = request.params["id"]
+        if request.query.get_bool("requests"):
+            return await self._stream_requests(request, snapshot, name)
         try:
             service: Service = resolve_object(snapshot, Kind.SERVICE, name)
         except NotFound:
@@ -81,6 +84,28 @@ class LogHandlers:
         retained_name = service.spec.name if request.query.get_bool("kept") and selection.run is None else ""
         tty = service.spec.task_template.container.tty
         return await self._stream_logs(request, selection, tty=tty, retained_name=retained_name)
+
+    async def _stream_requests(self, request: ApiRequest, snapshot: Snapshot, name: str) -> StreamingResponse:
+        """Stream the HTTP request log of a service or stack. `snapshot` has only what the user may see."""
+        selection: LogSelector
+        services: Sequence[Service]
+        try:
+            services = [resolve_object(snapshot, Kind.SERVICE, name)]
+            selection = ServiceSelector(services[0].id)
+        except NotFound:
+            selection = stack = StackSelector(name)
+            if not (services := stack.services(snapshot)):
+                raise
+        if snapshot.feature_level < REQUEST_LOGS.level:
+            raise FailedPrecondition(
+                "cannot read the request log: a manager runs an older version. Upgrade all managers",
+                code="feature_level_too_low",
+                level=snapshot.feature_level,
+                required_level=REQUEST_LOGS.level,
+            )
+        log_query = await self._parse_request(request, selection, tty=False, retained_name="")
+        log_query = replace(log_query, requests_of=tuple(service.id for service in services))
+        return self._build_response(request, log_query, self._swarm.logs(log_query))
 
     async def _stream_retained_logs(self, request: ApiRequest, name: str) -> StreamingResponse:
         """Stream the retained logs of a removed service or task.

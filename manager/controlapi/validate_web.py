@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from ipaddress import ip_network
 
 from cluster.api.errors import InvalidArgument
-from cluster.api.web import Web, WebLogin, WebRoute
+from cluster.api.web import LOG_MODES, Web, WebLogin, WebRoute, parse_rate_limit
 from cluster.text.hostnames import H2C, HTTPS, PROTOCOLS, normalize_hostname, normalize_route_path
 from manager.web.traefik.middlewares import parse_traefik_file
 
@@ -86,6 +86,7 @@ def check_web(web: Web, service: str) -> None:
                 fields=["Web.Auth", "Web.Login"],
             )
     _check_allowed_networks(web.allow)
+    _check_request_options(web)
     if web.plain and web.login is not None and web.login.accounts:
         raise InvalidArgument(
             "web: login cannot be combined with plain, which would expose sign-in sessions over "
@@ -98,6 +99,19 @@ def check_web(web: Web, service: str) -> None:
             "web: cert cannot be combined with plain, which disables HTTPS. Remove plain or cert",
             code="conflicting_fields",
             fields=["Web.Plain", "Web.Cert"],
+        )
+
+
+def _check_request_options(web: Web) -> None:
+    try:
+        parse_rate_limit(web.rate_limit)
+    except ValueError as error:
+        raise InvalidArgument(f"web: {error}", code="invalid_value", field="Web.RateLimit") from error
+    if web.log and web.log not in LOG_MODES:
+        raise InvalidArgument(
+            f"web: invalid log mode {web.log[:80]!r}: expected errors, all or off",
+            code="invalid_value",
+            field="Web.Log",
         )
 
 

@@ -13,6 +13,7 @@ from cluster.api.web import (
     WebRoute,
     WebSite,
     encode_route_fail_closed,
+    parse_rate_limit,
     parse_trusted_proxies,
 )
 from manager.secrets.secret_consumers import get_usable_secret_data
@@ -34,7 +35,10 @@ def build_web_site(snapshot: Snapshot, service: Service) -> WebSite | None:
         # Older nodes ignore a route unless its port is in `ports`, and deny-all routes have port 0.
         site = replace(site, ports={**site.ports, 0: 0})
     web = service.extensions.web
-    if web is None or not web.auth:
+    if web is None:
+        return site
+    site = replace(site, rate_limit=parse_rate_limit(web.rate_limit), log=web.log)
+    if not web.auth:
         return site
     return replace(
         site, users=get_allowed_auth_digests(get_usable_secret_data(snapshot, web.auth, parse_basic_auth))

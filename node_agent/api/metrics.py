@@ -287,8 +287,10 @@ class HttpIngressCollector(Collector):
                 responses.add_metric([service, code], count)
             buckets = [(str(seconds), count) for seconds, count in service_metrics.latency_buckets.items()]
             # Prometheus requires a final +Inf bucket with the total count.
-            buckets.append(("+Inf", sum(service_metrics.responses.values())))
-            latency.add_metric([service], buckets=buckets, sum_value=None)
+            total = sum(service_metrics.responses.values())
+            latency.add_metric([service], buckets=[*buckets, ("+Inf", total)], sum_value=None)
+            # HAProxy cannot add up latencies, and the library omits the count if there is no sum.
+            latency.add_sample(f"{latency.name}_count", {"service": service}, total)
         yield from (requests, responses, latency)
 
 

@@ -52,6 +52,7 @@ from node_agent.upgrade.storage import UpgradeStorage
 from worker.engine_proxy import StreamRequestHandler
 from worker.images import ImageFetcher, ImageRequestHandler, TaskImageProvider, select_manager_addr
 from worker.logs.publisher import LogPublisher
+from worker.logs.requests import RequestLogs
 from worker.logs.retention import RetainedLogs
 from worker.reboot import RebootHandler
 from worker.reporter import StatusReporter
@@ -123,6 +124,7 @@ async def run_worker(
     )
     reporter = StatusReporter(deps.clock)
     retained_logs = RetainedLogs(deps.state.root / "worker" / "kept-logs", deps.engine, deps.clock)
+    request_logs = RequestLogs(deps.state.root / "worker" / "request-logs", deps.clock)
     # An address that was never assigned to a local interface implies NAT.
     is_behind_nat = not deps.state.has_owned_address(node.data_path_addr)
     if is_behind_nat:
@@ -203,6 +205,7 @@ async def run_worker(
                 fetcher=fetcher,
                 pool=pool,
                 retained_logs=retained_logs,
+                request_logs=request_logs,
             )
             # Two nodes can both reach the managers but not each other.
             peer_monitor = PeerMonitor(
@@ -231,6 +234,7 @@ async def run_worker(
                 meter.run,
                 load.run,
                 retained_logs.run,
+                partial(request_logs.run, plane.read_requests),
                 partial(_collect_images, deps, worker_side),
                 session.run,
             )
@@ -362,6 +366,7 @@ def _build_worker_side(
     fetcher: ImageFetcher,
     pool: ConnectionPool,
     retained_logs: RetainedLogs,
+    request_logs: RequestLogs,
 ) -> WorkerSide:
     """Bundle the worker and session with the handlers for log, stream, image and volume requests."""
 
@@ -410,6 +415,7 @@ def _build_worker_side(
             open_stream=make_log_dialer(pool),
             clock=deps.clock,
             retained_logs=retained_logs,
+            request_logs=request_logs,
         ),
         streams=StreamRequestHandler(
             find_container=worker.get_container_id,

@@ -147,6 +147,8 @@ SAMPLES_BY_LABEL = {
     "schedule.timezone": ("Europe/Berlin",),
     "schedule.deadline": ("10s", "1h"),
     "web.auth": ("users",),
+    "web.rate-limit": ("20/s", "off"),
+    "web.log": ("all", "off"),
     "web.login": ("{peer}=80/auth",),
     "cgroup-parent": ("app.slice",),
     "cpuset-cpus": ("0",),

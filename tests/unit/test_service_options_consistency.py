@@ -270,6 +270,11 @@ SAME: list[tuple[dict[str, str], list[str], list[str]]] = [
         ["--web=a.example=80", "--web=www.a.example=https://A.example/", "--web-allow=10.0.0.0/8,192.0.2.7"],
         ["web: {routes: [a.example=80, www.a.example=a.example], allow: '10.0.0.0/8,192.0.2.7'}"],
     ),
+    (
+        {"web": "a.example=80", "web.rate-limit": "20/s", "web.log": "off"},
+        ["--web=a.example=80", "--web-rate-limit=20/s", "--web-log=off"],
+        ["web: {routes: a.example=80, rate_limit: 20/s, log: off}"],
+    ),
     # the options of `docker run`
     *(
         ({name: "true"}, [f"--{name}"], [f"{name}: true", f"{name}: 'true'"])

@@ -21,7 +21,7 @@ from cluster.aio.watched_value import WatchedValue
 from cluster.api.assignment import Credit, LogChunk, LogFormat, LogStreamRequest, TaskLogOptions
 from cluster.api.errors import InvalidArgument, ShoalError
 from cluster.api.ids import Id
-from cluster.formats.docker_logs import SYSTEM_ERROR
+from cluster.formats.docker_logs import STDERR, SYSTEM_ERROR
 from worker.interfaces import Engine, EngineError, EngineUnavailable, LogLine, LogRotated
 from worker.logs.chunks import (
     ROTATION_GAP_MESSAGE,
@@ -33,6 +33,7 @@ from worker.logs.chunks import (
     encode_formatted_chunks,
     encode_line_chunks,
 )
+from worker.logs.requests import RequestLogs
 from worker.logs.retention import RetainedBatch, RetainedLogs, format_retained_prefix
 from worker.message_stream import MessageStream
 
@@ -72,12 +73,14 @@ class LogPublisher:
         open_stream: OpenPublishStream,
         clock: Clock,
         retained_logs: RetainedLogs | None = None,
+        request_logs: RequestLogs | None = None,
     ) -> None:
         """`get_container_id` returns None for a task without a container.
 
         `is_task_terminal` returns True if the task will never get another container.
         """
         self._retained_logs = retained_logs
+        self._request_logs = request_logs
         self._engine = engine
         self._get_container_id = get_container_id
         self._is_task_terminal = is_task_terminal
@@ -102,7 +105,7 @@ class LogPublisher:
                 elif not request.stop:
                     self._subscriptions[request.stream] = subscription = _Subscription(
                         request,
-                        self._read_task_log,
+                        self._read_log,
                         self._read_retained_log,
                         self._is_removal_pending,
                         self._clock,
@@ -123,6 +126,26 @@ class LogPublisher:
             self._subscriptions.pop(request.stream, None)
 
     # -- log reading -----------------------------------------------------------------------------------------
+    def _read_log(
+        self, source_id: Id, request: LogStreamRequest
+    ) -> AsyncGenerator[tuple[LogCursor, Sequence[LogLine]], None]:
+        options = request.task_options.get(source_id, TaskLogOptions())
+        if options.requests_of:
+            return self._read_request_log(options, request)
+        return self._read_task_log(source_id, request)
+
+    async def _read_request_log(
+        self, options: TaskLogOptions, request: LogStreamRequest
+    ) -> AsyncGenerator[tuple[LogCursor, Sequence[LogLine]], None]:
+        """Yield batches of the HTTP request log. No two of its lines have the same timestamp."""
+        if self._request_logs is None:
+            return
+        if options.since:
+            request = replace(request, tail=-1, since=options.since + 1)
+        async with aclosing(self._request_logs.query(options.requests_of, request)) as batches:
+            async for lines in batches:
+                yield LogCursor(), lines
+
     async def _read_task_log(
         self, task_id: Id, request: LogStreamRequest
     ) -> AsyncGenerator[tuple[LogCursor, Sequence[LogLine]], None]:
@@ -316,13 +339,13 @@ class _Subscription:
     ) -> None:
         """Send multi-line chunks in the client's output format."""
         assembler, match_filter = LineAssembler(), MatchFilter(log_format.context_lines)
-        prefix = request.task_options.get(task_id, TaskLogOptions()).prefix
+        options = request.task_options.get(task_id, TaskLogOptions())
         encode = partial(
             encode_formatted_chunks,
             stream=request.stream,
             task_id=task_id,
             log_format=log_format,
-            prefix=prefix,
+            prefix=options.prefix,
         )
         failure: EngineError | None = None
         is_first = True
@@ -333,7 +356,10 @@ class _Subscription:
                 search = await stack.enter_async_context(open_line_search(log_format.pattern, self._clock))
             try:
                 async for cursor, lines in log:
-                    matching = await _filter_lines(assembler.add(lines), search, match_filter)
+                    # A request log reports its gaps on stderr, and a search must not hide them.
+                    matching = await _filter_lines(
+                        assembler.add(lines), search, match_filter, keep_stderr=bool(options.requests_of)
+                    )
                     sent_bytes = 0
                     for chunk in encode(matching, lines=lines, cursor=cursor):
                         await self._send(chunk, connection)
@@ -391,7 +417,11 @@ class _Subscription:
 
 
 async def _filter_lines(
-    lines: Sequence[AssembledLine], search: LineSearch | None, match_filter: MatchFilter
+    lines: Sequence[AssembledLine],
+    search: LineSearch | None,
+    match_filter: MatchFilter,
+    *,
+    keep_stderr: bool = False,
 ) -> Sequence[AssembledLine]:
     """Return the lines that match the search, with their context lines and any error messages.
 
@@ -401,4 +431,7 @@ async def _filter_lines(
         return lines
     # The search is line-oriented, so replace embedded newlines.
     texts = [assembled.line.line.rstrip(b"\r\n").replace(b"\n", b" ") for assembled in lines]
-    return match_filter.select(lines, frozenset(await search.find_matches(texts)))
+    matches = set(await search.find_matches(texts))
+    if keep_stderr:
+        matches.update(index for index, assembled in enumerate(lines) if assembled.line.source == STDERR)
+    return match_filter.select(lines, matches)

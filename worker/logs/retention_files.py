@@ -92,9 +92,7 @@ class LogFileStore:
         service_limits: LogLimits | None = None,
     ) -> None:
         """Append a block of lines, first pruning the oldest files to make space. Raises OSError."""
-        header = msgspec.msgpack.encode(block)
-        body = zlib.compress(msgspec.msgpack.encode(lines), _COMPRESSION_LEVEL)
-        content = _BLOCK_PREAMBLE.pack(_MAGIC, len(header), len(body)) + header + body
+        content = _encode_block(block, lines)
         needed_bytes = len(content) + _PAGE_SIZE
         with self._lock:
             self.prune(limits, now=now, needed_bytes=needed_bytes)
@@ -108,12 +106,30 @@ class LogFileStore:
                 now=now,
                 max_age=service_limits.seconds if service_limits else 0,
             )
-            try:
-                with path.open("ab") as file:
-                    file.write(content)
-            except OSError:
-                self._active_files.pop(block.origin.service_id, None)
-                raise
+            self._append_to_file(path, block, content)
+
+    def append(
+        self, block: BlockHeader, lines: Sequence[StoredLine], limits: LogLimits, *, now: float
+    ) -> None:
+        """Like `write`, for frequent small blocks: it prunes only to make space for a whole new file."""
+        content = _encode_block(block, lines)
+        with self._lock:
+            previous = self._active_files.get(block.origin.service_id)
+            path = self._get_or_create_file(block.origin, limits, now=now, max_age=0)
+            self._append_to_file(path, block, content)
+            if path != previous:
+                self.prune(limits, now=now, needed_bytes=limits.size // TARGET_FILE_COUNT)
+
+    def _append_to_file(self, path: Path, block: BlockHeader, content: bytes) -> None:
+        try:
+            with path.open("ab") as file:
+                file.write(content)
+        except OSError:
+            self._active_files.pop(block.origin.service_id, None)
+            # On a full disk, every attempt would leave another empty file.
+            if not path.stat().st_size:
+                path.unlink()
+            raise
 
     def _get_or_create_file(self, origin: LogOrigin, limits: LogLimits, *, now: float, max_age: int) -> Path:
         """Return the service's active file, rotating it if it is too old or too large."""
@@ -194,6 +210,12 @@ class LogFileStore:
                     lines = msgspec.msgpack.decode(zlib.decompress(read_body()), type=list[StoredLine])
                     seen.add(key)
                     yield block, lines
+
+
+def _encode_block(block: BlockHeader, lines: Sequence[StoredLine]) -> bytes:
+    header = msgspec.msgpack.encode(block)
+    body = zlib.compress(msgspec.msgpack.encode(lines), _COMPRESSION_LEVEL)
+    return _BLOCK_PREAMBLE.pack(_MAGIC, len(header), len(body)) + header + body
 
 
 def _drop_oldest_blocks(files: Sequence[LogFileInfo], excess: int) -> None:

@@ -7,12 +7,13 @@ import msgspec
 from msgspec import Struct
 
 from cluster.api.assignment import LogFormat, LogRange
-from cluster.api.features import RETAINED_LOGS
+from cluster.api.features import REQUEST_LOGS, RETAINED_LOGS
 from cluster.api.ids import Id
 from cluster.api.log_retention import KEEP_LOGS
 from cluster.api.objects import Service, Task
 from cluster.api.specs import STACK_LABEL
 from cluster.api.states import NodeState, TaskState
+from manager.store.peers import is_ingress_node
 from manager.store.snapshot import Changes, Snapshot
 
 
@@ -131,6 +132,23 @@ class LogRequest(LogRange, frozen=True, kw_only=True):
 
     Empty by default, because Docker clients fail on tasks that they cannot look up.
     """
+    requests_of: tuple[Id, ...] = ()
+    """If set, these services' HTTP request logs are read from the ingress nodes, instead of any task logs."""
+
+
+def find_request_log_nodes(snapshot: Snapshot) -> dict[Id, str]:
+    """Map each ingress node to the reason why its request log is unavailable, or to "" if it can be read."""
+    nodes = {}
+    for node in snapshot.nodes.values():
+        if node.has_left or not is_ingress_node(node, snapshot.cluster):
+            continue
+        if node.status.state is NodeState.DOWN:
+            nodes[node.id] = "is down"
+        elif node.description.feature_level < REQUEST_LOGS.level:
+            nodes[node.id] = "runs an older version of Shoal"
+        else:
+            nodes[node.id] = ""
+    return nodes
 
 
 def find_log_retention_nodes(snapshot: Snapshot, state: NodeState = NodeState.READY) -> Sequence[Id]:

@@ -20,7 +20,7 @@ from cluster.api.objects import Task
 from cluster.api.states import NodeState
 from cluster.formats import docker_logs
 from manager.store.snapshot import Snapshot
-from manager.streams.logs.selection import LogRequest, find_log_retention_nodes
+from manager.streams.logs.selection import LogRequest, find_log_retention_nodes, find_request_log_nodes
 
 STREAM_OPEN_TIMEOUT = 5.0
 """Seconds that a node has to open its stream, measured from the first request."""
@@ -69,7 +69,7 @@ class NodeLogStream:
 
 
 class _LogCursor:
-    """Read position in one task's log, or in one node's retained logs of removed tasks."""
+    """Read position in one task's log, or in one node's request log or retained logs of removed tasks."""
 
     __slots__ = (
         "attempts",
@@ -194,8 +194,8 @@ class Subscription:
         Called for every chunk and every store change, so it scans all cursors only if the result may differ.
         """
         has_changes = self._has_relevant_changes(snapshot)
-        if self._last_snapshot is None and self._request.retained_id:
-            self._report_down_nodes(snapshot)
+        if self._last_snapshot is None:
+            self._report_unavailable_nodes(snapshot)
         self._last_snapshot = snapshot
         is_retry_due = self._is_awaiting_ack and at - self._last_scan_at >= REQUEST_RETRY_INTERVAL
         if not has_changes and not self._is_dirty and not is_retry_due:
@@ -208,16 +208,23 @@ class Subscription:
         self._has_open_logs = any(cursor.is_open for cursor in self._cursors.values())
         return requests
 
-    def _report_down_nodes(self, snapshot: Snapshot) -> None:
-        """Report the down nodes, whose retained logs are unavailable and may hold the lines the user wants.
+    def _report_unavailable_nodes(self, snapshot: Snapshot) -> None:
+        """Report the nodes whose stored logs cannot be read, and may hold the lines the user wants.
 
         The chunk is marked as the end of that node's log, not as a failure, because the node may stay down.
         """
-        for node_id in find_log_retention_nodes(snapshot, NodeState.DOWN):
-            message = (
-                f"node {_format_node(snapshot, node_id)} is down: its retained logs of removed tasks are "
-                "unavailable"
-            )
+        problems: dict[Id, str] = {}
+        if self._request.retained_id:
+            down = find_log_retention_nodes(snapshot, NodeState.DOWN)
+            problems = dict.fromkeys(down, "is down: its retained logs of removed tasks are unavailable")
+        elif self._request.requests_of:
+            problems = {
+                node_id: f"{reason}: its request log is unavailable"
+                for node_id, reason in find_request_log_nodes(snapshot).items()
+                if reason
+            }
+        for node_id, problem in problems.items():
+            message = f"node {_format_node(snapshot, node_id)} {problem}"
             chunk = LogChunk(
                 stream=self._base_request.stream, task_id=node_id, source=2, error=message, end=True
             )
@@ -237,7 +244,11 @@ class Subscription:
                 self._cursors[node_id] = _LogCursor(
                     node_id, self._format_prefix(node_id), retained_id=self._request.retained_id
                 )
-        if self._request.follow or is_first:
+        if self._request.requests_of and (self._request.follow or is_first):
+            for node_id, problem in find_request_log_nodes(snapshot).items():
+                if not problem and node_id not in self._cursors:
+                    self._cursors[node_id] = _LogCursor(node_id, self._format_prefix(node_id))
+        elif self._request.follow or is_first:
             for task_id in self._request.selector.tasks(snapshot):
                 if task_id not in self._cursors:
                     task = snapshot.tasks[task_id]
@@ -253,12 +264,13 @@ class Subscription:
             ):
                 continue
             cursor.record_request(at)
+            options = replace(cursor.build_options(), requests_of=self._request.requests_of)
             if cursor.resume_after:
                 # Do not resend lines that the client has already received.
-                resumed[task_id] = cursor.build_options()
+                resumed[task_id] = options
                 resume_times.append(cursor.resume_after + 1)
             else:
-                new[task_id] = cursor.build_options()
+                new[task_id] = options
         requests = []
         if new:
             requests.append(replace(self._base_request, tasks=tuple(new), task_options=new))
@@ -314,6 +326,8 @@ class Subscription:
 
     def _format_tasks(self, task_ids: Sequence[Id]) -> str:
         """Format a list of tasks for an error message."""
+        if self._request.requests_of:
+            return "its requests"
         tasks = [task_id for task_id in task_ids if not self._cursors[task_id].retained_id]
         if not tasks:
             return "removed tasks"
@@ -333,7 +347,9 @@ class Subscription:
 
     def is_complete(self, snapshot: Snapshot) -> bool:
         """Return True if every chunk has been consumed and no more can arrive."""
-        if self._chunks or self._is_dirty or self._has_open_logs:
+        # Unlike the log of a task, a request log that is being followed never ends by itself.
+        is_endless = self._request.follow and bool(self._request.requests_of)
+        if self._chunks or self._is_dirty or (self._has_open_logs and not is_endless):
             return False
         return not (self._request.follow and self._request.selector.may_grow(snapshot))
 
@@ -406,7 +422,7 @@ class Subscription:
             del self._node_streams[node_stream.node_id]
             self._is_dirty = True
             # Retained logs of removed tasks have no global order, so they cannot be resumed.
-            retained = self._cursors.get(node_stream.node_id)
+            retained = self._cursors.get(node_stream.node_id) if self._request.retained_id else None
             if retained is not None and retained.has_received and not retained.has_ended:
                 retained.has_ended = True
                 message = (

@@ -101,6 +101,8 @@ TEXTS = {
     "web-cert": "pem",
     "web-compress": "true",
     "web-plain": "true",
+    "web-rate-limit": "20/s",
+    "web-log": "all",
     "volume-move-cmd": "psql -c checkpoint",
     "backup-schedule": "0 3 * * *",
     "backup-keep": "7d",

@@ -7,7 +7,7 @@ from cluster.api.objects import Node, NodeStatus, Service
 from cluster.api.schedules import JobRun, JobRuns, RunState
 from cluster.api.specs import SECOND, ServiceSpec
 from cluster.api.states import NodeState
-from data_plane.web.metrics import parse_metrics_table
+from data_plane.web.metrics import parse_counters, summarize_counters
 from manager.raft.core.configuration import MemberId
 from manager.raft.status import RaftStatus
 from manager.store.snapshot import EMPTY_SNAPSHOT
@@ -60,14 +60,16 @@ def test_the_end_of_the_log_is_told_from_what_is_committed() -> None:
 
 
 def test_requests_to_host_names_are_counted_by_service_class_and_latency() -> None:
-    counted = parse_metrics_table("""# table: figures, type: integer, size:10240, used:1
-0x55621b5fa508: key=30001 use=0 exp=0 http_req_cnt=12 http_err_cnt=3 http_fail_cnt=1 gpc0=7 gpc1=0
-0x55621b5fa608: key=95537 use=0 exp=0 http_req_cnt=5 http_err_cnt=0 http_fail_cnt=0 gpc0=0 gpc1=0
-0x55621b5fa708: key=226609 use=0 exp=0 http_req_cnt=1 http_err_cnt=0 http_fail_cnt=1 gpc0=0 gpc1=0
+    counted = parse_counters("""# table: responses, type: integer, size:1048576, used:4
+0x55621b5fa508: key=30001 use=0 exp=0 gpc0=3 http_req_cnt=12 gpc1=0
+0x55621b5fa608: key=1130001 use=0 exp=0 gpc0=0 http_req_cnt=2 gpc1=0
+0x55621b5fa708: key=4230001 use=0 exp=0 gpc0=0 http_req_cnt=5 gpc1=0
+0x55621b5fa808: key=11530001 use=0 exp=0 gpc0=0 http_req_cnt=1 gpc1=0
 
+Pid: 7
 """)
     registry = CollectorRegistry()
-    registry.register(HttpIngressCollector({"app": counted[30001]}))
+    registry.register(HttpIngressCollector({"app": summarize_counters(counted.counts)}))
     text = generate_latest(registry).decode()
     for line in (
         'shoal_web_requests_total{service="app"} 12.0',
@@ -76,5 +78,6 @@ def test_requests_to_host_names_are_counted_by_service_class_and_latency() -> No
         'shoal_web_answer_seconds_bucket{le="0.01",service="app"} 5.0',
         'shoal_web_answer_seconds_bucket{le="0.1",service="app"} 10.0',
         'shoal_web_answer_seconds_bucket{le="+Inf",service="app"} 11.0',
+        'shoal_web_answer_seconds_count{service="app"} 11.0',
     ):
         assert line in text, text

@@ -20,7 +20,7 @@ from cluster.api.changes import Put, Remove, TaskChange
 from cluster.api.cluster_spec import ClusterSpec
 from cluster.api.contracts import Ack, Caller
 from cluster.api.errors import Forbidden, NoLeader, TooLarge
-from cluster.api.features import RETAINED_LOGS
+from cluster.api.features import REQUEST_LOGS, RETAINED_LOGS
 from cluster.api.log_retention import KEEP_LOGS
 from cluster.api.objects import Cluster, Node, NodeStatus, Service
 from cluster.api.reports import NodeDescription, TaskStatus
@@ -410,3 +410,25 @@ async def test_orders_of_other_managers_are_passed_on(scene: Scene) -> None:
 def test_the_credit_window_is_the_one_that_nodes_know() -> None:
     assert Credit() == Credit(bytes=0, stop=False)
     assert WINDOW_BYTES == 1 << 20
+
+
+# -- request logs --------------------------------------------------------------------------------------------
+async def test_requests_are_read_from_ingress_nodes_until_the_service_is_removed(scene: Scene) -> None:
+    current = node("n4").object
+    await scene.put(
+        Put(
+            object=replace(
+                current, description=replace(current.description, feature_level=REQUEST_LOGS.level)
+            )
+        )
+    )
+    async with scene.reading(replace(FOLLOW, requests_of=("s",)), "n4") as (client, [publisher]):
+        assert len(client.errors) == 3, "two nodes are too old, and one is down"
+        publisher.put(LogChunk(stream="x1", task_id="n4", content=b"a", formatted=True, timestamp=7, seen=1))
+        publisher.close()
+        await scene.clock.advance(2)
+        first, resumed, *_ = (request.task_options for request in scene.attempts)
+        assert first == {"n4": TaskLogOptions(requests_of=("s",))}
+        assert resumed == {"n4": TaskLogOptions(requests_of=("s",), since=7, seen=1)}
+        await scene.put(Remove(kind=Kind.SERVICE, id="s"))
+        assert client.over
