@@ -39,7 +39,7 @@ Frontend modules in page/js/:
                receives {status, message}. Status 0 means that the connection was lost: resubscribe
                immediately, which waits for the reconnect. Channels (channels.py):
                    events {after | since}   cluster events; use the model for current state
-                   logs {service | task, tail, since}   {at, task, node, error, text}
+                   logs {service | task, requests, tail, since}   {at, task, node, error, text}
                    stats {task}             {at, processors, memory, limit}, every second
     words.js   Pure formatting helpers: plain, shortened, count, series, when, clock, bytes.
     dom.js     element(name, attributes, ...children), and drawn(...) for SVG. String children become text,

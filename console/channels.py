@@ -49,6 +49,7 @@ async def stream_logs(daemon: DaemonClient, parameters: Parameters) -> Items:
 
     Starts with each task's last `tail` lines, or at `since`, and stops at `until` if set. `pattern` is a
     `grep -E` expression that the nodes filter by. `removed` reads the retained log of a removed service.
+    `requests` reads the service's HTTP request log instead.
     """
     kind = "service" if parameters.get("service") else "task"
     path = f"/{kind}s/{quote(str(parameters[kind]), safe='')}/logs"
@@ -68,6 +69,9 @@ async def stream_logs(daemon: DaemonClient, parameters: Parameters) -> Items:
     if parameters.get("until"):
         # Include retained logs, because older lines may come from removed tasks.
         query |= {"until": str(parameters["until"]), "tail": "all", "follow": "0", "kept": "1"}
+    decode = decode_log_frame
+    if parameters.get("requests"):
+        query["requests"], decode = "1", decode_request_frame
     if parameters.get("pattern"):
         query["grep"] = str(parameters["pattern"])
     try:
@@ -88,9 +92,7 @@ async def stream_logs(daemon: DaemonClient, parameters: Parameters) -> Items:
         async for chunk in chunks:
             # Chunk boundaries can fall inside a frame.
             pending += chunk
-            items = [
-                decode_log_frame(assembler, source, content) for source, content in pop_log_frames(pending)
-            ]
+            items = [decode(assembler, source, content) for source, content in pop_log_frames(pending)]
             # None marks a partial line that continues in a later frame.
             if any(items):
                 yield [line for line in items if line is not None]
@@ -151,6 +153,27 @@ async def read_logs_before(daemon: DaemonClient, parameters: Parameters) -> Item
     yield newest
 
 
+async def read_logs_after(daemon: DaemonClient, parameters: Parameters) -> Items:
+    """Yield the first `most` lines from `since` on, oldest first."""
+    since, limit = datetime.fromisoformat(str(parameters["since"])).timestamp(), parameters["most"]
+    # Lines from different tasks arrive out of order, so each window must be read to its end.
+    for window in PAGE_WINDOWS:
+        oldest = list[Any]()
+        try:
+            async with aclosing(
+                stream_logs(daemon, {**parameters, "until": f"{since + window:.6f}"})
+            ) as batches:
+                async for lines in batches:
+                    oldest = sorted([*oldest, *lines], key=lambda line: line["at"])[:limit]
+        except DaemonError as error:
+            # For a removed service, 404 can also mean that the time range is empty.
+            if error.status != 404:
+                raise
+        if len(oldest) == limit or window == PAGE_WINDOWS[-1]:
+            yield oldest
+            return
+
+
 async def _fetch_last_lines(daemon: DaemonClient, parameters: Parameters, limit: int) -> list[Any]:
     """Return the last `limit` lines of a log."""
     newest = list[Any]()
@@ -175,9 +198,14 @@ async def read_log_context(daemon: DaemonClient, parameters: Parameters) -> Item
         earlier_lines, later_lines = deque[Any](maxlen=CONTEXT_LINES), list[Any]()
         same_time = list[Any]()
         since, until = f"{max(1, target_time - window):.6f}", f"{target_time + window:.6f}"
-        log_parameters = {"task": parameters["task"], "since": since, "until": until}
+        log_parameters = {**parameters, "since": since, "until": until}
         async with aclosing(stream_logs(daemon, log_parameters)) as batches:
-            async for lines in batches:
+            async for batch in batches:
+                lines = [
+                    line
+                    for line in batch
+                    if not parameters.get("requests") or line["task"] == parameters["task"]
+                ]
                 earlier_lines += [line for line in lines if line["at"] < at]
                 same_time += [line for line in lines if line["at"] == at]
                 later_lines += [line for line in lines if line["at"] > at]
@@ -197,6 +225,8 @@ def build_grep_pattern(word: str) -> str:
     return make_case_insensitive(re.sub(r"[\\.\[\]{}()*+?^$|]", r"\\\g<0>", word))
 
 
+PAGE_WINDOWS = (60, 3600, 86_400, 100 * 365 * 86_400)
+"""Seconds after the requested time in which to look for a page of lines."""
 CONTEXT_LINES = 8
 """Number of lines shown before and after a match."""
 CONTEXT_WINDOWS = (5, 600, 366 * 86_400)
@@ -210,6 +240,7 @@ CHANNELS: Mapping[str, Channel] = {
     "logs": stream_logs,
     "earlier": search_logs,
     "before": read_logs_before,
+    "after": read_logs_after,
     "around": read_log_context,
     "stats": stream_stats,
 }
@@ -249,6 +280,14 @@ def decode_log_frame(assembler: LineAssembler, stream_type: int, content: bytes)
         "error": stream_type == 2,
         "text": text,
     }
+
+
+def decode_request_frame(assembler: LineAssembler, stream_type: int, content: bytes) -> dict[str, Any] | None:
+    """Decode a frame of a request log, in which the node takes the place of the task. Gaps have no task."""
+    line = decode_log_frame(assembler, stream_type, content)
+    if line is None or line["error"]:
+        return line
+    return line | {"task": line["node"], "error": " status=5" in line["text"]}
 
 
 def summarize_stats(sample: Mapping[str, Any]) -> dict[str, Any]:

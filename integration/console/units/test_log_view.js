@@ -125,3 +125,25 @@ export async function test_older_lines_are_read_page_by_page_to_the_first_one() 
   equal([texts().length, texts().at(-1)], [1500, "9999"]);
   leave();
 }
+
+export async function test_request_log_opens_at_a_time_and_resumes() {
+  const { log, told, asked, texts, leave } = view();
+  const click = (label) =>
+    [...log.element.querySelectorAll("button")].find((button) => button.textContent === label).click();
+  const requests = { service: "s1", requests: true };
+  log.watch("requests");
+  told.logs([line(50, "<b>newest</b>")]);
+  await drawn();
+  equal(texts(), ["<b>newest</b>"]);
+  log.element.querySelector("form input").value = "2026-01-01T00:00";
+  click("Go to time");
+  equal(asked.at(-1), ["after", { ...requests, since: new Date(2026, 0, 1).toISOString(), most: 1000 }]);
+  told.after(Array.from({ length: 1000 }, (_, number) => line(1, `${number}`)));
+  click("Load newer");
+  equal(asked.at(-1)[1].since, at(1));
+  told.after([line(1, "999"), line(2, "next")]);
+  equal(texts().slice(-3), ["998", "999", "next"]);
+  click("Resume");
+  equal([texts(), asked.at(-1)], [[], ["logs", { ...requests, tail: 500 }]]);
+  leave();
+}

@@ -123,7 +123,9 @@ function showService(place, { ID: id, Spec: { Name: name } }, { model, api, live
     },
     lives: (task) => !((model.now.tasks.get(task)?.state ?? "remove") in ENDED),
     nameOf: (task, node) =>
-      named(model.now, model.now.tasks.get(task)) ?? `${name} on ${nodeName(model.now, node)}`,
+      task === node
+        ? nodeName(model.now, node)
+        : (named(model.now, model.now.tasks.get(task)) ?? `${name} on ${nodeName(model.now, node)}`),
   });
   const day = createDay({ api, path: pathOf`/shoal/services/${id}/load`, nameOf: () => name });
   const facts = createFacts({ api, id, changed: () => draw(model.now) });
@@ -220,7 +222,9 @@ function showService(place, { ID: id, Spec: { Name: name } }, { model, api, live
       ended.filter((task) => !tiles.some((tile) => tile.id === task.id)),
       chosen,
     );
-    log.offer(placesOf(now, tiles, all, chosen));
+    log.offer(placesOf(now, tiles, all, chosen), {
+      hasRequests: Object.keys(service.Shoal?.HostNames ?? {}).length > 0,
+    });
     log.mark(endsOf(now, ended.slice(0, MARKED)));
     madeOf.draw(service);
     history.draw(service);

@@ -8,13 +8,13 @@ const AGAIN = 2000;
  * `hear(items)`: called with new lines. `isKnown(item)`: true if the line has arrived before. `lives(task)`:
  * true if the task may write more. `removed`: true to read the retained log of a removed service once.
  */
-export function createStreams({ live, service, hear, fail, isKnown, lives, removed }) {
+export function createStreams({ live, hear, fail, isKnown, lives, removed }) {
   const streams = new Set();
 
-  function open(task, tail) {
+  function open(of, tail) {
     const stream = { newest: "", end: () => {} };
     streams.add(stream);
-    connect(stream, task ? { task } : removed ? { service, removed } : { service }, tail);
+    connect(stream, removed ? { ...of, removed } : of, tail);
   }
 
   function connect(stream, of, tail) {

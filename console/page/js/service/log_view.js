@@ -1,5 +1,5 @@
-// The live log of a service: of all its tasks or of one slot. It can be searched, also in lines that the page
-// does not have, paused and downloaded.
+// The live log of a service: of all its tasks, of one slot, or of its HTTP requests. It can be searched, also
+// in lines that the page does not have, opened at a given time, paused and downloaded.
 
 import { element } from "../dom.js";
 import { count, plain } from "../words.js";
@@ -19,8 +19,12 @@ const SHOWN = 1500;
 /** Lines on the page while the user looks further back, and by how many `Load older` moves them. */
 const SHOWN_BACK = 6000;
 const BACK = 5000;
+/** Lines that are read at once after a jump to a time. */
+const PAGE = 1000;
 /** Milliseconds without a key press before words that no line has are searched in older lines. */
 const PAUSE = 700;
+/** Selects the request log in place of a task ID. */
+const REQUESTS = "requests";
 
 /**
  * `service`: its ID; `name`: its name. `nameOf(task, node)`: the name for a line's task. `lives(task)`: true
@@ -45,6 +49,8 @@ export function createLogView({ live, service, name, nameOf, lives, choose, remo
   let ends = [];
   let marked = new Set();
   let pausing;
+  /** After a jump to a time: {hasMore, until, isReading, end}. The log is then paged, not followed. */
+  let jump;
 
   // -- parts of the view --
   const choice = element("select", {
@@ -73,25 +79,34 @@ export function createLogView({ live, service, name, nameOf, lives, choose, remo
     "Search older logs",
   );
   const toOlder = element("button", { class: "plain older", hidden: true, onclick: showOlder }, "Load older");
-  const toNewer = element(
-    "button",
-    { class: "plain older", hidden: true, onclick: () => move(BACK) },
-    "Load newer",
-  );
+  const toNewer = element("button", { class: "plain older", hidden: true, onclick: showNewer }, "Load newer");
   const list = createLogList({
     elementsOf,
     choose: (match) => {
-      near.toggle(match);
+      near.toggle(match, task === REQUESTS ? source() : {});
       redrawAt(match);
     },
   });
   const save = element("button", { onclick: download }, "Download");
-  const bar = element("div", { class: "bar" }, choice, search, hold, save, status, further);
+  const time = element("input", {
+    type: "datetime-local",
+    required: true,
+    min: "2000-01-01T00:00",
+    max: "2099-12-31T23:59",
+    "aria-label": "Date and time",
+  });
+  const jumpForm = element(
+    "form",
+    { hidden: removed, onsubmit: jumpToTime },
+    time,
+    element("button", {}, "Go to time"),
+  );
+  const bar = element("div", { class: "bar" }, choice, search, jumpForm, hold, save, status, further);
   const whole = element("section", { class: "card log", id: "log" }, bar, toOlder, list.element, toNewer);
 
   // -- where lines come from --
   const lines = new LogLines();
-  const streams = createStreams({ live, service, hear, fail: say, isKnown, lives, removed });
+  const streams = createStreams({ live, hear, fail: say, isKnown, lives, removed });
   const older = createOlderLines({ live, lines, tail: TAIL });
   const back = createLookingBack({ live, changed: draw });
   const near = createNearLines({ live, changed: redrawAt, fail: say });
@@ -102,21 +117,78 @@ export function createLogView({ live, service, name, nameOf, lives, choose, remo
   }
 
   /** Return the parameter that selects the log. */
-  const source = () => (followed.length === 1 && task ? { task } : { service });
+  function source() {
+    if (task === REQUESTS) return { service, requests: true };
+    return followed.length === 1 && task ? { task } : { service };
+  }
 
   /** True for lines of the chosen task and those that it replaced. Our own lines belong to every log. */
-  const belongs = (item) => !task || !item.task || followed.includes(item.task);
+  const belongs = (item) => !task || task === REQUESTS || !item.task || followed.includes(item.task);
 
   function watch(id) {
     choice.value = task = id;
     followed = [id];
+    time.value = "";
+    const hasJumped = Boolean(jump);
+    clear();
+    streams.open(source(), TAIL);
+    if (hasJumped) resume();
+    else draw();
+  }
+
+  function clear() {
+    jump?.end();
+    jump = undefined;
     marked = new Set();
     last = undefined;
     lines.clear();
     for (const part of [back, near, older]) part.leave();
     streams.close();
-    streams.open(id, TAIL);
+  }
+
+  // -- jumping to a time --
+  function jumpToTime(event) {
+    event.preventDefault();
+    const since = new Date(time.value).toISOString();
+    clear();
+    older.startAt(since);
+    readPage(since, () => {
+      draw();
+      list.toStart();
+    });
+    pause();
     draw();
+  }
+
+  function readPage(since, show) {
+    const page = (jump = { hasMore: false, isReading: true });
+    page.end = live.subscribe(
+      "after",
+      { ...source(), since, most: PAGE },
+      (items) => {
+        page.hasMore = items.length >= PAGE;
+        page.until = items.at(-1)?.at;
+        const known = new Set(lines.lines.map(keyOf));
+        lines.add(items.filter((item) => belongs(item) && !known.has(keyOf(item))));
+        markEnds();
+        show();
+      },
+      ({ status: code, message }) => {
+        page.isReading = false;
+        tell();
+        if (code !== 200) say(message);
+      },
+    );
+  }
+
+  function showNewer() {
+    const isAtEnd = !last || last === matching().at(-1);
+    if (!jump?.hasMore || !isAtEnd) return move(BACK);
+    readPage(jump.until, () => {
+      last = matching().at(-1);
+      draw();
+    });
+    tell();
   }
 
   // -- new lines --
@@ -143,9 +215,8 @@ export function createLogView({ live, service, name, nameOf, lives, choose, remo
   /** Insert a line where a task has ended. */
   function markEnds() {
     const oldest = lines.lines[0]?.at;
-    const fresh = ends.filter(
-      ({ id, at }) => oldest && at >= oldest && !marked.has(id) && belongs({ task: id }),
-    );
+    const isLoaded = (at) => oldest && at >= oldest && !(jump?.hasMore && at > jump.until);
+    const fresh = ends.filter(({ id, at }) => isLoaded(at) && !marked.has(id) && belongs({ task: id }));
     if (!fresh.length) return;
     for (const { id } of fresh) marked.add(id);
     inOrder = lines.add(fresh.map(({ at, text }) => ({ at, text, task: "", node: "" }))) && inOrder;
@@ -181,7 +252,7 @@ export function createLogView({ live, service, name, nameOf, lives, choose, remo
   function elementsOf(line) {
     const words = wanted();
     const { before, after } = near.of(line);
-    const who = (item) => !task && item.task && nameOf(item.task, item.node);
+    const who = (item) => (!task || task === REQUESTS) && item.task && nameOf(item.task, item.node);
     const around = (item) => lineElement(item, { role: "near", who: who(item) });
     const itself = lineElement(line, { role: words.length && line.task ? "hit" : "", who: who(line), words });
     itself.line = line;
@@ -242,7 +313,7 @@ export function createLogView({ live, service, name, nameOf, lives, choose, remo
   function findOlder() {
     clearTimeout(pausing);
     const words = wanted();
-    const until = lines.newest;
+    const until = jump ? new Date().toISOString() : lines.newest;
     if (words.length && until && older.isCut && !back.state) {
       back.begin(source(), words, until, new Set(lines.lines.map(keyOf)));
     }
@@ -257,7 +328,7 @@ export function createLogView({ live, service, name, nameOf, lives, choose, remo
     further.hidden = !isSearching || !older.isCut || Boolean(back.state);
     toOlder.hidden = isSearching || (!older.isCut && matching()[0] === list.first);
     const all = isPaused && last ? matching() : [];
-    toNewer.hidden = !all.length || last === all.at(-1);
+    toNewer.hidden = !jump?.hasMore && (!all.length || last === all.at(-1));
   }
 
   function stateInWords() {
@@ -265,8 +336,13 @@ export function createLogView({ live, service, name, nameOf, lives, choose, remo
       const matches = matching().filter((line) => line.task);
       return foundOf(matches.length, { known: lines.lines.length, isCut: older.isCut, state: back.state });
     }
+    if (jump?.isReading) return "Loading logs…";
+    if (jump) return lines.lines.length ? "Paused" : "No logs after this time";
     if (isPaused) return `Paused, ${count(lines.next - undrawn, "new line")}`;
-    return lines.lines.length ? "" : "No logs yet";
+    if (lines.lines.length) return "";
+    return task === REQUESTS
+      ? "No requests logged. By default, only failed and slow ones are."
+      : "No logs yet";
   }
 
   function say(text) {
@@ -281,6 +357,7 @@ export function createLogView({ live, service, name, nameOf, lives, choose, remo
   }
 
   function resume() {
+    if (jump) return watch(task);
     isPaused = false;
     last = undefined;
     hold.textContent = "Pause";
@@ -295,7 +372,8 @@ export function createLogView({ live, service, name, nameOf, lives, choose, remo
       (line) => `${line.at} ${line.task ? nameOf(line.task, line.node) : "-"} ${line.text}\n`,
     );
     const address = URL.createObjectURL(new Blob([rows.join("")], { type: "text/plain" }));
-    const file = (task ? nameOf(task) : name).replace(/[^\w.-]+/g, "_");
+    const title = task === REQUESTS ? `${name}-requests` : task ? nameOf(task) : name;
+    const file = title.replace(/[^\w.-]+/g, "_");
     element("a", { href: address, download: `${file}.log` }).click();
     setTimeout(() => URL.revokeObjectURL(address), 1000);
   }
@@ -307,7 +385,7 @@ export function createLogView({ live, service, name, nameOf, lives, choose, remo
     follow(id) {
       followed.push(id);
       task = id;
-      streams.open(id, TAIL);
+      if (!jump) streams.open({ task: id }, TAIL);
     },
     /** [{id, at, text}]: ended tasks, with a text for the log. */
     mark(known) {
@@ -317,7 +395,8 @@ export function createLogView({ live, service, name, nameOf, lives, choose, remo
       if (marked.size > before && !isPaused) draw();
     },
     /** [[id, name], ...]: the tasks in the list for choosing a log. */
-    offer(tasks) {
+    offer(ownTasks, { hasRequests } = {}) {
+      const tasks = hasRequests || task === REQUESTS ? [[REQUESTS, "HTTP requests"], ...ownTasks] : ownTasks;
       const facts = JSON.stringify([tasks, task]);
       if (choice.offered === facts) return;
       choice.offered = facts;
@@ -332,6 +411,7 @@ export function createLogView({ live, service, name, nameOf, lives, choose, remo
     leave() {
       for (const part of [back, near, older]) part.leave();
       streams.close();
+      jump?.end();
       clearTimeout(pausing);
     },
   };

@@ -14,12 +14,12 @@ export function createNearLines({ live, changed, fail }) {
   /** By the key of a match: the lines around it, and the function that ends their request. */
   const opened = new Map();
 
-  function open(match) {
+  function open(match, of) {
     const around = { ...NONE };
     opened.set(keyOf(match), around);
     around.end = live.subscribe(
       "around",
-      { task: match.task, at: match.at },
+      { ...of, task: match.task, at: match.at },
       (items) => {
         const lines = items.map((item) => ({ ...item, text: readable(item.text) }));
         const place = placeOf(match, lines);
@@ -40,7 +40,7 @@ export function createNearLines({ live, changed, fail }) {
     /** {before, after}: the lines around a line; none if it was not opened. */
     of: (line) => (opened.size && opened.get(keyOf(line))) || NONE,
     /** Request the lines around a match, or hide them again. */
-    toggle: (match) => (opened.has(keyOf(match)) ? close(match) : open(match)),
+    toggle: (match, of) => (opened.has(keyOf(match)) ? close(match) : open(match, of)),
     leave() {
       for (const { end } of opened.values()) end();
       opened.clear();

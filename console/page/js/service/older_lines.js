@@ -45,7 +45,7 @@ export function createOlderLines({ live, lines, tail }) {
      * the lines.
      */
     read({ of, until, belongs, changed, over }) {
-      const span = (Date.parse(lines.newest) - Date.parse(until)) / 1000;
+      const span = (Date.parse(lines.newest) - Date.parse(until)) / 1000 || 0;
       end = live.subscribe(
         "before",
         { ...of, until, span, most: MOST },
@@ -60,6 +60,10 @@ export function createOlderLines({ live, lines, tail }) {
           over(result);
         },
       );
+    },
+    /** Record that the page has no lines before this time. */
+    startAt(time) {
+      since = time;
     },
     leave() {
       end?.();

@@ -35,6 +35,12 @@ export function placesOf(now, tiles, tasks, chosen) {
 /** True for a successor that was not needed: it wrote nothing, and nothing of it ended. */
 const wasNotNeeded = ({ idle, state }) => idle && !["failed", "rejected"].includes(state);
 
+/** Return the cause that the node reported after the exit code, such as "out of memory", or else the code. */
+function causeOf({ exit, reason }) {
+  if (!exit) return "";
+  return `, ${reason?.split(`(${exit}): `)[1] ?? `exit ${exit}`}`;
+}
+
 /** Return {id, at, text} for ended tasks, such as "web.2 failed, exit 3". */
 export const endsOf = (now, tasks) =>
   tasks
@@ -42,7 +48,5 @@ export const endsOf = (now, tasks) =>
     .map((task) => ({
       id: task.id,
       at: new Date(task.since).toISOString(),
-      text:
-        `${task.name}.${task.slot || nodeName(now, task.node)} ` +
-        `${ENDED[task.state]}${task.exit ? `, exit ${task.exit}` : ""}`,
+      text: `${task.name}.${task.slot || nodeName(now, task.node)} ` + `${ENDED[task.state]}${causeOf(task)}`,
     }));
