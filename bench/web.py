@@ -1,26 +1,29 @@
-"""Benchmark the HTTP ingress proxy: CPU cost versus nginx, and failed requests during cluster changes.
+"""Benchmark the HTTP ingress proxy: CPU cost versus Traefik and nginx, and failed requests during changes.
 
     make bench-web
 
-Both proxies forward to an identical local backend over keep-alive connections. The cost is the CPU time of
-all proxy processes divided by wrk's request count. Failures are counted while tasks, hostnames and the leader
-change. Writes bench/results/web.json.
+Each proxy runs in a network namespace without a route out, and forwards to an identical local backend. The
+cost is the CPU time of all proxy processes divided by wrk's request count. Shoal runs on the installed
+HAProxy and on HAProxy 3, with metrics and the request log. Traefik and nginx run without either. Failures are
+counted while tasks, hostnames and the leader change. Writes bench/results/web.json.
 """
 
 import argparse
 import asyncio
+import json
 import os
 import shutil
+import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
+from typing import NamedTuple
+from unittest.mock import patch
 
-from msgspec.structs import replace
-
-from bench.report import Measurement, publish_partial_results, publish_results
+from bench.report import Measurement, measure_interleaved, publish_partial_results, publish_results
 from cluster.api.web import (
     FORWARD_AUTH_COOKIE,
     WebCertificate,
@@ -48,6 +51,94 @@ _PROXY_CONFIG = f"""upstream app {{ server 127.0.0.1:{APP_PORT}; keepalive 64; }
 ssl_certificate FOLDER/cert.pem; ssl_certificate_key FOLDER/cert.pem; ssl_ecdh_curve X25519:P-256; ssl_protocols TLSv1.2 TLSv1.3;
 server {{ listen 80; listen 443 ssl; server_name {HOSTNAME}; location / {{ proxy_pass http://app; proxy_http_version 1.1;
 proxy_set_header Connection ""; proxy_set_header Host $host; proxy_set_header X-Forwarded-For $remote_addr; }} }}"""
+
+_ENGINES = Path(__file__).resolve().parent.parent / ".engines"
+AUTH_HOSTNAME, ACCOUNTS_HOSTNAME, NO_REUSE_HOSTNAME = (
+    f"{name}.example.org" for name in ("private", "accounts", "once")
+)
+_HOSTNAMES = HOSTNAME, AUTH_HOSTNAME, ACCOUNTS_HOSTNAME, NO_REUSE_HOSTNAME
+_POST_SCRIPT = 'wrk.method, wrk.body = "POST", string.rep("x", 500)\n'
+
+
+class Workload(NamedTuple):
+    hostname: str
+    peers: tuple[str, ...]
+    flags: str = ""
+    goal: str = ""
+    """The ratio to Traefik."""
+
+
+WORKLOADS = {
+    "GET": Workload(HOSTNAME, ("Traefik", "nginx"), goal="0.45"),
+    "POST": Workload(HOSTNAME, ("Traefik", "nginx"), "-s post.lua", goal="0.7"),
+    # Here Traefik also opens a backend connection for each request, as Shoal does for every POST.
+    "POST without reuse": Workload(NO_REUSE_HOSTNAME, ("Traefik",), "-s post.lua"),
+    "forward auth": Workload(AUTH_HOSTNAME, ("Traefik",), goal="0.8"),
+    "console accounts": Workload(ACCOUNTS_HOSTNAME, (), f"-H 'Cookie: {FORWARD_AUTH_COOKIE}=p'"),
+    "new TLS connection": Workload(HOSTNAME, ("Traefik", "nginx"), "-H 'Connection: close'"),
+}
+
+
+def start_traefik(host: Host, directory: Path) -> int:
+    """Start Traefik, which ends with its host, and return its PID."""
+    backend, pem = f"http://127.0.0.1:{APP_PORT}", str(directory / "cert.pem")
+    routers = {
+        "app": {"rule": f"Host(`{HOSTNAME}`)", "service": "app", "tls": {}},
+        "once": {"rule": f"Host(`{NO_REUSE_HOSTNAME}`)", "service": "once", "tls": {}},
+        "private": {"rule": f"Host(`{AUTH_HOSTNAME}`)", "service": "app", "tls": {}, "middlewares": ["auth"]},
+    }
+    http = {
+        "routers": routers,
+        "services": {
+            "app": {"loadBalancer": {"servers": [{"url": backend}]}},
+            "once": {"loadBalancer": {"servers": [{"url": backend}], "serversTransport": "once"}},
+        },
+        "serversTransports": {"once": {"maxIdleConnsPerHost": -1}},
+        "middlewares": {
+            "auth": {"forwardAuth": {"address": backend, "authResponseHeaders": ["Remote-User"]}}
+        },
+    }
+    tls = {"stores": {"default": {"defaultCertificate": {"certFile": pem, "keyFile": pem}}}}
+    (directory / "routes.yml").write_text(json.dumps({"http": http, "tls": tls}))
+    process = host.start(
+        str(_ENGINES / "traefik/bin/traefik"),
+        "--global.checkNewVersion=false",
+        "--global.sendAnonymousUsage=false",
+        "--entryPoints.web.address=:443",
+        f"--providers.file.filename={directory / 'routes.yml'}",
+        log=directory / "traefik.out",
+    )
+    retry = ("--retry", "30", "--retry-delay", "1", "--retry-all-errors")
+    host.run("curl", "-fsk", *retry, "--connect-to", "::127.0.0.1:", f"https://{HOSTNAME}/")
+    return process.pid
+
+
+@asynccontextmanager
+async def run_shoal(host: Host, directory: Path, certificate: bytes) -> AsyncIterator[tuple[WebProxy, int]]:
+    """Run HTTP ingress with a route for each workload, and yield it with its PID."""
+    routes = (
+        WebRoute(host=HOSTNAME, port=80),
+        WebRoute(host=NO_REUSE_HOSTNAME, port=80),
+        WebRoute(host=AUTH_HOSTNAME, port=80, rules=WebRules(login=WebLogin(service="app", port=80))),
+        WebRoute(host=ACCOUNTS_HOSTNAME, port=80, rules=WebRules(login=WebLogin(accounts=True))),
+    )
+    site = WebSite(service="app", routes=tuple(map(encode_route_fail_closed, routes)), ports={80: APP_PORT})
+    certificates = (WebCertificate(names=_HOSTNAMES, pem=certificate),)
+    proxy = WebProxy(control=directory / PROXY_SOCKET, directory=directory / "web", namespace=host.namespace)
+    await proxy.ensure_running()
+    try:
+        await proxy.configure(
+            [site], WebProxyConfig(certificates=certificates, console="console.example.org")
+        )
+        async with await asyncio.start_unix_server(_serve_fake_auth, proxy.console_socket):
+            if (owner := lookup_proxy_owner()) is not None:
+                os.chown(proxy.console_socket, *owner)
+            counters = await proxy.fetch_counters()
+            if counters is None:
+                raise RuntimeError("HAProxy is not responding")
+            yield proxy, counters.pid
+    finally:
+        await proxy.stop()
 
 
 @contextmanager
@@ -85,13 +176,13 @@ def read_rss_mib(pid: int) -> float:
 
 
 def measure_cpu_per_request(
-    client: Host, hosts_file: Path, url: str, pid: int, duration: int, *flags: str
+    client: Host, directory: Path, workload: Workload, server: Host, pid: int, *, duration: int
 ) -> float:
-    """Run wrk and return the proxy's CPU microseconds per request. `hosts_file` is mounted as /etc/hosts."""
+    """Run wrk against `server`, and return the proxy's CPU microseconds per request."""
+    (directory / "hosts").write_text(f"{server.address} {workload.hostname}\n")
     before = read_cpu_seconds(pid)
-    command = (
-        f"mount --bind {hosts_file} /etc/hosts && exec wrk -t1 -c50 -d{duration}s {' '.join(flags)} {url}"
-    )
+    wrk = f"wrk -t1 -c50 -d{duration}s {workload.flags} https://{workload.hostname}/"
+    command = f"cd {directory} && mount --bind hosts /etc/hosts && exec {wrk}"
     output = client.run("unshare", "--mount", "sh", "-c", command)
     count = parse_wrk_output(output)
     if count.failed:
@@ -99,128 +190,67 @@ def measure_cpu_per_request(
     return (read_cpu_seconds(pid) - before) / count.requests * 1e6
 
 
-async def compare_with_nginx(duration: int, rounds: int) -> list[Measurement]:
-    directory = Path(tempfile.mkdtemp(prefix="shoal-web-"))
-    certificate = self_signed(HOSTNAME)
-    (directory / "cert.pem").write_bytes(certificate)
-    names = ["plain", "kept TLS", "new TLS"]
-    shoal_samples, nginx_samples = (
-        {name: list[float]() for name in names},
-        {name: list[float]() for name in names},
-    )
-    with Lab("benchweb") as lab:
-        client, shoal_host, nginx_host = (
-            lab.host(name, f"10.97.2.{number}/24")
-            for number, name in enumerate(("client", "ours", "nginx"), 1)
+async def compare_proxies(duration: int, rounds: int) -> list[Measurement]:
+    ours = "installed HAProxy", "HAProxy 3"
+    certificate, measurements = self_signed(HOSTNAME), list[Measurement]()
+    async with AsyncExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="shoal-web-")))
+        (directory / "cert.pem").write_bytes(certificate)
+        (directory / "post.lua").write_text(_POST_SCRIPT)
+        lab = stack.enter_context(Lab("benchweb"))
+        client, hosts = lab.host("client", "10.97.2.1/24"), dict[str, Host]()
+        for number, name in enumerate((*ours, "Traefik", "nginx"), 2):
+            hosts[name] = lab.host(f"p{number}", f"10.97.2.{number}/24")
+            stack.enter_context(run_nginx(hosts[name], directory, f"app{number}", _APP_CONFIG))
+        nginx = run_nginx(hosts["nginx"], directory, "proxy", _PROXY_CONFIG.replace("FOLDER", str(directory)))
+        pids = {"nginx": stack.enter_context(nginx), "Traefik": start_traefik(hosts["Traefik"], directory)}
+        installed, newer = (
+            run_shoal(hosts[name], directory / hosts[name].address, certificate) for name in ours
         )
-        with (
-            run_nginx(shoal_host, directory, "app1", _APP_CONFIG),
-            run_nginx(nginx_host, directory, "app2", _APP_CONFIG),
-            run_nginx(
-                nginx_host, directory, "proxy", _PROXY_CONFIG.replace("FOLDER", str(directory))
-            ) as nginx_pid,
-        ):
-            proxy = WebProxy(
-                control=directory / PROXY_SOCKET, directory=directory / "web", namespace=shoal_host.namespace
+        proxy, pids[ours[0]] = await stack.enter_async_context(installed)
+        with patch.dict(os.environ, PATH=f"{_ENGINES}/haproxy-3/bin:{os.environ['PATH']}"):
+            _, pids[ours[1]] = await stack.enter_async_context(newer)
+
+        def measure(workload: Workload, name: str) -> float:
+            return measure_cpu_per_request(
+                client, directory, workload, hosts[name], pids[name], duration=duration
             )
-            await proxy.ensure_running()
-            site = WebSite(routes=(WebRoute(host=HOSTNAME, port=80),), ports={80: APP_PORT}, plain=True)
-            tls_config = WebProxyConfig(certificates=(WebCertificate(names=(HOSTNAME,), pem=certificate),))
-            await proxy.configure([site], tls_config)
-            pid = next(
-                int(line.parent.name)
-                for line in Path("/proc").glob("[0-9]*/cmdline")
-                if str(directory / "web") in line.read_text()
+
+        for title, workload in WORKLOADS.items():
+            samples = await asyncio.to_thread(
+                measure_interleaved, (*ours, *workload.peers), {title: workload}, measure, rounds=rounds
             )
-            for _ in range(rounds):
-                for samples, host, process in (
-                    (shoal_samples, shoal_host, pid),
-                    (nginx_samples, nginx_host, nginx_pid),
-                ):
-                    hosts_file = directory / f"{host.name}.hosts"
-                    hosts_file.write_text(f"{host.address} {HOSTNAME}\n")
-                    for name, scheme, flags in (
-                        ("plain", "http", ()),
-                        ("kept TLS", "https", ()),
-                        ("new TLS", "https", ("-H 'Connection: close'",)),
-                    ):
-                        samples[name].append(
-                            await asyncio.to_thread(
-                                measure_cpu_per_request,
-                                client,
-                                hosts_file,
-                                f"{scheme}://{HOSTNAME}/",
-                                process,
-                                duration,
-                                *flags,
-                            )
-                        )
-            # Forward auth on every request, against a service that allows all clients.
-            login = WebRules(login=WebLogin(service="auth", port=80))
-            auth_route = encode_route_fail_closed(WebRoute(host=HOSTNAME, port=80, rules=login))
-            auth = WebSite(
-                service="auth", routes=(WebRoute(host="auth.example.org", port=80),), ports={80: APP_PORT}
-            )
-            await proxy.configure([replace(site, routes=(auth_route,)), auth], tls_config)
-            hosts_file, url = directory / f"{shoal_host.name}.hosts", f"http://{HOSTNAME}/"
-            forward_auth_samples, console_auth_samples = list[float](), list[float]()
-            for _ in range(rounds):
-                forward_auth_samples.append(
-                    await asyncio.to_thread(measure_cpu_per_request, client, hosts_file, url, pid, duration)
+            measurements += (
+                Measurement(
+                    f"web.cpu {title}, {name}" + (f" against {peer}" if peer else ""),
+                    "µs/request",
+                    samples[title, name],
+                    samples.get((title, peer), ()),
+                    workload.goal if peer == "Traefik" else "",
                 )
-            # Console auth also allows all clients, but its response is cached for 30 seconds.
-            auth_route = encode_route_fail_closed(
-                WebRoute(host=HOSTNAME, port=80, rules=WebRules(login=WebLogin(accounts=True)))
+                for peer in workload.peers or ("",)
+                for name in ours
             )
-            await proxy.configure(
-                [replace(site, routes=(auth_route,))], replace(tls_config, console="console.example.org")
-            )
-            async with await asyncio.start_unix_server(_serve_fake_auth, proxy.console_socket):
-                if (owner := lookup_proxy_owner()) is not None:
-                    os.chown(proxy.console_socket, *owner)
-                cookie = f"-H 'Cookie: {FORWARD_AUTH_COOKIE}=p'"
-                for _ in range(rounds):
-                    console_auth_samples.append(
-                        await asyncio.to_thread(
-                            measure_cpu_per_request, client, hosts_file, url, pid, duration, cookie
-                        )
-                    )
-            sites = [
-                WebSite(routes=(WebRoute(host=f"app{number}.example.org", port=80),), ports={80: APP_PORT})
-                for number in range(HOSTNAME_COUNT)
-            ]
-            pems = [
-                WebCertificate(names=(f"app{number}.example.org",), pem=certificate)
-                for number in range(HOSTNAME_COUNT)
-            ]
-            start = time.monotonic()
-            problems = await proxy.configure(sites, WebProxyConfig(certificates=tuple(pems)))
-            load_time, memory = time.monotonic() - start, read_rss_mib(pid)
-            if problems:
-                raise RuntimeError(problems[0])
-            start = time.monotonic()
-            await proxy.configure([*sites, site], WebProxyConfig(certificates=tuple(pems)))
-            reload_time = time.monotonic() - start
-            await proxy.stop()
-    shutil.rmtree(directory)
+        return [*measurements, *await measure_many_hostnames(proxy, pids[ours[0]], certificate)]
+
+
+async def measure_many_hostnames(proxy: WebProxy, pid: int, certificate: bytes) -> list[Measurement]:
+    names = [f"app{number}.example.org" for number in range(HOSTNAME_COUNT + 1)]
+    sites = [WebSite(routes=(WebRoute(host=name, port=80),), ports={80: APP_PORT}) for name in names]
+    config = WebProxyConfig(
+        certificates=tuple(WebCertificate(names=(name,), pem=certificate) for name in names[:-1])
+    )
+    start = time.monotonic()
+    problems = await proxy.configure(sites[:-1], config)
+    load_time, memory = time.monotonic() - start, read_rss_mib(pid)
+    if problems:
+        raise RuntimeError(problems[0])
+    start = time.monotonic()
+    await proxy.configure(sites, config)
     return [
-        *(
-            Measurement(
-                f"web.processor_time {name}",
-                "µs/request",
-                shoal_samples[name],
-                nginx_samples[name],
-                "1.3 times nginx" * (name != "new TLS"),
-            )
-            for name in names
-        ),
-        Measurement("web.processor_time plain, with a sign-on", "µs/request", forward_auth_samples),
-        Measurement(
-            "web.processor_time plain, with the console's accounts", "µs/request", console_auth_samples
-        ),
         Measurement(f"web.memory {HOSTNAME_COUNT} names", "MiB", [memory], target="60"),
         Measurement(f"web.seconds {HOSTNAME_COUNT} names", "s", [load_time]),
-        Measurement("web.seconds one more name", "s", [reload_time]),
+        Measurement("web.seconds one more name", "s", [time.monotonic() - start]),
     ]
 
 
@@ -278,14 +308,14 @@ def measure_disruptions(seconds: int) -> list[Measurement]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument(
-        "--seconds", type=int, default=5, help="of wrk for each figure and round (default %(default)s)"
+        "--seconds", type=int, default=2, help="of wrk for each figure and round (default %(default)s)"
     )
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument(
         "--changing",
         type=int,
         default=60,
-        help="seconds of wrk while tasks change (default %(default)s); 0: only beside nginx",
+        help="seconds of wrk while tasks change (default %(default)s); 0: only compare CPU time",
     )
     args = parser.parse_args()
     if missing := [tool for tool in ("wrk", "nginx", "haproxy") if shutil.which(tool) is None]:
@@ -294,7 +324,8 @@ def main() -> int:
             file=sys.stderr,
         )
         return 1
-    measurements = asyncio.run(compare_with_nginx(args.seconds, args.rounds))
+    subprocess.run((_ENGINES.parent / "packaging/engines.sh", "traefik", "haproxy-3"), check=True)
+    measurements = asyncio.run(compare_proxies(args.seconds, args.rounds))
     if args.changing:
         publish_results("web", [*measurements, *measure_disruptions(args.changing)])
     else:
