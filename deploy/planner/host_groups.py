@@ -37,7 +37,7 @@ def fetch_host_groups(
         groups = find_host_groups({request.name: _parse_request(request) for request in requests})
     except msgspec.ValidationError:
         return []  # the dry run reports the invalid field
-    if not groups or len(get_or_none(api, "/nodes", not_found_statuses=(403,)) or ()) < 2:
+    if not groups or len(get_or_none(api, "/nodes", not_found_statuses=(403, 404)) or ()) < 2:
         return []
     keys = {request.name: request.stack_name for request in requests}
     planned = []

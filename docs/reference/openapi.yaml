@@ -2595,6 +2595,7 @@ components:
         Extensions: {type: object, description: A service's `x-shoal` options.}
         File: {type: string}
         Line: {type: [integer, 'null']}
+        AlwaysPull: {type: boolean, description: Resolve the image's tag again even if it is unchanged.}
         OmitsRestart: {type: boolean, description: True if a Compose file sets no restart policy.}
         AwaitedBy:
           type: array

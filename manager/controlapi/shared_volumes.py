@@ -121,6 +121,9 @@ def _is_shared_by_design(service: Service, other: Service, name: str) -> bool:
     stack = service.spec.labels.get(STACK_LABEL)
     if not stack or stack != other.spec.labels.get(STACK_LABEL):
         return False
+    images = {item.spec.task_template.container.short_image.partition(":")[0] for item in (service, other)}
+    if len(images) > 1 and not all(map(_DATABASE.match, images)):
+        return True  # a backup tool or a data container
     return _find_database_subpaths(service, name).isdisjoint(_find_database_subpaths(other, name))
 
 
