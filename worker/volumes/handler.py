@@ -43,6 +43,7 @@ from cluster.api.volume_backups import (
     OP_RESTORE,
     OP_RESTORE_PREVIOUS,
     OP_UNDO_RESTORE,
+    BackupProgress,
 )
 from cluster.api.volume_transfer import (
     OP_COMMIT_STAGED,
@@ -98,6 +99,8 @@ _WRITE_OPERATIONS = (
     OP_RESTORE_PREVIOUS,
 )
 """Operations that write to the volume or its work directory, unless they run a container command."""
+_RSYNC_OPERATIONS = (OP_SEND, OP_SEND_SNAPSHOT, OP_RECEIVE, OP_RECEIVE_STAGED)
+"""Operations whose stream carries rsync's protocol. A separate request fetches their result."""
 
 OperationHandler = Callable[[VolumeRequest, MemoryStream], Coroutine[Any, Any, OperationResult | None]]
 """Serves one request over its stream. Handlers that write to the volume return their result."""
@@ -179,7 +182,7 @@ class VolumeRequestHandler:
             self._send_progress[request.name] = WatchedValue(CopyProgress(since=self._clock.wall()))
 
         remote_end, local_end = memory_stream_pair(STREAM_BUFFER_BYTES)
-        handler_task = asyncio.ensure_future(handler(request, local_end))
+        handler_task = asyncio.ensure_future(_serve(handler, request, local_end))
         if is_write:
             self._writers[request.name] = handler_task
         try:
@@ -534,6 +537,31 @@ class VolumeRequestHandler:
         if result.exit_code:
             return OperationResult(error=f"exit code {result.exit_code}: {result.output}".rstrip(": "))
         return OperationResult()
+
+
+async def _serve(
+    handler: OperationHandler, request: VolumeRequest, stream: MemoryStream
+) -> OperationResult | None:
+    """Run a handler. Even after an unexpected exception, the manager gets an error and the stream ends."""
+    try:
+        return await handler(request, stream)
+    except ConnectionError:  # the manager has disconnected
+        return _CANCELED
+    except Exception:  # noqa: BLE001 - logged, and reported to the manager
+        _log.exception("operation %s on volume %s failed", request.operation, request.name)
+        error = "internal error. See the daemon log on the node"
+        if request.operation not in _RSYNC_OPERATIONS:
+            response = (
+                VolumeInfo(problem=error)
+                if request.operation in (OP_INSPECT, OP_PREPARE)
+                # This also decodes as each of the other response types.
+                else BackupProgress(ended=True, error=error, code=Internal.code)
+            )
+            with suppress(ConnectionError):
+                await stream.send(encode_json_line(response))
+        return OperationResult(error=error, code=Internal.code)
+    finally:
+        stream.write_eof()
 
 
 def _is_disk_full(files: VolumeFiles) -> bool:

@@ -620,3 +620,17 @@ def test_what_is_kept_is_text_that_users_can_type() -> None:
     for wrong in ("", "7x", "0d", "d"):
         with pytest.raises(ValueError, match="7d 4w 12m"):
             parse_retention(wrong)
+
+
+@pytest.mark.parametrize(
+    ("operation", "response_type"),
+    [(OP_INSPECT, VolumeInfo), (OP_UNDO_RESTORE, OperationResult), (OP_BACKUP, BackupProgress)],
+)
+async def test_unexpected_exception_is_reported_to_the_manager(tmp_path, operation, response_type):
+    class BrokenNode(Node):
+        async def find(self, name):
+            raise KeyError(name)
+
+    async with asyncio.timeout(60):
+        response = await BrokenNode(tmp_path).ask(operation, response_type)
+    assert "internal error" in (response.problem if response_type is VolumeInfo else response.error)
