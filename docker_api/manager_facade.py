@@ -134,6 +134,7 @@ from manager.store.revisions import (
 )
 from manager.store.roles import get_role
 from manager.store.secret_versions import get_file_references, list_held_back_files
+from manager.store.service_backups import ServiceBackups, assign_backups, list_placed_volumes
 from manager.store.snapshot import AuditRecord, Changes, Snapshot
 from manager.store.stack_compression import decompress_services
 from manager.store.stateful_volumes import describe_unrelated_volume
@@ -209,6 +210,7 @@ __all__ = [
     "RevisionContent",
     "Scope",
     "ScryptCost",
+    "ServiceBackups",
     "ServiceExplanation",
     "ServiceProgress",
     "ServiceSelector",
@@ -218,6 +220,7 @@ __all__ = [
     "TaskFilter",
     "TaskGroup",
     "TaskSelector",
+    "assign_backups",
     "build_backup_store",
     "build_cluster_status",
     "build_manifest",
@@ -326,6 +329,7 @@ __all__ = [
     "list_managers",
     "list_node_local_images",
     "list_pending_evictions",
+    "list_placed_volumes",
     "list_stack_services",
     "list_target_nodes",
     "list_version_usage",

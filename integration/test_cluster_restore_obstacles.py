@@ -96,6 +96,9 @@ def test_volume_backup_of_the_first_release_is_restored_after_the_upgrade(site):
     )
     old.shoal("volume", "restore", "--force", "ledger")
     assert execute(old, "ledger", "cat /data/book") == "monday"
+    execute(old, "ledger", "echo wednesday >/data/book")
+    old.shoal("service", "restore", "--yes", "ledger")
+    assert execute(old, "ledger", "cat /data/book") == "monday"
 
 
 def test_enable_lists_what_it_omits_and_retention_keeps_the_images(site):

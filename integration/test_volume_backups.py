@@ -6,6 +6,7 @@ import json
 import os
 import re
 import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -125,6 +126,24 @@ def test_original_data_can_be_restored_after_two_restores(manager: Daemon, tmp_p
     assert later in list_backups(manager)
     with fails_with(original, "volume backups"):
         manager.shoal("volume", "restore", "--force", "--backup", original, "ledger")
+
+
+@pytest.mark.usefixtures("ledger")
+def test_service_is_restored_to_a_time_and_back(manager: Daemon, tmp_path: Path) -> None:
+    make_repository(tmp_path / "repository", "night")
+    run(manager, "echo saved > /data/book")
+    manager.shoal("volume", "backup", "ledger")
+    at = str(time.time())
+    run(manager, "echo later > /data/book")
+    manager.shoal("volume", "backup", "ledger")
+    with fails_with("no backups", "volume backups --all"):
+        manager.shoal("service", "restore", "--at", "yesterday 14:00", "ledger")
+    with fails_with("--yes"):
+        manager.shoal("service", "restore", "--at", at, "ledger")
+    manager.shoal("service", "restore", "--yes", "--at", at, "ledger")
+    assert run(manager, "cat /data/book") == "saved"
+    manager.shoal("service", "restore", "--undo", "--yes", "ledger")
+    assert run(manager, "cat /data/book") == "later"
 
 
 def list_backups(manager: Daemon, *flags: str) -> list[str]:

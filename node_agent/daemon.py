@@ -57,6 +57,7 @@ from docker_api.resources.rollouts import RolloutHandlers
 from docker_api.resources.runs import JobRunHandlers
 from docker_api.resources.secrets import SecretConfigHandlers
 from docker_api.resources.service_logs import LogHandlers
+from docker_api.resources.service_restores import ServiceRestoreHandlers
 from docker_api.resources.services import ServiceHandlers
 from docker_api.resources.shared_images import SharedImages
 from docker_api.resources.stack_check import StackCheckHandlers
@@ -358,6 +359,7 @@ def _build_api_loops(
         JobRunHandlers(swarm),
         VolumeMoveHandlers(swarm),
         VolumeReplicaHandlers(swarm),
+        ServiceRestoreHandlers(swarm, lambda volume: swarm.manager().list_backups(volume)),
         VolumeBackupHandlers(swarm, lambda volume: swarm.manager().list_backups(volume)),
         ClusterBackupHandlers(swarm),
         StatusHandlers(swarm, clock),

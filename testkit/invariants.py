@@ -126,7 +126,10 @@ def _is_stopped_voluntarily(before: Snapshot, after: Snapshot, task: Task) -> bo
         if changed.desired_state is TaskState.SHUTDOWN:
             # A task from when the service was a sidecar stops under the budget of its main task.
             return task_id == task.id
-    return any(not (volume.move and volume.move.force) for volume in _list_held_volumes(after, task))
+    return any(
+        not (volume.move and volume.move.force) and not (volume.restore and volume.restore.service_name)
+        for volume in _list_held_volumes(after, task)
+    )
 
 
 def read_tracebacks(daemon: Daemon) -> Sequence[str]:

@@ -38,6 +38,9 @@ group = CommandGroup(
             "rebuild",
             "Start a replica of a stateful service over with empty volumes",
         ),
+        "restore": LazyCommand(
+            "cli.commands.service_restore", "restore", "Restore all volumes of a service from backups"
+        ),
         "rm": LazyCommand("cli.commands.service_remove", "rm", "Remove one or more services", ("remove",)),
         "rollback": LazyCommand(
             "cli.commands.service_update", "rollback", "Roll back a service to a previous version"

@@ -61,7 +61,7 @@ def _backup(session: Session, parsed: ParsedArguments) -> None:
         session.print_line(name)
         return
     try:
-        result = _wait_for_job(session, path, response["ID"], format_backup_progress)
+        result = wait_for_job(session, path, response["ID"], format_backup_progress)
     except KeyboardInterrupt:
         session.print_line(
             "The backup continues in the background. To cancel it, run `shoal volume backup --stop "
@@ -70,7 +70,7 @@ def _backup(session: Session, parsed: ParsedArguments) -> None:
         return
     if result["Error"]:
         raise CliError(f"failed to back up volume {name}: {escape_control_chars(result['Error'])}")
-    _print_hook_stderr(session, "backup-cmd", result)
+    print_hook_stderr(session, "backup-cmd", result)
     session.print_line(describe_backup(result["Backup"]))
     if suspect_reason := result["Backup"].get("Doubt"):
         raise CliError(
@@ -79,7 +79,7 @@ def _backup(session: Session, parsed: ParsedArguments) -> None:
         )
 
 
-def _print_hook_stderr(session: Session, option: str, result: Mapping[str, Any]) -> None:
+def print_hook_stderr(session: Session, option: str, result: Mapping[str, Any]) -> None:
     """Print the stderr of a backup or restore command, which may have partly failed despite exiting 0."""
     stderr = result.get("Said")
     if stderr:
@@ -188,18 +188,11 @@ def _restore(session: Session, parsed: ParsedArguments) -> None:
     response = session.client.post(path, {"Backup": flags.text("backup"), "Node": flags.text("node")})
     session.report_warnings(response)
     for backup in response["Backups"]:
-        created_at = humanize.parse_rfc3339(backup["At"]).strftime("%Y-%m-%d %H:%M UTC")
-        if _is_pre_restore(backup):
-            session.print_line(f"{backup['Volume']}: pre-restore files from {created_at}")
-        else:
-            session.print_line(
-                f"{backup['Volume']}: backup {backup['ID'][:SHORT_ID_LENGTH]} from {created_at}, "
-                f"{_format_size(backup)}"
-            )
+        session.print_line(f"{backup['Volume']}: {describe_restore_source(backup)}")
     if flags.is_enabled("detach"):
         return
     try:
-        result = _wait_for_job(session, path, response["ID"], format_restore_progress)
+        result = wait_for_job(session, path, response["ID"], format_restore_progress)
     except KeyboardInterrupt:
         session.print_line(
             "The restore continues in the background. To cancel it, run `shoal volume restore --stop "
@@ -216,8 +209,15 @@ def _restore(session: Session, parsed: ParsedArguments) -> None:
     while result["Starting"] and time.monotonic() < deadline:
         time.sleep(POLL_INTERVAL)
         result = {"Starting": (), **fetch_with_retry(session, path, time.sleep)}
-    _print_hook_stderr(session, "restore-cmd", result)
+    print_hook_stderr(session, "restore-cmd", result)
     session.print_line(name)
+
+
+def describe_restore_source(backup: Mapping[str, Any]) -> str:
+    created_at = humanize.parse_rfc3339(backup["At"]).strftime("%Y-%m-%d %H:%M UTC")
+    if _is_pre_restore(backup):
+        return f"pre-restore files from {created_at}"
+    return f"backup {backup['ID'][:SHORT_ID_LENGTH]} from {created_at}, {_format_size(backup)}"
 
 
 def _fetch_source_volume(session: Session, reference: str) -> str:
@@ -243,6 +243,11 @@ def _describe_data_loss(name: str, volume: Mapping[str, Any], node: str) -> str:
         if services:
             downtime_note = f" and stop the tasks of {', '.join(services)} during the restore"
         warnings.append(f"This will overwrite the data in volume {name} on {primary['Node']}{downtime_note}.")
+        if claim := volume.get("Claim"):
+            warnings.append(
+                "Any other replicas keep their newer data, and may overwrite it again. To restore them all, "
+                f"run `shoal service restore {quote(claim['ServiceName'])}`."
+            )
     for copy in volume.get("OldCopies") or ():
         # The node may be given as an ID prefix.
         if node and (node == copy["Node"] or copy["NodeID"].startswith(node)):
@@ -269,7 +274,7 @@ def format_restore_progress(status: Mapping[str, Any], *, brief: bool = False) -
     return f"{node}: {phases[status['Phase']]}{done}"
 
 
-def _wait_for_job(
+def wait_for_job(
     session: Session, path: str, job_id: str, format_progress: Callable[..., str]
 ) -> dict[str, Any]:
     """Show progress until the backup or restore finishes, and return its final status."""

@@ -1,7 +1,7 @@
-"""Timestamp parsing for --since and --until.
+"""Timestamp parsing for --since, --until and --at.
 
 Accepts a date, an ISO timestamp, Unix time or a relative time: `2026-01-02T15:04`, `1735830240`, `10m`, `3d`,
-`yesterday`, `2 hours ago`.
+`yesterday`, `yesterday 14:00`, `2 hours ago`.
 """
 
 from __future__ import annotations
@@ -17,8 +17,7 @@ _UNIX_TIMESTAMP = r"\d+(\.\d+)?"
 _DAYS = re.compile(r"(?:([0-9]{1,4})w)?(?:([0-9]{1,5})d)?(.*)")
 """Matches weeks and days, which Go durations lack, followed by the remainder."""
 _AGO = re.compile(r"([0-9]{1,5}) ?(second|sec|minute|min|hour|day|week)s? ago")
-_DAY_OFFSETS = {"today": 0, "yesterday": 1}
-"""Day keywords and their offset in days. Each resolves to midnight."""
+_DAY_AND_TIME = re.compile(r"(today|yesterday)(?: +([0-9]{1,2}):([0-9]{2})(?::([0-9]{2}))?)?")
 _NANOSECONDS_PER_DAY = 86_400 * 1_000_000_000
 
 
@@ -40,9 +39,10 @@ def parse_timestamp(text: str, *, now: datetime) -> str:
     """Convert `text` to Unix time for the API. Times without a zone use the zone of `now`."""
     if re.fullmatch(_UNIX_TIMESTAMP, text):
         return text
-    if text in _DAY_OFFSETS:
-        midnight = now.replace(hour=0, minute=0, second=0, microsecond=0)
-        return str(int((midnight - timedelta(days=_DAY_OFFSETS[text])).timestamp()))
+    if match := _DAY_AND_TIME.fullmatch(text):
+        hour, minute, second = (int(part or 0) for part in match.groups()[1:])
+        today = now.replace(hour=hour, minute=minute, second=second, microsecond=0)
+        return str(int((today - timedelta(days=match[1] == "yesterday")).timestamp()))
     try:
         ago = _parse_duration(text)
     except ValueError:

@@ -25,7 +25,7 @@ from cluster.api.specs import ConfigSpec, NetworkSpec, NodeSpec, SecretSpec, Ser
 from cluster.api.states import Kind
 from cluster.api.teams import TeamChange
 from cluster.api.upgrades import Package
-from cluster.api.volumes import VolumeBackup
+from cluster.api.volumes import PREVIOUS_FILES_ID, VolumeBackup
 
 
 # -- Building blocks -----------------------------------------------------------------------------------------
@@ -529,6 +529,21 @@ class RestoreVolume(_Command, frozen=True, kw_only=True, tag=32):
         )
 
 
+class RestoreService(_Command, frozen=True, kw_only=True, tag=70):
+    """Start an asynchronous restore of a service's volumes, each on its primary node."""
+
+    request_id: Id
+    """Also serves as the restore ID."""
+    id: Id
+    backups: Mapping[str, VolumeBackup]
+    source_slot: int = 0
+    """See `RestoreSignal`. 0 if the service is not stateful, and for an undo."""
+
+    def audit_args(self) -> AuditArgs:
+        is_undo = any(backup.id.startswith(PREVIOUS_FILES_ID) for backup in self.backups.values())
+        return "service restore --undo" if is_undo else "service restore", ObjectRef(Kind.SERVICE, self.id)
+
+
 class StopVolumeJob(_Command, frozen=True, kw_only=True, tag=33):
     """Cancel a running backup or restore. The volume keeps its previous data."""
 
@@ -708,6 +723,7 @@ UserCommand = (
     | BackUpVolume
     | SetBackupPolicy
     | RestoreVolume
+    | RestoreService
     | StopVolumeJob
     | ChangeTeams
 )

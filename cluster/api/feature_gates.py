@@ -47,6 +47,7 @@ from cluster.api.commands import (
     RemoveVolumeCopy,
     Renewal,
     ReplicateVolume,
+    RestoreService,
     RestoreVolume,
     ResumeMaintenance,
     ResumeUpdate,
@@ -176,6 +177,7 @@ _COMMAND_FEATURES: Mapping[type[Command], Feature] = {
     BackUpVolume: features.BACKUPS,
     SetBackupPolicy: features.BACKUP_POLICIES,
     RestoreVolume: features.BACKUPS,
+    RestoreService: features.SERVICE_RESTORES,
     StopVolumeJob: features.BACKUPS,
     ReplicateVolume: features.VOLUME_REPLICATION,
     DisableVolumeReplication: features.VOLUME_REPLICATION,
@@ -436,6 +438,8 @@ def _feature_for_volume(volume: Volume) -> Feature:
     # Check in descending level order, because only the first match is returned.
     if volume.backup_policy is not None:
         return features.BACKUP_POLICIES
+    if volume.restore_signal is not None or (volume.restore is not None and volume.restore.service_name):
+        return features.SERVICE_RESTORES
     if volume.claim is not None:
         return features.STATEFUL_SERVICES
     if volume.backup_result is not None and volume.backup_result.code:

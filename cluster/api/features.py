@@ -296,6 +296,10 @@ have backup settings, and the default retention policy deletes nothing.
 """
 DNS_PROVIDERS = Feature(14, "using DNS providers and DNS failover")
 """Cluster.dns, the failover settings, and ACME challenges through any provider but RFC 2136."""
+SERVICE_RESTORES = Feature(14, "restoring a whole service")
+"""RestoreService, every RestoreSignal, and the `service_name` of a restore and of its previous files. Below
+this level, VolumeBackup.is_lagging is not set.
+"""
 EARLIER_UNDO = Feature(14, "undoing a restore other than the last one")
 """A backup ID of the form `former-ID` in RestoreVolume. An older leader would look for it in the repository.
 """

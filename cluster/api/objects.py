@@ -64,6 +64,7 @@ from cluster.api.volumes import (
     BackupRun,
     MoveResult,
     PreviousFiles,
+    RestoreSignal,
     StaleCopy,
     VolumeBackup,
     VolumeClaim,
@@ -603,6 +604,8 @@ class Volume(Value, frozen=True, kw_only=True, tag="volume", tag_field="t"):
     """The stable hostname under which each service last used the data, by service name."""
     backup_policy: BackupPolicy | None = None
     """Read it through `manager.store.backup_policies`, which adds the services' current settings."""
+    restore_signal: RestoreSignal | None = None
+    """Set if the data of a stateful replica derives from a restore of its service or of the cluster."""
 
 
 class Certificate(Value, frozen=True, kw_only=True, tag="certificate", tag_field="t"):

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 from cluster.api.extensions import Extensions
 from cluster.api.specs import STACK_LABEL, Labels
+from cluster.api.volumes import RestoreSignal
 
 
 def base_hostname(service_name: str, labels: Labels) -> str:
@@ -27,6 +28,12 @@ def replica_hostname(service_name: str, labels: Labels, slot: int) -> str:
 def replica_environment(slot: int, peers: Sequence[str]) -> dict[str, str]:
     """Return the variables that tell a replica its number and the hostnames of all replicas."""
     return {"SHOAL_REPLICA": str(slot), "SHOAL_REPLICAS": str(len(peers)), "SHOAL_PEERS": ",".join(peers)}
+
+
+def restore_environment(signal: RestoreSignal) -> dict[str, str]:
+    """Return the variables that tell a replica which restore its data derives from."""
+    variables = {"SHOAL_RESTORE_ID": signal.id, "SHOAL_RESTORE_SOURCE": str(signal.source_slot)}
+    return {**variables, "SHOAL_RESTORE_UNDO": "1"} if signal.is_undo else variables
 
 
 def replica_volume_name(name: str, slot: int) -> str:

@@ -81,6 +81,8 @@ class VolumeRequest(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=T
     backup: str = ""
     keep: str = ""
     """Retention policy; see `volume_backups.parse_retention`."""
+    is_lagging: bool = False
+    """For OP_BACKUP: see `VolumeBackup.is_lagging`."""
     retention_group: str = ""
     """For OP_BACKUP, a group to add the backup to. For OP_PRUNE_BACKUPS, the only group to remove from."""
     restore: Id = ""

@@ -149,6 +149,21 @@ class VolumeBackup(Value, frozen=True, kw_only=True):
     """Time the volume's tasks were frozen for the backup, in ns."""
     suspect_reason: str = msgspec.field(default="", name="Doubt")
     """Reason the backup may be unusable. Older backups are retained until a good one is created."""
+    is_lagging: bool = False
+    """True if the volume's stateful replica was not ready at the time, although another one was."""
+
+
+EMPTY_BACKUP = VolumeBackup(id="empty")
+"""Pseudo backup that empties a replica's volume in the restore of a service."""
+
+
+class RestoreSignal(Value, frozen=True, kw_only=True):
+    """Tells a stateful replica, through its environment, that it was restored together with its peers."""
+
+    id: Id
+    source_slot: int
+    """The replica with the best backup or, for an undo, the former primary."""
+    is_undo: bool = False
 
 
 class VolumeJobResult(Value, frozen=True, kw_only=True):
@@ -158,13 +173,15 @@ class VolumeJobResult(Value, frozen=True, kw_only=True):
     at: int = 0
     error: str = ""
     code: str = ""
-    """The error code of a failed backup, if known."""
+    """The error code, if known."""
     stderr: str = msgspec.field(default="", name="Said")
     """The stderr output of a user command that succeeded."""
 
 
 CANCELED_BY_USER = "a user ended it"
 """Error of a backup or restore that a user canceled."""
+SERVICE_RESTORE_FAILED = "service_restore_failed"
+"""Error code in the result of each volume when the restore of a whole service fails."""
 PREVIOUS_FILES_ID = "former"
 """Pseudo backup ID that selects the files from before the last restore."""
 
@@ -179,6 +196,10 @@ class PreviousFiles(Value, frozen=True, kw_only=True):
     """Time at which the files were replaced."""
     until: int = 0
     """Time at which the node deletes them."""
+    service_name: str = ""
+    """Set if a whole service was restored."""
+    signal: RestoreSignal | None = None
+    """The volume's signal if these files are brought back."""
 
     @property
     def backup_id(self) -> str:
@@ -218,7 +239,7 @@ class RestorePhase(enum.StrEnum):
 
 
 class VolumeRestore(Value, frozen=True, kw_only=True):
-    """A restore in progress. Volumes that are used by the same tasks can share one."""
+    """A restore in progress. The volumes of the same tasks, or of a whole service, can share one."""
 
     id: Id
     backup: VolumeBackup
@@ -246,3 +267,9 @@ class VolumeRestore(Value, frozen=True, kw_only=True):
     """The failure that caused the rollback."""
     stop_requested: bool = False
     """True while the restore is ready to stop the tasks, and waits for their disruption budget."""
+    service_name: str = ""
+    """Set if a whole service is restored. The targets then differ, and no disruption budget applies."""
+    signal: RestoreSignal | None = None
+    """The volume's signal once it has the restored data."""
+    undo_signal: RestoreSignal | None = None
+    """The volume's signal if the restore fails or is undone."""

@@ -371,13 +371,13 @@ def restore_status_to_json(snapshot: Snapshot, volume: Volume) -> Json:
     restore = volume.restore
     if restore is None:
         return {**_job_result_to_json(volume.restore_result), "Starting": starting_task_ids(snapshot, volume)}
-    # Volumes used by the same tasks are restored together.
+    # The volumes of the same tasks, or of a whole service, are restored together.
     restores = [other.restore for other in snapshot.volumes.values() if other.restore is not None]
     group = [part for part in restores if part.id == restore.id]
     return {
         "ID": restore.id,
         "Ended": False,
-        "Node": get_node_name(snapshot, restore.target),
+        "Node": ", ".join(sorted({get_node_name(snapshot, part.target) for part in group})),
         "Phase": restore.phase,
         "IsDump": restore.phase is RestorePhase.LOADING,
         "Done": sum(part.done for part in group),

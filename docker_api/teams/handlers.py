@@ -21,6 +21,7 @@ from docker_api.resources.rollouts import RolloutHandlers
 from docker_api.resources.runs import JobRunHandlers
 from docker_api.resources.secrets import SecretConfigHandlers
 from docker_api.resources.service_logs import LogHandlers
+from docker_api.resources.service_restores import ServiceRestoreHandlers
 from docker_api.resources.services import ServiceHandlers
 from docker_api.resources.shared_images import SharedImages
 from docker_api.resources.stack_check import StackCheckHandlers
@@ -89,6 +90,7 @@ def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Seq
         TeamMemberHandlers(swarm, clock),
         TeamUsageHandlers(swarm, clock),
         TeamVolumeHandlers(swarm, node_resources),
+        ServiceRestoreHandlers(swarm, swarm.backups, swarm.unfiltered, swarm.user),
         VolumeBackupHandlers(swarm, swarm.backups),
         StackFileHandlers(swarm),
         StackRevisionHandlers(

@@ -38,6 +38,7 @@ _DEPLOY_ROUTES = """
     POST /services/create /services/{id}/update
     POST /shoal/services/{id}/rebalance /shoal/services/{id}/pause /shoal/services/{id}/continue
     POST /shoal/services/{id}/promote /shoal/services/{id}/run /shoal/services/{id}/rebuild
+    POST /shoal/services/{id}/restore
     POST /secrets/create /secrets/{id}/update /configs/create /configs/{id}/update /networks/create
     DELETE /services/{id} /secrets/{id} /configs/{id} /networks/{id}
     GET /distribution/{name:*}/json

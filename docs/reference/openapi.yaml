@@ -400,6 +400,49 @@ paths:
                         Node: {type: string}
                   Warnings: {type: array, items: {type: string}}
         default: {$ref: '#/components/responses/Error'}
+  /shoal/services/{id}/restore:
+    parameters: [{$ref: '#/components/parameters/id'}]
+    post:
+      operationId: restoreService
+      summary: Restore all volumes of a service in one job
+      description: Monitor or cancel the job through the restore endpoint of any of its volumes.
+      tags: [services]
+      x-role: deploy
+      parameters:
+        - name: dryRun
+          in: query
+          schema: {type: boolean}
+          description: Report the outcome without changing anything.
+      requestBody:
+        content:
+          application/json:
+            schema:
+              type: object
+              properties:
+                At: {type: integer, description: Ignore later backups or restores. Unix time in nanoseconds.}
+                Undo: {type: boolean, description: Bring back the data that the last restore replaced.}
+                Swarm: {type: string, description: The ID of another cluster whose backups to use.}
+                Backups: {type: array, items: {type: string}, description: Use exactly these backup IDs.}
+      responses:
+        '200':
+          description: The job's ID, and the backup of each volume. A volume without one is emptied
+          content:
+            application/json:
+              schema:
+                type: object
+                properties:
+                  ID: {type: string}
+                  Volumes:
+                    type: array
+                    items:
+                      type: object
+                      properties:
+                        Name: {type: string}
+                        Node: {type: string}
+                        Backup: {$ref: '#/components/schemas/Backup'}
+                  SourceReplica: {type: integer}
+                  Warnings: {type: array, items: {type: string}}
+        default: {$ref: '#/components/responses/Error'}
   /shoal/services/{id}/run:
     parameters: [{$ref: '#/components/parameters/id'}]
     post:

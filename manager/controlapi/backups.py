@@ -9,19 +9,32 @@ from shlex import quote
 from msgspec.structs import replace
 
 from cluster.api.changes import Put, RecordRequest
-from cluster.api.commands import BackUpVolume, RestoreVolume, StopVolumeJob
+from cluster.api.cluster_backups import PENDING_RESTORE_NODE
+from cluster.api.commands import BackUpVolume, RestoreService, RestoreVolume, StopVolumeJob
 from cluster.api.errors import Conflict, FailedPrecondition, NotFound
 from cluster.api.features import BACKUPS
 from cluster.api.ids import Id
-from cluster.api.objects import Node, Volume
-from cluster.api.states import NodeState, TaskState
+from cluster.api.objects import Node, Service, Volume
+from cluster.api.specs import replica_count
+from cluster.api.states import Kind, NodeState, TaskState
 from cluster.api.sticky_paths import describe_volume
-from cluster.api.volumes import CANCELED_BY_USER, BackupRun, RestorePhase, VolumeJobResult, VolumeRestore
+from cluster.api.volumes import (
+    CANCELED_BY_USER,
+    EMPTY_BACKUP,
+    BackupRun,
+    RestorePhase,
+    RestoreSignal,
+    VolumeBackup,
+    VolumeJobResult,
+    VolumeRestore,
+    find_previous_files,
+)
 from manager.controlapi.admission import Admission, admit_update
 from manager.controlapi.backup_repository import check_cluster_active, require_backup_repository
 from manager.controlapi.volume_moves import resolve_pinned_volume
 from manager.controlapi.volumes import check_volume_idle, check_volume_name
 from manager.store.backup_policies import get_restore_command
+from manager.store.service_backups import list_placed_volumes
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import (
     VolumeUsers,
@@ -78,29 +91,129 @@ def restore(snapshot: Snapshot, command: RestoreVolume) -> Admission:
         check_volume_name(name)
         volume = _get_volume_or_placeholder(snapshot, name)
         _check_restore_target(snapshot, volume, target)
-        if backup.is_dump and not any(
-            get_restore_command(snapshot, service, name) for _, service in find_dump_tasks(snapshot, name)
-        ):
+        service = _find_replicated_service(snapshot, volume)
+        if backup.is_dump and service is not None and service.extensions.primary is not None:
             raise FailedPrecondition(
-                f"cannot restore backup {backup.id}: {_format_restore_hint(snapshot, name)}",
-                code="restore_command_required",
+                f"cannot load a dump into one replica of {service.spec.name}: it would start as a standby. "
+                f"Restore all replicas with `shoal service restore {quote(service.spec.name)}`",
+                code="service_restore_required",
                 volume=name,
-                backup=backup.id,
+                service=service.spec.name,
             )
-        volume_restore = VolumeRestore(id=command.request_id, backup=backup, target=target.id)
-        if volume.restore is not None:
-            # The superseded restore may not have rolled back yet. Keep track of where it moved the original
-            # data.
-            volume_restore = replace(
-                volume_restore, undo_node=volume.restore.undo_node, staging_id=volume.restore.staging_id
-            )
-        changes.append(Put(object=replace(volume, restore=volume_restore), base=volume.version))
+        job = _build_restore(snapshot, volume, command.request_id, backup, target.id)
+        changes.append(Put(object=replace(volume, restore=job), base=volume.version))
     request_record = RecordRequest(request_id=command.request_id, object_id=command.request_id)
     return Admission(
         id=command.request_id,
         changes=(*downgrade_volume_changes(snapshot, changes), request_record),
-        warnings=tuple(_warn_lost_writer(snapshot, command.name)),
+        warnings=(*_warn_lost_writer(snapshot, command.name), *_warn_newer_peers(snapshot, command.name)),
     )
+
+
+def restore_service(snapshot: Snapshot, command: RestoreService) -> Admission:
+    """Start one job for all of the volumes, so that their tasks stop and start together."""
+    require_backup_repository(snapshot)
+    service = snapshot.services.get(command.id)
+    if service is None:
+        raise NotFound(f"service {command.id} not found", kind="service", name=command.id)
+    volumes = {volume.id: volume for volume in list_placed_volumes(snapshot, service)}
+    jobs = {}
+    for name, backup in command.backups.items():
+        if (volume := volumes.get(name)) is None:
+            raise NotFound(f"service {service.spec.name} has no volume {name}", kind="volume", name=name)
+        check_volume_idle(snapshot, volume)
+        _check_node_of_service(snapshot, service, volume)
+        jobs[name] = _build_restore(snapshot, volume, command.request_id, backup, volume.primary_node)
+    emptied_slots = {
+        claim.slot
+        for name, job in jobs.items()
+        if job.backup == EMPTY_BACKUP and (claim := volumes[name].claim)
+    }
+    changes = []
+    for name, job in jobs.items():
+        signal = job.signal
+        if command.source_slot:
+            signal = RestoreSignal(id=command.request_id, source_slot=command.source_slot)
+        elif signal is not None and signal.source_slot in emptied_slots:
+            signal = None  # that replica was rebuilt since, so its peers must not wait for its data
+        after = replace(volumes[name], restore=replace(job, service_name=service.spec.name, signal=signal))
+        changes.append(Put(object=after, base=after.version))
+    return Admission(
+        id=command.request_id,
+        changes=(*changes, RecordRequest(request_id=command.request_id, object_id=command.request_id)),
+        warnings=tuple(
+            f"{describe_volume(name)} has nothing to restore, and keeps its current data"
+            for name in volumes
+            if name not in jobs
+        ),
+    )
+
+
+def _check_node_of_service(snapshot: Snapshot, service: Service, volume: Volume) -> None:
+    """Raise FailedPrecondition if the volume is out of reach. It could return with newer data."""
+    node = snapshot.nodes.get(volume.primary_node)
+    if node is not None and node.status.state is NodeState.READY:
+        _require_ready_node(snapshot, node.id, volume.hostname)
+        return
+    node_name = volume.hostname if node is None else node.called
+    raise FailedPrecondition(
+        f"cannot restore service {service.spec.name}: node {node_name}, which has "
+        f"{describe_volume(volume.id)}, is unavailable. Wait for it, or first restore that volume elsewhere "
+        f"with `shoal volume restore --node NODE {quote(volume.id)}`"
+        + (". A replica can also be rebuilt" if service.extensions.stateful else ""),
+        code="node_unavailable",
+        node=node_name,
+        volume=volume.id,
+    )
+
+
+def _build_restore(
+    snapshot: Snapshot, volume: Volume, restore_id: Id, backup: VolumeBackup, target: Id
+) -> VolumeRestore:
+    name = volume.id
+    if backup.is_dump and not any(
+        get_restore_command(snapshot, service, name) for _, service in find_dump_tasks(snapshot, name)
+    ):
+        raise FailedPrecondition(
+            f"cannot restore backup {backup.id}: {_format_restore_hint(snapshot, name)}",
+            code="restore_command_required",
+            volume=name,
+            backup=backup.id,
+        )
+    job = VolumeRestore(id=restore_id, backup=backup, target=target, undo_signal=volume.restore_signal)
+    if previous := find_previous_files(volume.previous_files, backup.id):
+        job = replace(job, signal=previous.signal)
+    elif volume.primary_node == PENDING_RESTORE_NODE:
+        job = replace(job, signal=volume.restore_signal)
+    if (superseded := volume.restore) is None:
+        return job
+    # The superseded restore may not have rolled back yet. Keep track of where it moved the original data.
+    return replace(
+        job,
+        undo_node=superseded.undo_node,
+        staging_id=superseded.staging_id,
+        undo_signal=superseded.undo_signal,
+    )
+
+
+def _find_replicated_service(snapshot: Snapshot, volume: Volume) -> Service | None:
+    """Return the stateful service that the volume belongs to, unless it is the only replica."""
+    service = volume.claim and snapshot.get_by_name(Kind.SERVICE, volume.claim.service_name)
+    if isinstance(service, Service) and service.extensions.stateful and replica_count(service.spec) != 1:
+        return service
+    return None
+
+
+def _warn_newer_peers(snapshot: Snapshot, name: str) -> Iterator[str]:
+    volume = _get_volume_or_placeholder(snapshot, name)
+    if volume.primary_node != PENDING_RESTORE_NODE and (
+        service := _find_replicated_service(snapshot, volume)
+    ):
+        yield (
+            f"the other replicas of {service.spec.name} keep their newer data, and will overwrite this "
+            f"volume if they replicate it. To restore them all, run `shoal service restore "
+            f"{quote(service.spec.name)}`"
+        )
 
 
 def _warn_lost_writer(snapshot: Snapshot, name: str) -> Iterator[str]:

@@ -15,8 +15,15 @@ from cluster.api.specs import SECOND, NetworkSpec, SecretSpec, StackSpec
 from cluster.api.states import Availability, Kind, NodeState, Role
 from cluster.api.sticky_paths import is_host_path
 from cluster.api.teams import PutMember, PutTeam, Team, TeamRole
+from docker_api.resources.service_restores import (
+    RestoreSelection,
+    select_previous_files,
+    select_service_backups,
+)
 from manager.controlapi.backups import find_colocated_volumes
 from manager.diagnostics.checks.status import build_cluster_status
+from manager.store.service_backups import list_placed_volumes
+from manager.volumes.backups.nodes import RepositoryBackup
 from tests.remedies.admission import translate
 from tests.sim.services import STACK, build_service, get_definition
 from tests.sim.steps import find, find_host, step
@@ -317,6 +324,33 @@ async def restore_volume(world, volume, host):
             target=target,
             backups={name: latest[name] for name in names},
         )
+
+
+@step(api.BackUpVolume, weight=2)
+async def back_up_service(world, service):
+    snapshot = await world.read()
+    for volume in list_placed_volumes(snapshot, find(snapshot, Kind.SERVICE, service)):
+        await _send(world, api.BackUpVolume, name=volume.id)
+
+
+@step(api.RestoreService, weight=2)
+async def restore_service(world, service):
+    snapshot = await world.read()
+    current = find(snapshot, Kind.SERVICE, service)
+    available = [
+        RepositoryBackup(entry.volume, entry.swarm, entry.backup)
+        for entry, _ in world.ledger.backups.values()
+    ]
+    selected = select_service_backups(snapshot, current, available, RestoreSelection())
+    await _send(world, api.RestoreService, id=current.id, **selected._asdict())
+
+
+@step(api.RestoreService)
+async def undo_service_restore(world, service):
+    snapshot = await world.read()
+    current = find(snapshot, Kind.SERVICE, service)
+    selected = select_previous_files(snapshot, current, RestoreSelection())
+    await _send(world, api.RestoreService, id=current.id, **selected._asdict())
 
 
 @step(api.StopVolumeJob, weight=0.5)

@@ -34,6 +34,7 @@ THEMES = {
     "sidecars": "companion-of depends-on volume move_volume drain",
     "moves": "volume sticky-paths pre-start move_volume cancel_move drain remove_stale_copy reboot",
     "backups": "volume backup-cmd back_up_volume restore_volume cancel_volume_job move_volume replicate_volume stop_replication set_primary",
+    "restores": "stateful volume primary.http backup-cmd back_up_service restore_service undo_service_restore cancel_volume_job change_leader",
     "failover": "failover on-disconnect pre-start change_leader move_volume follow_remedy",
     "stateful": "stateful volume network max-unavailable primary.http on-disconnect drain partition pause_daemon kill_daemon change_leader rebuild_replica",
     "budget": "max-unavailable readiness.http fail_checks rebalance drain set_availability partition change_leader",

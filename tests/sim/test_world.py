@@ -105,3 +105,9 @@ def test_a_canary_that_the_budget_protects_is_not_replaced_endlessly():
 
 def test_a_completed_update_is_not_completed_again():
     assert run("--replay=tests/sim/scripts/completed-update-loop.txt", "--trace").count(" entry ") < 1000
+
+
+def test_service_is_restored_and_undone_despite_leader_changes():
+    output = run("--replay=tests/sim/scripts/service-restore.txt", "--seeds=2")
+    assert "12 restores with a service" in " ".join(output.split())
+    assert "undone restores" in output

@@ -12,7 +12,7 @@ from cluster.api.ids import Id
 from cluster.api.objects import Volume
 from cluster.api.specs import SECOND
 from cluster.api.states import Kind
-from cluster.api.volumes import CANCELED_BY_USER, SCHEDULE_OFF, RestorePhase
+from cluster.api.volumes import CANCELED_BY_USER, SCHEDULE_OFF, SERVICE_RESTORE_FAILED, RestorePhase
 from manager.controlapi.backup_repository import BACKUP_SETUP_COMMAND, get_backup_settings
 from manager.controlapi.volume_moves import resolve_pinned_volume
 from manager.diagnostics.checks.problem import Problem, Remediation, format_name_list
@@ -250,6 +250,12 @@ def _check_last_results(volume: Volume, schedule: str | None, now: int) -> Itera
             command=f"shoal volume restore {quote(volume.id)}",
             details={"volume": volume.id},
         )
+        if restore_result.code == SERVICE_RESTORE_FAILED:
+            remediation = Remediation(
+                code="restore_service",
+                text="Fix the error, then repeat the restore of the whole service with the same options",
+                details={"volume": volume.id},
+            )
         yield _make_problem(
             "restore-failed", [volume.id], "could not be restored", restore_result.error, remediation
         )

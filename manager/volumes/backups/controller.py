@@ -3,6 +3,7 @@
 `plan` and `restores` make the decisions, and nodes do the work. A volume has at most one job at a time.
 """
 
+import asyncio
 import logging
 import re
 from collections.abc import Callable, Sequence
@@ -17,9 +18,9 @@ from cluster.aio.supervise import wait_first
 from cluster.aio.watched_value import WatchedValue
 from cluster.api.changes import Change
 from cluster.api.errors import FailedPrecondition, ShoalError, Unavailable
-from cluster.api.features import BACKUP_CODES
+from cluster.api.features import BACKUP_CODES, SERVICE_RESTORES
 from cluster.api.ids import Id, IdGenerator
-from cluster.api.objects import Volume
+from cluster.api.objects import Task, Volume
 from cluster.api.volume_backups import (
     OP_BACKUP,
     OP_CLEAR,
@@ -39,10 +40,11 @@ from manager.controlapi.backup_repository import (
 )
 from manager.controlapi.volumes import remove_terminated_tasks
 from manager.store.proposer import Proposer
+from manager.store.service_backups import is_replica_lagging
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
-from manager.store.volume_stops import plan_stop_request, plan_stop_tasks
-from manager.store.volumes import format_node_name
+from manager.store.volume_stops import plan_stop_request
+from manager.store.volumes import format_node_name, get_movable_volumes
 from manager.volumes.backups import plan, restores
 from manager.volumes.backups.restores import (
     Finish,
@@ -247,6 +249,8 @@ class BackupController:
             OP_BACKUP,
             task_id=source.task_id,
             command=source.command,
+            is_lagging=snapshot.feature_level >= SERVICE_RESTORES.level
+            and is_replica_lagging(snapshot, volume),
             retention_group=plan.get_retention_group(snapshot, volume),
         )
 
@@ -346,22 +350,25 @@ class BackupController:
             case Prepare():
                 await self._prepare(volumes)
             case Populate():
-                for volume in restores.select_volumes_to_populate(volumes):
-                    await self._populate(volume)
+                await self._populate_nodes(restores.select_volumes_to_populate(volumes))
             case RequestStop():
                 await self._jobs.propose(plan_stop_request(volumes))
             case StopTasks():
-                await self._jobs.propose(plan_stop_tasks(snapshot, volumes))
+                await self._jobs.propose(restores.plan_stop(snapshot, volumes))
             case Switch():
                 await self._jobs.propose(restores.plan_switch(snapshot, volumes, at=self._clock.wall()))
             case LoadDumps(tasks=tasks):
                 for name, task_id in tasks:
                     command = restores.get_load_command(snapshot, name, task_id)
-                    stderr += filter(None, [await self._load_dump(snapshot.volumes[name], task_id, command)])
-            case RollBack():
-                for volume in volumes:
-                    await self._roll_back(volume)
-            case Finish(error=error):
+                    output = await self._load_dump(
+                        snapshot, snapshot.volumes[name], snapshot.tasks[task_id], command
+                    )
+                    stderr += filter(None, [output])
+            case RollBack(names=names):
+                for name in sorted(names):
+                    await self._roll_back(snapshot.volumes[name])
+            case Finish(error=error, postponed=postponed):
+                volumes = [volume for volume in volumes if volume.id not in postponed]
                 warnings = "" if error else "\n".join(stderr)
                 changes = restores.plan_finish(
                     snapshot, volumes, error, at=self._clock.wall(), stderr=warnings
@@ -385,6 +392,21 @@ class BackupController:
             restores.plan_prepare(self._store.snapshot, target_info, at=self._clock.wall())
         )
 
+    async def _populate_nodes(self, volumes: Sequence[Volume]) -> None:
+        """Populate the volumes, one at a time on each node. The first failure interrupts the other nodes."""
+
+        async def populate_node(node_id: Id) -> None:
+            for volume in volumes:
+                if require_restore(volume).target == node_id:
+                    await self._populate(volume)
+
+        try:
+            async with asyncio.TaskGroup() as group:
+                for node_id in sorted({require_restore(volume).target for volume in volumes}):
+                    group.create_task(populate_node(node_id))
+        except ExceptionGroup as failures:
+            raise failures.exceptions[0] from None
+
     async def _populate(self, volume: Volume) -> None:
         """Replace the volume's files on the target node, or empty the volume for a dump."""
         restore, staging_id = require_restore(volume), restores.get_staging_id(volume)
@@ -397,7 +419,7 @@ class BackupController:
                 volume.id, OP_RESTORE_PREVIOUS, backup=previous.id, restore=staging_id
             )
             await self._nodes.execute(restore.target, request)
-        elif restore.backup.is_dump:
+        elif restores.starts_empty(volume):
             await self._nodes.execute(
                 restore.target, self._build_request(volume.id, OP_CLEAR, restore=staging_id)
             )
@@ -435,30 +457,33 @@ class BackupController:
             await self._jobs.propose(remove_terminated_tasks(self._store.snapshot, volume, target))
             await self._nodes.execute(target, self._build_request(volume.id, OP_REMOVE))
 
-    async def _load_dump(self, volume: Volume, task_id: Id, command: tuple[str, ...]) -> str:
+    async def _load_dump(
+        self, snapshot: Snapshot, volume: Volume, task: Task, command: tuple[str, ...]
+    ) -> str:
         """Load a dump in a task and return the command's standard error.
 
         Retries, because a ready task may not accept connections yet.
         """
         restore, deadline = require_restore(volume), self._clock.monotonic() + LOAD_RETRY_TIMEOUT
         request = self._build_request(
-            volume.id,
+            # The primary may be another replica than the one that wrote the dump.
+            volume.id if task.node_id == restore.target else get_movable_volumes(snapshot, task)[0],
             OP_RESTORE,
             backup=restore.backup.id,
-            task_id=task_id,
+            task_id=task.id,
             command=command,
             restore=restores.get_staging_id(volume),
         )
         while True:
             result = await self._execute_with_progress(
-                restore.target, request, partial(self._plan_restore_progress, volume.id)
+                task.node_id, request, partial(self._plan_restore_progress, volume.id)
             )
             if not result.error:
                 return result.stderr
             # A partially loaded dump must not be replayed.
             is_final = result.done or _is_permanent(result)
             if is_final or self._clock.monotonic() > deadline:
-                node = format_node_name(self._store.snapshot, restore.target)
+                node = format_node_name(self._store.snapshot, task.node_id)
                 raise FailedPrecondition(
                     f"node {node}: {result.error}", code="restore_command_failed", node=node
                 )

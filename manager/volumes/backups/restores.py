@@ -10,6 +10,8 @@ The change set at the end of the holding phase makes the target the primary node
 atomically once it has all of them, so after any failure a task starts with either the previous data or the
 backup.
 
+The restore of a service is one job with a target for each replica, so all replicas change phase together.
+
 Step results live only in the leader's memory. A new leader restarts the phase, or stops the tasks again if a
 dump may have been partially loaded.
 """
@@ -22,12 +24,15 @@ from msgspec.structs import replace
 from cluster.api.changes import Change, Put
 from cluster.api.errors import FailedPrecondition, ShoalError, Unavailable
 from cluster.api.ids import Id
-from cluster.api.objects import Task, Volume
-from cluster.api.states import NodeState
+from cluster.api.objects import Service, Task, Volume
+from cluster.api.states import Kind, NodeState
 from cluster.api.volume_transfer import VolumeInfo
 from cluster.api.volumes import (
+    EMPTY_BACKUP,
+    SERVICE_RESTORE_FAILED,
     PreviousFiles,
     RestorePhase,
+    RestoreSignal,
     StaleCopy,
     VolumeJobResult,
     VolumeRestore,
@@ -38,7 +43,9 @@ from manager.orchestrator.drift import is_node_down
 from manager.scheduler.explain import format_size
 from manager.store.backup_policies import get_restore_command
 from manager.store.disruption import find_budgets
+from manager.store.roles import get_primary
 from manager.store.snapshot import Snapshot
+from manager.store.volume_stops import plan_stop_tasks
 from manager.store.volumes import VolumeUsers, find_dump_tasks, format_node_name, without_replica_on
 from manager.volumes.backups.commands import build_load_command
 from manager.volumes.moves.plan import STALE_COPY_RETENTION, find_mounting_tasks, may_be_running
@@ -88,9 +95,13 @@ class LoadDumps(Struct, frozen=True):
 class RollBack(Struct, frozen=True):
     """Put the volume's previous contents back."""
 
+    names: frozenset[str]
+
 
 class Finish(Struct, frozen=True):
     error: str = ""
+    postponed: frozenset[str] = frozenset()
+    """Volumes that remain in the job, because their node has yet to roll them back."""
 
 
 Action = Prepare | Populate | RequestStop | StopTasks | Switch | LoadDumps | RollBack | Finish
@@ -108,7 +119,7 @@ class RestoreProgress(RetryState, frozen=True, kw_only=True):
     is_switched: bool = False
     """True if this leader started the tasks, so they have not loaded any data yet."""
     is_loaded: bool = False
-    is_rolled_back: bool = False
+    rolled_back: frozenset[str] = frozenset()
 
 
 def record_success(
@@ -134,7 +145,7 @@ def record_success(
         case LoadDumps():
             return replace(progress, is_loaded=True)
         case RollBack():
-            return replace(progress, is_rolled_back=True)
+            return replace(progress, rolled_back=progress.rolled_back | step.names)
         case _:
             return RestoreProgress()
 
@@ -157,17 +168,14 @@ def record_failure(step: Step, progress: RestoreProgress, error: ShoalError, *, 
 def next_step(snapshot: Snapshot, volumes: Sequence[Volume], progress: RestoreProgress, *, at: float) -> Step:
     """Return the restore's next step. `volumes` must hold all of its volumes."""
     restore = require_restore(volumes[0])
-    node = snapshot.nodes.get(restore.target)
-    if node is None:
-        return Finish(f"node {restore.target} left the swarm")
-    unavailable_reason = ""
-    if node.status.state is not NodeState.READY:
-        unavailable_reason = f"node {format_node_name(snapshot, node.id)} is {node.status.state}"
     tasks = list(find_mounting_tasks(snapshot, volumes))
     is_idle = not any(may_be_running(snapshot, task) for task in tasks)
     if restore.phase is RestorePhase.UNDOING:
         # This phase cannot be aborted: until it completes, the volume may hold partial data.
-        return _next_undoing_step(volumes, progress, is_idle=is_idle, unavailable_reason=unavailable_reason)
+        return _next_undoing_step(snapshot, volumes, progress) if is_idle else Wait()
+    for volume in volumes:
+        if (target := require_restore(volume).target) not in snapshot.nodes:
+            return Finish(f"node {target} left the swarm")
     # Canceled by the user, or failed under a previous leader.
     for volume in volumes:
         error = require_restore(volume).error
@@ -178,10 +186,12 @@ def next_step(snapshot: Snapshot, volumes: Sequence[Volume], progress: RestorePr
     )
     if is_timed_out or progress.failures >= MAX_CONSECUTIVE_FAILURES:
         return Finish(progress.error)
-    if unavailable_reason:
+    if unavailable_reason := _describe_unavailable_target(snapshot, volumes):
         return Wait(unavailable_reason, is_stuck=True)
     if name := _find_omitted_volume(snapshot, volumes):
         return Finish(f"the tasks started to use volume {name} during the restore. Back it up, then retry")
+    if slot := _find_omitted_replica(snapshot, volumes[0], tasks):
+        return Finish(f"replica {slot} was started during the restore, and may have newer data. Try again")
     match restore.phase:
         case RestorePhase.FILLING:
             return _next_filling_step(snapshot, volumes, progress, tasks)
@@ -204,14 +214,45 @@ def _find_omitted_volume(snapshot: Snapshot, volumes: Sequence[Volume]) -> str:
     return ""
 
 
-def _next_undoing_step(
-    volumes: Sequence[Volume], progress: RestoreProgress, *, is_idle: bool, unavailable_reason: str
-) -> Step:
-    if not is_idle:
-        return Wait()
-    if progress.is_rolled_back or not any(map(_needs_rollback_on_node, volumes)):
-        return Finish(require_restore(volumes[0]).error)
-    return Wait(unavailable_reason) if unavailable_reason else RollBack()
+def _find_stateful_service(snapshot: Snapshot, volume: Volume) -> Service | None:
+    """Return the service if the job restores all replicas of a stateful one."""
+    service = snapshot.get_by_name(Kind.SERVICE, require_restore(volume).service_name)
+    return service if isinstance(service, Service) and service.extensions.stateful else None
+
+
+def _find_omitted_replica(snapshot: Snapshot, volume: Volume, tasks: Sequence[Task]) -> int:
+    """Return a replica that the restore of its service does not stop, or 0."""
+    service, restore = _find_stateful_service(snapshot, volume), require_restore(volume)
+    # In a restored cluster, no replica has newer data.
+    if service is None or volume.primary_node != restore.target or restore.previous_primary:
+        return 0
+    covered = {task.id for task in tasks}
+    others = (task for task in snapshot.tasks_of(service.id).values() if task.id not in covered)
+    return min((task.slot for task in others if may_be_running(snapshot, task)), default=0)
+
+
+def _describe_unavailable_target(snapshot: Snapshot, volumes: Iterable[Volume]) -> str:
+    for volume in volumes:
+        node = snapshot.nodes[require_restore(volume).target]
+        if node.status.state is not NodeState.READY:
+            return f"node {format_node_name(snapshot, node.id)} is {node.status.state}"
+    return ""
+
+
+def _next_undoing_step(snapshot: Snapshot, volumes: Sequence[Volume], progress: RestoreProgress) -> Step:
+    """Roll back and release the reachable volumes, so that a lost node holds back only its own replica."""
+    pending = [
+        volume
+        for volume in volumes
+        if _needs_rollback_on_node(volume)
+        and volume.id not in progress.rolled_back
+        and require_restore(volume).target in snapshot.nodes
+    ]
+    if reachable := [volume.id for volume in pending if not _describe_unavailable_target(snapshot, [volume])]:
+        return RollBack(frozenset(reachable))
+    if len(pending) == len(volumes):
+        return Wait(_describe_unavailable_target(snapshot, pending))
+    return Finish(require_restore(volumes[0]).error, frozenset(volume.id for volume in pending))
 
 
 def _next_holding_step(volumes: Sequence[Volume], progress: RestoreProgress, *, is_idle: bool) -> Step:
@@ -225,7 +266,7 @@ def _next_holding_step(volumes: Sequence[Volume], progress: RestoreProgress, *, 
 def _next_filling_step(
     snapshot: Snapshot, volumes: Sequence[Volume], progress: RestoreProgress, tasks: Sequence[Task]
 ) -> Step:
-    if reason := explain_exceeded_budget(snapshot, tasks):
+    if not require_restore(volumes[0]).service_name and (reason := explain_exceeded_budget(snapshot, tasks)):
         return Finish(f"{reason}. Raise --max-unavailable, or scale the service to 0 for the restore")
     # The node must first create an empty volume, and no task may start with it.
     if any(map(is_missing_on_target, volumes)):
@@ -244,7 +285,8 @@ def _next_filling_step(
 
 
 def _next_stopping_step(snapshot: Snapshot, volumes: Sequence[Volume], tasks: Sequence[Task]) -> Step:
-    if not find_budgets(snapshot, (task for task in tasks if not task.state.is_terminal)):
+    live_tasks = (task for task in tasks if not task.state.is_terminal)
+    if require_restore(volumes[0]).service_name or not find_budgets(snapshot, live_tasks):
         return StopTasks()
     return wait_for_budget(snapshot, tasks) if require_restore(volumes[0]).stop_requested else RequestStop()
 
@@ -263,6 +305,15 @@ def _next_loading_step(
             continue
         tasks = _find_loader_tasks(snapshot, volume)
         ready = next((task for task in tasks if task.is_ready), None)
+        service = _find_stateful_service(snapshot, volume)
+        if (
+            service is not None
+            and service.extensions.primary
+            and any(task.service_id == service.id for task in tasks)
+        ):
+            # Any replica may have been elected, and it may need its standbys to commit.
+            tasks = [task for task in snapshot.tasks_of(service.id).values() if task.is_desired]
+            ready = get_primary(snapshot, service.id) if all(task.is_ready for task in tasks) else None
         if ready is not None:
             loaders.append((volume.id, ready.id))
             continue
@@ -293,7 +344,12 @@ def _is_populated_offline(volume: Volume) -> bool:
     This applies to dumps, which need an empty volume, and to restores on the primary node.
     """
     restore = require_restore(volume)
-    return restore.backup.is_dump or (volume.primary_node == restore.target and not restore.previous_primary)
+    return starts_empty(volume) or (volume.primary_node == restore.target and not restore.previous_primary)
+
+
+def starts_empty(volume: Volume) -> bool:
+    backup = require_restore(volume).backup
+    return backup.is_dump or backup == EMPTY_BACKUP
 
 
 def _needs_rollback_on_node(volume: Volume) -> bool:
@@ -341,15 +397,18 @@ def plan_prepare(
 
     Raises FailedPrecondition if the target cannot receive the data.
     """
-    changes, free = [], min(info.free for _, info in target_info)
+    changes, free = [], dict[Id, int]()
+    for volume, info in target_info:
+        target = require_restore(volume).target
+        free[target] = min(info.free, free.get(target, info.free))
     for volume, info in target_info:
         restore = require_restore(volume)
         node_label = f"node {format_node_name(snapshot, restore.target)}"
         backup = restore.backup
         # restic before 0.15 fills the holes of sparse files. The node reclaims them only afterward.
         written = backup.size if info.fills_holes else backup.used or backup.size
-        free -= written
-        if free < 0:
+        free[restore.target] -= written
+        if free[restore.target] < 0:
             needed = format_size(written)
             if written > backup.used > 0:
                 holes = format_size(backup.size - backup.used)
@@ -384,6 +443,18 @@ def plan_prepare(
     return changes
 
 
+def plan_stop(snapshot: Snapshot, volumes: Sequence[Volume]) -> Sequence[Change]:
+    """Stop the tasks. For an undo, record which replica is the primary and therefore has every write."""
+    service, restore = _find_stateful_service(snapshot, volumes[0]), require_restore(volumes[0])
+    if service and restore.phase is RestorePhase.FILLING and (primary := get_primary(snapshot, service.id)):
+        signal = RestoreSignal(id=f"undo-{restore.id}", source_slot=primary.slot, is_undo=True)
+        volumes = [
+            replace(volume, restore=replace(require_restore(volume), undo_signal=signal))
+            for volume in volumes
+        ]
+    return plan_stop_tasks(snapshot, volumes)
+
+
 def plan_switch(snapshot: Snapshot, volumes: Sequence[Volume], *, at: int) -> Sequence[Change]:
     """Make the target the primary node and release the tasks. Without a dump, this completes the restore."""
     changes: list[Change] = []
@@ -399,6 +470,7 @@ def plan_switch(snapshot: Snapshot, volumes: Sequence[Volume], *, at: int) -> Se
             if previous_primary in snapshot.nodes and not is_node_down(snapshot.nodes[previous_primary]):
                 copy = make_fenced_copy(snapshot, previous_primary, at=at, until=at + STALE_COPY_RETENTION)
                 updated = replace(updated, stale_copies=(*_copies_except(updated, previous_primary), copy))
+        updated = replace(updated, restore_signal=restore.signal)
         if has_dump:
             updated = replace(updated, restore=replace(restore, phase=RestorePhase.LOADING))
         else:
@@ -433,7 +505,14 @@ def _build_previous_files(volume: Volume, *, at: int) -> tuple[PreviousFiles, ..
         return earlier
     return (
         *earlier,
-        PreviousFiles(id=staging_id, node_id=restore.target, at=at, until=at + STALE_COPY_RETENTION),
+        PreviousFiles(
+            id=staging_id,
+            node_id=restore.target,
+            at=at,
+            until=at + STALE_COPY_RETENTION,
+            service_name=restore.service_name,
+            signal=restore.undo_signal,
+        ),
     )
 
 
@@ -460,13 +539,15 @@ def plan_finish(
                 # A task can use several of the volumes.
                 changes += (change for change in task_changes if change not in changes)
                 updated = _revert_primary(snapshot, volume)
+            updated = replace(updated, restore_signal=restore.undo_signal)
             if updated.primary_node != restore.target and (
                 restore.previous_primary or _has_copy(volume, restore.target)
             ):
                 # The partial copy is useless, so it expires immediately.
                 abandoned = make_fenced_copy(snapshot, restore.target, at=at, until=max(at, 1))
                 updated = replace(updated, stale_copies=(*_copies_except(updated, restore.target), abandoned))
-        result = VolumeJobResult(id=restore.id, at=at, error=error, stderr=stderr)
+        code = SERVICE_RESTORE_FAILED if error and restore.service_name else ""
+        result = VolumeJobResult(id=restore.id, at=at, error=error, code=code, stderr=stderr)
         missing = volume.missing_since if error else 0
         updated = replace(
             updated, restore=None, restore_result=result, previous_files=previous_files, missing_since=missing

@@ -19,7 +19,7 @@ from cluster.api.ids import Id, IdGenerator
 from cluster.api.objects import Node, Service, Volume
 from cluster.api.specs import replica_count
 from cluster.api.states import NodeState
-from cluster.api.volumes import VolumeRestore
+from cluster.api.volumes import EMPTY_BACKUP, VolumeRestore
 from manager.deployments.images import list_current_images
 from manager.orchestrator.dependencies import (
     find_all_dependencies,
@@ -35,6 +35,7 @@ from manager.scheduler.requirements import build_requirements
 from manager.store.apply import apply_change_set
 from manager.store.backup_policies import get_restore_command
 from manager.store.disruption import get_main_service
+from manager.store.service_backups import assign_recorded_backups, list_placed_volumes
 from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import VolumeUsers, service_mounts_volume
@@ -71,7 +72,11 @@ def plan_restore(snapshot: Snapshot, generate_id: IdGenerator) -> Sequence[Chang
     if restore is None or not (nodes := list_target_nodes(snapshot, restore)):
         return ()
     # A user may have selected another backup.
-    times = {name: volume.restore.backup.at for name, volume in snapshot.volumes.items() if volume.restore}
+    times = {
+        name: volume.restore.backup.at
+        for name, volume in snapshot.volumes.items()
+        if volume.restore and volume.restore.backup != EMPTY_BACKUP
+    }
     if updates := update_restore(snapshot, volumes={**restore.volumes, **times}):
         return updates
     running = {volume.restore.id: volume.restore for volume in snapshot.volumes.values() if volume.restore}
@@ -84,7 +89,10 @@ def plan_restore(snapshot: Snapshot, generate_id: IdGenerator) -> Sequence[Chang
             else update_restore(snapshot, holds_tasks=False, released_services=())
         )
     # Loading a dump takes a running task, and therefore its image and the data of its dependencies.
-    file_groups = [group for group in groups if not any(map(_is_dump, group))]
+    shared_jobs = _plan_service_jobs(snapshot, generate_id)
+    file_groups = [
+        group for group in groups if not any(_is_dump(volume) or volume.id in shared_jobs for volume in group)
+    ]
     is_restoring_files = bool(running) and not restore.released_services
     if file_groups or needs_images or is_restoring_files:
         groups = file_groups
@@ -95,18 +103,40 @@ def plan_restore(snapshot: Snapshot, generate_id: IdGenerator) -> Sequence[Chang
     for group in groups:
         target = next(filter(None, (scheduled.get(volume.id) for volume in group)), "")
         target = target or _choose_node(snapshot, group, nodes, targets)
-        has_dump = any(map(_is_dump, group))
+        shared = next((shared_jobs[volume.id] for volume in group if volume.id in shared_jobs), None)
+        has_dump = shared is not None or any(map(_is_dump, group))
         if targets.count(target) >= MAX_RESTORES_PER_NODE and not has_dump:
             continue
         targets.append(target)
-        restore_id = generate_id()
+        restore_id = generate_id() if shared is None else shared.id
         for volume in group:
             assert volume.backup is not None
-            job = VolumeRestore(id=restore_id, backup=volume.backup, target=target)
+            job = VolumeRestore(
+                id=restore_id,
+                backup=shared_jobs[volume.id].backup if volume.id in shared_jobs else volume.backup,
+                target=target,
+                service_name="" if shared is None else shared.service_name,
+                signal=volume.restore_signal,
+                undo_signal=volume.restore_signal,
+            )
             changes.append(Put(object=replace(volume, restore=job), base=volume.version))
             if _is_dump(volume):
                 released.update(_iter_services_for_dump(snapshot, volume))
     return [*changes, *update_restore(snapshot, released_services=tuple(sorted(released)))]
+
+
+def _plan_service_jobs(snapshot: Snapshot, generate_id: IdGenerator) -> dict[str, VolumeRestore]:
+    """Return one job, without targets, for all volumes of each service whose primary must load a dump."""
+    jobs = {}
+    for _, service in sorted(snapshot.services.items()):
+        has_primary = service.extensions.stateful and service.extensions.primary is not None
+        if has_primary and any(map(_is_dump, list_placed_volumes(snapshot, service))):
+            job_id = generate_id()
+            for name, backup in assign_recorded_backups(snapshot, service).backups.items():
+                jobs[name] = VolumeRestore(
+                    id=job_id, backup=backup, target="", service_name=service.spec.name
+                )
+    return jobs
 
 
 def list_startable_groups(snapshot: Snapshot) -> list[list[Volume]]:

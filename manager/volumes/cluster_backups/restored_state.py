@@ -31,7 +31,7 @@ from cluster.api.objects import Cluster, Network, Node, Object, Service, Volume
 from cluster.api.replicas import RUN_OF
 from cluster.api.schedules import RunState
 from cluster.api.states import Kind
-from cluster.api.volumes import VolumeBackup
+from cluster.api.volumes import RestoreSignal, VolumeBackup
 from manager.ca.bootstrap import BootstrapConfig, build_bootstrap_changes
 from manager.controlapi.cluster_backups import configure_repository
 from manager.controlapi.control import admit
@@ -41,6 +41,7 @@ from manager.orchestrator.dependencies import count_completions, has_pending_hoo
 from manager.orchestrator.drift import has_equivalent_template
 from manager.orchestrator.policies import is_paused
 from manager.store.apply import apply_change_set
+from manager.store.service_backups import assign_recorded_backups
 from manager.store.snapshot import Snapshot
 from manager.store.update_order import is_rolling_back
 from manager.store.volume_data import find_data_in_use
@@ -71,7 +72,7 @@ def build_restored_state(saved: SavedCluster, config: BootstrapConfig, *, now: i
     cluster = _inherit_settings(
         next(item for item in fresh if isinstance(item, Cluster)), source.cluster, access
     )
-    volumes = [*_iter_volumes(source, available, access.repository)]
+    volumes = _add_signals(source, [*_iter_volumes(source, available, access.repository)], config.cluster_id)
     restore = ClusterRestore(
         source_cluster=source.cluster_id,
         backup=saved.state,
@@ -155,6 +156,18 @@ def _iter_volumes(
                 backup=None if backup is None else replace(backup, repository=repository),
             )
         yield volume
+
+
+def _add_signals(source: Snapshot, volumes: Sequence[Volume], restore_id: Id) -> list[Volume]:
+    """Tell the replicas of each stateful service which of them has the best backup."""
+    snapshot, signals = source, dict[str, RestoreSignal]()
+    for volume in volumes:
+        snapshot = replace(snapshot, volumes=snapshot.volumes.set(volume.id, volume))
+    for service in snapshot.services.values():
+        if service.extensions.stateful:
+            backups, source_slot = assign_recorded_backups(snapshot, service)
+            signals |= dict.fromkeys(backups, RestoreSignal(id=restore_id, source_slot=source_slot))
+    return [replace(volume, restore_signal=signals.get(volume.id)) for volume in volumes]
 
 
 def select_volume_backup(

@@ -7,7 +7,7 @@ failover to its replica, a restore, and a user's decision to give up its data.
 
 from cluster.api.commands import RebuildReplica, SetVolumePrimary
 from cluster.api.states import Kind
-from cluster.api.volumes import PREVIOUS_FILES_ID, RestorePhase
+from cluster.api.volumes import EMPTY_BACKUP, RestorePhase, find_previous_files
 from tests.sim.invariants.violation import Violation
 from tests.sim.storage import CORRUPT, EMPTY, write_contents
 
@@ -26,6 +26,8 @@ class Ledger:
         self._loaders = {}
         """For each volume, the containers that an unfinished restore started. It may discard their writes."""
         self._snapshots = {}
+        self._replaced = {}
+        """The last write that each restore replaced, by volume and restore ID."""
         self._abandoned = {}
         """For each volume, the index at which a user last chose its primary node, and that node."""
 
@@ -106,13 +108,27 @@ class Ledger:
             elif has_moved and is_chosen:
                 self._expected[name] = ANY
             elif is_restoring and new and new.restore is None and not new.restore_result.error:
-                backup_id = old.restore.backup.id
-                self._expected[name] = ANY if backup_id == PREVIOUS_FILES_ID else self.backups[backup_id][1]
-                self._world.counts["restores"] += 1
+                self._record_restore(old, entry.after)
             elif has_moved and old and old.move:
                 self._world.counts["volume moves"] += 1
             if new is not None:
                 self.check_primary(new)
+
+    def _record_restore(self, volume, after):
+        name, restore = volume.id, volume.restore
+        if any(other.restore and other.restore.id == restore.id for other in after.volumes.values()):
+            raise Violation("durability", f"{name} was released before the other volumes of its restore")
+        self._replaced[name, restore.staging_id] = self._expected.get(name, EMPTY)
+        if previous := find_previous_files(volume.previous_files, restore.backup.id):
+            self._expected[name] = self._replaced[name, previous.id]
+            self._world.counts["undone restores"] += 1
+        elif restore.service_name and restore.phase is RestorePhase.LOADING:
+            self._expected[name] = ANY  # the primary has loaded the dump, and replication is not simulated
+        else:
+            self._expected[name] = (
+                EMPTY if restore.backup == EMPTY_BACKUP else self.backups[restore.backup.id][1]
+            )
+        self._world.counts["restores with a service" if restore.service_name else "restores"] += 1
 
     def _check_failover(self, volume, *, is_chosen):
         """The replica must contain at least the snapshot that the cluster reports it to contain."""

@@ -307,6 +307,12 @@ def answer(method: str, path: str) -> Any:
             "versions": VERSIONS,
             "runs": RUNS,
             "run": {"Run": 1},
+            "restore": {
+                "ID": "a",
+                "Volumes": [{"Name": EVIL, "Node": EVIL, "Backup": BACKUP}],
+                "SourceReplica": 1,
+                "Warnings": [EVIL],
+            },
             "rebuild": {"Volumes": [{"Name": EVIL, "Node": EVIL}], "Warnings": [EVIL]},
             "file": {"Text": EVIL, "Author": EVIL, "Differences": [{"Service": EVIL}]},
             "deploy": {"Version": 1, "Services": {EVIL: "a"}, "Warnings": [EVIL]},

@@ -161,7 +161,7 @@ class BackupRequestHandler:
         staged.
         """
         usage = await self._copier.inspect(str(files.directory))
-        backup = VolumeBackup(id="", size=usage.apparent_size, used=usage.size)
+        backup = VolumeBackup(id="", size=usage.apparent_size, used=usage.size, is_lagging=request.is_lagging)
         entry = BackupEntry(
             swarm=request.swarm,
             volume=request.name,
@@ -210,7 +210,7 @@ class BackupRequestHandler:
         """Back up the stdout of a command in the container. Return the backup and the command's stderr."""
         await self._restic.open(store, on_progress)  # open first, so that the command is not kept waiting
         done_bytes = 0
-        backup = VolumeBackup(id="", is_dump=True)
+        backup = VolumeBackup(id="", is_dump=True, is_lagging=request.is_lagging)
         entry = BackupEntry(
             swarm=request.swarm,
             volume=request.name,
@@ -375,7 +375,8 @@ class BackupRequestHandler:
                 name=request.name,
                 users=[users[0].name],
             )
-        await asyncio.to_thread(files.swap_in, restored_dir)
+        # Even if canceled, the swap must end before a rollback can start.
+        await run_shielded(asyncio.to_thread(files.swap_in, restored_dir))
         await self._copier.flush(str(files.directory))
 
     async def _ensure_free_space(
@@ -435,7 +436,7 @@ class BackupRequestHandler:
     ) -> OperationResult:
         files = await self._find_volume_files(request)
         await self._clean_up(files)
-        await asyncio.to_thread(operation, files)
+        await run_shielded(asyncio.to_thread(operation, files))
         await self._copier.flush(str(files.directory))
         await self._clean_up(files)
         return OperationResult()

@@ -604,6 +604,8 @@ def _build_tags(entry: BackupEntry) -> Sequence[str]:
     tags = [SHOAL_TAG, f"swarm={entry.swarm}", f"volume={entry.volume}"]
     if entry.retention_group:
         tags.append(f"group={entry.retention_group}")
+    if entry.backup.is_lagging:
+        tags.append("lagging")
     if entry.requires:
         tags.append(f"requires={'.'.join(entry.requires)}")
     if entry.backup.is_dump:
@@ -644,6 +646,7 @@ def _snapshot_to_entry(snapshot: _Snapshot) -> BackupEntry:
         used=int(used) if used.isdecimal() else 0,
         node=snapshot.hostname,
         is_dump="dump" in tags,
+        is_lagging="lagging" in tags,
     )
     return BackupEntry(
         swarm=tags.get("swarm", ""),

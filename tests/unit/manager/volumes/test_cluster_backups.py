@@ -8,7 +8,7 @@ from cluster.api.cluster_backups import RecoveryFile, RepositoryAccess
 from cluster.api.commands import BackUpVolume, ControlClusterBackups, EnableClusterBackups, SetBackupPolicy
 from cluster.api.dns_failover import DnsName, DnsState
 from cluster.api.errors import ShoalError
-from cluster.api.extensions import Extensions
+from cluster.api.extensions import Extensions, Readiness
 from cluster.api.membership import InitRequest, RestoreRequest
 from cluster.api.objects import Volume
 from cluster.api.schedules import Schedule
@@ -35,6 +35,12 @@ from tests.unit.manager.volumes.stateful_world import STATELESS, StatefulWorld, 
 
 KEY = age.generate_identity()
 ACCESS = RepositoryAccess(repository="/backups", credentials={"RESTIC_PASSWORD": ' "night" '})
+WITH_DUMPS = Extensions(
+    stateful=True,
+    primary=Readiness(test=("CMD", "check")),
+    backup_cmd=("CMD", "dump"),
+    restore_cmd=("CMD", "load"),
+)
 DAY = 24 * 3600
 JOB = ServiceMode(replicated_job=ReplicatedJobMode(max_concurrent=1, total_completions=1))
 
@@ -278,6 +284,26 @@ def test_only_the_database_runs_while_its_dump_is_loaded():
     new.do(*restores.plan_finish(new.now, [new.volume()], "", at=1))
     new.plan_restore()
     assert new.running("s2")
+
+
+def test_replicas_learn_the_same_source(world):
+    new = world.lose_all_hosts(3)
+    new.finish_restores()
+    (signal,) = {volume.restore_signal for volume in new.now.volumes.values()}
+    assert (signal.id, signal.source_slot) == (new.now.cluster_id, 1)
+
+
+@pytest.mark.parametrize("hosts", [1, 3])
+def test_replicas_with_a_primary_share_one_job_and_one_dump(hosts):
+    world = World()
+    world.enable()
+    world.deploy(db(), WITH_DUMPS)
+    new = world.lose_all_hosts(hosts, is_dump=True)
+    (volumes,) = restores.group_by_restore(new.now)
+    assert [volume.restore.backup.is_dump for volume in volumes] == [True, False, False]
+    assert all(map(restores.starts_empty, volumes))
+    new.finish_restores()
+    assert len(new.running()) == 3
 
 
 def test_jobs_are_not_repeated_and_schedules_wait_for_the_activation():

@@ -1,0 +1,120 @@
+"""`service restore`: restore all volumes of a service together, or undo that.
+
+The cluster performs the restore. This command previews it, asks, and waits until the new tasks are ready.
+"""
+
+from __future__ import annotations
+
+import time
+from datetime import datetime
+from decimal import Decimal
+from shlex import quote
+
+from cli.cmdutil.prune import confirm_destructive_action
+from cli.commands.service_rebuild import wait_for_replica
+from cli.commands.volume_backup import (
+    describe_restore_source,
+    format_restore_progress,
+    print_hook_stderr,
+    wait_for_job,
+)
+from cli.commands.volume_move import fetch_with_retry
+from cli.framework.command import ONE, Command
+from cli.session import Session
+from client.connection.client import Json, encode_filters, escape_path_segment
+from client.errors import CliError, UsageError
+from client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
+from client.flags.service import DETACH
+from client.flags.timestamps import parse_timestamp
+from cluster.text.escape import escape_control_chars
+
+
+def _restore(session: Session, parsed: ParsedArguments) -> None:
+    (name,) = parsed.args
+    flags = parsed.flags
+    path, selection = f"/shoal/services/{escape_path_segment(name)}/restore", _parse_selection(flags)
+    preview = session.client.post(path, selection, query={"dryRun": True})
+    _print_preview(session, preview)
+    if flags.is_enabled("dry-run"):
+        return
+    if not flags.is_enabled("yes"):
+        summary = f"All tasks that use these volumes will stop, and the data of {name} will be replaced"
+        confirm_destructive_action(session, summary, "Continue?", non_interactive_hint="use --yes to confirm")
+    confirmed = [volume["Backup"]["ID"] for volume in preview["Volumes"] if "Backup" in volume]
+    job = session.client.post(path, {**selection, "Backups": confirmed})
+    if not flags.is_enabled("detach"):
+        volume = job["Volumes"][0]["Name"]
+        try:
+            _wait_for_data(session, name, volume, job["ID"])
+        except KeyboardInterrupt:
+            session.print_line(
+                "The restore continues in the background. To cancel it, run `shoal volume restore --stop "
+                f"{quote(escape_control_chars(volume))}`"
+            )
+            return
+        session.report_progress(
+            "The replaced data is retained for a day. To bring it back, run `shoal service restore --undo "
+            f"{quote(name)}`"
+        )
+        _wait_for_tasks(session, name)
+    session.print_line(name)
+
+
+def _parse_selection(flags: Flags) -> Json:
+    selection: Json = {"Undo": flags.is_enabled("undo"), "Swarm": flags.text("swarm")}
+    if selection["Undo"] and selection["Swarm"]:
+        raise UsageError("--undo cannot be combined with --swarm.")
+    if "at" in flags:
+        try:
+            seconds = parse_timestamp(flags.text("at"), now=datetime.now().astimezone())
+        except ValueError as error:
+            hint = 'expected a value such as 2h, "yesterday 14:00" or 2026-01-31T15:04'
+            raise CliError(f'invalid value for "at": {error}; {hint}') from None
+        selection["At"] = int(Decimal(seconds).scaleb(9))
+    return selection
+
+
+def _print_preview(session: Session, preview: Json) -> None:
+    for volume in preview["Volumes"]:
+        content = describe_restore_source(volume["Backup"]) if "Backup" in volume else "starts empty"
+        session.print_line(escape_control_chars(f"{volume['Name']} on {volume['Node']}: {content}"))
+    if preview["SourceReplica"] and len(preview["Volumes"]) > 1:
+        session.print_line(f"Source replica: {preview['SourceReplica']:d}")
+    session.report_warnings(preview)
+
+
+def _wait_for_data(session: Session, name: str, volume: str, job_id: str) -> None:
+    path = f"/shoal/volumes/{escape_path_segment(volume)}/restore"
+    result = wait_for_job(session, path, job_id, format_restore_progress)
+    if result["Error"]:
+        raise CliError(
+            f"failed to restore service {name} (existing data is unchanged): "
+            f"{escape_control_chars(result['Error'])}"
+        )
+    print_hook_stderr(session, "restore-cmd", result)
+
+
+def _wait_for_tasks(session: Session, name: str) -> None:
+    tasks = fetch_with_retry(session, "/tasks", time.sleep, encode_filters({"service": [name]}))
+    current = [task for task in tasks if task["DesiredState"] in ("ready", "running")]
+    old_task_ids = {task["ID"] for task in tasks} - {task["ID"] for task in current}
+    for slot in sorted({task["Slot"] for task in current}):
+        wait_for_replica(session, name, slot, old_task_ids)
+
+
+restore = Command(
+    "restore",
+    _restore,
+    help="Restore all volumes of a service from backups",
+    arguments="SERVICE",
+    arity=ONE,
+    flags=(
+        Flag("at", TEXT, 'Use the last backup before this time (e.g. 2h, "yesterday 14:00")'),
+        DETACH,
+        Flag("dry-run", SWITCH, "Show what would be replaced, without changing anything"),
+        Flag("swarm", TEXT, "Use the backups of the swarm with this ID"),
+        Flag("undo", SWITCH, "Bring back the data that the last restore replaced"),
+        Flag("yes", SWITCH, "Skip the confirmation prompt", short="y"),
+    ),
+    complete="service",
+)

@@ -1,0 +1,173 @@
+"""`/shoal/services/ID/restore`: restore all volumes of a service in one job, undo that, or preview either.
+
+The job is monitored and canceled through any of its volumes.
+"""
+
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from shlex import quote
+
+from msgspec import Struct
+
+from cluster.api.commands import AsUser, RestoreService
+from cluster.api.errors import NotFound
+from cluster.api.objects import Service, Volume
+from cluster.api.states import Kind
+from cluster.api.volumes import EMPTY_BACKUP, VolumeBackup
+from docker_api.http.messages import ApiRequest, ApiResponse, json_response
+from docker_api.http.routing import Route
+from docker_api.manager_facade import (
+    RepositoryBackup,
+    ServiceBackups,
+    Snapshot,
+    assign_backups,
+    dry_run_command,
+    get_node_name,
+    list_placed_volumes,
+)
+from docker_api.resources.interfaces import Swarm
+from docker_api.resources.requests import decode_body, resolve_object
+from docker_api.resources.volume_backups import last_recorded_backup_id, suspect_backup_warnings
+from docker_api.resources.volumes import backup_to_json
+
+
+class RestoreSelection(Struct, frozen=True, kw_only=True, rename="pascal"):
+    at: int | None = None
+    """Ignore later backups or, for an undo, later restores. Unix time in nanoseconds."""
+    undo: bool = False
+    swarm: str = ""
+    """The ID of another cluster whose backups to use."""
+    backups: tuple[str, ...] = ()
+    """If set, consider only these IDs. Clients send those of the preview that the user confirmed."""
+
+    def allows(self, backup_id: str, at: int) -> bool:
+        return (self.at is None or at <= self.at) and (not self.backups or backup_id in self.backups)
+
+
+class ServiceRestoreHandlers:
+    """For a team member, `swarm` is scoped to `user` and `unfiltered` is the whole cluster."""
+
+    def __init__(
+        self,
+        swarm: Swarm,
+        list_backups: Callable[[str], Awaitable[Sequence[RepositoryBackup]]],
+        unfiltered: Swarm | None = None,
+        user: str = "",
+    ) -> None:
+        self._swarm, self._unfiltered, self._user = swarm, unfiltered or swarm, user
+        self._list_backups = list_backups
+
+    def routes(self) -> Sequence[Route]:
+        return (Route("POST", "/shoal/services/{id}/restore", self.restore),)
+
+    async def restore(self, request: ApiRequest) -> ApiResponse:
+        """Start the restore in the background, and return what each volume gets."""
+        selection, visible = await decode_body(request, RestoreSelection), await self._swarm.read()
+        service: Service = resolve_object(visible, Kind.SERVICE, request.params["id"])
+        if selection.undo:
+            backups, source_slot = select_previous_files(visible, service, selection)
+        else:
+            available = await self._list_backups("")
+            backups, source_slot = select_service_backups(visible, service, available, selection)
+        _check_confirmed(selection, {backup.id for backup in backups.values()})
+        command = RestoreService(
+            request_id=self._swarm.generate_id(), id=service.id, backups=backups, source_slot=source_slot
+        )
+        snapshot, job_id = await self._unfiltered.read(), ""
+        scoped = AsUser(person=self._user, command=command) if self._user else command
+        _, warnings = dry_run_command(snapshot, scoped)
+        if not request.query.get_bool("dryRun"):
+            job_id = (await self._swarm.execute(command)).id
+        volumes = [
+            {
+                "Name": name,
+                "Node": get_node_name(snapshot, snapshot.volumes[name].primary_node),
+                **({} if backup == EMPTY_BACKUP else {"Backup": backup_to_json(backup)}),
+            }
+            for name, backup in sorted(backups.items())
+        ]
+        return json_response(
+            {
+                "ID": job_id,
+                "Volumes": volumes,
+                "SourceReplica": source_slot,
+                "Warnings": [*warnings, *suspect_backup_warnings(snapshot, backups)],
+            }
+        )
+
+
+def _check_confirmed(selection: RestoreSelection, selected_ids: Collection[str]) -> None:
+    for backup_id in selection.backups:
+        if backup_id not in selected_ids:
+            raise NotFound(
+                f"backup {backup_id} is no longer available for this service. Start the restore again",
+                kind="backup",
+                name=backup_id,
+            )
+
+
+def select_service_backups(
+    snapshot: Snapshot, service: Service, available: Sequence[RepositoryBackup], selection: RestoreSelection
+) -> ServiceBackups:
+    """Select each volume's last backup that the selection allows. Pure. Raises NotFound."""
+    allowed = [entry for entry in available if selection.allows(entry.backup.id, entry.backup.at)]
+    volumes = list_placed_volumes(snapshot, service)
+    own = {
+        volume.id: backup
+        for volume in volumes
+        if (backup := _find_last_backup(snapshot, volume, allowed, selection.swarm))
+    }
+    selected = assign_backups(snapshot, service, own)
+    if selected.backups:
+        return selected
+    name = service.spec.name
+    if not volumes:
+        raise NotFound(
+            f"service {name} has no data in sticky volumes, so there is nothing to restore",
+            code="no_backup",
+            service=name,
+        )
+    raise NotFound(
+        f"service {name} has no backups{'' if selection.at is None else ' from before that time'}. List "
+        f"them with `shoal volume backups --all {quote(volumes[0].id)}`. To use those of another swarm, pass "
+        "its ID to --swarm",
+        code="no_backup",
+        service=name,
+    )
+
+
+def _find_last_backup(
+    snapshot: Snapshot, volume: Volume, allowed: Sequence[RepositoryBackup], cluster_id: str
+) -> VolumeBackup | None:
+    if not cluster_id and last_recorded_backup_id(snapshot, volume.id, allowed):
+        return volume.backup
+    origin = (volume.id, cluster_id or snapshot.cluster_id)
+    backups = (entry.backup for entry in allowed if (entry.volume, entry.cluster_id) == origin)
+    return max(backups, key=lambda backup: backup.at, default=None)
+
+
+def select_previous_files(
+    snapshot: Snapshot, service: Service, selection: RestoreSelection
+) -> ServiceBackups:
+    """Select the files that the service's last restore replaced. Pure. Raises NotFound."""
+    retained = [
+        (volume.id, files)
+        for volume in list_placed_volumes(snapshot, service)
+        for files in volume.previous_files
+        if files.service_name == service.spec.name
+        and files.node_id == volume.primary_node
+        and selection.allows(files.backup_id, files.at)
+    ]
+    last = max((files for _, files in retained), key=lambda files: files.at, default=None)
+    own = {
+        name: VolumeBackup(id=files.backup_id, at=files.at)
+        for name, files in retained
+        if last is not None and files.at == last.at
+    }
+    if backups := assign_backups(snapshot, service, own).backups:
+        return ServiceBackups(backups)
+    raise NotFound(
+        f"service {service.spec.name} has no restore to undo. The replaced data is retained for one day, on "
+        "the nodes that had the volumes at the time",
+        code="no_previous_data",
+        service=service.spec.name,
+    )

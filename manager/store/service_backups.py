@@ -1,0 +1,108 @@
+"""Which backup each volume gets when a whole service is restored. Pure.
+
+Replicas are backed up at different times, so their backups disagree. The replica with the best backup is the
+*source*, and every task learns its number (`RestoreSignal`). No replica keeps its current data, which is
+newer and would overwrite the rest: one without a backup is emptied.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from cluster.api.objects import Service, Volume
+from cluster.api.specs import replica_count
+from cluster.api.volumes import EMPTY_BACKUP, VolumeBackup
+from manager.store.replicas import get_replica_mounts
+from manager.store.snapshot import Snapshot
+from manager.store.stateful_volumes import get_replica_volumes
+from manager.store.volumes import VolumeUsers, is_primary_available
+
+
+class ServiceBackups(NamedTuple):
+    backups: Mapping[str, VolumeBackup]
+    """By volume name. Other volumes are left unchanged."""
+    source_slot: int = 0
+    """0 if the service is not stateful, and for an undo."""
+
+
+def list_service_volumes(snapshot: Snapshot, service: Service) -> dict[int, tuple[str, ...]]:
+    """Return the sticky volumes that each slot writes to.
+
+    This includes the reachable data of replicas that were scaled away, because they may return.
+    """
+    replicas = replica_count(service.spec)
+    slots = {1, *range(1, replicas + 1)} | {
+        volume.claim.slot
+        for volume in snapshot.volumes.values()
+        if volume.claim is not None
+        and volume.claim.service_name == service.spec.name
+        and (not replicas or is_primary_available(snapshot, volume))
+    }
+    template, by_slot = snapshot.templates[service.id, service.template_version], {}
+    for slot in sorted(slots):
+        mounts = get_replica_mounts(snapshot, template, (service.id, slot, ""))
+        written = {mount.source for mount in mounts if not mount.read_only}
+        read_only = {mount.source for mount in mounts} - written
+        names = get_replica_volumes(snapshot, service, slot)
+        by_slot[slot] = tuple(name for name in names if name not in read_only)
+    return by_slot
+
+
+def list_placed_volumes(snapshot: Snapshot, service: Service) -> Sequence[Volume]:
+    """Return those of the service's volumes that have a primary node."""
+    names = dict.fromkeys(
+        name for names in list_service_volumes(snapshot, service).values() for name in names
+    )
+    return [volume for name in names if (volume := snapshot.volumes.get(name)) and volume.primary_node]
+
+
+def assign_backups(snapshot: Snapshot, service: Service, own: Mapping[str, VolumeBackup]) -> ServiceBackups:
+    """Choose the source, given the volumes' own backups. The result is empty if no replica has one."""
+    placed = [volume.id for volume in list_placed_volumes(snapshot, service)]
+    backups = {name: own[name] for name in placed if name in own}
+    if not service.extensions.stateful:
+        return ServiceBackups(backups)
+    by_slot, replicas = list_service_volumes(snapshot, service), replica_count(service.spec)
+    ranks = {
+        slot: _rank_backups(found)
+        for slot, names in by_slot.items()
+        if (slot <= replicas or not replicas)
+        and (found := [backups[name] for name in names if name in backups])
+    }
+    if not ranks:
+        return ServiceBackups({})
+    source = max(ranks, key=ranks.__getitem__)
+    for slot, names in by_slot.items():
+        for name, source_name in zip(names, by_slot[source], strict=False):
+            if name not in placed or source_name not in backups or name == source_name:
+                continue
+            backup = backups.get(name, EMPTY_BACKUP)
+            # Only the primary can load a dump, and a replica that was scaled away has no task for it.
+            has_dump = backup.is_dump or backups[source_name].is_dump
+            is_emptied = has_dump and (service.extensions.primary is not None or slot > replicas)
+            backups[name] = EMPTY_BACKUP if is_emptied else backup
+    return ServiceBackups(backups, source)
+
+
+def _rank_backups(backups: Sequence[VolumeBackup]) -> tuple[bool, int, int]:
+    is_sound = not any(backup.is_lagging or backup.suspect_reason for backup in backups)
+    return is_sound, len(backups), min(backup.at for backup in backups)
+
+
+def assign_recorded_backups(snapshot: Snapshot, service: Service) -> ServiceBackups:
+    """Like `assign_backups`, for the backups in the volumes' records."""
+    volumes = list_placed_volumes(snapshot, service)
+    return assign_backups(
+        snapshot, service, {volume.id: volume.backup for volume in volumes if volume.backup}
+    )
+
+
+def is_replica_lagging(snapshot: Snapshot, volume: Volume) -> bool:
+    """Return True if the volume's replica is not ready although another one is. It may be stale or empty."""
+    if volume.claim is None:
+        return False
+    for service_id in {task.service_id for task in VolumeUsers(snapshot).find_tasks(volume.id)}:
+        tasks = snapshot.tasks_of(service_id).values()
+        ready = {task.slot for task in tasks if task.is_ready and snapshot.template_of(task).stateful}
+        if ready and volume.claim.slot not in ready:
+            return True
+    return False
