@@ -4,13 +4,14 @@ import os
 import re
 import subprocess
 import sys
+import textwrap
 from collections.abc import Mapping
 from pathlib import Path
 
 from testkit.cluster_rig import REPOSITORY
 from testkit.netlab import Host
 
-_BLOCK = re.compile(r"([^\n]*)\n\n```(\w+)\n(.*?)```", re.DOTALL)
+_BLOCK = re.compile(r"([^\n]*)\n\n *```(\w+)\n(.*?)```", re.DOTALL)
 
 
 class Guide:
@@ -23,7 +24,7 @@ class Guide:
             text = text.replace(placeholder, value)
         blocks = _BLOCK.findall(text)
         assert len(blocks) == text.count("```") / 2
-        self._scripts = [block for _, language, block in blocks if language == "sh"]
+        self._scripts = [textwrap.dedent(block) for _, language, block in blocks if language == "sh"]
         self._unused = set(self._scripts)
         for introduction, _, block in blocks:
             if match := re.fullmatch(r"Save this file as `(.+)`:", introduction):

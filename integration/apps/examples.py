@@ -93,6 +93,10 @@ class Database:
 
     def up(self, version: int = 1) -> None:
         """Run `shoal up`. A new version replaces the tasks of all services."""
+        self.write_override(version)
+        self.project.check("up", "-d", "--yes")
+
+    def write_override(self, version: int = 1) -> None:
         services = {
             service: {
                 "build": {"args": {"BASE": f"{REGISTRY}/{read_tagged_name(image)}"}},
@@ -101,7 +105,6 @@ class Database:
             for service, image in self.example.images.items()
         }
         self.project.write(json.dumps({"name": self.name, "services": services}), "compose.override.yaml")
-        self.project.check("up", "-d", "--yes")
 
     def start_writer(self, node: str) -> None:
         example, network = self.example, f"{self.name}_default"

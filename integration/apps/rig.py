@@ -112,14 +112,20 @@ class Rig:
 
 @contextmanager
 def start_rig(
-    tag: str, directory: Path, images: Sequence[str], *, managers: int = 1, workers: int = 2
+    tag: str,
+    directory: Path,
+    images: Sequence[str],
+    *,
+    managers: int = 1,
+    workers: int = 2,
+    flags: Sequence[str] = (),
 ) -> Iterator[Rig]:
     """Start nodes without images. Projects find the images under `${REGISTRY}`."""
     if reason := engine_skip_reason():
         pytest.skip(reason)
     archives = build_images(images)
     with Cluster(tag, directory, network="10.97.0") as cluster:
-        manager = cluster.bring_up(managers=managers, workers=workers)
+        manager = cluster.bring_up(*flags, managers=managers, workers=workers)
         manager.set_heartbeat("20s")  # a busy machine or a daemon restart must not lose a node
         outside = cluster.client()
         with serve_registry(list(cluster.lab.hosts.values()), directory / "registry"):

@@ -30,6 +30,12 @@ pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.timeout(2400)]
 OLD, NEW, SINGLE = ("old1", "old2", "old3"), ("new1", "new2", "new3"), "single"
 LAPTOP, S3, HOSTNAME = "10.99.0.100", "10.99.0.101", "shop.example.org"
 RECOVERY_FILE = "../shop.recovery"
+KEEP_WRITING = """export PGPASSWORD=$(cat /run/secrets/db-password)
+while sleep 1; do
+    psql -h db-primary -c "insert into ticks select count(*) + 1 from ticks" \
+        -c "select pg_logical_emit_message(true, '', repeat('x', 1100000))"
+done >/dev/null"""
+"""Each round writes more WAL than a replica may lack in an election, so no two backups are compatible."""
 SHOP = {
     "compose.yaml": f"""
 name: shop
@@ -84,6 +90,7 @@ class Site:
         self.servers: dict[str, SshHost] = {}
         self.written: list[str] = []
         self.issuer = ""
+        self.ticks = 0
 
     def rent(self, *names: str) -> list[str]:
         """Boot empty servers that trust the test registry, and return their SSH destinations."""
@@ -127,6 +134,11 @@ class Site:
             f'PGPASSWORD=$(cat /run/secrets/db-password) timeout 60 psql -h {host} -U postgres -qAtc "$0"'
         )
         return self.shoal("exec", "postgres_db.1", "sh", "-c", script, sql).split()
+
+    def count_ticks(self) -> int:
+        count, last = self.query_postgres("select count(*) || ' ' || coalesce(max(number), 0) from ticks")
+        assert count == last, "rows are missing"
+        return int(count)
 
     def write(self, key: str, *, postgres: bool = True) -> None:
         self.request(key, "-X", "PUT", "-d", f"content of {key}")
@@ -225,7 +237,12 @@ def test_three_nodes_are_backed_up_to_s3(site):
     shoal("project", "-f", "examples/postgres/compose.yaml", "-f", "bases.yaml", "up", "-d")
     site.write("monday")
     site.write("tuesday")
+    site.query_postgres("create table ticks (number int)")
+    shoal("exec", "-d", "postgres_db.1", "sh", "-c", KEEP_WRITING)
+    site.ticks = wait_until(site.count_ticks, what="PostgreSQL is being written to")
     shoal("cluster", "backup", "run")
+    ticks = site.count_ticks()
+    wait_until(lambda: site.count_ticks() > ticks, what="the writes have outlasted the backup")
     shoal("cluster", "backup", "verify")
     site.check_data()
 
@@ -250,6 +267,7 @@ def test_three_new_hosts_serve_everything_although_the_client_and_the_leader_are
     assert mentions(report, "postgres_data.3", "restored", "ago")
     assert mentions(report, HOSTNAME, first.address)
     site.check_data()
+    assert site.count_ticks() >= site.ticks
     site.write("wednesday")
     site.check_data()
     nodes = shoal("service", "ps", "-f", "desired-state=running", "--format", "{{.Node}}", "postgres_db")

@@ -12,6 +12,6 @@ RUN sed -i "s/data_error\['grpc_code'\]/data_error.get('grpc_code') or data_erro
     /usr/lib/python3/dist-packages/patroni/dcs/etcd3.py
 COPY patroni.yml /etc/patroni/config.yml
 COPY start-patroni /usr/local/bin/
-ENV LANG=C.UTF-8 PATRONICTL_CONFIG_FILE=/etc/patroni/config.yml
+ENV LANG=C.UTF-8 PATRONICTL_CONFIG_FILE=/run/postgresql/patroni.yml
 USER postgres
 CMD ["bash", "/usr/local/bin/start-patroni"]

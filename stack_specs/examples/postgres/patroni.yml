@@ -1,4 +1,4 @@
-scope: db
+# start-patroni adds `scope`, the name of the cluster in etcd.
 etcd3:
   hosts: etcd-1:2379,etcd-2:2379,etcd-3:2379
 restapi:
@@ -7,12 +7,15 @@ postgresql:
   listen: 0.0.0.0:5432
   bin_dir: /usr/lib/postgresql/17/bin
   data_dir: /data/17
+  use_unix_socket: true  # without passwords, which may be outdated after a restore
+  use_unix_socket_repl: true
   authentication:
     superuser: {username: postgres}
     replication: {username: replicator}
   basebackup: {checkpoint: fast}
   pg_hba:
     - local all all peer
+    - local replication replicator trust
     - host all all all scram-sha-256
     - host replication replicator all scram-sha-256
 
