@@ -634,3 +634,11 @@ async def test_unexpected_exception_is_reported_to_the_manager(tmp_path, operati
     async with asyncio.timeout(60):
         response = await BrokenNode(tmp_path).ask(operation, response_type)
     assert "internal error" in (response.problem if response_type is VolumeInfo else response.error)
+
+
+async def test_repository_records_that_a_replica_was_lagging(tmp_path):
+    node = Node(tmp_path)
+    make_repository(tmp_path / "repository", SECRET)
+    (node.volume("data") / "rows").write_text("stale")
+    assert (await node.ask(OP_BACKUP, is_lagging=True)).backup.is_lagging
+    assert [backup.is_lagging for backup in (await node.list())["s1", "data"]] == [True]
