@@ -34,7 +34,7 @@ THEMES = {
     "sidecars": "companion-of depends-on volume move_volume drain",
     "moves": "volume sticky-paths pre-start move_volume cancel_move drain remove_stale_copy reboot",
     "backups": "volume backup-cmd back_up_volume restore_volume cancel_volume_job move_volume replicate_volume stop_replication set_primary",
-    "restores": "stateful volume primary.http backup-cmd back_up_service restore_service undo_service_restore cancel_volume_job change_leader",
+    "restores": "volume stateful primary.http backup-cmd back_up_service restore_service undo_service_restore cancel_volume_job change_leader",
     "failover": "failover on-disconnect pre-start change_leader move_volume follow_remedy",
     "stateful": "stateful volume network max-unavailable primary.http on-disconnect drain partition pause_daemon kill_daemon change_leader rebuild_replica",
     "budget": "max-unavailable readiness.http fail_checks rebalance drain set_availability partition change_leader",
@@ -120,7 +120,8 @@ class Generator:
     def generate(self):
         rng = self.rng
         settings = self.settings = self._draw_settings()
-        steps = [Step(0, "configure_cluster", {})] if "backups" in self.themes or rng.random() < 0.3 else []
+        has_backups = "backups" in self.themes or "restores" in self.themes
+        steps = [Step(0, "configure_cluster", {})] if has_backups or rng.random() < 0.3 else []
         if settings.managers == 1 and rng.random() < (0.8 if self.is_slow else 0.1):
             steps.append(Step(0, "set_availability", {"node": "h0", "availability": "pause"}))
         count = rng.choice((1, 1, 2) if self.is_slow else (1, 2, 2, 3))
@@ -131,6 +132,8 @@ class Generator:
         )
         steps += [self._draw_step(name, 0.5) for name in setup]
         self.level = FEATURE_LEVEL
+        if "restores" in self.themes and (first := next(iter(self.definitions), None)):
+            steps += [Step(6, name, {"service": first}) for name in ("back_up_service", "restore_service")]
         names = [name for name in sorted(STEP_TYPES) if name in self.enabled or name == "update_service"]
         names += ["restart_daemon"] * 2 if settings.feature_levels else []
         names += [] if set(names) & set(FAULTS) else [rng.choice(FAULTS)]
