@@ -133,3 +133,4 @@ nav:
           - adr/0008-framed-transport.md
           - adr/0009-one-planner.md
           - adr/0010-cluster-backups.md
+          - adr/0011-project-files.md

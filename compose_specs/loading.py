@@ -54,7 +54,7 @@ class Loader:
         self._layers: dict[str, list[Layer]] = {}
         self.sources: dict[str, bytes] = {}
         """Content of each file read, by display name."""
-        self.relative_binds: set[str] = set()
+        self.relative_binds: dict[str, str] = {}
         self.source_map = SourceMap()
         self.unset = UnsetVariables({})
 

@@ -38,7 +38,7 @@ class BaseDirectory(NamedTuple):
         return self._replace(path=self.absolute(path))
 
 
-def resolve_paths(project: Value, base_dir: BaseDirectory, relative_binds: set[str]) -> Value:
+def resolve_paths(project: Value, base_dir: BaseDirectory, relative_binds: dict[str, str]) -> Value:
     """Return the project with all host paths made absolute.
 
     The bind mount sources that were not yet absolute are added to `relative_binds`.
@@ -65,7 +65,7 @@ def resolve_paths(project: Value, base_dir: BaseDirectory, relative_binds: set[s
 class _PathResolver:
     """Transforms for the keys that contain host paths."""
 
-    def __init__(self, base_dir: BaseDirectory, relative_binds: set[str]) -> None:
+    def __init__(self, base_dir: BaseDirectory, relative_binds: dict[str, str]) -> None:
         self._base_dir, self._relative_binds = base_dir, relative_binds
 
     def resolve_path(self, path: str) -> Value:
@@ -88,7 +88,9 @@ class _PathResolver:
             raise ValueError("bind mount requires a host path; add `source:`")
         source = on_string(self.resolve_path)(mount["source"])
         if source != mount["source"]:
-            self._relative_binds.add(normpath(str(source)))
+            written = str(mount["source"])
+            in_home = normpath(f"~/{written[1:]}") if written.startswith("~") else ""
+            self._relative_binds[normpath(str(source))] = in_home if in_home.startswith("~") else ""
         return {**mount, "source": source}
 
     def resolve_volume(self, volume: dict[str, Value]) -> Value:

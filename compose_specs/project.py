@@ -32,8 +32,11 @@ class Project(msgspec.Struct, frozen=True, kw_only=True):
     origins: SourceMap
     is_name_inferred: bool = False
     """True if the project is named after its directory."""
-    relative_binds: frozenset[str] = frozenset()
-    """Resolved bind mount sources that the files specify relative to their directory or to `~`."""
+    relative_binds: Mapping[str, str] = {}
+    """Resolved bind mount sources that the files specify relative to their directory or to `~`.
+
+    The latter map to their form `~/PATH`, and the others to an empty string.
+    """
 
     def locate_error(self, error: FieldError) -> StackError:
         """Convert a FieldError to a StackError with the key's file and line."""

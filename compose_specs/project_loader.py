@@ -56,7 +56,7 @@ def read_project(options: ProjectOptions, *, files: FileReader, env: Mapping[str
         environment=variables,
         warnings=(*project_files.warnings, *loader.unset.format_warnings()),
         origins=loader.source_map,
-        relative_binds=frozenset(loader.relative_binds),
+        relative_binds=loader.relative_binds,
         is_name_inferred=not (
             options.name or project_files.env.get("COMPOSE_PROJECT_NAME") or content.get("name")
         ),

@@ -29,6 +29,7 @@ from deploy.data import AmbiguousData
 from deploy.manifest import Manifest
 from deploy.pending import PendingDeployment, RenderedStack, upload
 from deploy.plan import CREATE, REMOVE, ApplyRequest, ApplyResult, Plan, PlanRequest, PlanStep, Precondition
+from stack_specs.plan_note import PlanNote
 
 RETRY_TIMEOUT = 30.0
 """Seconds to keep resending an apply request whose outcome is unknown."""
@@ -94,8 +95,9 @@ def plan_deployment(
 
         fallback = plan_on_client(context, manifest, choices)
         plan = fallback.plan
-    if rendered.find_local_edits is not None and plan.steps:
-        plan = replace(plan, notes=(*rendered.find_local_edits(plan.placement.seeds), *plan.notes))
+    if rendered.files is not None and plan.steps:
+        notes = (PlanNote(path=("volumes",), text=text) for text in rendered.files.iter_notes())
+        plan = replace(plan, notes=(*notes, *plan.notes))
     return PendingDeployment(rendered, plan, choices, fallback)
 
 

@@ -7,8 +7,6 @@ import msgspec
 from stack_specs.errors import FieldError
 from stack_specs.plan_note import PlanNote
 
-DIRECTORY_LABEL = "shoal.folder"
-"""Label of a volume that replaces a project subdirectory. Holds the path relative to the Compose file."""
 ANY_SOURCE = ""
 """Key in a request's choices that applies to every source without its own choice."""
 
@@ -31,6 +29,8 @@ class MountSource(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     """False if the source must already exist."""
     seed_directory: str = ""
     """For a volume, the client directory that provides its initial contents."""
+    project_path: str = ""
+    """For a path that the client resolved, its identity in the project."""
     services: tuple[str, ...] = ()
     main_services: tuple[str, ...] = ()
     """Main services of the sidecars in `services`. They must run on the same node."""

@@ -263,5 +263,5 @@ def remove_previous_images(session: ClientContext, pending: PendingDeployment) -
         return
     # Registry images may be in use elsewhere, and are never removed.
     has_builds = any(service.extensions.get("image_from") for service in pending.manifest.objects.services)
-    if has_builds or pending.rendered.archives:
+    if has_builds or (pending.rendered.files and pending.rendered.files.has_images):
         removal.prune_unused_images(session, deployed.fetch_deployed_project(session, pending.plan.stack))

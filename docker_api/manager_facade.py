@@ -71,6 +71,7 @@ from manager.controlapi.service_warnings import is_warning_resolved
 from manager.controlapi.shared_volumes import find_shared_volumes
 from manager.controlapi.stacks import MAX_STACK_FILE_BYTES, get_stack_file_size
 from manager.controlapi.teams import check_user_name
+from manager.controlapi.volumes import check_volume_idle
 from manager.deployments.images import list_node_local_images
 from manager.deployments.progress import ServiceProgress, get_service_progress
 from manager.diagnostics.checks.autoscaling import is_at_max_replicas
@@ -240,6 +241,7 @@ __all__ = [
     "check_stack_access",
     "check_user_name",
     "check_volume_access",
+    "check_volume_idle",
     "compute_issue_time",
     "compute_quota_usage",
     "create_oidc_client",

@@ -1,130 +1,186 @@
-"""From a client that shares no files with the node, unsafe bind mounts are rejected and the remedies work."""
+"""From a client that shares no files with the nodes, containers see what they would under Docker Compose."""
 
 import json
-import re
-import subprocess
-import sys
-import tempfile
-from dataclasses import dataclass
-from pathlib import Path
+import os
+import shutil
+from functools import partial
 
 import pytest
 
-from testkit import node_disk
+from integration.test_cluster_upgrade_from import extract_commit
+from testkit.api_client import send_request
 from testkit.assertions import fails_with
-from testkit.certificates import Authority
-from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
+from testkit.cluster_rig import REPOSITORY
 from testkit.commands import run
+from testkit.netlab import run_parallel
+from testkit.remote_checkout import SERVICE, start_remote_cluster
+from testkit.waits import wait_until
 
-pytestmark = [pytest.mark.root, pytest.mark.engine]
-ADDRESS = "tcp://127.0.0.1:2376"
-SERVICE = {"image": "shoal-lab", "command": "sleep 1000", "stop_grace_period": "0s"}
-
-
-@dataclass
-class Checkout:
-    node: Daemon
-    tls: list[str]
-    directory: Path
-    client: Path = REPOSITORY
-
-    def write(self, service=SERVICE, **mounts):
-        self.directory.mkdir(parents=True, exist_ok=True)
-        services = {name: {**service, "volumes": volumes} for name, volumes in mounts.items()}
-        (self.directory / "compose.yaml").write_text(
-            json.dumps({"name": self.directory.name, "services": services})
-        )
-
-    def __call__(self, *arguments):
-        shoal = ("env", "-C", str(self.client), sys.executable, "-m", "cli.main", "-H", ADDRESS, *self.tls)
-        return run(
-            self.node.host.command(*shoal, "project", "-f", f"{self.directory}/compose.yaml", *arguments)
-        )
+pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.timeout(600)]
+ON_WORKER = {**SERVICE, "deploy": {"placement": {"constraints": ["node.role == worker"]}}}
 
 
 @pytest.fixture(scope="module")
-def checkout(archive, tmp_path_factory):
-    """Returns a checkout at a path below a directory that the node cannot see."""
-    root = tmp_path_factory.mktemp("mounts")
-    program = node_disk.program(root / "home", root / "disks")
-    authority = Authority(root, "127.0.0.1")
-
-    def issue(name):
-        authority.issue(name)
-        files = {"cacert": "ca", "cert": name, "key": f"{name}-key"}
-        return ["--tlsverify", *(f"--tls{flag}={root}/{file}.pem" for flag, file in files.items())]
-
-    with (
-        tempfile.TemporaryDirectory(prefix="pm-") as directory,
-        Cluster("pmount", Path(directory), network="10.76.1", program=program) as cluster,
-    ):
-        node = cluster.bring_up("-H", ADDRESS, *issue("server"), managers=1, workers=0, archive=archive)
-        node.set_heartbeat("30s")
-        yield lambda path, **options: Checkout(node, issue("client"), root / "home" / path, **options)
+def remote(archive):
+    with start_remote_cluster("pmount", archive) as started:
+        yield started
 
 
-def test_unsafe_mounts_are_rejected_before_the_build_and_the_remedies_work(checkout):
-    shoal = checkout("ann/shop")
-    unbuildable = {"build": "./missing"}
-    shoal.write(unbuildable, app=["../db:/db"])
-    with fails_with("outside the project directory"):
-        shoal("up", "-d")
-    shoal.write(unbuildable, app=["./a/b:/one", "./a-b:/two"])
-    with fails_with("rename ./a-b"):
-        shoal("up", "-d")
-    proxy = ["./data/uploads:/uploads:ro"]
-    shoal.write(unbuildable, app=["./data:/data"], proxy=proxy)
-    with fails_with("would not share") as failed:
-        shoal("up", "-d")
-
-    added = re.search('add "(.*)"', failed.value.output)[1]
-    database = f"{shoal.directory.parent}/db:/db"
-    app = ["./data:/data", added, "./a/b:/one", "./a-b2:/two"]
-    shoal.write(app=[*app, database], proxy=proxy)
-    shoal("up", "-d")
-    assert shoal("exec", "app", "sh", "-c", "touch /data/uploads/photo /one/file /db/row; ls /two") == ""
-    assert shoal("exec", "proxy", "ls", "/uploads") == "photo"
-
-    colleague = checkout("bob/shop")
-    colleague.write(app=[*app, "../db:/db"], proxy=proxy)
-    with fails_with(f"source to {shoal.directory.parent}/db"):
-        colleague("up", "-d", "--yes")
-    colleague.write(app=[*app, database], proxy=proxy)
-    colleague("up", "-d")
-    assert colleague("exec", "app", "ls", "/db") == "row"
+def clone(remote, checkout, user):
+    """Return another user's copy of a checkout and its surroundings, with new times and another owner."""
+    shutil.copytree(checkout.directory.parent, remote.home / user, symlinks=True, copy_function=shutil.copy)
+    run(("chown", "-hR", "1234:1234", str(remote.home / user)))
+    return remote.checkout(f"{user}/{checkout.directory.name}")
 
 
-@pytest.mark.soak
-def test_new_mounts_share_the_files_of_a_deployed_directory(checkout):
-    shoal = checkout("ann/wiki")
-    shoal.write(app=["./data:/data"])
-    shoal("up", "-d")
-    shoal("exec", "app", "mkdir", "-p", "/data/uploads/photos")
-    (shoal.directory / "link").symlink_to("data")
-    for source, hint in (("./link", "use ./data in both"), ("./data/uploads", "mount ./data instead")):
-        shoal.write(app=["./data:/data"], proxy=[f"{source}:/files:ro"])
-        with fails_with(hint):
-            shoal("up", "-d")
-    shoal.write(app=["./data:/data"], proxy=["./data:/files:ro"])
-    shoal("up", "-d")
-    assert shoal("exec", "proxy", "ls", "/files/uploads") == "photos"
+def test_files_are_shared_and_updated_from_two_checkouts(remote):
+    ann = remote.checkout("ann/shop")
+    ann.write({"conf/a": "a1", "conf/b": "b1", "init.sql": "i1", "site/index": "s1", "../up.ini": "u1"})
+    ann.write({"../db/row": "r1", "empty": "", "site/same": "t1"})
+    os.chown(ann.directory / "../db", 2000, 2000)
+    ann.define(
+        ON_WORKER,
+        app=[
+            "./conf:/conf",
+            "./init.sql:/init.sql",
+            "../db:/db",
+            "./照片:/photos",
+            "./音乐:/music",
+            "/tmp:/tmp",
+        ],
+        web=["./conf/new:/new:ro", "./conf/a:/a:ro"],
+        site=["./site:/site:ro", "../up.ini:/up.ini:ro", "./empty:/empty:ro"],
+    )
+    assert "uploads 7 files" in ann("up", "-d")
+    script = "printf n1 >/conf/new/n; printf b2 >/conf/b; touch /photos/p; ls /music; stat -c %u /db"
+    assert ann.shell("app", script) == "2000"
+    containers = ann("ps", "-q")
+
+    bob = clone(remote, ann, "bob")
+    shutil.rmtree(bob.directory / "../db")
+    bob.write({"conf/a": "a2", "conf/b": "b3", "init.sql": "i2"})
+    assert "conflict in ./conf/b:" in bob("up", "-d")
+    assert bob("ps", "-q") == containers
+    assert bob.shell("app", "cat /conf/b /init.sql /db/row") == "b2i2r1"
+    assert bob.shell("web", "cat /a /new/n") == "a2n1"
+
+    bob.write({"site/index": "s2"})
+    bob("cp", f"{bob.directory}/conf/b", "app:/conf/b")
+    assert "conflict" not in bob("up", "-d")
+    assert bob.shell("site", "cat /site/* /up.ini /empty") == "s2t1u1"
+    with fails_with("only copy of ./conf"):
+        bob("down", "-v")
+    bob("down", "-v", "--yes")
+    assert "shop_" not in remote.cluster.daemons["w1"].docker("volume", "ls", "-q")
 
 
 @pytest.mark.soak
-def test_project_of_the_first_release_keeps_its_data(checkout, tmp_path):
-    source = subprocess.run(("git", "archive", "caf11fb"), cwd=REPOSITORY, capture_output=True, check=False)
-    if source.returncode:
-        pytest.skip("needs the Git history")
-    subprocess.run(("tar", "-x"), cwd=tmp_path, input=source.stdout, check=True)
-    old, new = checkout("ann/blog", client=tmp_path), checkout("ann/blog")
-    old.write(app=["../posts:/m/1", "./data:/m/2", "./data/up:/m/3", "./a/b:/m/4", "./a-b:/m/5"])
-    old("up", "-d")
-    files = old("exec", "app", "sh", "-c", "for n in 1 2 3 4 5; do touch /m/$n/$n; done; ls -R /m")
-    container = old("ps", "-q")
+def test_data_survives_an_outer_mount_a_move_and_a_rollback(remote):
+    shoal = remote.checkout("cat/wiki")
+    shoal.write({"install": "i", "code": "c1", "lib/x": "x", "../site/index": "s1"})
+    shoal.define(db=["./data/db:/db"])
+    shoal("up", "-d")
+    shoal.shell("db", "printf row >/db/table")
+    shoal.define(db=["./data/db:/db", "./lib:/lib2"], app=[".:/code", "../site:/site:ro"])
+    shoal("up", "-d", "--yes")
+    assert shoal.shell("app", "rm /code/install; cat /code/data/db/table") == "row"
 
-    output = new("up", "-d")
-    assert all(note in output for note in ("is not uploaded", "do not share files", "share their files"))
-    assert new("ps", "-q") == container
-    new("down")
-    new("up", "-d")
-    assert new("exec", "app", "ls", "-R", "/m") == files
+    (volume,) = (item for item in remote.manager.get("/shoal/volumes") if item.get("Beside") == "wiki:.")
+    remote.manager.shoal("volume", "move", volume["Name"], {"m1": "w1", "w1": "m1"}[volume["Home"]["Node"]])
+    shoal.write({"code": "c2", "lib/y": "y", "../site/index": "s2"})
+    assert "conflict" not in shoal("up", "-d")
+    assert shoal.shell("app", "test ! -e /code/install; cat /code/code /site/index") == "c2s2"
+    remote.manager.shoal("stack", "rollback", "--detach=false", "wiki")
+    assert shoal.shell("app", "cat /code/code /site/index") == "c2s1"
+    shoal.write({"lib/y": "z"})
+    shoal("restart", "db")
+    assert shoal.shell("db", "cat /lib2/* /db/table") == "xzrow"
+
+    # A mounted subdirectory that has become a link must not show the node's files.
+    shoal.shell("app", f"rm -r /code/lib; ln -s {remote.home} /code/lib")
+    with fails_with("lib"):
+        shoal("restart", "db")
+    shoal("down", "-v", "--yes")
+
+
+@pytest.mark.soak
+def test_concurrent_first_deployments_fill_one_volume(remote):
+    first = remote.checkout("dan/race")
+    first.write({f"data/{number}": str(number) for number in range(200)})
+    first.define({"build": "./missing"}, app=["./data:/data"])
+    os.truncate(first.directory / "data/0", 11 * 10**9)
+    with fails_with("upload limit"):
+        first("up", "-d")
+    first.write({"data/0": "0"})
+    first.define(app=["./data:/data"])
+    both = [first, clone(remote, first, "eve")]
+    # One of the plans may be stale.
+    run_parallel(lambda one: run(("sh", "-c", '"$@" || "$@"', "-", *one.command("up", "-d"))), both)
+    assert first.shell("app", "ls -A /data | wc -l") == "200"
+    first("down", "-v", "--yes")
+
+
+@pytest.mark.soak
+def test_team_member_uploads_only_to_their_own_stack(remote, tmp_path):
+    manager, socket = remote.manager, remote.manager.folder / "teams.sock"
+    manager.shoal("team", "create", "docs", "--stack", "docs")
+    token = manager.shoal("user", "token", "fay", "--team", "docs", "--role", "deploy").strip()
+    headers = {"Authorization": f"Bearer {token}"}
+    (tmp_path / "config.json").write_text(json.dumps({"HttpHeaders": headers}))
+    shoal = remote.checkout("fay/docs", connection=("--config", str(tmp_path), "-H", f"unix://{socket}"))
+    shoal.define(app=["./static:/s:ro", "./conf:/conf", "./app.ini:/app.ini"])
+    for text in "12":
+        shoal.write({"static/a": text, "conf/a": text, "app.ini": text})
+        shoal("up", "-d", "--pull", "never")
+        assert shoal.shell("app", "cat /s/a /conf/a /app.ini") == text * 3
+    post = partial(send_request, socket, "POST", headers=headers)
+    assert post("/shoal/stacks/bank/files").status == 403
+    assert post("/shoal/stacks/docs/files?volume=bank_folder-data&node=m1").status == 400
+    shoal.define(app=[{"type": "image", "source": "shoal-folder/bank:1", "target": "/s"}])
+    with fails_with("restricted"):
+        shoal("up", "-d", "--pull", "never", "--yes")
+    shoal("down", "-v", "--yes")
+
+
+@pytest.mark.soak
+def test_project_of_the_first_release_keeps_its_data_and_containers(archive, tmp_path):
+    source = extract_commit("caf11fb", tmp_path / "old")
+    with start_remote_cluster("pmold", archive, source) as remote:
+        old, new = remote.checkout("ann/blog", source), remote.checkout("ann/blog")
+        old.write({"data/conf": "c1", "data/install": "i", "data/cert": "p1", "site/a": "s1", "app.ini": "a"})
+        app = ["../posts:/m/1", "./data:/m/2", "./data/up:/m/3", "./a/b:/m/4", "./a-b:/m/5"]
+        web = ["./site:/site:ro", "./app.ini:/app.ini:ro", "./data/cert:/cert:ro", "./none:/none:ro"]
+        old.define(ON_WORKER, app=app, web=web)
+        old("up", "-d")
+        files = old.shell("app", "rm /m/2/install; for n in 1 2 3 4 5; do touch /m/$n/$n; done; ls -R /m")
+        containers = old("ps", "-q")
+        assert "until all nodes are upgraded" in new("up", "-d")
+
+        for daemon in remote.cluster.daemons.values():
+            daemon.stop()
+            daemon.source = REPOSITORY
+            daemon.start()
+        wait_until(
+            lambda: remote.manager.get("/shoal/stacks/blog/files")["CanUpload"], what="the upgrade ends"
+        )
+        colleague = clone(remote, new, "bob")
+        for client in (new, old, colleague):
+            output = client("up", "-d")
+            assert client("ps", "-q") == containers, output
+        assert all(
+            note in output for note in ("stored on a node", "do not share", "share their", "are copies")
+        )
+        colleague.write({"data/conf": "c2", "site/a": "s2"})
+        colleague("up", "-d", "--force-recreate")
+        assert colleague.shell("app", "printf p2 >/m/2/cert; cat /m/2/conf") == "c2"
+        assert colleague.shell("web", "cat /site/a /cert") == "s2p2"
+        new("down")
+        new("up", "-d")
+        assert new.shell("app", "ls -R /m") == files
+
+        new.define(ON_WORKER, app=["./posts:/m/1"])
+        with fails_with(f"source to {remote.home}/ann/posts", "shoal down app"):
+            new("up", "-d", "--yes")
+        new.define(ON_WORKER, app=[f"{remote.home}/ann/posts:/m/1"])
+        new("up", "-d", "--yes")
+        assert new.shell("app", "ls /m/1") == "1"

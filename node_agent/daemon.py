@@ -45,12 +45,14 @@ from docker_api.resources.gitops import GitOpsResource
 from docker_api.resources.gitops_preview import GitOpsPreviewResource
 from docker_api.resources.live_events import LiveEvents
 from docker_api.resources.networks import NetworksResource
+from docker_api.resources.node_files import ContentImages
 from docker_api.resources.node_resources import NodeResourceHandlers
 from docker_api.resources.nodes import NodeHandlers
 from docker_api.resources.passwords import PasswordVerifier
 from docker_api.resources.planner_api import PlannerThreads, ReadOnlyRoutes
 from docker_api.resources.port_forward import PortForwardHandlers
 from docker_api.resources.progress import ProgressHandlers
+from docker_api.resources.project_files import ProjectFileHandlers
 from docker_api.resources.reboots import RebootHandlers
 from docker_api.resources.rebuilds import RebuildHandlers
 from docker_api.resources.rollouts import RolloutHandlers
@@ -328,6 +330,7 @@ def _build_api_loops(
     lists = NodeResourceHandlers(swarm, client, clock)
     passwords = PasswordVerifier(swarm, clock, machine.generate_token_secret)
     data_locations = DataLocationsResource(swarm, lists.engine_client_for)
+    content = ContentImages(client, images, str(config.data), dependencies.image_ledger.reserve)
     volume_adopter, planner_threads = VolumeAdopter(swarm, data_locations), PlannerThreads()
     gitops = OnDemandGitOps(
         swarm,
@@ -381,6 +384,7 @@ def _build_api_loops(
         lists,
         VolumeHandlers(swarm, lists.engine_client_for),
         data_locations,
+        ProjectFileHandlers(swarm, lists, content),
         TeamAdminHandlers(swarm, clock, machine.generate_serial),
         AccountsResource(swarm, clock, passwords),
         AuditResource(swarm, clock),
@@ -402,7 +406,7 @@ def _build_api_loops(
     server = ApiServer(routes, upstream, product=product.server, origin_guard=origin_guard)
 
     # Team API
-    node_services = SharedDependencies(client, events, clock, images, system, lists, planner_threads)
+    node_services = SharedDependencies(client, events, clock, images, system, lists, planner_threads, content)
     sessions = SessionManager(swarm, clock)
     gateway = TeamGateway(
         swarm,

@@ -38,7 +38,7 @@ from compose_specs.project import Project
 from deploy.plan import UNREACHABLE_DATA
 from deploy.project import build, one_off
 from deploy.project.deployed import RUN_OF, check_manager
-from deploy.project.mount_checks import check_mounts
+from deploy.project.files.resolve import prepare_files
 from deploy.project.published_images import use_published_images
 from deploy.project.render import COMPOSE_POLICIES, UpOptions
 from stack_specs.convert import ServiceRequest
@@ -63,6 +63,9 @@ def _run(session: Session, parsed: ParsedArguments) -> None:
         out=discarded_output if flags.is_enabled("quiet") else session.err, err=session.err
     )
     try:
+        # Before the builds, which can take minutes.
+        for warning in prepare_files(status_session, project).iter_warnings():
+            session.warn_once(f"! {warning}")
         images = _ensure_images(status_session, project, name, flags)
         _start_dependencies(status_session, project, name, images, flags)
         variables = _read_environment(session, flags)
@@ -119,7 +122,6 @@ def _ensure_images(session: Session, project: Project, name: str, flags: Flags) 
     """Return the built image of each buildable service. As in Compose, only missing images are built, unless
     --build is set.
     """
-    check_mounts(session, project)  # before the builds, which can take minutes
     images: dict[str, str] = {}
     for service_name, service in build.get_buildable_services(project.model).items():
         should_rebuild = service_name == name and flags.is_enabled("build")

@@ -44,7 +44,7 @@ from deploy.project.deployed import (
     fetch_deployed_project,
     fetch_project_tasks,
 )
-from deploy.project.mount_checks import check_mounts
+from deploy.project.files.resolve import prepare_files
 from deploy.project.published_images import is_pullable, use_published_images
 from deploy.project.render import COMPOSE_POLICIES, UpOptions, render_project
 
@@ -82,8 +82,9 @@ def _deploy(session: Session, parsed: ParsedArguments, observer: UpObserver) -> 
         )
 
     # Plan
-    check_mounts(session, project)  # before the builds, which can take minutes
     options = _build_up_options(session, project, parsed)
+    # Before the builds, which can take minutes.
+    files = prepare_files(session, project, recreated=options.policies.recreate)
     deployed = _select_images(session, project, flags)
     if flags.is_enabled("dry-run"):
         deployed = preview_external_networks(session, deployed)
@@ -91,7 +92,7 @@ def _deploy(session: Session, parsed: ParsedArguments, observer: UpObserver) -> 
     if flags.is_enabled("dry-run") and not all(map(build.has_build_tag, images.values())):
         # An image that has not been built yet cannot be pulled.
         options = options._replace(policies=replace(options.policies, resolve_image="never"))
-    rendered = render_project(session, deployed, images, options)
+    rendered = render_project(session, deployed, images, options, files=files)
     pending = plan_with_primary_node(session, rendered, options.preferred_node)
     observer.on_planned(pending.plan)
     for line in change_summary.format_project_plan(pending.plan):

@@ -19,9 +19,8 @@ def confirm_data_loss(session: Session, volumes: Sequence[NodeVolume], *, assume
     descriptions = []
     for volume in volumes:
         size = humanize.format_decimal_size(max(volume.size, 0), digits=3)
-        descriptions.append(
-            f"{escape_control_chars(volume.name)} ({size} on {escape_control_chars(volume.node)})"
-        )
+        source = f", the cluster's only copy of {volume.source}" if volume.source else ""
+        descriptions.append(escape_control_chars(f"{volume.name} ({size} on {volume.node}{source})"))
     summary = ", ".join(descriptions)
     confirm_destructive_action(
         session,

@@ -1,7 +1,7 @@
 """Refresh mounted project files when services start or restart.
 
 Compose bind-mounts project files, so users expect `restart` to pick up their edits. On a swarm, nodes hold
-copies as configs, secrets and directory images. This module updates those copies and leaves the rest of the
+copies as configs, secrets, images and volumes. This module updates those copies and leaves the rest of the
 service unchanged.
 """
 
@@ -16,9 +16,8 @@ from msgspec.structs import replace
 from cli.session import Session
 from cluster.api.images import directory_image_tag
 from compose_specs.project import Project
-from compose_specs.swarm.host_paths import normalize_bind_sources
 from deploy.fallback import rotate_changed_files
-from deploy.project.directory_upload import hash_directories, upload_directory
+from deploy.project.files.resolve import prepare_files
 from deploy.project.render import convert_with_images, read_file
 from stack_specs.convert import ServiceRequest
 
@@ -30,13 +29,14 @@ def refresh_mounted_files(
 
     Raises CliError if a file cannot be read.
     """
-    services = {name: normalize_bind_sources(service) for name, service in project.model.services.items()}
-    project, archives, _ = hash_directories(replace(project, model=replace(project.model, services=services)))
+    files = prepare_files(session, project)
     # Placeholder images: the requests need one to be valid, but the specs keep theirs.
-    requests = convert_with_images(project, {name: name for name in services}, read_file).requests
+    images = {name: name for name in project.model.services}
+    requests = convert_with_images(files.apply(project), images, read_file, files.embedded).requests
     starting = tuple(request for request in requests.services if request.stack_name in specs)
-    for archive in archives:
-        upload_directory(session, archive)
+    for note in files.iter_notes():
+        session.warn_once(f"! {note}")
+    files.upload(session, None, {})
     rotate_changed_files(session, replace(requests, services=starting))
     by_name = {request.stack_name: request for request in starting}
     return {
@@ -47,10 +47,10 @@ def refresh_mounted_files(
 
 def with_directory_images(request: ServiceRequest, spec: Mapping[str, Any]) -> dict[str, Any]:
     """Return a copy of the spec that uses the request's directory images for matching mount targets."""
-    sources = {mount["Target"]: mount["Source"] for mount in _get_directory_mounts(request.body)}
+    sources = {mount["Target"]: mount for mount in _get_directory_mounts(request.body)}
     updated = copy.deepcopy(dict(spec))
     for mount in _get_directory_mounts(updated):
-        mount["Source"] = sources.get(mount["Target"], mount["Source"])
+        mount.update(sources.get(mount["Target"], {}))
     return updated
 
 

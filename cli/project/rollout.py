@@ -43,7 +43,7 @@ def apply_plan(session: Session, pending: PendingDeployment, confirmations: Coll
             if error.has_code("plan_stale"):
                 raise CliError(describe_conflict(session, plan.stack)) from error
             raise
-    upload(session, pending)  # restores a directory image that was pruned
+    upload(session, pending)  # files can change while the services do not
     return ApplyResult(services={service.name: service.id for service in plan.services})
 
 

@@ -294,6 +294,8 @@ BACKUP_POLICIES = Feature(14, "storing a backup policy with its volume")
 """Volume.backup_policy, SetBackupPolicy and VolumeRequest.retention_group. Below this level, only services
 have backup settings, and the default retention policy deletes nothing.
 """
+FILE_UPLOADS = Feature(14, "uploading project files incrementally")
+"""The `files` routes of stacks and volumes, and Volume.project_path of a volume."""
 DNS_PROVIDERS = Feature(14, "using DNS providers and DNS failover")
 """Cluster.dns, the failover settings, and ACME challenges through any provider but RFC 2136."""
 SERVICE_RESTORES = Feature(14, "restoring a whole service")

@@ -5,6 +5,8 @@ receiver -> sender   ImageOfferResponse, as one line
 sender -> receiver   a `docker save` archive, minus the layers that the receiver already has
 """
 
+import re
+
 import msgspec
 from msgspec import Struct
 
@@ -83,6 +85,10 @@ def strip_digest(reference: str) -> str:
     """Return the reference without its digest, or an empty string for a bare image ID."""
     name = reference.partition("@")[0]
     return "" if name.startswith("sha256:") else name
+
+
+def directory_image_repository(project: str) -> str:
+    return DIRECTORY_IMAGE_PREFIX + re.sub("[^a-z0-9]+", "-", project).strip("-")
 
 
 def directory_image_tag(reference: str) -> str:

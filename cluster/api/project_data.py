@@ -13,6 +13,19 @@ RESTARTS_AFTER_LABEL = "shoal.restarts-after"
 """Service label listing the dependencies that have `restart: true` in `depends_on`."""
 STOP_CONSTRAINT = "node.hostname == stopped-by-project"
 """Constraint that stops a global service. A node ID would be mistaken for a data placement constraint."""
+DIRECTORY_LABEL = "shoal.folder"
+"""Label of a volume that holds a tree of project files. Its value is the tree's path in the project."""
+
+
+def format_tree_claim(project: str, path: str) -> str:
+    """Return `Volume.project_path` for a tree's volume. Older clients take PROJECT/PATH for a host path."""
+    return f"{project}:{path}"
+
+
+def is_tree_volume(name: str, project: str = "") -> bool:
+    """Return True if the name is that of a volume for project files, by default of any project."""
+    infixes = (f"{project}_folder-", f"{project}_file-")
+    return name.startswith(infixes) if project else any(infix in name for infix in infixes)
 
 
 class HostPathInfo(Struct, frozen=True, kw_only=True, rename="pascal"):

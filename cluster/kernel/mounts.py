@@ -85,6 +85,15 @@ def replace_mount(tree_fd: int, target: bytes) -> None:
         unmount(os.fsdecode(target))
 
 
+def bind_mount(source: str, target: str) -> None:
+    _check_result("mount", _LIBC.mount(os.fsencode(source), os.fsencode(target), None, _MS_BIND, None))
+
+
+def mount_tmpfs(target: str) -> None:
+    """Mount a minimal tmpfs, to hold mount points."""
+    _check_result("mount", _LIBC.mount(b"tmpfs", os.fsencode(target), b"tmpfs", 0, b"size=4k,mode=755"))
+
+
 def unmount(target: str) -> None:
     """Lazily unmount the topmost mount at `target`. Open files remain usable."""
     _check_result("umount", _LIBC.umount2(os.fsencode(target), _MNT_DETACH))

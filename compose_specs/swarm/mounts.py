@@ -5,12 +5,12 @@ when it recreates a container, so they get a stable name derived from the servic
 belongs to the first replica; the managers give each other replica its own volume (`manager.store.replicas`).
 """
 
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from cluster.api.system_paths import is_system_path
 from compose_specs.model import Model, Mount, Service, Volume
-from compose_specs.swarm.host_paths import DOCKER_SOCKET
+from compose_specs.swarm.host_paths import DOCKER_SOCKET, EMBEDDED_MOUNT
 from compose_specs.swarm.values import escape_template, to_byte_count
 from stack_specs.errors import FieldError, KeyPath
 from stack_specs.mounts import build_tmpfs_body
@@ -23,17 +23,15 @@ SLOT_TEMPLATE = "{{.Task.Slot}}"
 """In a volume name, gives each replica its own volume. Valid Compose names never contain braces."""
 
 
-def convert_mounts(
-    model: Model, name: str, service: Service, embedded: Set[str]
-) -> Iterator[dict[str, Json]]:
+def convert_mounts(model: Model, name: str, service: Service) -> Iterator[dict[str, Json]]:
     """Yield a service's mounts in API format, skipping files embedded as configs or secrets."""
     path: KeyPath = ("services", name)
     for index, mount in enumerate(service.volumes):
-        if mount.type == "bind" and mount.source in embedded:
+        if mount.type == EMBEDDED_MOUNT:
             continue
         yield convert_mount(model, name, mount, (*path, "volumes", index))
     for source in service.volumes_from:
-        yield from _convert_volumes_from(model, source, (*path, "volumes_from"), embedded)
+        yield from _convert_volumes_from(model, source, (*path, "volumes_from"))
     for index, text in enumerate(service.tmpfs):
         try:
             yield dict(_as_mapping(build_tmpfs_body(text)))
@@ -45,14 +43,23 @@ def convert_mounts(
         yield {"Type": "bind", "Source": DOCKER_SOCKET, "Target": DOCKER_SOCKET}
 
 
-def _convert_volumes_from(
-    model: Model, reference: str, path: KeyPath, embedded: Set[str]
-) -> Iterator[dict[str, Json]]:
+def iter_mounts(model: Model, name: str) -> Iterator[tuple[str, Mount]]:
+    """Yield (declaring service, mount) for a service's mounts, following `volumes_from`."""
+    service = model.services[name]
+    for mount in service.volumes:
+        yield name, mount
+    for reference in service.volumes_from:
+        other = reference.partition(":")[0]
+        if other in model.services:
+            yield from iter_mounts(model, other)
+
+
+def _convert_volumes_from(model: Model, reference: str, path: KeyPath) -> Iterator[dict[str, Json]]:
     """Yield the mounts for a `volumes_from` entry such as `db` or `db:ro`."""
     name, _, access_mode = reference.partition(":")
     if name == "container":
         raise FieldError(path, f"{reference} is not part of this project", "mount its volume by name")
-    for mount in convert_mounts(model, name, model.services[name], embedded):
+    for mount in convert_mounts(model, name, model.services[name]):
         yield {**mount, "ReadOnly": True} if access_mode == "ro" else mount
 
 

@@ -1,16 +1,14 @@
 """Converts a project to the same requests as `stack deploy`, so that both share the deployment code."""
 
-import re
 from collections.abc import Mapping
 
 import msgspec
 
-from cluster.api.system_paths import is_system_path
 from compose_specs.model import Deploy, Mount, Service
 from compose_specs.project import Project
 from compose_specs.swarm.hooks import add_rerun_labels, convert_hooks
-from compose_specs.swarm.host_paths import PathInspector, bind_mounts, should_embed_file
-from compose_specs.swarm.mounts import convert_mounts
+from compose_specs.swarm.host_paths import EMBEDDED_MOUNT, EmbeddedFile
+from compose_specs.swarm.mounts import convert_mounts, iter_mounts
 from compose_specs.swarm.names import with_valid_names
 from compose_specs.swarm.resources import (
     FileReader,
@@ -34,18 +32,15 @@ from stack_specs.plan_note import PlanNote
 from stack_specs.start_order import sort_by_dependencies
 from stack_specs.yaml_scalars import Json
 
-MAX_CONFIG_NAME_LENGTH = 64
-
-
 EmbeddedFiles = dict[str, ConfigRequest | SecretRequest]
-"""Files embedded as configs or secrets, by host path."""
+"""Files embedded as configs or secrets, by name."""
 
 
 class ConversionContext(msgspec.Struct, frozen=True, kw_only=True):
     """Inputs that the client gathers before the conversion."""
 
-    inspect_path: PathInspector
-    """Inspects a path on the client host."""
+    files: Mapping[tuple[str, str], EmbeddedFile] = {}
+    """The files of the embedded mounts, by service and target."""
     read_file: FileReader
     """Reads the source file of a config or secret."""
     images: Mapping[str, str] = {}
@@ -124,11 +119,11 @@ def _convert_service(
     if not service.image:
         raise FieldError(("services", name), "no image or build specified", "add `image:` or `build:`")
     files: list[Mapping[str, Json]] = []
-    for mount in bind_mounts(service):
-        if not is_system_path(mount.source) and should_embed_file(
-            mount, project.directory, context.inspect_path
-        ):
-            files.append(_embed_file(project, mount, context, embedded))
+    targets = set[str]()
+    for owner, mount in iter_mounts(model, name):
+        if mount.type == EMBEDDED_MOUNT and mount.target not in targets:
+            files.append(_embed_file(project, mount, context.files[owner, mount.target], embedded))
+        targets.add(mount.target)
     extensions = {**convert_hooks(model, name, service), **build_extension_options(model, name, service)}
     if files and not service.configs and not service.secrets:
         # Like a bind mount, edits should reach the running container.
@@ -141,7 +136,7 @@ def _convert_service(
             model,
             name,
             service,
-            mounts=[*convert_mounts(model, name, service, embedded.keys())],
+            mounts=[*convert_mounts(model, name, service)],
             files=files,
         ),
         stack_name=name,
@@ -155,16 +150,12 @@ def _convert_service(
 
 
 def _embed_file(
-    project: Project, mount: Mount, context: ConversionContext, embedded: EmbeddedFiles
+    project: Project, mount: Mount, info: EmbeddedFile, embedded: EmbeddedFiles
 ) -> Mapping[str, Json]:
     """Embed a mounted file as a config or secret, and return the service's reference to it."""
-    info = context.inspect_path(mount.source)
-    assert info is not None
-    if mount.source not in embedded:
-        name = _config_name(project.model.name, mount.source.removeprefix(f"{project.directory}/"))
-        embedded[mount.source] = embedded_file_request(
-            project.model.name, name, info.data, is_private=info.is_private
-        )
+    embedded[info.name] = embedded_file_request(
+        project.model.name, info.name, info.data, is_private=info.is_private
+    )
     file: dict[str, Json] = {
         "Name": mount.target,
         "UID": str(info.uid),
@@ -172,16 +163,4 @@ def _embed_file(
         "Mode": info.mode,
     }
     kind = "Secret" if info.is_private else "Config"
-    return {"File": file, f"{kind}ID": "", f"{kind}Name": embedded[mount.source].name}
-
-
-def _config_name(project: str, path: str) -> str:
-    """Return the config name for an embedded file, such as shop_nginx-default.conf."""
-    name = f"{project}_{re.sub(r'[^A-Za-z0-9_.-]+', '-', path)}"
-    if len(name) <= MAX_CONFIG_NAME_LENGTH:
-        return name
-    import hashlib  # noqa: PLC0415 - slow import, needed only for long names
-
-    # Append a digest so that long paths with a common prefix do not collide.
-    digest = hashlib.sha256(path.encode()).hexdigest()[:12]
-    return f"{name[: MAX_CONFIG_NAME_LENGTH - len(digest) - 1]}-{digest}"
+    return {"File": file, f"{kind}ID": "", f"{kind}Name": info.name}

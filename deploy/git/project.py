@@ -37,7 +37,7 @@ from deploy.git.messages import PrepareJob, RenderJob
 from deploy.manifest import Location
 from deploy.pending import RenderedStack
 from deploy.project import build
-from deploy.project.mount_checks import check_mounts
+from deploy.project.files.resolve import prepare_files
 from deploy.project.published_images import use_published_images
 from deploy.project.render import COMPOSE_POLICIES, UpOptions, render_project
 from stack_specs.errors import FieldError, KeyPath, StackError, format_key_path
@@ -75,7 +75,7 @@ class ParsedProject(Value, frozen=True, kw_only=True):
     sources: dict[str, bytes]
     environment: dict[str, str]
     warnings: tuple[str, ...]
-    relative_binds: frozenset[str]
+    relative_binds: Mapping[str, str]
     locations: dict[str, Location]
     """Source locations by key path."""
 
@@ -158,7 +158,9 @@ def build_commit_project(
     warnings = check_submodules(project, root, files.submodules)
     for warning in warnings:
         context.warn_once(warning)
-    check_mounts(context, project, is_local=False)
+    mounted = prepare_files(context, project, root=root)
+    for warning in () if job.is_preview else mounted.iter_warnings():
+        context.warn_once(warning)
     project = use_published_images(context, project)
     read, services = _CommitTree(root, files).read, build.get_buildable_services(project.model)
     policies = replace(COMPOSE_POLICIES, prune=job.job.prune)
@@ -176,7 +178,7 @@ def build_commit_project(
             # A rejected commit has no warnings, and the missing files may be the cause.
             raise CliError(f"{error.message}\n{'; '.join(warnings)}") from error
     options = UpOptions(policies, source=DeploymentSource.GIT)
-    return render_project(context, project, images, options, read), list(services)
+    return render_project(context, project, images, options, read, files=mounted), list(services)
 
 
 def check_submodules(project: Project, root: str, submodules: Sequence[str]) -> list[str]:

@@ -37,6 +37,8 @@ PIN_NODE_PREFIX, EXCLUDE_NODE_PREFIX = "node.id == ", "node.id != "
 """Prefixes of the placement constraints that keep a service with its data."""
 _MAX_LISTED_NAMES = 3
 """Maximum number of names listed in a note. A single extra name is listed instead of "1 more"."""
+_TEMPORARY_DIRECTORIES = ("/tmp", "/var/tmp")
+"""Every node has files there, but no data. Services that share one only need to be on the same node."""
 _UNKNOWN_CONTENTS = HostPathInfo(kind="folder", size=1)
 """Fallback for older nodes, which do not report volume contents."""
 
@@ -253,6 +255,8 @@ def _find_holders(
                     hint += f". To start without the data, run `shoal volume forget {quote(source.name)}`"
                 raise source.make_error(f"is missing on {node.name}, where it was last used", hint)
             return [node]
+    if source.name in _TEMPORARY_DIRECTORIES and source.can_create and not source.is_per_node:
+        return []
     holders = [node for node in nodes if _has_current_data(node, source)]
     # As in Compose, a path in the project directory refers to the local host.
     local = [node for node in holders if node.id == local_node_id]
@@ -524,7 +528,7 @@ def _placement_notes(
     group: Sequence[MountSource], new_sources: Sequence[MountSource], selected_nodes: Sequence[NodeDataReport]
 ) -> Iterator[PlanNote]:
     """Yield notes on where a group's data is and where its services will run."""
-    paths = [source for source in group if source.is_path]
+    paths = [source for source in group if source.is_path and source.name not in _TEMPORARY_DIRECTORIES]
     yield from _path_notes(
         [source for source in paths if source in new_sources], ("starts empty", "start empty"), selected_nodes
     )
@@ -537,13 +541,7 @@ def _placement_notes(
         path = ("services", source.services[0], "volumes")
         if source.is_path:
             continue
-        if source.seed_directory and source.name not in selected_nodes[0].homes:
-            text = (
-                f"{source.seed_directory} is copied once to volume {source.name} on {names}, so {services} "
-                f"{run} there"
-            )
-            yield PlanNote(path=path, text=text)
-        elif source.name in selected_nodes[0].volumes or _is_newly_adopted(source, selected_nodes[0]):
+        if source.name in selected_nodes[0].volumes or _is_newly_adopted(source, selected_nodes[0]):
             yield PlanNote(
                 path=path, text=f"volume {source.name} exists on {names}, so {services} {run} there"
             )

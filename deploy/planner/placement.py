@@ -148,6 +148,11 @@ def place(
                 for name in placement.volumes
                 if is_subpath(name, data.directory)
             }
+            project_paths |= {
+                source.name: f"{data.project}/{source.project_path}"
+                for source in sources
+                if source.project_path and source.name in placement.volumes
+            }
             return replace(placement, notes=(*placement.notes, *notes), project_paths=project_paths)
 
 
@@ -315,7 +320,7 @@ def get_pinned_paths(
 def _check_reachable(sources: Iterable[MountSource], pinned_paths: Mapping[str, str]) -> None:
     """Reject project paths when this host is not a node, since tasks cannot reach its disk."""
     for source in sources:
-        if source.is_in_project_dir and source.name not in pinned_paths:
+        if source.is_in_project_dir and not source.project_path and source.name not in pinned_paths:
             raise source.make_error(
                 "is on the local machine, which is not a swarm node",
                 "run the command on the node that has the data, add `:ro` if the mount is read-only, or "

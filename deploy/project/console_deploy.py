@@ -4,7 +4,7 @@ The console has only the file's text, not the project directory. Built images an
 files are therefore carried over from the deployed services.
 """
 
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from client.context import ClientContext
 from cluster.api.deployments import DeploymentSource
 from compose_specs.files import ProjectOptions
-from compose_specs.model import Service
 from compose_specs.project import Project
 from compose_specs.project_loader import read_project
 from deploy.manifest import Policies
@@ -55,34 +54,17 @@ def parse_edited_project(text: str, name: str, variables: Mapping[str, str], rea
     """Parse the edited file. Raises StackError or InvalidStackError if it is invalid."""
     choice = ProjectOptions(files=(VIRTUAL_FILE,), name=name)
     project = read_project(choice, files=_VirtualFiles(text, read), env=variables, cwd=VIRTUAL_DIR)
-    convert_with_images(_strip_local_mounts(project)[0], {}, read)  # finds unsupported keys and missing files
+    convert_with_images(project, {}, read)  # finds unsupported keys and missing files
     return EditedProject(project, read)
 
 
 def render_edited_project(context: ClientContext, edited: EditedProject, policies: Policies) -> RenderedStack:
     """Return the manifest of the edited project. Raises CliError."""
-    project, targets = _strip_local_mounts(use_published_images(context, edited.project))
+    project = use_published_images(context, edited.project)
     policies = replace(
         policies,
         reuse_images=tuple(name for name, service in project.model.services.items() if service.build),
-        reuse_mounts={name: tuple(sorted(paths)) for name, paths in targets.items() if paths},
     )
     return render_project(
         context, project, {}, UpOptions(policies, source=DeploymentSource.CONSOLE), edited.read
     )
-
-
-def _strip_local_mounts(project: Project) -> tuple[Project, Mapping[str, Set[str]]]:
-    """Remove read-only mounts of project files. Return the project and the removed targets by service."""
-    services: dict[str, Service] = {}
-    targets: dict[str, Set[str]] = {}
-    for name, service in project.model.services.items():
-        local, others = set[str](), []
-        for mount in service.volumes:
-            if mount.type == "bind" and mount.read_only and mount.source.startswith(f"{VIRTUAL_DIR}/"):
-                local.add(mount.target)
-            else:
-                others.append(mount)
-        targets[name] = local
-        services[name] = replace(service, volumes=tuple(others))
-    return replace(project, model=replace(project.model, services=services)), targets

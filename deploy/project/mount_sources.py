@@ -2,45 +2,34 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterator
-from functools import cache
+from collections.abc import Mapping
 from posixpath import normpath
 
-import msgspec
+from msgspec.structs import replace
 
-from client import inputs
 from client.context import ClientContext
 from cluster.api.system_paths import is_system_path
 from compose_specs.model import Model, Mount, Service
 from compose_specs.project import Project
-from compose_specs.swarm.host_paths import (
-    MAX_CONFIG_SIZE,
-    LocalPathInfo,
-    PathInspector,
-    should_embed_file,
-)
-from compose_specs.swarm.mounts import SLOT_TEMPLATE, is_sticky, volume_name
+from compose_specs.swarm.mounts import SLOT_TEMPLATE, is_sticky, iter_mounts, volume_name
 from compose_specs.swarm.sidecars import find_main_service
-from deploy.data import DIRECTORY_LABEL, AnonymousVolumes, DataRequirements, MountSource
+from deploy.data import AnonymousVolumes, DataRequirements, MountSource
 
 
-def collect_mount_sources(
-    model: Model, project_dir: str, inspect_path: PathInspector
-) -> tuple[MountSource, ...]:
+def collect_mount_sources(model: Model, project_dir: str) -> tuple[MountSource, ...]:
     """Return the project's mount sources that can constrain placement."""
     by_name: dict[str, MountSource] = {}
     for name, service in model.services.items():
         main = find_main_service(model, name)
-        for owner, mount in _iter_mounts(model, name):
-            source = _to_mount_source(model, owner, mount, project_dir, inspect_path)
+        for owner, mount in iter_mounts(model, name):
+            source = _to_mount_source(model, owner, mount, project_dir)
             if source is None or (is_global(service) and not source.is_path):
                 continue  # global services have a separate volume on each node
             previous = by_name.get(source.name)
             if previous is None:
                 # Both flags start as True and are ANDed over all mounts.
-                previous = msgspec.structs.replace(source, is_read_only=True, is_per_node=True)
-            by_name[source.name] = msgspec.structs.replace(
+                previous = replace(source, is_read_only=True, is_per_node=True)
+            by_name[source.name] = replace(
                 source,
                 is_read_only=previous.is_read_only and mount.read_only,
                 is_per_node=previous.is_per_node and is_global(service),
@@ -52,24 +41,11 @@ def collect_mount_sources(
     return tuple(by_name.values())
 
 
-def _iter_mounts(model: Model, name: str) -> Iterator[tuple[str, Mount]]:
-    """Yield (declaring service, mount) for a service's mounts, following `volumes_from`."""
-    service = model.services[name]
-    for mount in service.volumes:
-        yield name, mount
-    for reference in service.volumes_from:
-        other = reference.partition(":")[0]
-        if other in model.services:
-            yield from _iter_mounts(model, other)
-
-
 def is_global(service: Service) -> bool:
     return service.deploy is not None and service.deploy.mode in ("global", "global-job")
 
 
-def _to_mount_source(
-    model: Model, service: str, mount: Mount, project_dir: str, inspect_path: PathInspector
-) -> MountSource | None:
+def _to_mount_source(model: Model, service: str, mount: Mount, project_dir: str) -> MountSource | None:
     """Return a mount's source, or None if it does not constrain placement, like an embedded file."""
     if mount.type == "volume":
         # The managers schedule each replica together with its own volume.
@@ -77,45 +53,14 @@ def _to_mount_source(
             return None
         volume = model.volumes.get(mount.source)
         is_external = volume is not None and bool(volume.external)
-        # A volume that replaces a project subdirectory is seeded from that directory.
-        relative_path = "" if volume is None else volume.labels.get(DIRECTORY_LABEL, "")
-        return MountSource(
-            name=volume_name(model, service, mount),
-            is_path=False,
-            can_create=not is_external,
-            seed_directory=f"{project_dir}/{relative_path}"
-            if relative_path and inspect_path(f"{project_dir}/{relative_path}")
-            else "",
-        )
-    if (
-        mount.type != "bind"
-        or is_system_path(mount.source)
-        or should_embed_file(mount, project_dir, inspect_path)
-    ):
+        return MountSource(name=volume_name(model, service, mount), is_path=False, can_create=not is_external)
+    if mount.type != "bind" or is_system_path(mount.source):
         return None
     return MountSource(
         name=mount.source,
         is_path=True,
         is_in_project_dir=f"{mount.source}/".startswith(f"{project_dir}/"),
         can_create=mount.bind is None or mount.bind.create_host_path,
-    )
-
-
-def inspect_local_path(path: str) -> LocalPathInfo | None:
-    """Inspect a local path, or return None if it is inaccessible. Only small files are read."""
-    inputs.track(inputs.ENTRY, path)
-    try:
-        status = os.stat(path)
-    except OSError:
-        return None
-    if not os.path.isfile(path):
-        return LocalPathInfo(is_directory=True)
-    is_small = status.st_size <= MAX_CONFIG_SIZE
-    return LocalPathInfo(
-        data=inputs.read_file(path) if is_small else b"",
-        mode=status.st_mode & 0o7777,
-        uid=status.st_uid,
-        gid=status.st_gid,
     )
 
 
@@ -127,16 +72,23 @@ def get_local_node_id(session: ClientContext) -> str:
     return str(session.swarm_info.get("NodeID") or "")
 
 
-def describe_data(
-    project: Project, local_node_id: str, inspect_path: PathInspector = inspect_local_path
-) -> DataRequirements:
-    """Return the project's data requirements. `local_node_id` is empty if this host is not a node."""
+def describe_data(project: Project, local_node_id: str, origins: Mapping[str, str] = {}) -> DataRequirements:
+    """Return the project's data requirements. `local_node_id` is empty if this host is not a node.
+
+    `origins` has the project paths of the host paths and volumes that hold project files.
+    """
     model = project.model
+    sources = (
+        replace(source, project_path=origins.get(source.name, ""))
+        if source.is_path
+        else replace(source, seed_directory=origins.get(source.name, ""))
+        for source in collect_mount_sources(model, project.directory)
+    )
     return DataRequirements(
         project=model.name,
         directory=project.directory,
         local_node_id=local_node_id,
-        sources=collect_mount_sources(model, project.directory, cache(inspect_path)),
+        sources=tuple(sources),
         constraints={
             name: () if service.deploy is None else tuple(service.deploy.placement.constraints)
             for name, service in model.services.items()
@@ -150,7 +102,7 @@ def _describe_anonymous_volumes(model: Model, name: str) -> AnonymousVolumes:
     return AnonymousVolumes(
         declared=tuple(volume_name(model, name, mount) for mount in service.volumes if not mount.source),
         replaced_targets=tuple(
-            normpath(mount.target) for _, mount in _iter_mounts(model, name) if mount.source
+            normpath(mount.target) for _, mount in iter_mounts(model, name) if mount.source
         ),
         replicas=(service.deploy and service.deploy.replicas) or service.scale or 1,
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from shlex import quote
@@ -17,7 +17,9 @@ from client.errors import ApiError, CliError
 from client.tasks import NameCache
 from client.util.parallel import start_parallel
 from cluster.api.images import DIRECTORY_IMAGE_LABEL, directory_image_tag
+from cluster.api.project_data import format_tree_claim, is_tree_volume
 from cluster.api.states import NODE_LEFT_MESSAGE
+from cluster.api.sticky_paths import is_subpath
 from cluster.api.system_paths import is_system_path
 from compose_specs.project import Project
 from compose_specs.swarm.mounts import SLOT_TEMPLATE
@@ -28,7 +30,8 @@ from deploy.project.deployed import (
     fetch_deployed_project,
     fetch_project_tasks,
 )
-from deploy.project.directory_upload import get_directory_volume_names
+from deploy.project.files.sources import Checkout, format_project_path
+from deploy.project.files.state import format_volume_name
 from deploy.project.lifecycle import plan_stop_order, stop_services, wait_for_tasks_to_exit
 from deploy.project.mount_sources import collect_mount_sources
 from deploy.removal import remove_objects, remove_stack, remove_stack_file, retry_while_in_use
@@ -47,6 +50,8 @@ class NodeVolume(NamedTuple):
     name: str
     node: str
     size: int
+    source: str = ""
+    """The project files that it holds, such as ./data."""
 
 
 def get_declared_volume_names(project: Project) -> set[str]:
@@ -55,17 +60,36 @@ def get_declared_volume_names(project: Project) -> set[str]:
     Names are needed because a volume loses its project label when it moves to another node.
     """
     named = {volume.name for volume in project.model.volumes.values() if not volume.external}
-    sources = collect_mount_sources(project.model, project.directory, lambda _: None)
+    sources = collect_mount_sources(project.model, project.directory)
     implicit = {source.name for source in sources if not source.is_path and source.can_create}
-    return named | implicit | {*get_directory_volume_names(project).values()}
+    paths = (bind.source.path for bind in Checkout(project).iter_binds() if bind.is_enabled)
+    return named | implicit | {format_volume_name(project.model.name, path) for path in paths}
+
+
+def _find_tree_volumes(project: str, records: Iterable[Json]) -> dict[str, str]:
+    """Map the volumes that were created for the project's files to their paths."""
+    prefix = format_tree_claim(project, "")
+    return {
+        record["Name"]: record["Beside"].removeprefix(prefix)
+        for record in records
+        if record.get("Beside", "").startswith(prefix)
+    }
+
+
+def _describe_source(project: str, name: str, trees: Mapping[str, str]) -> str:
+    if name in trees:
+        return format_project_path(trees[name])
+    return "a bind-mounted directory" if is_tree_volume(name, project) else ""
 
 
 def fetch_project_volumes(session: ClientContext, project: str, names: Collection[str]) -> list[NodeVolume]:
     """Return the project's volumes on all nodes. `names` lists unlabeled volumes to include."""
     # Anonymous volumes also lose their label when they are adopted, moved or restored.
     records = session.client.list("/shoal/volumes")
+    trees = _find_tree_volumes(project, records)
     names = {
         *names,
+        *trees,
         *(record["Name"] for record in records if (record.get("Owner") or {}).get("Project") == project),
     }
     names |= _expand_slots(names, [record["Name"] for record in records]) | find_replica_volumes(
@@ -85,7 +109,8 @@ def fetch_project_volumes(session: ClientContext, project: str, names: Collectio
                 labels.get(_COMPOSE_PROJECT_LABEL),
             ):
                 size = int((volume.get("UsageData") or {}).get("Size") or 0)
-                node_volumes.append(NodeVolume(str(volume["Name"]), node, size))
+                source = _describe_source(project, volume["Name"], trees)
+                node_volumes.append(NodeVolume(str(volume["Name"]), node, size, source))
     return node_volumes
 
 
@@ -113,6 +138,11 @@ def fetch_active_volume_names(
     existing, names = [volume.name for volume in volumes], get_declared_volume_names(project)
     owners = {f"{project.model.name}_{service}" for service in project.model.services}
     records = session.client.list("/shoal/volumes")
+    checkout = Checkout(project)
+    active = [bind.source.real for bind in checkout.iter_binds() if bind.is_enabled]
+    for name, path in _find_tree_volumes(project.model.name, records).items():
+        is_active = any(is_subpath(checkout.locate(path).real, source) for source in active)
+        names = names | {name} if is_active else names - {name}
     anonymous = filter_anonymous_volumes(existing, records, owners)
     return names | _expand_slots(names, existing) | find_replica_volumes(names, records) | anonymous
 
@@ -202,7 +232,7 @@ def tear_down_project(
         )
         results.append(remove_volumes(session, volumes, wait=not is_known))
         if has_uploads:
-            remove_uploaded_directories(session, project.name, nodes)
+            remove_uploaded_directories(session, project.name)
     return results
 
 
@@ -372,10 +402,10 @@ def has_uploaded_directories(project: DeployedProject) -> bool:
     return False
 
 
-def remove_uploaded_directories(session: ClientContext, project: str, nodes: Collection[str]) -> None:
-    """Prune the images that contain the project's uploaded directories."""
-    local_node_id = str(session.swarm_info.get("NodeID"))
-    _prune_images(session, {*nodes, local_node_id}, _build_prune_filter(f"{DIRECTORY_IMAGE_LABEL}={project}"))
+def remove_uploaded_directories(session: ClientContext, project: str) -> None:
+    """Prune the images of the project's uploaded directories. Any node can have a spare copy."""
+    nodes = [node["ID"] for node in session.client.list("/nodes") if node["Status"]["State"] == "ready"]
+    _prune_images(session, nodes, _build_prune_filter(f"{DIRECTORY_IMAGE_LABEL}={project}"))
 
 
 def describe_bind_mounts(session: ClientContext, tasks: Iterable[ProjectTask]) -> list[str]:

@@ -1,7 +1,7 @@
 """Renders a Compose project into a manifest, with the policies that Compose users expect.
 
-Rendering writes nothing. It reads from the cluster only to find where the project's writable directories are
-already stored.
+Rendering writes nothing. It reads from the cluster only to find where the project's files are already
+stored.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import getpass
 import os
 import socket
 from collections.abc import Mapping
-from functools import cache, partial
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -20,15 +19,15 @@ from client.context import ClientContext
 from cluster.api.deployments import DeploymentOptions, DeploymentSource
 from compose_specs.model import Deploy, Service
 from compose_specs.project import Project
-from compose_specs.swarm.host_paths import normalize_bind_sources
+from compose_specs.swarm.host_paths import EmbeddedFile, normalize_bind_sources
 from compose_specs.swarm.project import ConversionContext, ConvertedProject, convert_project
 from compose_specs.swarm.resources import FileReader
 from deploy.apply import with_registry_auth
 from deploy.manifest import LOCATED_KEYS, Location, Manifest, Policies, StackFile
 from deploy.pending import RenderedStack
-from deploy.project import directory_upload, mount_sources
-from deploy.project.deployed import format_project_location, list_project_services
-from deploy.project.mount_checks import check_mounts
+from deploy.project import mount_sources
+from deploy.project.deployed import format_project_location
+from deploy.project.files.resolve import ProjectFiles, prepare_files
 from deploy.stack_source import InvalidStackError, find_used_variables, redact_variables
 from stack_specs.errors import FieldError, StackError, format_key_path
 from stack_specs.file_data import iter_encryption_warnings
@@ -68,46 +67,47 @@ def render_project(
     images: Mapping[str, str],
     options: UpOptions,
     read: FileReader = read_file,
+    *,
+    files: ProjectFiles | None = None,
 ) -> RenderedStack:
     """Return the manifest and the directories to upload. Raises CliError.
 
-    `images` maps services to their built images. `read` reads the file of a config or secret.
+    `images` maps services to their built images. `read` reads the file of a config or secret. A caller
+    that builds images prepares `files` first.
     """
     name = project.model.name
     # The console and GitOps have at most a temporary copy of the directory, which tasks must not mount.
     is_local = options.source is DeploymentSource.CLI
-    mount_notes = check_mounts(context, project, is_local=is_local)
+    files = files or prepare_files(context, project, root="/" if is_local else "")
+    project = apply_up_options(project, options.scale)
+    resolved = files.apply(project)
+    local_node_id = files.local_node_id
+    if local_node_id is None:
+        has_mounts = any(service.volumes for service in project.model.services.values())
+        local_node_id = mount_sources.get_local_node_id(context) if has_mounts and is_local else ""
 
-    # Read-only directories are uploaded. The others need a volume or a primary node.
-    project, archives, notes = directory_upload.hash_directories(apply_up_options(project, options.scale))
-    has_mounts = any(service.volumes for service in project.model.services.values())
-    local_node_id = mount_sources.get_local_node_id(context) if has_mounts and is_local else ""
-    deployed = {}
-    if directory_upload.get_directory_volume_names(project):
-        deployed = {service["Spec"]["Name"]: service for service in list_project_services(context, name)}
-    resolved = directory_upload.resolve_writable_directories(context, project, deployed, local_node_id)
-
-    converted = convert_with_images(resolved, images, read)
+    converted = convert_with_images(resolved, images, read, files.embedded)
     for warning in iter_encryption_warnings(converted.requests):
         context.warn(f"WARNING: {warning}")
     manifest = Manifest(
         stack=name,
         objects=converted.requests,
         file=_build_stack_file(project, converted, is_local=is_local),
-        policies=replace(options.policies, untouched=tuple(project.disabled)),
+        policies=replace(
+            options.policies, untouched=tuple(project.disabled), reuse_mounts=files.reused_targets
+        ),
         options=DeploymentOptions(
             source=options.source,
             rollback_on_failure=options.rollback_on_failure,
             restart_dependents=True,
             remove_old_images=True,
         ),
-        data=mount_sources.describe_data(resolved, local_node_id),
-        notes=(*mount_notes, *notes, *converted.notes),
+        data=mount_sources.describe_data(resolved, local_node_id, files.origins),
+        notes=converted.notes,
         locations=_locate_keys(project),
     )
-    find_edits = partial(directory_upload.find_unsynced_edits, project, resolved, deployed)
     # The nodes do the pulling, so they need the user's registry credentials.
-    return RenderedStack(with_registry_auth(context, manifest), archives, find_edits if is_local else None)
+    return RenderedStack(with_registry_auth(context, manifest), files)
 
 
 def apply_up_options(project: Project, scale: Mapping[str, int]) -> Project:
@@ -130,15 +130,18 @@ def _is_completion_awaited(name: str, others: Mapping[str, Service]) -> bool:
     return any(dependency.condition == _COMPLETED_CONDITION for dependency in waits)
 
 
-def convert_with_images(project: Project, images: Mapping[str, str], read: FileReader) -> ConvertedProject:
+def convert_with_images(
+    project: Project,
+    images: Mapping[str, str],
+    read: FileReader,
+    files: Mapping[tuple[str, str], EmbeddedFile] = {},
+) -> ConvertedProject:
     """Convert the project to requests. Raises InvalidStackError."""
     # Unselected services were not built, but their requests still need an image name.
     unbuilt = {
         key: key for key, service in project.model.services.items() if service.build and not service.image
     }
-    facts = ConversionContext(
-        inspect_path=cache(mount_sources.inspect_local_path), read_file=read, images={**unbuilt, **images}
-    )
+    facts = ConversionContext(files=files, read_file=read, images={**unbuilt, **images})
     try:
         return convert_project(project, facts)
     except StackError as error:

@@ -37,6 +37,7 @@ from docker_api.manager_facade import (
     place_task_groups,
 )
 from docker_api.resources.interfaces import AdminSwarm
+from docker_api.resources.node_files import build_node_file_routes
 from docker_api.resources.node_paths import HOST_PATHS_ENDPOINT, fetch_host_paths
 from docker_api.resources.requests import decode_body, resolve_object
 from docker_api.resources.stack_check import DeployRequest, parse_service_request
@@ -319,4 +320,5 @@ def build_node_data_routes(engine: EngineClient) -> Sequence[Route]:
         Route("GET", HOST_PATHS_ENDPOINT, handle_paths),
         Route("POST", CREATE_DIRECTORY_PATH, handle_create_directory),
         Route("POST", "/shoal/volumes/{name}/fill", handle_populate),
+        *build_node_file_routes(engine),
     )

@@ -8,6 +8,7 @@ node, not a registry digest.
 import asyncio
 import re
 from collections.abc import AsyncGenerator, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 import msgspec
@@ -186,6 +187,15 @@ class SharedImages:
         return json_response({"Image": _pinned_reference(image, source), "Platforms": platforms})
 
     # -- pushing images --------------------------------------------------------------------------------------
+    async def copy_here(self, image: str) -> None:
+        """Copy an image to this node, if another node has it and can send it."""
+        with suppress(ShoalError):
+            for source in (await self._find(image))[:1]:
+                async for _ in self._swarm.transfer_image(
+                    _pinned_reference(image, source), self._swarm.node_id
+                ):
+                    pass
+
     async def push(self, request: ApiRequest) -> Response:
         """Push an image to all nodes, or only to those given by `node`.
 

@@ -11,11 +11,13 @@ from docker_api.resources.event_log import EventLog
 from docker_api.resources.events import EventsResource
 from docker_api.resources.gitops import GitOpsResource
 from docker_api.resources.live_events import LiveEvents
+from docker_api.resources.node_files import ContentImages
 from docker_api.resources.node_resources import NodeResourceHandlers
 from docker_api.resources.nodes import NodeHandlers
 from docker_api.resources.planner_api import PlannerThreads, ReadOnlyRoutes
 from docker_api.resources.port_forward import PortForwardHandlers
 from docker_api.resources.progress import ProgressHandlers
+from docker_api.resources.project_files import ProjectFileHandlers
 from docker_api.resources.rebuilds import RebuildHandlers
 from docker_api.resources.rollouts import RolloutHandlers
 from docker_api.resources.runs import JobRunHandlers
@@ -54,6 +56,7 @@ class SharedDependencies(NamedTuple):
     system: SystemHandlers
     lists: NodeResourceHandlers
     planner_threads: PlannerThreads
+    content: ContentImages
 
 
 async def _skip_network_check(_: str) -> None:
@@ -65,7 +68,7 @@ async def _skip_network_check(_: str) -> None:
 
 def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Sequence[Route]:
     """Return all candidate routes. `routes.filter_allowed_routes` selects those that the user may call."""
-    engine, events, clock, images, system, node_resources, planner_threads = dependencies
+    engine, events, clock, images, system, node_resources, planner_threads, content = dependencies
 
     # The `resources` handlers see only the filtered view. The others filter the full state themselves.
     live = LiveEvents(events, swarm, clock, redact=swarm.filter_event)
@@ -93,6 +96,7 @@ def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Seq
         ServiceRestoreHandlers(swarm, swarm.backups, swarm.unfiltered, swarm.user),
         VolumeBackupHandlers(swarm, swarm.backups),
         StackFileHandlers(swarm),
+        ProjectFileHandlers(swarm.unfiltered, node_resources, content, swarm.scope),
         StackRevisionHandlers(
             swarm, images, unfiltered=swarm.unfiltered, user=swarm.user, redact=swarm.redact_messages
         ),

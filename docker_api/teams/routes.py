@@ -47,6 +47,8 @@ _DEPLOY_ROUTES = """
     POST /shoal/stacks/{name}/plan /shoal/stacks/{name}/deployments
     POST /shoal/services/{id}/file /shoal/stacks/{name}/rollback
     DELETE /shoal/stacks/{name}/file
+    GET /shoal/stacks/{name}/files
+    POST /shoal/stacks/{name}/files /shoal/stacks/{name}/files/compare /shoal/stacks/{name}/files/placement
     POST /shoal/volumes/{name}/backup /shoal/volumes/{name}/backup/policy /shoal/volumes/{name}/restore
     DELETE /shoal/volumes/{name}/backup /shoal/volumes/{name}/restore
     DELETE /volumes/{name} /shoal/nodes/{id}/volumes/{name}

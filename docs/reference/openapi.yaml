@@ -942,6 +942,63 @@ paths:
           content:
             application/json: {schema: {type: array, items: {$ref: '#/components/schemas/DeployFinding'}}}
         default: {$ref: '#/components/responses/Error'}
+  /shoal/stacks/{name}/files:
+    parameters: [{$ref: '#/components/parameters/name'}]
+    get:
+      operationId: inspectProjectFiles
+      summary: Get a project's deployed mounts and the volumes that hold its files
+      tags: [stacks]
+      x-role: deploy
+      responses:
+        '200':
+          description: An object with `Services`, `Volumes`, `CanUpload` and `NodeID`.
+          content: {application/json: {schema: {type: object}}}
+        default: {$ref: '#/components/responses/Error'}
+    post:
+      operationId: uploadProjectFiles
+      summary: Upload a tree to a volume, or as immutable content
+      tags: [stacks]
+      x-role: deploy
+      parameters:
+        - {name: volume, in: query, schema: {type: string}}
+        - {name: node, in: query, schema: {type: string}, description: The node for a new volume.}
+        - {name: path, in: query, schema: {type: string}, description: The tree's path in the project.}
+      requestBody:
+        description: A `FileListing` on one line, then blocks, each after its length in four big-endian bytes.
+        content: {application/octet-stream: {}}
+      responses:
+        '200':
+          description: Success.
+          content: {application/json: {schema: {$ref: '#/components/schemas/FileComparison'}}}
+        default: {$ref: '#/components/responses/Error'}
+  /shoal/stacks/{name}/files/compare:
+    parameters: [{$ref: '#/components/parameters/name'}]
+    post:
+      operationId: compareProjectFiles
+      summary: Preview the uploads of several trees
+      tags: [stacks]
+      x-role: deploy
+      requestBody:
+        content: {application/json: {schema: {type: array, items: {$ref: '#/components/schemas/FileListing'}}}}
+      responses:
+        '200':
+          description: Success.
+          content: {application/json: {schema: {type: array, items: {$ref: '#/components/schemas/FileComparison'}}}}
+        default: {$ref: '#/components/responses/Error'}
+  /shoal/stacks/{name}/files/placement:
+    parameters: [{$ref: '#/components/parameters/name'}]
+    post:
+      operationId: placeProjectFiles
+      summary: Select the node for `Volumes` that `Services` share
+      tags: [stacks]
+      x-role: deploy
+      requestBody:
+        content: {application/json: {schema: {type: object}}}
+      responses:
+        '200':
+          description: An object with `NodeID` or `Error`.
+          content: {application/json: {schema: {type: object}}}
+        default: {$ref: '#/components/responses/Error'}
   /shoal/stacks/{name}/fingerprint:
     parameters: [{$ref: '#/components/parameters/name'}]
     get:
@@ -2037,6 +2094,34 @@ paths:
       responses:
         '204': {$ref: '#/components/responses/Empty'}
         default: {$ref: '#/components/responses/Error'}
+  /shoal/volumes/{name}/files:
+    parameters: [{$ref: '#/components/parameters/name'}]
+    post:
+      operationId: uploadLocalFiles
+      summary: Apply an upload to a volume on this node
+      tags: [node-to-node]
+      parameters: [{name: stack, in: query, schema: {type: string}, description: Set for a new volume.}]
+      requestBody:
+        description: A `FileListing` on one line, then blocks, each after its length in four big-endian bytes.
+        content: {application/octet-stream: {}}
+      responses:
+        '200':
+          description: Success.
+          content: {application/json: {schema: {$ref: '#/components/schemas/FileComparison'}}}
+        default: {$ref: '#/components/responses/Error'}
+  /shoal/volumes/{name}/files/compare:
+    parameters: [{$ref: '#/components/parameters/name'}]
+    post:
+      operationId: compareLocalFiles
+      summary: Preview an upload to a volume on this node
+      tags: [node-to-node]
+      requestBody:
+        content: {application/json: {schema: {$ref: '#/components/schemas/FileListing'}}}
+      responses:
+        '200':
+          description: Success.
+          content: {application/json: {schema: {$ref: '#/components/schemas/FileComparison'}}}
+        default: {$ref: '#/components/responses/Error'}
   /shoal/volumes/{name}/fill:
     parameters: [{$ref: '#/components/parameters/name'}]
     post:
@@ -2083,6 +2168,8 @@ components:
       description: The request failed.
       content: {application/json: {schema: {$ref: '#/components/schemas/Error'}}}
   schemas:
+    FileListing: {type: object, description: 'A local tree: `Listing` in cluster/api/project_files.py.'}
+    FileComparison: {type: object, description: 'The effect of an upload: `Comparison` in the same file.'}
     Error:
       description: Errors relayed from the container engine may have only `message`.
       type: object
@@ -3014,7 +3101,7 @@ components:
           type: boolean
           description: After a cluster recovery, tasks wait until a user sets the primary node.
         Missing: {type: boolean, description: The data is missing on the primary node.}
-        Beside: {type: string, description: 'Project and relative path of a bind mount, as in `shop/data`.'}
+        Beside: {type: string, description: 'Project and relative path of a bind mount, as in `shop/data`, or `shop:data` for a volume.'}
         Owner: {$ref: '#/components/schemas/VolumeOwner'}
         Claim: {$ref: '#/components/schemas/VolumeClaim'}
         OldCopies: {type: array, items: {$ref: '#/components/schemas/StaleCopy'}}

@@ -428,12 +428,17 @@ def _bind_options(mount: Mount, engine: EngineVersions) -> Json:
     return {"BindOptions": fields}
 
 
+_SUBPATH_API_VERSION, _SUBPATH_PODMAN = (1, 45), (6, 0)
+
+
 def _volume_options(mount: Mount, engine: EngineVersions) -> Json:
     options = mount.volume_options
     if options is None:
         return {}
     if options.subpath:
-        _require_version(engine, (1, 45), mount, "volume subpath", min_podman_version=(6, 0))
+        _require_version(
+            engine, _SUBPATH_API_VERSION, mount, "volume subpath", min_podman_version=_SUBPATH_PODMAN
+        )
     fields = _to_json(options)
     # On older engines, `volume prune` removes named volumes unless they have driver options.
     if (
@@ -443,6 +448,10 @@ def _volume_options(mount: Mount, engine: EngineVersions) -> Json:
     ):
         fields["DriverConfig"] = {"Name": "local", "Options": dict(PRUNE_GUARD_OPTIONS)}
     return {"VolumeOptions": fields}
+
+
+def supports_subpaths(engine: EngineVersions) -> bool:
+    return engine.supports(_SUBPATH_API_VERSION, min_podman_version=_SUBPATH_PODMAN)
 
 
 def needs_prune_protection(engine: EngineVersions) -> bool:

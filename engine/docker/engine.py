@@ -38,6 +38,7 @@ from engine.docker.states import (
     parse_container_summary,
     parse_engine_info,
 )
+from engine.docker.subpaths import SubpathEmulator
 from engine.image_pulls import ImagePuller
 from engine.processes import find_container_process, wait_for_exit
 from worker.interfaces import (
@@ -92,6 +93,7 @@ class DockerEngine:
         self._health_checks = PodmanHealthChecker(self._client, clock)
         self._exec_runner = ExecRunner(self._client, clock)
         self._log_limit = LogDriverSelector(self._client)
+        self._subpaths = SubpathEmulator(self._client)
         self._selinux_enabled = False
         """Cached from the most recent `EngineInfo`."""
         self._health_event_times: dict[str, float] = {}
@@ -141,6 +143,15 @@ class DockerEngine:
                 plan,
                 spec=replace(plan.spec, mounts=await emulate_image_mounts(self._client, original_mounts)),
             )
+        plan = await self._subpaths.prepare(plan)
+        try:
+            return await self._create_prepared(plan, original_mounts)
+        except Exception:
+            await self._subpaths.discard(plan)
+            raise
+
+    async def _create_prepared(self, plan: ContainerPlan, original_mounts: Sequence[Mount]) -> str:
+        versions = await self._client.get_versions()
         if not versions.is_podman:
             plan = replace(
                 plan, log_driver=await self._log_limit.select_driver(plan.log_driver, plan.spec.image)
@@ -162,6 +173,7 @@ class DockerEngine:
             else:
                 raise
         try:
+            await self._subpaths.register(plan, container_id)
             # From here on, the container's reference protects its volumes from cleanup.
             await verify_emulated_mounts(self._client, original_mounts)
             await self._connect_remaining_networks(plan, container_id)
@@ -204,6 +216,7 @@ class DockerEngine:
             return True
         if leftover.labels.get(TASK_LABEL) != plan.labels.get(TASK_LABEL):
             return False
+        self._subpaths.forget(leftover.id)  # the new container takes over its mounts
         await self.remove(leftover.id)
         return True
 
@@ -244,6 +257,7 @@ class DockerEngine:
 
     async def start(self, container_id: str) -> None:
         """Start a container. Raises RemovedExternally if another process removed it."""
+        await self._subpaths.refresh(container_id)
         try:
             await self._client.request_checked("POST", f"/containers/{container_id}/start")
         except EngineApiError as error:
@@ -272,6 +286,8 @@ class DockerEngine:
     async def remove(self, container_id: str, *, keep_volumes: bool = False) -> None:
         """Remove a container, by default with its anonymous volumes."""
         self._exec_runner.forget(container_id)
+        # First, so that the volumes are free as soon as the container is gone.
+        await self._subpaths.release(container_id)
         query = {"force": "1", "v": "0" if keep_volumes else "1"}
         try:
             await self._client.request_checked("DELETE", f"/containers/{container_id}", query=query)

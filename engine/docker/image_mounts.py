@@ -10,13 +10,14 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from cluster.api.images import DIRECTORY_IMAGE_SUBPATH, directory_image_tag
+from cluster.api.project_data import DIRECTORY_LABEL
 from cluster.api.specs import STACK_LABEL, Mount, VolumeOptions
 from cluster.api.volume_options import PRUNE_GUARD_OPTIONS
 from cluster.api.volumes import STICKY_LABEL
 from engine.docker.client import EngineClient, quote_path_segment
 from engine.docker.create import needs_prune_protection
 from engine.docker.responses import EngineApiError
-from engine.docker.versions import EngineVersions
+from engine.docker.versions import LIBPOD_PREFIX, EngineVersions
 from worker.interfaces import RemovedExternally
 
 IMAGE_MOUNT_API_VERSION = (1, 48)
@@ -31,11 +32,18 @@ def _is_uploaded_directory(mount: Mount) -> bool:
     )
 
 
+def _get_file_name(mount: Mount) -> str:
+    """Return the name of the file, if the mount is a single uploaded file."""
+    return (
+        mount.image_options.subpath.partition("/")[2]
+        if mount.image_options and _is_uploaded_directory(mount)
+        else ""
+    )
+
+
 def needs_emulation(versions: EngineVersions, mounts: Sequence[Mount]) -> bool:
-    """Return True if Docker cannot mount these uploaded directories as images."""
-    if versions.is_podman:
-        return False
-    if not versions.supports(IMAGE_MOUNT_API_VERSION):
+    """Return True if the engine cannot mount these uploaded directories as images."""
+    if not versions.supports(IMAGE_MOUNT_API_VERSION) or any(map(_get_file_name, mounts)):
         return True
     if versions.release_numbers < (29,):
         # A mount's layer is named after the container and the image, so a second mount collides with it.
@@ -59,10 +67,19 @@ async def emulate_image_mounts(client: EngineClient, mounts: Sequence[Mount]) ->
             continue
         if not await _container_exists(client, _volume_name(mount)):
             await _populate_volume(client, mount)
+        if (await client.get_versions()).is_podman:
+            await _copy_up_on_podman(client, _volume_name(mount))
         # If the directory is empty, the engine must not populate it from the task's image.
         options = VolumeOptions(no_copy=True)
+        if name := _get_file_name(mount):
+            options = replace(options, subpath=name, labels={DIRECTORY_LABEL: name})
         volume = replace(
-            mount, type="volume", source=_volume_name(mount), image_options=None, volume_options=options
+            mount,
+            read_only=True,
+            type="volume",
+            source=_volume_name(mount),
+            image_options=None,
+            volume_options=options,
         )
         result.append(volume)
     return tuple(result)
@@ -89,8 +106,7 @@ async def _populate_volume(client: EngineClient, mount: Mount) -> None:
     name = _volume_name(mount)
     # An interrupted attempt may have left a partial volume. A volume in use is complete and is not deleted.
     await client.request("DELETE", f"/volumes/{quote_path_segment(name)}")
-    assert mount.image_options is not None
-    volume = {"Type": "volume", "Source": name, "Target": f"/{mount.image_options.subpath}"}
+    volume = {"Type": "volume", "Source": name, "Target": f"/{DIRECTORY_IMAGE_SUBPATH}"}
     body = {
         "Image": mount.source,
         # A command is required even though the container never starts.
@@ -102,6 +118,16 @@ async def _populate_volume(client: EngineClient, mount: Mount) -> None:
     except EngineApiError as error:
         if error.status != 409:  # 409: another task on this node created it concurrently
             raise
+
+
+async def _copy_up_on_podman(client: EngineClient, name: str) -> None:
+    """Podman populates a volume only when it initializes a container. The placeholder then fails."""
+    path = f"{LIBPOD_PREFIX}/volumes/{quote_path_segment(name)}/json"
+    # Also waits for a copy that another task has begun.
+    reply = await client.request("POST", f"{LIBPOD_PREFIX}/containers/{quote_path_segment(name)}/init")
+    if "copy" in reply.message or (await client.request_checked("GET", path)).json().get("NeedsCopyUp"):
+        await _remove_container(client, name)
+        raise reply.error
 
 
 async def remove_unused_mount_volumes(client: EngineClient) -> None:

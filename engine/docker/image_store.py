@@ -10,8 +10,9 @@ import io
 import json
 import re
 import tarfile
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from typing import Any
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, TypeVar
 from urllib.parse import urlencode
 
 from cluster.api.images import image_digest
@@ -22,6 +23,8 @@ from engine.docker.images import inspect_image, parse_progress_error
 from engine.docker.responses import StreamingResponse
 from engine.docker.tar_filter import TarFilter
 from worker.interfaces import EngineError, LocalImage
+
+T = TypeVar("T")
 
 CONTENT_ADDRESSED_API_VERSION = (1, 44)
 """From this API version (Docker 25), archive layers are named by digest.
@@ -125,37 +128,16 @@ class DockerImageStore:
 
     # -- import ----------------------------------------------------------------------------------------------
     async def load(self, archive: AsyncIterator[bytes]) -> str:
-        """Stream an archive to the engine and return the loaded image's ID.
+        """Stream an archive to the engine and return the loaded image's ID."""
+        return await post_archive(self._client, "/images/load", {"quiet": "1"}, archive, self._read_image_id)
 
-        The engine may reject the archive before reading all of it.
-        """
-        versions = await self._client.get_versions()
-        request = f"POST /v{versions.negotiated_version}/images/load?{urlencode({'quiet': '1'})} HTTP/1.1"
-        headers = [
-            ("Host", "docker"),
-            ("Content-Type", "application/x-tar"),
-            ("Transfer-Encoding", "chunked"),
-        ]
-        # The client only sends buffered bodies, and an archive may not fit in memory.
-        connection = await self._client.connect()
-        connection.write(encode_head(request, headers))
-        send_task = asyncio.ensure_future(_send_archive(connection, archive))
-        response_task = asyncio.ensure_future(self._read_load_response(connection))
-        try:
-            await asyncio.wait([send_task, response_task], return_when=asyncio.FIRST_COMPLETED)
-            # Prefer the sender's error, because the engine's error would only be a consequence of it.
-            if send_task.done():
-                send_task.result()
-            return await response_task
-        finally:
-            connection.abort()
-            send_task.cancel()
-            response_task.cancel()
-            await asyncio.wait([send_task, response_task])
+    async def import_layer(self, archive: AsyncIterator[bytes], name: str, label: str) -> None:
+        """Create an image from a tar archive of its files. `label` is KEY=VALUE."""
+        query = {"fromSrc": "-", "repo": name, "changes": f"LABEL {label}"}
+        await post_archive(self._client, "/images/create", query, archive, self._read_progress)
 
-    async def _read_load_response(self, connection: AsyncConnection) -> str:
-        """Read the load response and extract the image ID from its progress text."""
-        response: StreamingResponse = await self._client.read_response(connection, method="POST")
+    @staticmethod
+    async def _read_progress(response: StreamingResponse) -> str:
         if response.head.status >= 400:
             raise (await response.read_all()).error
         text = ""
@@ -164,6 +146,10 @@ class DockerImageStore:
             if failure:
                 raise EngineError(failure)
             text += _parse_stream_text(line)
+        return text
+
+    async def _read_image_id(self, response: StreamingResponse) -> str:
+        text = await self._read_progress(response)
         image_id = _IMAGE_ID.search(text)
         if image_id is None:
             raise EngineError(
@@ -182,14 +168,48 @@ class DockerImageStore:
         )
 
 
+async def post_archive(
+    client: EngineClient,
+    path: str,
+    query: Mapping[str, str],
+    archive: AsyncIterator[bytes],
+    read: Callable[[StreamingResponse], Awaitable[T]],
+) -> T:
+    """Stream a request body, and read the response with `read`. The server may respond before the end."""
+    versions = await client.get_versions()
+    request = f"POST /v{versions.negotiated_version}{path}?{urlencode(query)} HTTP/1.1"
+    headers = [("Host", "docker"), ("Content-Type", "application/x-tar"), ("Transfer-Encoding", "chunked")]
+    # The client only sends buffered bodies, and an archive may not fit in memory.
+    connection = await client.connect()
+    connection.write(encode_head(request, headers))
+
+    async def receive() -> T:
+        return await read(await client.read_response(connection, method="POST"))
+
+    send_task = asyncio.ensure_future(_send_archive(connection, archive))
+    response_task = asyncio.ensure_future(receive())
+    try:
+        await asyncio.wait([send_task, response_task], return_when=asyncio.FIRST_COMPLETED)
+        # Prefer the sender's error, because the engine's error would only be a consequence of it.
+        if send_task.done():
+            send_task.result()
+        return await response_task
+    finally:
+        connection.abort()
+        send_task.cancel()
+        response_task.cancel()
+        await asyncio.wait([send_task, response_task])
+
+
 async def _send_archive(connection: AsyncConnection, archive: AsyncIterator[bytes]) -> None:
     """Send the archive with chunked transfer encoding."""
-    try:
-        async for block in archive:
+    async for block in archive:  # if its source disconnects, the request must fail
+        try:
             await connection.send(encode_chunk(block))
+        except PeerDisconnected:
+            return  # the engine stopped reading; its response has the reason
+    with suppress(PeerDisconnected):
         connection.write(encode_chunk(b""))
-    except PeerDisconnected:
-        return  # the engine stopped reading; its response has the reason
 
 
 def _parse_stream_text(line: bytes) -> str:

@@ -143,7 +143,7 @@ def parse_engine_info(info: JsonObject, version: JsonObject) -> EngineInfo:
         labels=dict(str(label).partition("=")[::2] for label in info.get("Labels") or ()),
         plugins=tuple(_iter_plugins(info.get("Plugins") or {})),
         in_swarm_mode=not is_shoal_daemon(version) and swarm not in ("inactive", ""),
-        container_root=_parse_remapped_root(data_root) if "name=userns" in security else (0, 0),
+        container_root=parse_remapped_root(data_root) if "name=userns" in security else (0, 0),
         enforces_selinux_labels="name=selinux" in security,
         id=f"{engine_id} {data_root}",
         data_root=data_root,
@@ -156,7 +156,7 @@ def _iter_plugins(names: Mapping[str, Sequence[str] | None]) -> Iterator[Mapping
             yield {"Type": kind, "Name": str(name)}
 
 
-def _parse_remapped_root(data_root: str) -> tuple[int, int]:
+def parse_remapped_root(data_root: str) -> tuple[int, int]:
     """Return the host UID and GID that container root maps to under `userns-remap`.
 
     dockerd names its data root subdirectory `UID.GID`.

@@ -7,6 +7,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from cluster.api.project_data import is_tree_volume
 from cluster.api.sticky_paths import is_host_path, is_subpath, sticky_path_error
 from cluster.api.volume_options import PRUNE_GUARD_OPTIONS, strip_prune_guard
 from cluster.api.volumes import STICKY_LABEL
@@ -15,6 +16,11 @@ from engine.docker.client import EngineClient, quote_path_segment
 from engine.docker.create import needs_prune_protection
 from engine.docker.responses import EngineApiError
 from worker.interfaces import TASK_LABEL, LocalVolume, VolumeUser
+
+SUBPATH_LABEL = "shoal.subpaths"
+"""Lists the emulated subpaths of a container, as (volume, path, number)."""
+SUBPATH_DIRECTORY = "shoal-mounts"
+"""Next to a volume's data. Holds the sources of emulated subpaths; see `engine.docker.subpaths`."""
 
 
 class DockerVolumes:
@@ -38,9 +44,9 @@ class DockerVolumes:
         body = (await self._client.request_checked("GET", "/volumes", query=query)).json()
         return [_parse_volume(volume) for volume in body.get("Volumes") or ()]
 
-    async def create(self, name: str) -> LocalVolume:
+    async def create(self, name: str, labels: Mapping[str, str] = {}) -> LocalVolume:
         options = PRUNE_GUARD_OPTIONS if needs_prune_protection(await self._client.get_versions()) else {}
-        request = {"Name": name, "Labels": {STICKY_LABEL: "true"}, "DriverOpts": options}
+        request = {"Name": name, "Labels": {STICKY_LABEL: "true", **labels}, "DriverOpts": options}
         return _parse_volume(
             (await self._client.request_checked("POST", "/volumes/create", json=request)).json()
         )
@@ -79,6 +85,10 @@ class DockerVolumes:
         """
         query = {} if is_host_path(name) else {"filters": json.dumps({"volume": [name]})}
         containers = (await self._client.request_checked("GET", "/containers/json", query=query)).json()
+        if is_tree_volume(name):
+            query = {"filters": json.dumps({"label": [SUBPATH_LABEL]})}
+            emulating = (await self._client.request_checked("GET", "/containers/json", query=query)).json()
+            containers = {one["Id"]: one for one in (*(containers or ()), *(emulating or ()))}.values()
         running = []
         for container in (one for one in containers or () if _uses_volume(one, name)):
             try:
@@ -101,6 +111,8 @@ def _uses_volume(container: Any, name: str) -> bool:
     mounts = container.get("Mounts")
     if is_host_path(name):
         return any(_can_write_to(mount, name) for mount in mounts or ())
+    if any(f"/{name}/{SUBPATH_DIRECTORY}/" in (mount.get("Source") or "") for mount in mounts or ()):
+        return True
     return not mounts or any(mount.get("Type") == "volume" and mount.get("Name") == name for mount in mounts)
 
 

@@ -16,11 +16,13 @@ from cluster.api.cluster_spec import TRAEFIK_LABELS
 from cluster.api.errors import Forbidden, NotFound
 from cluster.api.extensions import DeviceRequest, Extensions, options_by_field
 from cluster.api.ids import Id
+from cluster.api.images import directory_image_repository, directory_image_tag
 from cluster.api.log_retention import LogOrigin
 from cluster.api.objects import Config, Network, Secret, Service, Task, Template
 from cluster.api.run_options import RunOptions
 from cluster.api.service_options import OPTIONS, RUN_OPTIONS
 from cluster.api.specs import (
+    STACK_LABEL,
     ContainerSpec,
     Mode,
     Mount,
@@ -434,7 +436,15 @@ def _find_privilege_violations(
     if privileges.selinux_context not in (None, SELinuxContext()):
         yield Violation("selinux_context", "custom SELinux contexts are restricted")
     for mount in container.mounts:
-        yield from _find_mount_violations(snapshot, scope, spec.name, mount)
+        if not _is_uploaded_content(scope, spec, mount):
+            yield from _find_mount_violations(snapshot, scope, spec.name, mount)
+
+
+def _is_uploaded_content(scope: Scope, spec: ServiceSpec, mount: Mount) -> bool:
+    """Return True for a mount of files that were uploaded with the service's own project."""
+    stack = spec.labels.get(STACK_LABEL, "")
+    image = f"{directory_image_repository(stack)}:{directory_image_tag(mount.source)}"
+    return mount.type == "image" and mount.source == image and scope.can_modify(stack)
 
 
 def _find_option_violations(
@@ -558,7 +568,7 @@ def _mounts_volume(service: Service, source: str) -> bool:
     names = [
         _expand_mount_source(mount, service.spec.name)
         for mount in service.spec.task_template.container.mounts
-        if mount.type == "volume"
+        if mount.type in ("volume", "image")
     ]
     # The replicas of a stateful service, and their sidecars, also mount NAME.2, NAME.3 and so on.
     base, _, number = source.rpartition(".")
@@ -615,7 +625,7 @@ def _find_shared_volume_violations(
     mounts_before = () if before is None else before.spec.task_template.container.mounts
     existing_sources = {mount.source for mount in mounts_before}
     for mount in spec.task_template.container.mounts:
-        if mount.type != "volume" or not mount.source or mount.source in existing_sources:
+        if mount.type not in ("volume", "image") or not mount.source or mount.source in existing_sources:
             continue
         for other in snapshot.services.values():
             if before is not None and other.id == before.id:

@@ -24,6 +24,8 @@ class Swarm:
         self.updated: dict[str, str] = {}
 
     def get(self, path: str, query: object = None) -> object:
+        if path.endswith("/files"):
+            return {"Services": {}, "Volumes": [], "CanUpload": False, "NodeID": ""}
         assert path.startswith("/images/shoal-folder/shop:")
         return {}
 
@@ -50,11 +52,17 @@ def test_only_what_is_in_the_files_changes(tmp_path: Path) -> None:
         f"db: {{build: ., volumes: ['{tmp_path}/others:/etc/others:ro']}}}}"
     )
     folder = {"Type": "image", "Source": "shoal-folder/shop:old", "Target": "/etc/site"}
+    folder |= {"ReadOnly": True, "ImageOptions": {"Subpath": "files"}}
     data = {"Type": "volume", "Source": "data", "Target": "/data"}
     spec = {"TaskTemplate": {"ContainerSpec": {"Image": "older", "Mounts": [folder, data]}}}
 
     swarm = Swarm(edited="old", same="new", others="old")
-    session: Any = SimpleNamespace(client=swarm, report_progress=print, report_warnings=print)
+    session: Any = SimpleNamespace(
+        client=swarm,
+        endpoint=SimpleNamespace(address="ssh://node"),
+        report_progress=print,
+        report_warnings=print,
+    )
     after = refresh_mounted_files(session, replace(shop, directory=str(tmp_path)), {"web": spec})["web"]
 
     assert swarm.updated == {"/configs/edited/update": "new"}

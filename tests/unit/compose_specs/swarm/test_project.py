@@ -10,7 +10,7 @@ import yaml
 from msgspec.structs import replace
 
 from compose_specs.model import Service
-from compose_specs.swarm.host_paths import LocalPathInfo, should_embed_file
+from compose_specs.swarm.host_paths import EMBEDDED_MOUNT, EmbeddedFile
 from compose_specs.swarm.project import ConversionContext, ConvertedProject, convert_project
 from stack_specs.errors import StackError
 from testkit.assertions import GoldenTable
@@ -111,13 +111,19 @@ OF_THE_CLIENT = {
 """Keys that guide the client, or say nothing on any network."""
 
 
-def on_swarm(text: str, **files: bytes) -> ConvertedProject:
-    def look(path: str) -> LocalPathInfo | None:
-        data = files.get(path.removeprefix(f"{FOLDER}/"))
-        return None if data is None else LocalPathInfo(data=data, mode=0o755)
-
-    facts = ConversionContext(inspect_path=look, read_file=lambda path: b"read " + path.encode())
-    return convert_project(project(text), facts)
+def on_swarm(text: str, mode: int = 0o755, **files: bytes) -> ConvertedProject:
+    """Convert a project in which the mounts of `files` are embedded."""
+    read, embedded = project(text), {}
+    for name, service in read.model.services.items():
+        mounts = [*service.volumes]
+        for index, mount in enumerate(mounts):
+            if (path := mount.source.removeprefix(f"{FOLDER}/")) in files:
+                mounts[index] = replace(mount, type=EMBEDDED_MOUNT)
+                config = f"shop_{path.replace('/', '-')}"
+                embedded[name, mount.target] = EmbeddedFile(name=config, data=files[path], mode=mode)
+        read.model.services[name] = replace(service, volumes=tuple(mounts))
+    facts = ConversionContext(files=embedded, read_file=lambda path: b"read " + path.encode())
+    return convert_project(read, facts)
 
 
 def one_service(**keys: Any) -> str:
@@ -235,9 +241,9 @@ def test_data_stays_where_it_is() -> None:
     assert {mount["VolumeOptions"]["Labels"]["io.shoal.sticky"] for mount in (named, unnamed)} == {"true"}
 
 
-def test_a_small_file_travels_with_its_rights_and_an_empty_one_stays() -> None:
+def test_embedded_file_keeps_its_mode_and_other_mounts_remain() -> None:
     text = one_service(volumes=["./run.sh:/run.sh:ro", "./acme.json:/acme.json"])
-    files = {"run.sh": b"#!/bin/sh", "acme.json": b""}
+    files = {"run.sh": b"#!/bin/sh"}
     found = on_swarm(text, **files)
     (config,) = (config for config in found.requests.configs if config.name == "shop_run.sh")
     assert base64.b64decode(str(config.body["Data"])) == files["run.sh"]
@@ -294,23 +300,11 @@ def test_a_job_runs_again_for_what_waits_for_it() -> None:
     assert len({digest(), digest(image="nginx:2"), digest(file=b"b")}) == 3
 
 
-def test_a_file_that_is_written_to_stays_where_it_is() -> None:
-    (mount,) = project(one_service(volumes=["./data.db:/data.db"])).model.services["web"].volumes
-    assert not should_embed_file(mount, FOLDER, lambda _: LocalPathInfo(data=b"x", mode=0o644))
-    assert should_embed_file(
-        replace(mount, read_only=True), FOLDER, lambda _: LocalPathInfo(data=b"x", mode=0o644)
-    )
-
-
 def test_a_file_that_only_its_owner_may_read_is_a_secret() -> None:
-    read = project(one_service(volumes=["./tls.key:/etc/tls.key:ro"]))
-    facts = ConversionContext(
-        inspect_path=lambda _: LocalPathInfo(data=b"x", mode=0o600, uid=7), read_file=lambda _: b""
-    )
-    found = convert_project(read, facts)
+    found = on_swarm(one_service(volumes=["./tls.key:/etc/tls.key:ro"]), 0o600, **{"tls.key": b"x"})
     assert "shop_tls.key" in {secret.name for secret in found.requests.secrets}
     assert not [config for config in found.requests.configs if "tls" in config.name]
-    file = {"Name": "/etc/tls.key", "UID": "7", "GID": "0", "Mode": 0o600}
+    file = {"Name": "/etc/tls.key", "UID": "0", "GID": "0", "Mode": 0o600}
     assert container(found)["Secrets"] == [{"File": file, "SecretID": "", "SecretName": "shop_tls.key"}]
 
 

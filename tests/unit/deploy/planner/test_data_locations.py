@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from cluster.api.project_data import HostPathInfo, NodeDataReport
-from compose_specs.swarm.host_paths import LocalPathInfo
 from deploy.data import PlacementPlan
 from deploy.planner.data_locations import AmbiguousLocationError, add_anonymous_volumes, plan_placement
 from deploy.project.mount_sources import collect_mount_sources, describe_data
@@ -52,7 +51,7 @@ def homes(
 ) -> PlacementPlan:
     text = f"services: {{db: {{image: a, volumes: {[*db]}}}, web: {{image: a, volumes: {[*web]}}}}}\n{more}"
     read = project(text)
-    data = collect_mount_sources(read.model, read.directory, lambda _: None)
+    data = collect_mount_sources(read.model, read.directory)
     return plan_placement(data, nodes, least_loaded, local_node_id=own, deployed_paths=used or {})
 
 
@@ -108,7 +107,7 @@ def test_a_new_folder_joins_the_anonymous_volume_of_its_service_unless_it_replac
     name = read.model.name
     owner = {"Project": name, "ServiceName": f"{name}_db", "Slot": 1, "Target": "/data"}
     known = [{"Name": "anonymous", "HasData": True, "Owner": owner}]
-    data = add_anonymous_volumes(describe_data(read, "", lambda _: None), known)
+    data = add_anonymous_volumes(describe_data(read, ""), known)
     assert (
         plan_placement(
             data, [node("w1"), node("w2", tasks=5, homes=("anonymous",))], least_loaded
@@ -125,7 +124,7 @@ def test_anonymous_volumes_of_stateful_replicas_need_not_be_on_one_node():
         owner = {**replica, "Project": name, "Target": "/data"}
         known.append({"Name": f"anonymous{slot}", "HasData": True, "Owner": owner})
         known.append({"Name": f"named{slot}", "HasData": True, "Claim": replica})
-    sources = add_anonymous_volumes(describe_data(read, "", lambda _: None), known)
+    sources = add_anonymous_volumes(describe_data(read, ""), known)
     assert [source.name for source in sources] == [f"{name}_data", "anonymous1"]
 
 
@@ -204,9 +203,7 @@ def test_companions_have_their_folders_on_the_node_of_their_main_service() -> No
     read = project(text)
     fits = ("vpn", "db", "web", "other")
     nodes = [node("w1", fits=fits), node("w2", fits=fits), node("w3", fits=("db", "web"))]
-    found = plan_placement(
-        collect_mount_sources(read.model, read.directory, lambda _: None), nodes, least_loaded
-    )
+    found = plan_placement(collect_mount_sources(read.model, read.directory), nodes, least_loaded)
     assert found.constraints == {
         "db": ("node.id == id-w1",),
         "web": ("node.id == id-w1",),
@@ -272,7 +269,7 @@ def test_data_that_was_written_beside_the_known_one_needs_a_choice(
         id="id-w2", name="w2", fits=fits, found={"shop_data": there}, decided={"shop_data": 7}
     )
     read = project("services: {db: {image: a, volumes: ['data:/d']}}\nvolumes: {data: {}}")
-    data = collect_mount_sources(read.model, read.directory, lambda _: None)
+    data = collect_mount_sources(read.model, read.directory)
     if not places:
         assert plan_placement(data, [home, other], least_loaded).volumes == {}
         return
@@ -320,7 +317,7 @@ def test_an_external_volume_has_to_exist() -> None:
         homes([node("w1")], db=("old:/d",), more="volumes: {old: {external: true}}")
 
 
-def test_what_each_node_has_or_what_travels_needs_no_home() -> None:
-    text = "['/var/run/docker.sock:/s', '/etc/localtime:/t:ro', '/:/host:ro', './run.sh:/run.sh:ro']"
+def test_what_each_node_has_needs_no_home() -> None:
+    text = "['/var/run/docker.sock:/s', '/etc/localtime:/t:ro', '/:/host:ro']"
     read = project(f"services: {{web: {{image: a, volumes: {text}}}}}")
-    assert collect_mount_sources(read.model, read.directory, lambda _: LocalPathInfo(data=b"x")) == ()
+    assert collect_mount_sources(read.model, read.directory) == ()

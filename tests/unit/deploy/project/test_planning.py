@@ -46,9 +46,7 @@ services:
 """)
 
     # `project restart -p NAME` has no file.
-    requests = convert_project(
-        shop, ConversionContext(inspect_path=lambda _: None, read_file=str.encode)
-    ).requests
+    requests = convert_project(shop, ConversionContext(read_file=str.encode)).requests
     services = {request.stack_name: {"Spec": request.body} for request in requests.services}
     deployed = DeployedProject(shop.model.name, services)
     assert find_deployed_restart_dependents({"db"}, deployed) == ["api"]

@@ -100,7 +100,7 @@ def test_no_replica_volume_is_deleted_while_another_is_unreachable() -> None:
     volumes = [NodeVolume("data", "w1", 1), NodeVolume("data.2", "w2", 1)]
     records = [
         {"Name": name, "Home": {"Node": node}, "HasData": True, "Claim": {"ServiceName": "db"}}
-        for name, node, _ in volumes
+        for name, node, *_ in volumes
     ]
     session = cast(
         "Session", SimpleNamespace(is_partial=True, client=SimpleNamespace(list=lambda _: records))

@@ -82,7 +82,7 @@ def stack_manifest(text, stack="shop", *, files=None, **policies):
 
 def project_manifest(text, *, images=None, **policies):
     """Render a Compose file of the project `shop`."""
-    context = ConversionContext(inspect_path=lambda _: None, read_file=lambda _: b"", images=images or {})
+    context = ConversionContext(read_file=lambda _: b"", images=images or {})
     return Manifest(
         stack="shop",
         objects=convert_project(project(text), context).requests,
@@ -245,7 +245,9 @@ async def plan_rig(directory, *objects, threads=None, **cluster_fields):
         swarm, threads, reads, images, locations=locations, volumes=VolumeAdopter(swarm, locations)
     )
     listeners = {"engine": engine.routes(), "admin": [*routes, *StackPlanHandlers(swarm, deployer).routes()]}
-    shared = SharedDependencies(client, MagicMock(), clock, images, MagicMock(), MagicMock(), threads)
+    shared = SharedDependencies(
+        client, MagicMock(), clock, images, MagicMock(), MagicMock(), threads, MagicMock()
+    )
     for user in ("ann", "bob", "vic"):
         scope = get_user_scope(cluster, user)
         listeners[user] = filter_allowed_routes(build_team_routes(shared, TeamSwarm(swarm, scope)), scope)

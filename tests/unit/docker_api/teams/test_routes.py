@@ -33,7 +33,7 @@ def test_every_request_is_judged() -> None:
     nothing = cast("Any", None)
     offered = build_team_routes(
         SharedDependencies(
-            nothing, nothing, nothing, nothing, SystemHandlers(nothing, nothing, nothing), nothing, nothing
+            nothing, nothing, nothing, nothing, SystemHandlers(nothing, nothing, nothing), *[nothing] * 3
         ),
         TeamSwarm(nothing, scope),
     )

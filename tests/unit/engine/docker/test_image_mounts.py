@@ -37,6 +37,9 @@ class Engine:
         self.containers: set[str] = set()
         self.changes: list[str] = []
 
+    async def get_versions(self) -> EngineVersions:
+        return EngineVersions(ApiVersion(1, 41), ApiVersion(1, 12))
+
     async def request(self, method: str, path: str) -> EngineResponse:
         if method != "GET":
             self.changes.append(f"{method} {path}")

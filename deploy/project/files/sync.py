@@ -1,0 +1,179 @@
+"""Compares local trees with the cluster, describes the difference, and uploads it.
+
+`cluster.api.project_files` describes the protocol. Comparing writes nothing, and covers all trees at once.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+
+import msgspec
+from msgspec.structs import replace
+
+from client.context import ClientContext
+from client.errors import ApiError, CliError
+from client.util.humanize import format_decimal_size
+from cluster.api.project_files import BLOCK_SIZE, HELD, Comparison, Entries, Listing, get_bucket
+from cluster.text.humanize import format_count
+from deploy.project.files.layout import format_paths
+from deploy.project.files.scan import LocalTree, iter_blocks
+from deploy.project.files.sources import Source
+from deploy.project.files.state import format_files_path
+
+_MAX_EAGER_ENTRIES = 50
+"""A tree this small is listed in the first request, which saves a round trip if it has changed."""
+_MAX_ATTEMPTS = 4
+_PROGRESS_INTERVAL = 2.0
+
+
+@dataclass(eq=False)
+class Transfer:
+    """A local tree on its way to a volume or an image."""
+
+    source: Source
+    tree: LocalTree
+    entries: Entries
+    listing: Listing
+    comparison: Comparison = field(default_factory=Comparison)
+
+    @property
+    def is_seed(self) -> bool:
+        return self.tree.is_writable and not self.tree.is_live
+
+    @property
+    def is_pending(self) -> bool:
+        return not self.comparison.is_current and not self.comparison.error
+
+    def measure(self) -> int:
+        """Return the number of bytes to upload."""
+        wanted = {*self.comparison.blocks}
+        sizes = {
+            block: min(BLOCK_SIZE, entry.size - number * BLOCK_SIZE)
+            for entry in (self.entries.values() if wanted else ())
+            for number, block in enumerate(entry.blocks)
+            if block in wanted
+        }
+        return sum(sizes.values())
+
+    def name_paths(self, paths: Iterable[bytes]) -> Iterator[str]:
+        for path in paths:
+            is_root = self.tree.file_name or not path
+            yield (
+                self.source.label
+                if is_root
+                else os.path.join(self.source.label, path.decode(errors="replace"))
+            )
+
+
+def compare(context: ClientContext, project: str, transfers: Sequence[Transfer]) -> None:
+    """Set each transfer's comparison, and complete its listing as far as the node requires."""
+    for transfer in transfers:
+        entries = transfer.entries.values()
+        has_base = transfer.tree.is_live or transfer.listing.base_image
+        if not has_base or len(entries) <= _MAX_EAGER_ENTRIES:
+            transfer.listing = replace(transfer.listing, entries=tuple(entries))
+        if transfer.is_seed:
+            blocks = tuple({block for entry in entries for block in entry.blocks})
+            transfer.comparison = Comparison(
+                blocks=blocks, copied=sum(e.kind != "directory" for e in entries)
+            )
+    pending = [transfer for transfer in transfers if not transfer.is_seed]
+    for attempt in range(_MAX_ATTEMPTS):
+        if not pending:
+            return
+        listings = msgspec.to_builtins([transfer.listing for transfer in pending])
+        response = context.client.post(f"{format_files_path(project)}/compare", listings)
+        for transfer, comparison in zip(pending, msgspec.convert(response, list[Comparison]), strict=True):
+            transfer.comparison = comparison
+        pending = [transfer for transfer in pending if transfer.comparison.unknown_buckets]
+        for transfer in pending:
+            # A second request for buckets means that someone else is uploading. A full listing always works.
+            buckets = {*(transfer.listing.buckets if attempt else transfer.comparison.unknown_buckets)}
+            sent = tuple(entry for path, entry in transfer.entries.items() if get_bucket(path) in buckets)
+            transfer.listing = replace(transfer.listing, entries=sent)
+    raise CliError("the daemon did not accept the list of the project's files")
+
+
+def describe_changes(transfers: Sequence[Transfer]) -> Iterator[str]:
+    """Yield the plan's notes: at most one of each kind, however many trees there are."""
+    sizes = {transfer: transfer.measure() for transfer in transfers if transfer.comparison.copied}
+    if sizes:
+        # Files from outside the project directory are the least expected.
+        ranked = sorted(sizes, key=lambda transfer: (not transfer.source.is_outside, -sizes[transfer]))
+        count = format_count(sum(transfer.comparison.copied for transfer in sizes), "file")
+        paths = format_paths(transfer.source.label for transfer in ranked)
+        yield f"uploads {count} ({format_decimal_size(sum(sizes.values()))}) from {paths}"
+    if deleted := [
+        path for transfer in transfers for path in transfer.name_paths(transfer.comparison.deleted)
+    ]:
+        yield f"deletes {format_paths(deleted)}, which this checkout no longer has"
+
+
+def describe_omissions(transfers: Sequence[Transfer]) -> Iterator[str]:
+    conflicts, kept, held = list[str](), list[str](), list[str]()
+    errors: dict[str, list[str]] = {}
+    for transfer in transfers:
+        comparison = transfer.comparison
+        conflicts += transfer.name_paths(comparison.conflicts)
+        kept += transfer.name_paths(comparison.kept)
+        if transfer.tree.is_live:
+            held += transfer.name_paths(sorted(e.path for e in transfer.entries.values() if e.flags & HELD))
+        if comparison.error:
+            errors.setdefault(comparison.error, []).append(transfer.source.label)
+    if conflicts:
+        yield _describe_conflicts(conflicts)
+    if kept:
+        yield f"keeps {format_paths(kept)}, which this checkout lacks. Delete unwanted files in a container"
+    if held:
+        yield f"local databases and unreadable files are not copied: {format_paths(held)}"
+    for error, labels in errors.items():
+        yield f"local changes to {format_paths(labels)} are not copied: {error}"
+
+
+def _describe_conflicts(paths: Sequence[str]) -> str:
+    return (
+        f"conflict in {format_paths(paths)}: the cluster keeps its version, which a container may have "
+        "changed. To resolve it, copy either version over the other with `shoal project cp`"
+    )
+
+
+def upload(context: ClientContext, project: str, transfer: Transfer, node_id: str = "") -> None:
+    """Apply a compared transfer. `node_id` is the node for a new volume. Raises CliError."""
+    query = {"volume": transfer.listing.volume, "path": transfer.source.path, "node": node_id}
+    reported = {*transfer.comparison.conflicts}
+    for attempt in range(1, _MAX_ATTEMPTS + 1):
+        try:
+            body = _encode_upload(context, transfer)
+            with context.client.stream(
+                format_files_path(project), query, method="POST", body=body
+            ) as response:
+                result = msgspec.json.decode(response.read(), type=Comparison)
+            break
+        except ApiError as error:
+            if not error.has_code("upload_outdated") or attempt == _MAX_ATTEMPTS:
+                raise
+            compare(context, project, [transfer])
+    if conflicts := [path for path in result.conflicts if path not in reported]:
+        context.warn_once(f"! {_describe_conflicts([*transfer.name_paths(conflicts)])}")
+    transfer.comparison = Comparison(is_current=True, image=result.image)
+
+
+def _encode_upload(context: ClientContext, transfer: Transfer) -> Iterator[bytes]:
+    label, total = transfer.source.label, transfer.measure()
+    if total:
+        context.report_progress(f"Uploading {label} ({format_decimal_size(total)})")
+    buffer = bytearray(msgspec.json.encode(transfer.listing) + b"\n")
+    sent, reported_at = 0, time.monotonic()
+    for block in iter_blocks(transfer.tree, transfer.entries, transfer.comparison.blocks):
+        if len(buffer) >= BLOCK_SIZE:
+            yield bytes(buffer)
+            buffer.clear()
+        buffer += len(block).to_bytes(4) + block
+        sent += len(block)
+        if time.monotonic() - reported_at >= _PROGRESS_INTERVAL:
+            reported_at = time.monotonic()
+            context.report_progress(f"Uploading {label}: {100 * sent // total}%")
+    yield bytes(buffer)

@@ -1,0 +1,240 @@
+"""`/shoal/stacks/{name}/files`: uploads of the files that a Compose project mounts.
+
+Requests for a volume are forwarded to its primary node. Content images are built on this node. Team members
+use the same routes, which never name a path on a node.
+"""
+
+import asyncio
+import re
+from collections.abc import Sequence
+from weakref import WeakValueDictionary
+
+import msgspec
+
+from cluster.api.commands import SetVolumePrimary
+from cluster.api.deployments import MAX_DEPLOY_BYTES
+from cluster.api.errors import (
+    Conflict,
+    FeatureLevelTooLow,
+    Forbidden,
+    InvalidArgument,
+    ShoalError,
+    Unavailable,
+)
+from cluster.api.features import FILE_UPLOADS
+from cluster.api.ids import Id
+from cluster.api.project_data import format_tree_claim, is_tree_volume
+from cluster.api.project_files import MAX_LISTING_BYTES, Comparison, Listing
+from cluster.api.states import Kind, NodeState
+from cluster.api.sticky_paths import is_host_path
+from cluster.api.values import Value
+from docker_api.http.messages import ApiRequest, ApiResponse, json_response, to_api_response
+from docker_api.http.routing import Route
+from docker_api.manager_facade import (
+    Scope,
+    Snapshot,
+    TaskGroup,
+    check_volume_access,
+    check_volume_idle,
+    get_node_name,
+    has_stale_copy,
+    place_task_groups,
+)
+from docker_api.resources.interfaces import Swarm
+from docker_api.resources.node_files import ContentImages, compare_volume, update_volume
+from docker_api.resources.node_resources import NodeResourceHandlers
+from docker_api.resources.requests import resolve_object
+from docker_api.resources.stack_check import DeployRequest, parse_service_request
+from engine.docker.client import EngineClient
+from engine.docker.image_store import post_archive
+from engine.docker.responses import StreamingResponse
+
+MAX_CONCURRENT_COMPARISONS = 4
+"""Per request. Each occupies one of the daemon's threads."""
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,254}")
+
+
+class _PlacementQuery(Value, frozen=True, kw_only=True):
+    services: tuple[DeployRequest, ...] = ()
+    volumes: tuple[str, ...] = ()
+    """All volumes that must be on the same node."""
+
+
+class ProjectFileHandlers:
+    def __init__(
+        self, swarm: Swarm, nodes: NodeResourceHandlers, images: ContentImages, member: Scope | None = None
+    ) -> None:
+        """`swarm` is unfiltered. `member` is None for administrators."""
+        self._swarm, self._nodes, self._images, self._member = swarm, nodes, images, member
+        self._claims: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    def routes(self) -> Sequence[Route]:
+        return (
+            Route("GET", "/shoal/stacks/{name}/files", self.inspect),
+            Route("POST", "/shoal/stacks/{name}/files", self.upload),
+            Route("POST", "/shoal/stacks/{name}/files/compare", self.compare),
+            Route("POST", "/shoal/stacks/{name}/files/placement", self.place),
+        )
+
+    async def inspect(self, request: ApiRequest) -> ApiResponse:
+        """Return what the stack's services mount, and the volumes and host paths that may hold its data."""
+        stack, snapshot = self._authorize_stack(request), await self._swarm.read()
+        services = {}
+        for service in snapshot.services_of_stack(stack).values():
+            spec = service.spec.task_template.container
+            services[service.spec.name] = {
+                "Mounts": spec.mounts,
+                "Configs": spec.configs,
+                "Secrets": spec.secrets,
+            }
+        volumes = [
+            {
+                "Name": volume.id,
+                "HasData": volume.has_data,
+                "Beside": volume.project_path,
+                "Home": {"NodeID": volume.primary_node},
+            }
+            for volume in snapshot.volumes.values()
+            if is_tree_volume(volume.id, stack)
+            or volume.project_path.startswith(f"{stack}/")
+            or (is_host_path(volume.id) and self._member is None)
+        ]
+        return json_response(
+            {
+                "Services": services,
+                "Volumes": volumes,
+                "CanUpload": _is_supported(snapshot),
+                "NodeID": self._swarm.node_id if self._member is None else "",
+            }
+        )
+
+    async def compare(self, request: ApiRequest) -> ApiResponse:
+        """Return what uploading each of the listings would do."""
+        stack, snapshot = self._authorize_stack(request), await self._swarm.read()
+        semaphore = asyncio.Semaphore(MAX_CONCURRENT_COMPARISONS)
+
+        async def compare_one(listing: Listing) -> Comparison:
+            async with semaphore:
+                if not listing.volume:
+                    return await self._images.compare(stack, listing)
+                try:
+                    return await self._compare_volume(snapshot, stack, listing)
+                except ShoalError as error:  # the rest of the project can still be deployed
+                    return Comparison(error=str(error))
+
+        listings = await request.json(list[Listing], max_bytes=MAX_LISTING_BYTES)
+        return json_response(await asyncio.gather(*map(compare_one, listings)))
+
+    async def _compare_volume(self, snapshot: Snapshot, stack: str, listing: Listing) -> Comparison:
+        name = listing.volume
+        self._authorize_volume(snapshot, stack, name)
+        node_id = _get_holder(snapshot, name)
+        client = self._connect(snapshot, node_id)
+        if node_id == self._swarm.node_id:
+            return await compare_volume(client, name, listing)
+        reply = await client.request_checked("POST", f"/shoal/volumes/{name}/files/compare", json=listing)
+        return msgspec.json.decode(reply.body, type=Comparison)
+
+    async def place(self, request: ApiRequest) -> ApiResponse:
+        """Select the node for a new volume that the plan does not place, as for team members."""
+        self._authorize_stack(request)
+        query, snapshot = (
+            await request.json(_PlacementQuery, max_bytes=MAX_DEPLOY_BYTES),
+            await self._swarm.read(),
+        )
+        volumes = [snapshot.volumes[name] for name in query.volumes if name in snapshot.volumes]
+        for volume in volumes:
+            if volume.primary_node and (volume.has_data or volume.placed_tasks):
+                return json_response({"NodeID": volume.primary_node})
+        candidates = [
+            node.id
+            for node in snapshot.nodes.values()
+            if not any(has_stale_copy(snapshot, volume, node) for volume in volumes)
+        ]
+        group = TaskGroup([*map(parse_service_request, query.services)], candidates)
+        return json_response((await asyncio.to_thread(place_task_groups, snapshot, [group]))[0])
+
+    async def upload(self, request: ApiRequest) -> ApiResponse:
+        """Store an upload as an image or in `volume`. A new volume is created on `node`, for `path`."""
+        stack, snapshot = self._authorize_stack(request), await self._swarm.read()
+        if snapshot.feature_level < FILE_UPLOADS.level:
+            raise FeatureLevelTooLow("cannot upload project files until all managers are upgraded")
+        if not (name := request.query.get("volume")):
+            return json_response(await self._images.upload(stack, request.body.stream()))
+        self._authorize_volume(snapshot, stack, name)
+        holder = _get_holder(snapshot, name)
+        node_id = holder or resolve_object(snapshot, Kind.NODE, request.query.get("node")).id
+        _check_writable(snapshot, name, node_id)
+        client, new_in = self._connect(snapshot, node_id), "" if holder else stack
+        if node_id == self._swarm.node_id:
+            response = json_response(await update_volume(client, name, request.body.stream(), new_in=new_in))
+        else:
+            path, body = f"/shoal/volumes/{name}/files", request.body.stream()
+            reply = await post_archive(client, path, {"stack": new_in}, body, StreamingResponse.read_all)
+            response = to_api_response(reply)
+        if response.status == 200:
+            await self._confirm_primary(name, node_id, format_tree_claim(stack, request.query.get("path")))
+        return response
+
+    async def _confirm_primary(self, name: str, node_id: Id, claim: str) -> None:
+        """Check that the upload reached the live copy. A new volume gets its node only when it is full."""
+        async with self._claims.setdefault(name, asyncio.Lock()):
+            snapshot = await self._swarm.read()
+            _check_writable(snapshot, name, node_id)
+            if not _get_holder(snapshot, name):
+                request_id = self._swarm.generate_id()
+                await self._swarm.execute(
+                    SetVolumePrimary(request_id=request_id, name=name, node_id=node_id, beside=claim)
+                )
+
+    def _connect(self, snapshot: Snapshot, node_id: Id) -> EngineClient:
+        node = snapshot.nodes.get(node_id)
+        if node is None or node.status.state is not NodeState.READY:
+            raise Unavailable(
+                f"node {get_node_name(snapshot, node_id)} is not ready", code="node_unavailable"
+            )
+        return self._nodes.engine_client_for(snapshot, node_id)
+
+    def _authorize_stack(self, request: ApiRequest) -> str:
+        stack = request.params["name"]
+        if not _NAME.fullmatch(stack):
+            raise InvalidArgument(f"invalid project name {stack!r}", code="invalid_value", field="name")
+        if self._member is not None and not self._member.can_modify(stack):
+            raise Forbidden(f"permission denied: you cannot deploy stack {stack}", code="permission_denied")
+        return stack
+
+    def _authorize_volume(self, snapshot: Snapshot, stack: str, name: str) -> None:
+        if not _NAME.fullmatch(name) or not is_tree_volume(name, stack):
+            raise InvalidArgument(
+                f"volume {name} does not hold files of project {stack}", code="invalid_value", field="volume"
+            )
+        if self._member is not None:
+            check_volume_access(snapshot, self._member, name)
+
+
+def _is_supported(snapshot: Snapshot) -> bool:
+    ready = (node for node in snapshot.nodes.values() if node.status.state is NodeState.READY)
+    levels = [snapshot.feature_level, *(node.description.feature_level for node in ready)]
+    return min(levels) >= FILE_UPLOADS.level
+
+
+def _get_holder(snapshot: Snapshot, name: str) -> Id:
+    volume = snapshot.volumes.get(name)
+    return volume.primary_node if volume is not None and volume.has_data else ""
+
+
+def _check_writable(snapshot: Snapshot, name: str, node_id: Id) -> None:
+    if (volume := snapshot.volumes.get(name)) is None:
+        return
+    check_volume_idle(snapshot, volume)
+    holder, node = _get_holder(snapshot, name), snapshot.nodes.get(node_id)
+    if holder and holder != node_id:
+        raise Conflict(
+            f"volume {name} was placed on {get_node_name(snapshot, holder)} meanwhile. Rerun the command",
+            code="upload_outdated",
+        )
+    if not holder and node is not None and has_stale_copy(snapshot, volume, node):
+        raise Conflict(
+            f"cannot create volume {name} on {node.called}, which has a stale copy. Remove that first",
+            code="stale_copy",
+        )

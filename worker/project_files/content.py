@@ -1,0 +1,95 @@
+"""Converts between listings and the archives of content images, which have one layer. All functions block."""
+
+import json
+import os
+import tarfile
+from collections.abc import Iterator
+from typing import IO
+
+from msgspec.structs import replace
+
+from cluster.api.images import DIRECTORY_IMAGE_SUBPATH
+from cluster.api.project_files import OWNED, Entries, Entry, hash_block, read_blocks, sign_immutable
+from worker.project_files.spool import Spool
+
+_CHECKOUT_USER, _OTHER_USER = "shoal-checkout", "shoal-other"
+"""User names that store the OWNED flag. Engines use only the numeric IDs."""
+_TYPES = {"file": tarfile.REGTYPE, "directory": tarfile.DIRTYPE, "link": tarfile.SYMTYPE}
+_CHUNK_SIZE = 1 << 20
+
+
+def iter_members(saved: IO[bytes]) -> Iterator[tuple[tarfile.TarInfo, Iterator[bytes]]]:
+    """Yield the entries of the image in a `docker save` archive, each with its blocks."""
+    saved.seek(0)
+    with tarfile.open(fileobj=saved, mode="r:") as archive:
+        manifest = archive.extractfile("manifest.json")
+        assert manifest is not None
+        with tarfile.open(fileobj=archive.extractfile(json.load(manifest)[0]["Layers"][0])) as layer:
+            for member in layer:
+                file = layer.extractfile(member) if member.isreg() else None
+                yield member, iter(()) if file is None else read_blocks(file, member.size)
+
+
+def list_image(saved: IO[bytes]) -> Entries:
+    entries: dict[bytes, Entry] = {}
+    for member, blocks in iter_members(saved):
+        path = _to_path(member.name)
+        # Version 1.0.0 stored no names. The owner of the root is the best guess.
+        is_owned = (
+            member.uname == _CHECKOUT_USER if member.uname else member.uid == entries.get(b"", member).uid
+        )
+        entry = Entry(path, mode=member.mode, uid=member.uid, gid=member.gid, flags=OWNED * is_owned)
+        if member.isreg():
+            content, mtime = b"".join(map(hash_block, blocks)), int(member.mtime)
+            entries[path] = replace(entry, kind="file", size=member.size, mtime=mtime, content=content)
+        elif member.islnk():
+            entries[path] = replace(entries[_to_path(member.linkname)], path=path)
+        elif member.issym():
+            entries[path] = replace(entry, kind="link", mode=0o777, content=os.fsencode(member.linkname))
+        elif member.isdir():
+            entries[path] = entry
+    return entries
+
+
+def _to_path(name: str) -> bytes:
+    return os.fsencode(name).partition(b"/")[2]
+
+
+def reuse_unchanged(local: Entries, base: Entries) -> Entries:
+    """Keep the times of unchanged files and advance the others, because ETags depend on them."""
+    entries = dict(local)
+    for path in local.keys() & base.keys():
+        if sign_immutable(local[path]) == sign_immutable(base[path]):
+            entries[path] = base[path]
+        elif local[path].mtime == base[path].mtime:
+            entries[path] = replace(local[path], mtime=base[path].mtime + 1)
+    return entries
+
+
+def is_equivalent(local: Entries, base: Entries) -> bool:
+    """Return True if an image with another name, such as one from 1.0.0, has the local content."""
+    return local.keys() == base.keys() and all(
+        sign_immutable(entry) == sign_immutable(base[path])
+        or sign_immutable(replace(entry, flags=0)) == sign_immutable(replace(base[path], flags=0))
+        for path, entry in local.items()
+    )
+
+
+def build_layer(entries: Entries, spool: Spool) -> Iterator[bytes]:
+    """Yield a tar archive for `docker import`."""
+    buffer = bytearray()
+    for path in sorted(entries):
+        entry = entries[path]
+        member = tarfile.TarInfo(f"{DIRECTORY_IMAGE_SUBPATH}/{os.fsdecode(path)}")
+        member.type, member.mode, member.size = _TYPES[entry.kind], entry.mode, entry.size
+        member.uid, member.gid, member.mtime = entry.uid, entry.gid, entry.mtime
+        member.uname = _CHECKOUT_USER if entry.flags & OWNED else _OTHER_USER
+        member.linkname = os.fsdecode(entry.content) if entry.kind == "link" else ""
+        buffer += member.tobuf(tarfile.PAX_FORMAT)
+        for block in spool.read(entry):
+            buffer += block
+            if len(buffer) >= _CHUNK_SIZE:
+                yield bytes(buffer)
+                buffer.clear()
+        buffer += bytes(-entry.size % tarfile.BLOCKSIZE)
+    yield bytes(buffer) + bytes(2 * tarfile.BLOCKSIZE)
