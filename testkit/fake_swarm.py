@@ -113,6 +113,7 @@ from docker_api.resources.webhooks import WebhookHandlers
 from engine.docker.address import EngineAddress
 from engine.docker.client import EngineClient
 from manager.load.utilization_history import CapacityResource
+from manager.streams.image_broker import ImageLocation
 from node_agent.gitops.controller import GitOpsController
 from node_agent.gitops.plan_subprocess import DeployPlanner
 from node_agent.gitops.preview import GitOpsPreviewer
@@ -211,6 +212,10 @@ class FakeSwarm:
         return {self.node_id: ManagerView(addr=self.leader.address, leader=True)}
 
     generate_id = staticmethod(system.generate_id)
+
+    async def locate_image_copies(self, _: str) -> Sequence[ImageLocation]:
+        """Simulated nodes store no images."""
+        return ()
 
     def manager(self) -> "FakeMetrics":
         return FakeMetrics(self.local_snapshot())

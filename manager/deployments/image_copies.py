@@ -68,9 +68,9 @@ class ImageCopier:
 
     async def run(self) -> None:
         while True:
-            await self._clock.sleep(SETTLE_DELAY)
             snapshot = self._store.snapshot
-            nodes = frozenset(list_image_sharing_nodes(snapshot))
+            with self.stall_detector.track_pass():  # transfers have their own timeout
+                nodes = frozenset(list_image_sharing_nodes(snapshot))
             is_possible = len(nodes) >= MIN_COPIES and not snapshot.is_inactive
             stacks = await self._find_images(snapshot) if is_possible else {}
             self._checks = {image: check for image, check in self._checks.items() if image in stacks}
@@ -79,6 +79,7 @@ class ImageCopier:
                 if check is None or check.is_due(nodes, self._clock.monotonic()):
                     self._checks[image] = await self._replicate(image, stack, nodes, check)
             await self._wait_for_work(snapshot)
+            await self._clock.sleep(SETTLE_DELAY)
 
     async def _find_images(self, snapshot: Snapshot) -> Mapping[str, str]:
         stacks = find_shared_images(iter_service_versions(snapshot))

@@ -86,12 +86,13 @@ async def test_status_notes_a_single_copy_until_there_are_two():
     rig = Rig(n1=(WEB,), n2=())
     await rig.share()
     detector, snapshot = LostImageDetector(rig.images.locate_copies, rig.clock), rig.store.snapshot
-    async with rig.lead():
+    async with rig.at_work():
         single = await detector.find_single_copies(snapshot)
         assert single == {REFERENCE: "n1"}
         assert "image_single_copy" in [
             note.code for note in status(snapshot, at=0, single_copies=single).notes
         ]
-        await rig.settle()
-        await rig.settle()
+        async with background(ImageCopier(rig.store, rig.images, rig.clock).run):
+            await rig.settle()
+            await rig.settle()
         assert await detector.find_single_copies(snapshot) == {}
