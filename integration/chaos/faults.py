@@ -16,6 +16,7 @@ from typing import NamedTuple
 from integration.chaos.history import History, Invariant
 from integration.chaos.machines import Machine, MachineCluster, read_command_name
 from integration.chaos.plan import Fault
+from testkit.slow_link import LinkQuality
 
 
 class ActiveFault(NamedTuple):
@@ -25,6 +26,7 @@ class ActiveFault(NamedTuple):
     """Monotonic time."""
     cuts: Sequence[tuple[str, str]]
     """The (sender, receiver) pairs that a partition separates."""
+    link: LinkQuality | None = None
 
 
 class Injector:
@@ -32,6 +34,7 @@ class Injector:
         self._cluster, self._history = cluster, history
         self._active: list[ActiveFault] = []
         self._cuts: set[tuple[str, str]] = set()
+        self._links: dict[str, LinkQuality] = {}
         self._stopped: set[int] = set()
         self._full: set[str] = set()
         self._signaled: set[str] = set()
@@ -40,9 +43,13 @@ class Injector:
     def begin(self, fault: Fault, nodes: Sequence[str], seconds: float, rng: Random) -> None:
         cuts = self._draw_cuts(fault, nodes, rng)
         detail = f" ({' '.join(f'{sender}>{receiver}' for sender, receiver in cuts)})" if cuts else ""
+        link = None
+        if fault is Fault.SLOW_LINK:
+            link = LinkQuality(rng.choice((10, 40, 80)), rng.choice((0, 2, 10)), rng.choice((0, 2, 20)))
+            detail = f" ({link})"
         self._history.record(f"fault {fault} on {', '.join(nodes)} for {seconds:.0f} s{detail}", show=True)
         self._history.counts[f"fault {fault}"] += 1
-        self._active.append(ActiveFault(fault, nodes, time.monotonic() + seconds, cuts))
+        self._active.append(ActiveFault(fault, nodes, time.monotonic() + seconds, cuts, link))
         for machine in map(self._cluster.machines.__getitem__, nodes):
             if fault in (Fault.KILL_DAEMON, Fault.RESTART_DAEMON) and machine.daemon.is_up:
                 self._signaled.add(machine.name)
@@ -85,6 +92,16 @@ class Injector:
         if cuts != self._cuts:
             self._cluster.lab.set_cuts(cuts)
             self._cuts = cuts
+        # A reboot replaces the machine's link.
+        usable = {name for name, machine in self._cluster.machines.items() if machine.is_on}
+        usable -= {node for active in self._active if active.fault is Fault.REBOOT for node in active.nodes}
+        links = {
+            node: active.link for active in self._active if active.link for node in usable & {*active.nodes}
+        }
+        for node in links.keys() | self._links.keys():
+            if links.get(node) != self._links.get(node):
+                self._cluster.lab.set_link(node, links.get(node))
+        self._links = links
 
     def _reconcile_machine(self, machine: Machine, faults: set[Fault]) -> None:
         name, daemon = machine.name, machine.daemon

@@ -21,6 +21,7 @@ class Fault(enum.StrEnum):
     HANG_ENGINE = "hang-engine"
     KILL_ENGINE = "kill-engine"
     FULL_DISK = "full-disk"
+    SLOW_LINK = "slow-link"
 
 
 class Target(enum.StrEnum):
