@@ -147,7 +147,7 @@ async def follow_leader_redirects(
 
 # -- Raft ----------------------------------------------------------------------------------------------------
 def make_raft_dialer(
-    pool: ConnectionPool, on_fenced: Callable[[str], None] = lambda _: None
+    pool: ConnectionPool, on_fenced: Callable[[str], None] = lambda _: None, *, is_bulk: bool = False
 ) -> Callable[[str, Callable[[], None]], AbstractAsyncContextManager[Callable[[bytes], Awaitable[None]]]]:
     """Return the dial function that `manager.raft.transport` uses to open a frame stream to a peer.
 
@@ -163,7 +163,7 @@ def make_raft_dialer(
         remote = pool.get_client(address)
         # Connect eagerly. Otherwise the first send would appear to succeed even if the peer is down.
         await remote.wait_connected(timeout=_CONNECT_TIMEOUT)
-        stream = _FrameStream(remote, on_close)
+        stream = _FrameStream(remote, on_close, is_bulk=is_bulk)
         try:
             yield stream.send
             # The block exits when the connection closes. Check whether the peer rejected it.
@@ -180,9 +180,11 @@ def make_raft_dialer(
 class _FrameStream:
     """Client-streaming RPC that sends Raft frames, with backpressure."""
 
-    def __init__(self, remote: RpcClient, on_close: Callable[[], None]) -> None:
+    def __init__(self, remote: RpcClient, on_close: Callable[[], None], *, is_bulk: bool) -> None:
         self._queue: asyncio.Queue[Frame | None] = asyncio.Queue(64)
-        self._call = asyncio.ensure_future(remote.client_stream(RaftPeer.exchange, self._frames()))
+        self._call = asyncio.ensure_future(
+            remote.client_stream(RaftPeer.exchange, self._frames(), is_bulk=is_bulk)
+        )
         self._on_close = on_close
         self._call.add_done_callback(self._notify_closed)
 

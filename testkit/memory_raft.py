@@ -175,3 +175,5 @@ class MemoryTransport:
     def send(self, to: MemberId, address: str, frames: Sequence[bytes]) -> None:
         for frame in frames:
             self._network.carry(self._member_id, to, address, frame)
+
+    send_bulk = send

@@ -311,6 +311,8 @@ COMPOSE_LABELS = Feature(14, "labeling containers as Compose does")
 """Implicit. An older manager would mistake the containers for those of `docker compose`."""
 ONE_OFF_SIDECARS = Feature(14, "running a one-off container in the namespaces of another service")
 """A job with Extensions.companion_of. An older leader would run it again when its main task is replaced."""
+SLOW_STAGING = Feature(14, "replicating a large change for more than five minutes")
+"""Implicit: below this level, an incomplete change set expires however many of its chunks have arrived."""
 READINESS_TIMES = Feature(14, "recording when the readiness of a task changed")
 """Task.unchanged_since. Implicit: below this level, every change to a task restarts its grace periods."""
 REQUEST_LOGS = Feature(14, "logging HTTP requests")

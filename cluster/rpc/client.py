@@ -13,17 +13,18 @@ from typing import Any, TypeVar
 import grpc
 import msgspec
 
-from cluster.api.contracts import Caller
+from cluster.api.contracts import Caller, RaftPeer
 from cluster.api.errors import NodeRemoved, NotSupported, ShoalError, Unavailable, error_from_wire
 from cluster.rpc import tls
 from cluster.rpc.bootstrap import get_bootstrap_address
 from cluster.rpc.call_stats import CALL_STATS
 from cluster.rpc.framed_client import BidiCall, FramedClient
-from cluster.rpc.framed_transport import FRAMED_METHODS, SESSION_METHOD
+from cluster.rpc.framed_transport import FRAMED_METHODS, SESSION_METHOD, FramedStream
 from cluster.rpc.identity import MANAGER_NAME, Identity
 from cluster.rpc.methods import Method, describe_method
 from cluster.rpc.server import CODE_KEY, DETAILS_KEY, ERROR_CODE_KEY, LEADER_KEY, RECOVERY_KEY
 from cluster.rpc.session_dialer import SessionDialer
+from cluster.rpc.transfers import LARGE_MESSAGE_BYTES
 
 log = logging.getLogger(__name__)
 
@@ -180,22 +181,24 @@ class RpcClient:
     ) -> Response:
         """Make a unary call. `timeout` is in seconds."""
         descriptor, decode = _lookup_method(method)
+        encoded = _encoder.encode(request)
+        is_bulk = len(encoded) >= LARGE_MESSAGE_BYTES
         if (
             method in self._framed_methods
-            and (stream := await self._framed_client.acquire(method)) is not None
+            and (stream := await self._framed_client.acquire(method, is_bulk=is_bulk)) is not None
         ):
             try:
                 with CALL_STATS.track(descriptor, "framed"):
                     async with asyncio.timeout(timeout):
-                        reply = await self._framed_client.unary(method, stream, _encoder.encode(request))
+                        reply = await self._framed_client.unary(method, stream, encoded)
                         return decode(reply)  # type: ignore[no-any-return]
             except OSError as error:  # includes TimeoutError
                 raise self._connection_error(error) from error
         await self._dial()
-        call = self._channel.unary_unary(descriptor.path, _encoder.encode, decode)
+        call = self._channel.unary_unary(descriptor.path, None, decode)
         try:
             with self._track_grpc(method, descriptor):
-                response: Response = await call(request, timeout=timeout)
+                response: Response = await call(encoded, timeout=timeout)
         except grpc.aio.AioRpcError as grpc_error:
             raise translate_grpc_error(grpc_error, self.address) from grpc_error
         return response
@@ -204,11 +207,17 @@ class RpcClient:
         self,
         method: Callable[[Any, Caller, AsyncIterator[Request]], Awaitable[Response]],
         requests: AsyncIterator[Request],
+        *,
+        is_bulk: bool = False,
     ) -> Response:
-        """Make a client-streaming call and return its response."""
+        """Make a client-streaming call and return its response. `is_bulk` announces a large transfer."""
         descriptor, decode = _lookup_method(method)
-        if method in self._framed_methods and (stream := await self._framed_client.open(method)) is not None:
+        if method in self._framed_methods and (
+            stream := await self._framed_client.open(method, is_bulk=is_bulk)
+        ):
             with CALL_STATS.track(descriptor, "framed"):
+                if descriptor.contract != RaftPeer.__name__:
+                    return decode(await self._upload(stream, requests))  # type: ignore[no-any-return]
                 async with _send_in_background(stream, _encode_requests(requests)):
                     await stream.read()  # returns only when the stream closes
             raise self._connection_error(ConnectionResetError(_CLOSED))
@@ -221,6 +230,14 @@ class RpcClient:
         except grpc.aio.AioRpcError as grpc_error:
             raise translate_grpc_error(grpc_error, self.address) from grpc_error
         return response
+
+    async def _upload(self, stream: FramedStream, requests: AsyncIterator[Any]) -> bytes:
+        call = BidiCall(stream, FramedStream.cancel)
+        try:
+            async with _send_in_background(call, _encode_requests(requests)):
+                return b"".join([body async for body in call.read_responses()])
+        except OSError as error:
+            raise self._connection_error(error) from error
 
     async def exchange(
         self,

@@ -12,14 +12,17 @@ from cluster.http.connection import AsyncConnection
 from cluster.http.dial import connect, resolve_host
 from cluster.http.protocol import RemoteProtocolError
 from cluster.rpc.bootstrap import error_from_response, get_bootstrap_address
-from cluster.rpc.framed_transport import UPGRADE_PROTOCOL, FramedStream, Reply
+from cluster.rpc.framed_transport import TRANSFER_METHODS, UPGRADE_PROTOCOL, FramedStream, Reply
 from cluster.rpc.identity import Identity
 from cluster.rpc.keepalive import Keepalive
 from cluster.rpc.methods import describe_method
 from cluster.rpc.tls import load_identity
+from cluster.rpc.transfers import TRANSFERS
 
 OPEN_TIMEOUT = 1.0
 """Seconds allowed to connect and upgrade."""
+BULK_OPEN_TIMEOUT = 5.0
+"""The same for a large transfer. It allows for lost packets, because gRPC would hide the progress."""
 FRAMED_RETRY_INTERVAL = 60.0
 """Seconds before retrying the framed transport after a failure. The manager may have been upgraded."""
 STREAM_IDLE_TIMEOUT = 20.0
@@ -92,6 +95,7 @@ class FramedClient:
         """Reusable streams, keyed by method."""
         self._retry_at: dict[object, float] = {}
         """Earliest time to retry each method after a failed attempt."""
+        self._bulk_retry_at = 0.0
         self._timed_out = False
         """Whether the last attempt timed out (firewall or busy manager). If so, calls don't wait for a
         stream.
@@ -101,17 +105,25 @@ class FramedClient:
         # After a certificate renewal, the old client is dropped without `close`.
         weakref.finalize(self, _close_idle_streams, self._idle)
 
-    async def open(self, method: Callable[..., object]) -> FramedStream | None:
+    async def open(self, method: Callable[..., object], *, is_bulk: bool = False) -> FramedStream | None:
         """Open a new stream, or return None if the framed transport is unavailable."""
         # Only sessions use the framed transport to the local manager.
-        if self._timed_out or self._address.startswith("unix:"):
+        if self._address.startswith("unix:"):
             return None
-        return await self._try_open(method)
+        if is_bulk and asyncio.get_running_loop().time() >= self._bulk_retry_at:
+            with TRANSFERS.connecting():
+                stream = await self._try_open(method, BULK_OPEN_TIMEOUT)
+            if stream is None:
+                self._bulk_retry_at = self._retry_at[method]
+            return stream
+        return None if self._timed_out else await self._try_open(method)
 
-    async def _try_open(self, method: Callable[..., object]) -> FramedStream | None:
+    async def _try_open(
+        self, method: Callable[..., object], timeout: float | None = None
+    ) -> FramedStream | None:
         stream = None
         try:
-            async with asyncio.timeout(OPEN_TIMEOUT):
+            async with asyncio.timeout(timeout or OPEN_TIMEOUT):
                 stream = await self._connect(method)
             self._timed_out = False
         except TimeoutError:
@@ -135,6 +147,8 @@ class FramedClient:
             if await request_upgrade(connection, method, server_name=self._server_name):
                 # The stream now owns the connection, so `finally` must not abort it.
                 stream, connection = FramedStream(connection), None
+                if method in TRANSFER_METHODS:
+                    TRANSFERS.streams.add(stream)
                 return stream
         except TimeoutError:
             # Subclass of OSError, but `_try_open` must distinguish a timeout from a rejection.
@@ -147,7 +161,7 @@ class FramedClient:
                 connection.abort()
         return None
 
-    async def acquire(self, method: Callable[..., object]) -> FramedStream | None:
+    async def acquire(self, method: Callable[..., object], *, is_bulk: bool = False) -> FramedStream | None:
         """Return an idle or new stream, or None if the framed transport is unavailable."""
         idle = self._idle.get(method, [])
         while idle:
@@ -155,6 +169,8 @@ class FramedClient:
             # The manager may have restarted since the last call.
             if stream.is_open:
                 return stream
+        if is_bulk:
+            return await self.open(method, is_bulk=True)
         if asyncio.get_running_loop().time() < self._retry_at.get(method, 0):
             return None
         # Retry in the background, so that calls don't block on an unresponsive port.

@@ -7,18 +7,27 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from cluster.api.contracts import Caller
+from cluster.api.contracts import Caller, RaftPeer
 from cluster.api.errors import InvalidArgument, ShoalError, Unauthorized, Unavailable
 from cluster.api.ids import Id
 from cluster.http.connection import AsyncConnection
 from cluster.http.protocol import RemoteProtocolError
 from cluster.rpc.authorization import Authorize, check_rpc_permission, identify_caller
 from cluster.rpc.bootstrap import ErrorResponse, error_to_response
-from cluster.rpc.framed_transport import DEFAULT_TCP_TIMEOUT, SESSION_METHOD, FramedStream, Reply
+from cluster.rpc.framed_transport import (
+    DEFAULT_TCP_TIMEOUT,
+    SESSION_METHOD,
+    TRANSFER_METHODS,
+    FramedStream,
+    Reply,
+)
 from cluster.rpc.methods import Method, describe_method
 from cluster.rpc.response_encoder import ResponseEncoder
+from cluster.rpc.transfers import TRANSFERS
 
 _SESSION_PATH = describe_method(SESSION_METHOD).path
+_RAFT_PATH = describe_method(RaftPeer.exchange).path
+_TRANSFER_PATHS = {describe_method(method).path for method in TRANSFER_METHODS}
 _SESSION_TCP_TIMEOUT = 15
 """Seconds before the kernel drops a session's connection to a dead peer."""
 
@@ -95,13 +104,15 @@ class _RequestIterator:
 
 
 async def _serve(stream: FramedStream, route: _Route, caller: Caller) -> None:
+    if route.method.path in _TRANSFER_PATHS:
+        TRANSFERS.streams.add(stream)
     try:
-        if route.method.response_streams:
+        if route.method.path == _RAFT_PATH:
+            await route.handler(caller, _read_requests(stream, route.decode))
+            return
+        if route.method.request_streams or route.method.response_streams:
             while await _serve_bidi_call(stream, route, caller):
                 pass
-            return
-        if route.method.request_streams:
-            await route.handler(caller, _read_requests(stream, route.decode))
             return
         while (request := await stream.read()) is not None:
             await stream.write(_encoder.encode(await _serve_unary_call(route, caller, request)))
@@ -126,9 +137,12 @@ async def _serve_bidi_call(stream: FramedStream, route: _Route, caller: Caller) 
     try:
         # Reauthorize: the node may have been removed since the stream was opened.
         check_rpc_permission(route.method, caller, route.authorize)
-        async with aclosing(route.handler(caller, requests)) as responses:
-            async for response in responses:
-                await stream.write(route.encode(response))
+        if route.method.response_streams:
+            async with aclosing(route.handler(caller, requests)) as responses:
+                async for response in responses:
+                    await stream.write(route.encode(response))
+        else:
+            await stream.write(_encoder.encode(await route.handler(caller, requests)))
     except ShoalError as error:
         error_payload = error_to_response(error)
     except msgspec.ValidationError as validation_error:

@@ -4,9 +4,10 @@ It runs directly on TLS and uses less CPU than gRPC. Each stream is a connection
 that serves one contract method. It starts as an HTTP upgrade request with a client certificate. Both sides
 then send length-prefixed frames:
 
-- Client streaming: requests, in order, until the connection closes.
+- Raft: requests, in order, until the connection closes.
 - Bidirectional streaming: an empty frame ends each direction, and the manager then sends a `Reply`. The
   stream can be reused for the next call.
+- Client streaming: the same, with one response.
 - Unary: alternating request and `Reply` frames.
 
 Sessions also use keepalive pings. Ping and pong are reserved length values without a body.
@@ -15,24 +16,38 @@ If the manager is too old, rejects the upgrade or has the port closed, the clien
 also reports the reason for a rejection. See `framed_client` and `framed_server`.
 """
 
+import asyncio
+import fcntl
 import socket
 import struct
+import termios
+from contextlib import suppress
 
 import msgspec
 from msgspec import Struct
 
-from cluster.api.contracts import ControlAPI, Conversations, Dispatcher, RaftPeer
+from cluster.api.contracts import ControlAPI, Conversations, Dispatcher, LargeCommands, RaftPeer
 from cluster.http.connection import AsyncConnection
 from cluster.http.protocol import RemoteProtocolError
 from cluster.rpc.bootstrap import ErrorResponse
 from cluster.rpc.tls import MAX_MESSAGE
+from cluster.rpc.transfers import LARGE_MESSAGE_BYTES
 
 SESSION_METHOD = Dispatcher.session
-FRAMED_METHODS = (SESSION_METHOD, RaftPeer.exchange, ControlAPI.execute, Conversations.converse)
+TRANSFER_METHODS = (RaftPeer.exchange, ControlAPI.execute, LargeCommands.execute_parts)
+"""Methods whose streams `cluster.rpc.transfers` observes."""
+FRAMED_METHODS = (SESSION_METHOD, *TRANSFER_METHODS, Conversations.converse)
 """Methods for which clients prefer the framed transport (docs/adr/0008-framed-transport.md)."""
 UPGRADE_PROTOCOL = "shoal-lane"
 DEFAULT_TCP_TIMEOUT = 2
 """Seconds before the kernel drops the connection to a dead peer. Comparable to the gRPC keepalive."""
+_TIMEOUT_ROUND_TRIPS, _MAX_TCP_TIMEOUT = 64, 20
+"""Added to the timeout, because TCP doubles its wait each time that the same packet is lost."""
+_BACKLOG_BYTES = 4096
+_SILENCE_MS = 5000
+"""Time without a packet after which a transfer no longer counts as moving."""
+_TCP_INFO = struct.Struct("24xI24xII8xI")
+"""The fields unacked, last_data_recv, last_ack_recv (both in ms) and rtt (in µs) of `struct tcp_info`."""
 
 _LENGTH = struct.Struct(">I")
 _PING, _PONG = 0xFFFF_FFFF, 0xFFFF_FFFE
@@ -54,8 +69,40 @@ class FramedStream:
         # Treat EOF from the peer as a full close.
         connection.allow_half_close = False
         connection.on_peer_close(_ignore_disconnect)  # disconnects are only detected if a callback is set
-        if not connection.is_unix:
-            _enable_tcp_keepalive(connection.sock, tcp_timeout)
+        self._tcp_timeout = tcp_timeout
+        self._active_until = float("-inf")
+        self._update_tcp_timeout()
+
+    def _read_tcp_info(self) -> tuple[int, ...] | None:
+        if self.is_open and not self._connection.is_unix:
+            with suppress(OSError, ValueError):  # closed in the meantime
+                sock = self._connection.sock
+                return _TCP_INFO.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
+        return None
+
+    def _update_tcp_timeout(self) -> None:
+        if info := self._read_tcp_info():
+            timeout = min(self._tcp_timeout + info[-1] * _TIMEOUT_ROUND_TRIPS // 10**6, _MAX_TCP_TIMEOUT)
+            _enable_tcp_keepalive(self._connection.sock, self._tcp_timeout // 2, timeout)
+
+    def _record_large_frame(self) -> None:
+        self._active_until = asyncio.get_running_loop().time() + 1
+        self._update_tcp_timeout()
+
+    def is_sending(self) -> bool:
+        """See `cluster.rpc.transfers`. The kernel's buffer hides the progress from `write`."""
+        unacked, _, since_ack, _ = self._read_tcp_info() or (0, 0, 0, 0)
+        if not unacked or since_ack > _SILENCE_MS:
+            return False
+        queued = fcntl.ioctl(self._connection.sock.fileno(), termios.TIOCOUTQ, bytes(4))
+        return bool(struct.unpack("i", queued)[0] > _BACKLOG_BYTES)
+
+    def is_active(self) -> bool:
+        if (info := self._read_tcp_info()) is None:
+            return False
+        _, since_data, _, _ = info
+        is_receiving = bool(self._connection.buffer) and since_data <= _SILENCE_MS
+        return is_receiving or asyncio.get_running_loop().time() < self._active_until or self.is_sending()
 
     @property
     def is_open(self) -> bool:
@@ -75,6 +122,8 @@ class FramedStream:
         """
         ping_frame = _LENGTH.pack(_PING) if with_ping else b""
         self._connection.write(ping_frame + _LENGTH.pack(len(body)) + body)
+        if len(body) >= LARGE_MESSAGE_BYTES:
+            self._record_large_frame()
         await self._connection.drain()
 
     async def done_writing(self) -> None:
@@ -102,6 +151,8 @@ class FramedStream:
             if not await self._connection.fill():
                 return None
         self._has_read = True
+        if end >= LARGE_MESSAGE_BYTES:
+            self._record_large_frame()
         # The memoryview avoids a second copy.
         body = bytes(memoryview(buffer)[_LENGTH.size : end])
         del buffer[:end]
@@ -132,11 +183,11 @@ def _ignore_disconnect() -> None:
     """No-op callback. The next read or write reports the disconnect."""
 
 
-def _enable_tcp_keepalive(sock: socket.socket, timeout: int) -> None:
+def _enable_tcp_keepalive(sock: socket.socket, interval: int, timeout: int) -> None:
     """Make the kernel close the connection once the peer is unreachable for `timeout` seconds."""
     # Keepalive covers idle connections. TCP_USER_TIMEOUT covers unacknowledged data.
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, timeout // 2)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, timeout // 2)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, interval)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, interval)
     # Also bounds the keepalive probes, so TCP_KEEPCNT is not needed.
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout * 1000)

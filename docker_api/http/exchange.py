@@ -31,7 +31,8 @@ from docker_api.http.keep_alive import MAX_DISCARD_BYTES, KeepAliveState, find_c
 from docker_api.http.messages import error_body
 
 BODY_READ_TIMEOUT = 120.0
-"""Seconds allowed for a handler to read a body of up to a few MiB."""
+"""Seconds by which a body that a handler reads may fall behind `MIN_BODY_RATE` bytes per second."""
+MIN_BODY_RATE = 8 * 1024
 BODY_DISCARD_TIMEOUT = 60.0
 """Seconds allowed for discarding an unread body before the next request."""
 HIJACK_PATH_SUFFIXES = ("/attach", "/start", "/session", "/grpc")
@@ -150,14 +151,18 @@ class RequestBody:
         return self.framing.consume(self._connection.buffer, eof=False)
 
     async def _read_with_timeout(self, max_bytes: int) -> bytes:
+        async def read_chunk() -> bytes:
+            chunk = await self.read_chunk()
+            latest = asyncio.get_running_loop().time() + BODY_READ_TIMEOUT
+            timeout.reschedule(min((timeout.when() or 0) + len(chunk) / MIN_BODY_RATE, latest))
+            return chunk
+
         try:
-            async with asyncio.timeout(BODY_READ_TIMEOUT):
-                return await read_full_body(
-                    self.read_chunk, max_bytes=max_bytes, description=_BODY_DESCRIPTION
-                )
+            async with asyncio.timeout(BODY_READ_TIMEOUT) as timeout:
+                return await read_full_body(read_chunk, max_bytes=max_bytes, description=_BODY_DESCRIPTION)
         except TimeoutError:
             raise RemoteProtocolError(
-                f"timed out reading the request body after {BODY_READ_TIMEOUT:g} s", 408
+                "timed out reading the request body: it arrives too slowly", 408
             ) from None
 
     async def discard(self, max_bytes: int) -> bool:

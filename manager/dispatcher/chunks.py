@@ -11,6 +11,8 @@ from cluster.api.endpoint import EndpointUpdate, ServiceEndpoint
 
 MAX_CHUNK_BYTES = 2 << 20
 """Half of the 4 MiB message limit, so that a single oversized item still fits in its own chunk."""
+_ASSIGNMENT_CHUNK_BYTES = 256 << 10
+"""Smaller, because acknowledgments wait for the end of a chunk."""
 
 T = TypeVar("T")
 _encoder = msgspec.msgpack.Encoder()
@@ -21,7 +23,7 @@ def split_assignments(message: Assignments) -> list[Assignments]:
 
     Secrets, configs and networks precede the tasks that depend on them.
     """
-    if len(_encoder.encode(message)) <= MAX_CHUNK_BYTES:
+    if len(_encoder.encode(message)) <= _ASSIGNMENT_CHUNK_BYTES:
         return [message]
     header = Assignments(
         version=message.version,
@@ -31,7 +33,7 @@ def split_assignments(message: Assignments) -> list[Assignments]:
     )
     chunks: list[Assignments] = []
     for field in ("secrets", "configs", "networks", "tasks"):
-        for batch in _batch_by_size(getattr(message, field)):
+        for batch in _batch_by_size(getattr(message, field), limit=_ASSIGNMENT_CHUNK_BYTES):
             chunks.append(replace(header, more=True, **{field: batch}))
     removals = replace(
         header,
@@ -105,13 +107,13 @@ def _encoded_size(item: object) -> int:
 
 
 def _batch_by_size(
-    items: Sequence[T], size_of: Callable[[T], int] = _encoded_size
+    items: Sequence[T], size_of: Callable[[T], int] = _encoded_size, *, limit: int = MAX_CHUNK_BYTES
 ) -> Iterator[tuple[T, ...]]:
     batch: list[T] = []
     size = 0
     for item in items:
         item_size = size_of(item)
-        if batch and size + item_size > MAX_CHUNK_BYTES:
+        if batch and size + item_size > limit:
             yield tuple(batch)
             batch, size = [], 0
         batch.append(item)

@@ -130,8 +130,11 @@ class CommandBatcher:
 
         After NoLeader or RpcError, the command may or may not have been executed.
         """
-        queue = self._queues.setdefault(address, _CommandQueue(self._poll_interval))
         pending = _PendingCommand(_encoder.encode(command))
+        queue = _CommandQueue(self._poll_interval)
+        # On a slow link, an oversized command would hold up the shared queue for minutes.
+        if len(pending.encoded) <= MAX_BATCH_BYTES:
+            queue = self._queues.setdefault(address, queue)
         queue.enqueue(pending)
         try:
             await asyncio.sleep(0)  # let other commands from this event loop iteration join the batch

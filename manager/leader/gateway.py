@@ -62,6 +62,7 @@ from cluster.api.ids import Id
 from cluster.rpc.client import RpcError
 from cluster.rpc.expired_renewal import ExpiredRenewalRequest
 from cluster.rpc.pool import ConnectionPool
+from cluster.rpc.transfers import MAX_TRANSFER_SECONDS, TRANSFERS
 from manager.controlapi.control import Control
 from manager.leader.command_batches import MAX_BATCH_BYTES, CommandBatcher
 from manager.leader.leader import LeaderState
@@ -76,7 +77,7 @@ _decoder = msgspec.msgpack.Decoder(Command)
 """Forwarded commands are decoded individually, so that an unsupported one does not fail the batch."""
 
 _REQUEST_TIMEOUT = 10.0
-"""Seconds before a client request fails. An election takes one or two seconds."""
+"""Seconds without progress before a client request fails. An election takes one or two seconds."""
 _MAX_UNARY_COMMAND_BYTES = 3 * 1024 * 1024
 """A larger command is sent in parts, because messages are limited to 4 MiB."""
 _RETRY_DELAY = 0.05
@@ -198,7 +199,7 @@ class Gateway:
         """
         hints: tuple[str, ...] = ()
         try:
-            async with asyncio.timeout(_REQUEST_TIMEOUT):
+            async with TRANSFERS.stall_timeout(_REQUEST_TIMEOUT):
                 while True:
                     await self._leader.wait_leader()
                     try:
@@ -230,8 +231,10 @@ class Gateway:
     async def _call_remote(
         self, address: str, method: Callable[[Any, Caller, RequestT], Awaitable[ResponseT]], request: RequestT
     ) -> ResponseT:
+        # `_call_with_retry` ends a call that stalls.
         return await self._call_while_leader(
-            address, lambda: self._pool.get_client(address).unary(method, request, timeout=_REQUEST_TIMEOUT)
+            address,
+            lambda: self._pool.get_client(address).unary(method, request, timeout=MAX_TRANSFER_SECONDS),
         )
 
     async def _call_while_leader(self, address: str, call: Callable[[], Awaitable[ResponseT]]) -> ResponseT:
@@ -265,7 +268,10 @@ class Gateway:
         if len(batch.encoded[0]) > _MAX_UNARY_COMMAND_BYTES:
             client = self._pool.get_client(address)
             return await self._call_while_leader(
-                address, lambda: client.client_stream(LargeCommands.execute_parts, _split_command(batch))
+                address,
+                lambda: client.client_stream(
+                    LargeCommands.execute_parts, _split_command(batch), is_bulk=True
+                ),
             )
         return await self._call_remote(address, ControlAPI.execute, batch)
 

@@ -12,6 +12,7 @@ from cluster.aio.clock import Clock
 from cluster.aio.watched_value import WatchedValue
 from cluster.api.errors import LeaderTimeout, ManagerDiskUnwritable, NoLeader, Unavailable
 from cluster.api.ids import Id
+from cluster.rpc.transfers import MAX_TRANSFER_SECONDS, TRANSFERS
 from manager.leader.leader import LeaderState
 from manager.raft.core.configuration import MemberId, Suffrage
 from manager.raft.driver import Raft
@@ -123,14 +124,17 @@ class LeaderWatch:
         time.
         """
         barrier, started_at = self._raft.read_barrier(), self._clock.monotonic()
+        deadline = started_at + READ_BARRIER_TIMEOUT
         try:
             while not barrier.done():
                 self.check_leader_expected()
-                if self._clock.monotonic() - started_at >= READ_BARRIER_TIMEOUT:
+                if self._clock.monotonic() >= min(deadline, started_at + MAX_TRANSFER_SECONDS):
                     raise self.timeout_error()
                 with suppress(TimeoutError):
                     async with self._clock.timeout(LEADER_CHECK_INTERVAL):
                         await asyncio.wait([barrier])
+                if not barrier.done() and TRANSFERS.is_active():
+                    deadline = self._clock.monotonic() + READ_BARRIER_TIMEOUT
             barrier.result()
         finally:
             # Release Raft's pending read, including after cancellation or failure.
@@ -138,6 +142,9 @@ class LeaderWatch:
 
     async def wait_leader_change(self, address: str) -> None:
         async for _ in self._raft.leadership.values():
+            # After a few late heartbeats, a follower forgets a leader that is still in office.
+            with suppress(NoLeader):
+                await self.wait_leader()
             if self.leader_addr() != address:
                 return
 

@@ -24,6 +24,7 @@ from cluster.aio.clock import Clock, align_interval
 from cluster.aio.stall_detector import StallDetector
 from cluster.aio.supervise import LoopReturned, wait_first
 from cluster.api.reports import LOOP_FAILURE
+from cluster.rpc.transfers import TRANSFERS
 
 log = logging.getLogger(__name__)
 
@@ -149,6 +150,8 @@ class Supervisor:
         """Poll all loops on one timer, so that an idle leader does not wake once for each of them."""
         while True:
             await self._clock.sleep(align_interval(self._clock.monotonic(), STALL_POLL_INTERVAL))
+            if TRANSFERS.is_sending():
+                continue  # a proposal may be waiting behind large entries
             for stalled, stall_detector in self._watched.items():
                 if stall_detector.poll() >= STALL_THRESHOLD:
                     stalled.set()

@@ -107,7 +107,7 @@ def _split(messages: Sequence[WireMessage]) -> Iterator[list[WireMessage]]:
     batch: list[WireMessage] = []
     total = 0
     for message in messages:
-        size = _size_of(message)
+        size = estimate_size(message)
         # Messages are never split, so an oversized one gets a separate frame.
         if batch and total + size > MAX_FRAME_BYTES:
             yield batch
@@ -117,7 +117,7 @@ def _split(messages: Sequence[WireMessage]) -> Iterator[list[WireMessage]]:
     yield batch
 
 
-def _size_of(message: WireMessage) -> int:
+def estimate_size(message: WireMessage) -> int:
     if isinstance(message, Append):
         return _MESSAGE_OVERHEAD + sum(map(estimate_entry_size, message.entries))
     if isinstance(message, SnapshotChunk):

@@ -51,6 +51,9 @@ class Transport(Protocol):
 
     def send(self, to: MemberId, address: str, frames: Sequence[bytes]) -> None: ...
 
+    def send_bulk(self, to: MemberId, address: str, frames: Sequence[bytes]) -> None:
+        """Like `send`, but on a second connection, so that the frames do not delay those of `send`."""
+
 
 class SnapshotSink(Protocol):
     """A snapshot being written. Has no effect until it is saved or installed."""

@@ -1,10 +1,17 @@
-"""Tracks peer addresses and batches each iteration's outgoing messages into one frame per peer."""
+"""Tracks peer addresses and batches each iteration's outgoing messages into one frame per peer.
+
+Entries and snapshots use the transport's bulk connection, so that heartbeats never wait behind them.
+"""
 
 from manager.raft import codec
-from manager.raft.codec import WireMessage
+from manager.raft.codec import SnapshotChunk, WireMessage
 from manager.raft.core.configuration import MemberId
 from manager.raft.core.log import Log
+from manager.raft.core.messages import Append
 from manager.raft.interfaces import Transport
+
+SHARED_CONNECTION_BYTES = 16 * 1024
+"""This much of the log goes with the heartbeats in each term, so that a failover waits for no handshake."""
 
 
 class Peers:
@@ -13,7 +20,10 @@ class Peers:
         self.own_address = address
         """The address that this member advertises in its frames."""
         self._log = log
-        self._outgoing: dict[MemberId, list[WireMessage]] = {}
+        self._outgoing: dict[tuple[MemberId, bool], list[WireMessage]] = {}
+        """Keyed by the recipient, and by whether the messages are bulk."""
+        self._log_bytes: dict[MemberId, tuple[int, int]] = {}
+        """The term, and the bytes of the log sent in it since the member was last unreachable."""
         self._addresses: dict[MemberId, str] = {}
         """Overrides the configuration, so that a moved member is reachable before its new address is
         committed.
@@ -38,6 +48,7 @@ class Peers:
 
     def record_unreachable(self, member: MemberId) -> None:
         """Alternate between an unreachable member's advertised and discovered addresses."""
+        self._log_bytes.pop(member, None)
         discovered, advertised = self._discovered.get(member), self._advertised.get(member)
         if discovered is not None and advertised is not None:
             self._addresses[member] = advertised if self._addresses[member] == discovered else discovered
@@ -51,11 +62,23 @@ class Peers:
 
     def enqueue(self, to: MemberId, message: WireMessage) -> None:
         """Queue a message for the next `flush`."""
-        self._outgoing.setdefault(to, []).append(message)
+        self._outgoing.setdefault((to, self._count_bulk(to, message)), []).append(message)
+
+    def _count_bulk(self, to: MemberId, message: WireMessage) -> bool:
+        """Count a message toward the shared bytes. Return True if it belongs on the bulk connection."""
+        if not isinstance(message, Append | SnapshotChunk):
+            return False
+        term, sent = self._log_bytes.get(to, (0, 0))
+        sent = sent if term == message.term else 0
+        if sent <= SHARED_CONNECTION_BYTES:
+            sent += codec.estimate_size(message)
+            self._log_bytes[to] = message.term, sent
+        return sent > SHARED_CONNECTION_BYTES
 
     def flush(self) -> None:
         outgoing, self._outgoing = self._outgoing, {}
-        for to, messages in outgoing.items():
+        for (to, is_bulk), messages in outgoing.items():
             address = self.address_of(to)
             if address is not None:
-                self._transport.send(to, address, codec.encode(to, self.own_address, messages))
+                send = self._transport.send_bulk if is_bulk else self._transport.send
+                send(to, address, codec.encode(to, self.own_address, messages))

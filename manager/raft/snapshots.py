@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine
 
+from cluster.rpc.transfers import TRANSFERS
 from manager.raft.applier import Applier
 from manager.raft.codec import SnapshotAck, SnapshotChunk, WireMessage
 from manager.raft.config import RaftConfig
@@ -171,7 +172,7 @@ class SnapshotManager:
             acked_before = transfer.next_chunk
             transfer.ack_received.clear()
             try:
-                async with asyncio.timeout(self._config.snapshot_ack_timeout):
+                async with TRANSFERS.stall_timeout(self._config.snapshot_ack_timeout, only_sending=True):
                     await transfer.ack_received.wait()
             except TimeoutError:
                 sent = transfer.next_chunk  # treat in-flight chunks as lost

@@ -1,4 +1,4 @@
-"""Raft transport: one stream per peer, opened on demand through `dial`.
+"""Raft transport: two streams per peer, one of them for bulk data, opened on demand through `dial`.
 
 The transport never retransmits, because Raft tolerates message loss. Frames are dropped and reported if the
 queue overflows or the connection fails, and the core then probes the peer again. A connection that closes
@@ -38,13 +38,15 @@ A peer that rejects the connection still accepts one or two frames first.
 class PeerQueue:
     """Outgoing frames for one peer at one address."""
 
-    def __init__(self, to: MemberId, address: str) -> None:
+    def __init__(self, to: MemberId, address: str, *, is_bulk: bool = False) -> None:
+        self.is_bulk = is_bulk
         self.to = to
         self.address = address
         self._frames: deque[bytes] = deque()
         self._queued_bytes = 0
+        self.sent = 0
         self._wakeup = asyncio.Event()
-        self._is_disconnected = False
+        self.is_disconnected = False
 
     def put(self, frame: bytes, *, limit: int) -> bool:
         """Queue a frame. Return False if the queue is full."""
@@ -57,6 +59,7 @@ class PeerQueue:
 
     def pop(self) -> bytes:
         frame = self._frames.popleft()
+        self.sent += 1
         self._queued_bytes -= len(frame)
         return frame
 
@@ -67,25 +70,25 @@ class PeerQueue:
 
     async def wait_for_frame_or_disconnect(self, timeout: float) -> bool:
         """Wait for a frame. Return False on timeout or if the connection has closed."""
-        if not self._frames and not self._is_disconnected:  # avoid creating a timer if a frame is ready
+        if not self._frames and not self.is_disconnected:  # avoid creating a timer if a frame is ready
             try:
                 async with asyncio.timeout(timeout):
                     await self._wait_for_activity()
             except TimeoutError:
                 return False
-        return not self._is_disconnected
+        return not self.is_disconnected
 
     async def _wait_for_activity(self) -> None:
-        while not self._frames and not self._is_disconnected:
+        while not self._frames and not self.is_disconnected:
             self._wakeup.clear()
             await self._wakeup.wait()
 
     def mark_connecting(self) -> None:
-        self._is_disconnected = False
+        self.is_disconnected = False
 
     def mark_disconnected(self) -> None:
         """Record that the connection closed. Queued frames are sent on the next connection."""
-        self._is_disconnected = True
+        self.is_disconnected = True
         self._wakeup.set()
 
     def clear(self) -> None:
@@ -101,15 +104,16 @@ class PeerStreams:
         dial: Dial,
         *,
         rng: Random,
+        dial_bulk: Dial | None = None,
         max_queued_bytes: int = MAX_QUEUED_BYTES,
         idle_seconds: float = IDLE_SECONDS,
     ) -> None:
-        self._dial = dial
+        self._dial, self._dial_bulk = dial, dial_bulk or dial
         self._rng = rng
         self._max_queued_bytes = max_queued_bytes
         self._idle_seconds = idle_seconds
-        self._queues: dict[MemberId, PeerQueue] = {}
-        self._tasks: dict[MemberId, asyncio.Task[None]] = {}
+        self._queues: dict[tuple[MemberId, bool], PeerQueue] = {}
+        self._tasks: dict[tuple[MemberId, bool], asyncio.Task[None]] = {}
         self._group: asyncio.TaskGroup | None = None
         self._on_dropped: Callable[[MemberId], None] = lambda _: None
 
@@ -129,10 +133,16 @@ class PeerStreams:
                 self._group = None
 
     def send(self, to: MemberId, address: str, frames: Sequence[bytes]) -> None:
-        queue = self._queues.get(to)
+        self._enqueue(to, address, frames, is_bulk=False)
+
+    def send_bulk(self, to: MemberId, address: str, frames: Sequence[bytes]) -> None:
+        self._enqueue(to, address, frames, is_bulk=True)
+
+    def _enqueue(self, to: MemberId, address: str, frames: Sequence[bytes], *, is_bulk: bool) -> None:
+        queue = self._queues.get((to, is_bulk))
         if queue is None or queue.address != address:
             # Frames queued for the old address are dropped. The core retransmits as needed.
-            queue = self._queues[to] = PeerQueue(to, address)
+            queue = self._queues[to, is_bulk] = PeerQueue(to, address, is_bulk=is_bulk)
             self._start_sender(queue)
         for frame in frames:
             if not queue.put(frame, limit=self._max_queued_bytes):
@@ -140,25 +150,39 @@ class PeerStreams:
                 self._on_dropped(to)
 
     def _start_sender(self, queue: PeerQueue) -> None:
-        previous = self._tasks.pop(queue.to, None)
+        previous = self._tasks.pop((queue.to, queue.is_bulk), None)
         if previous is not None:
             previous.cancel()
         if self._group is not None:
-            self._tasks[queue.to] = self._group.create_task(
+            self._tasks[queue.to, queue.is_bulk] = self._group.create_task(
                 self._run_sender(queue), name=f"raft-to-{queue.to}"
             )
+
+    async def _wait_for_work(self, queue: PeerQueue) -> bool:
+        """Wait for a frame. Return False if the connection has closed or is no longer needed.
+
+        An idle bulk connection stays open while the other one is in use, because older members take any
+        closed stream for the loss of their leader.
+        """
+        main = self._queues.get((queue.to, False), queue)
+        while True:
+            sent = main.sent
+            if await queue.wait_for_frame_or_disconnect(self._idle_seconds):
+                return True
+            if queue.is_disconnected or main.sent == sent:
+                return False
 
     async def _run_sender(self, queue: PeerQueue) -> None:
         """Send a peer's frames, connecting on demand and reconnecting with backoff after a failure."""
         backoff = Backoff(first=0.05, cap=1.0, rng=self._rng)
-        is_down = False
+        dial, is_down = self._dial_bulk if queue.is_bulk else self._dial, False
         while True:
             await queue.wait_for_frame()
             try:
                 queue.mark_connecting()
-                async with self._dial(queue.address, queue.mark_disconnected) as send_frame:
+                async with dial(queue.address, queue.mark_disconnected) as send_frame:
                     connected_at = asyncio.get_running_loop().time()
-                    while await queue.wait_for_frame_or_disconnect(self._idle_seconds):
+                    while await self._wait_for_work(queue):
                         await send_frame(queue.pop())
                         backoff.reset()
                         if (

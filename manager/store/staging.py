@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from cluster.api.changes import ChangeSet, EntryChunk, LogEntry, decode_entry, encode_entry
 from cluster.api.errors import TooLarge
-from cluster.api.features import STAGED_CHANGES
+from cluster.api.features import SLOW_STAGING, STAGED_CHANGES
 from cluster.api.specs import SECOND
 from manager.store.apply import ChangeRejection, apply_change_set
 from manager.store.snapshot import Snapshot
@@ -24,7 +24,7 @@ MAX_ENTRY_BYTES = 2 * 1024 * 1024
 MAX_CHANGE_SET_BYTES = 64 * 1024 * 1024
 CHUNK_BYTES = 512 * 1024
 STAGING_TIMEOUT = 300 * SECOND
-"""Age at which the next entry discards an incomplete change set."""
+"""Age at which the next entry discards an incomplete change set, for each chunk that has arrived."""
 
 
 def split_change_set(entry: ChangeSet, feature_level: int) -> list[bytes]:
@@ -61,10 +61,14 @@ def _check_size(size: int, limit: int) -> None:
         )
 
 
+def _get_staging_timeout(snapshot: Snapshot) -> int:
+    return STAGING_TIMEOUT * (len(snapshot.staged) if snapshot.feature_level >= SLOW_STAGING.level else 1)
+
+
 def apply_entry(snapshot: Snapshot, index: int, entry: LogEntry) -> tuple[Snapshot, ChangeRejection | None]:
     """Apply a change set or stage a chunk. Return the snapshot at `index` and the rejection, if any."""
     if isinstance(entry, ChangeSet):
-        if snapshot.staged and entry.at - snapshot.staged[0].at > STAGING_TIMEOUT:
+        if snapshot.staged and entry.at - snapshot.staged[0].at > _get_staging_timeout(snapshot):
             snapshot = replace(snapshot, staged=())
         return apply_change_set(snapshot, index, entry)
     staged = snapshot.staged if entry.number else ()

@@ -189,7 +189,11 @@ def _build_manager(
 ) -> tuple[Raft, Store, Manager]:
     """Construct the Raft node, store and manager without starting them."""
     store = Store()
-    peers = PeerStreams(make_raft_dialer(pool, rejoiner.on_fenced), rng=deps.rng)
+    peers = PeerStreams(
+        make_raft_dialer(pool, rejoiner.on_fenced),
+        dial_bulk=make_raft_dialer(pool, is_bulk=True),
+        rng=deps.rng,
+    )
     raft = Raft(
         MemberId(node.node_id),
         node.advertise_addr,

@@ -60,7 +60,9 @@ class Client:
         except TimeoutError as error:
             raise RpcError(f"manager {self.address} did not answer within {timeout:g} s") from error
 
-    async def client_stream(self, method: Callable[..., Awaitable[T]], requests: AsyncIterator[Any]) -> T:
+    async def client_stream(
+        self, method: Callable[..., Awaitable[T]], requests: AsyncIterator[Any], *, is_bulk: bool = False
+    ) -> T:
         return await self._first(method, requests)
 
     async def _first(

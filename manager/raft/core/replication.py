@@ -16,6 +16,9 @@ from manager.raft.core.progress import Probe, Progress, Replicate, SendingSnapsh
 from manager.raft.core.quorum import compute_quorum_index, has_majority
 from manager.raft.core.state import Leader, State
 
+_MAX_PROBE_BYTES = 4096
+"""A larger probe is sent empty. Every heartbeat reply repeats it, which would flood a slow link."""
+
 
 # -- proposals -----------------------------------------------------------------------------------------------
 def propose(state: State, event: Propose) -> None:
@@ -258,6 +261,8 @@ def _send_append(state: State, to: MemberId, progress: Progress, *, with_entries
     entries: tuple[Entry, ...] = ()
     if with_entries:
         entries = log.entries_from(progress.next, max_bytes=state.settings.max_append_bytes)
+        if isinstance(progress.mode, Probe) and sum(map(estimate_entry_size, entries)) > _MAX_PROBE_BYTES:
+            entries = ()
     append = Append(
         term=state.term, prev_index=prev_index, prev_term=prev_term, commit=log.commit, entries=entries
     )

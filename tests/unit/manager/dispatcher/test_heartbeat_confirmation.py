@@ -1,6 +1,8 @@
 """The dispatcher vouches for a node's task statuses only after a recent heartbeat in a live session."""
 
-from cluster.api.assignment import NodeHeartbeat, Statuses
+import pytest
+
+from cluster.api.assignment import Assignments, NodeHeartbeat, Statuses, StatusesAck
 from manager.dispatcher.session import NodeSession
 from tests.unit.manager.dispatcher.sessions import HELLO
 
@@ -35,3 +37,12 @@ def test_heartbeat_counts_only_once_the_reports_before_it_are_committed():
     assert session.confirmed_at < 0
     session.acknowledge_reports(7)
     assert session.confirmed_at == 2.0
+
+
+@pytest.mark.parametrize("complete", [False, True])
+def test_acknowledgment_interrupts_only_an_incremental_update(complete):
+    session = NodeSession("s", "n1", HELLO)
+    first, last = (Assignments(version=2, complete=complete, more=more) for more in (True, False))
+    session.acknowledge_reports(1)
+    expected = [first, last] if complete else [first, StatusesAck(sequence=1), last]
+    assert list(session.interleave_acknowledgments([first, last])) == expected

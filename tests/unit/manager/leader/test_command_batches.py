@@ -185,7 +185,7 @@ async def test_a_batch_is_no_larger_than_a_message_may_be(monkeypatch: pytest.Mo
         if number < len(leader.calls):
             leader.grant(number)
     await asyncio.gather(*asking)
-    assert leader.asked == [["a", "b"], ["c"], ["d" * 100], ["e"]]
+    assert leader.asked == [["a", "b"], ["d" * 100], ["c", "e"]], "an oversized command skips the queue"
 
 
 async def test_a_command_that_an_older_leader_has_not_names_the_cure() -> None:

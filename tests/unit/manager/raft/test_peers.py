@@ -1,11 +1,14 @@
 """Where frames for a member go: to where it names itself, unless it was found elsewhere."""
 
 from collections.abc import Sequence
+from types import SimpleNamespace
 
+from manager.raft import codec
 from manager.raft.core.configuration import Configuration, Member, MemberId
-from manager.raft.core.entries import SnapshotMeta, StoredState
+from manager.raft.core.entries import Command, SnapshotMeta, StoredState
 from manager.raft.core.log import Log
-from manager.raft.peers import Peers
+from manager.raft.core.messages import Append, Heartbeat
+from manager.raft.peers import SHARED_CONNECTION_BYTES, Peers
 
 OTHER = MemberId("other")
 
@@ -40,3 +43,26 @@ def test_a_member_that_is_silent_at_one_of_its_addresses_is_tried_at_the_other()
     for place in ("new:1", "old:1"):
         known.record_unreachable(OTHER)
         assert known.address_of(OTHER) == place
+
+
+def test_heartbeats_bypass_large_entries_and_appends_keep_their_order() -> None:
+    main, bulk = [], []
+
+    def collect(messages):
+        return lambda _to, _address, frames: messages.extend(codec.decode(*frames).messages)
+
+    def append(term, size):
+        entry = Command(index=1, term=term, payload=bytes(size))
+        return Append(term=term, prev_index=0, prev_term=0, commit=0, entries=(entry,))
+
+    known = Peers(SimpleNamespace(send=collect(main), send_bulk=collect(bulk)), "me:1", Log(StoredState()))
+    known.record_advertised(OTHER, "other:1")
+    small, large, heartbeat = (
+        append(1, 1),
+        append(1, SHARED_CONNECTION_BYTES),
+        Heartbeat(term=1, commit=0, round=1),
+    )
+    for message in (small, large, heartbeat, small, append(2, 1)):
+        known.enqueue(OTHER, message)
+    known.flush()
+    assert (main, bulk) == ([small, heartbeat, append(2, 1)], [large, small])

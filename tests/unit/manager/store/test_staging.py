@@ -3,9 +3,10 @@
 import pytest
 
 from cluster.api.changes import ChangeSet, Put, encode_entry
+from cluster.api.cluster_spec import ClusterSpec
 from cluster.api.errors import TooLarge
-from cluster.api.features import STAGED_CHANGES
-from cluster.api.objects import Config
+from cluster.api.features import SLOW_STAGING, STAGED_CHANGES
+from cluster.api.objects import Cluster, Config
 from cluster.api.specs import ConfigSpec
 from manager.raft.core.state import Settings
 from manager.store.staging import MAX_CHANGE_SET_BYTES, MAX_ENTRY_BYTES, STAGING_TIMEOUT, split_change_set
@@ -67,6 +68,13 @@ def test_chunks_of_different_change_sets_never_mix():
     assert not store.snapshot.configs
     assert not any(commit(store, *other[2:]))
     assert store.snapshot.configs["a"].spec.data == b"y" * 900_000
+
+
+def test_each_chunk_extends_the_time_for_a_slow_change_set():
+    store = Store()
+    cluster = Cluster(id="c", spec=ClusterSpec(), feature_level=SLOW_STAGING.level)
+    commit(store, encode_entry(ChangeSet(at=1, changes=(Put(object=cluster),))))
+    assert not any(commit(store, *LARGE[:-1], small("later", at=2 * STAGING_TIMEOUT), LARGE[-1]))
 
 
 def test_an_abandoned_change_set_expires():

@@ -37,7 +37,7 @@ from manager.raft.core.messages import (
     Vote,
     VoteReply,
 )
-from manager.raft.core.state import Follower
+from manager.raft.core.state import Follower, Settings
 from tests.unit.manager.raft.core.single_core import B, Bench, C, commands
 
 # Thesis
@@ -190,3 +190,14 @@ def test_a_follower_that_is_told_of_a_commit_applies_and_does_not_answer() -> No
     bench.hear(B, Committed(term=1, commit=2))
     assert bench.said() == []
     assert [entry.index for apply in bench.of(Apply) for entry in apply.entries] == [2]
+
+
+def test_probes_do_not_repeat_a_large_entry() -> None:
+    bench = Bench().elected()
+    bench.core.state.settings = Settings()
+    bench.step(Propose(request=1, payloads=(bytes(100_000),)), Unreachable(member=B))
+    bench.hear(B, HeartbeatReply(term=2, round=1))
+    (probe,) = bench.said()
+    assert probe.entries == ()
+    bench.hear(B, Appended(term=2, match=probe.prev_index))
+    assert [len(append.entries) for append in bench.said()] == [1]
