@@ -273,6 +273,23 @@ async def test_rate_limit_applies_to_each_ipv4_address_and_ipv6_subnet(lab, host
             )
 
 
+async def test_a_post_is_not_resent_if_the_task_closes_before_reading_its_body(host, proxy):
+    received = []
+
+    class Closing(Echo):
+        def handle(self):
+            received.append(self.connection.recv(60).split()[1])
+
+    await serve(proxy, tls=["tls"], app=site(CHAT, "tls"))
+    with host.inside():
+        server = Server(("127.0.0.1", CHAT), Closing)
+    try:
+        codes = status(host, "https://tls/[1-200]", "--http2", "-d", "x" * 500)
+    finally:
+        server.end()
+    assert (codes.split(), len(received)) == (["502"] * 200, 200)
+
+
 async def test_reused_auth_connections_never_mix_up_users(host, proxy):
     route = restricted("app", login=WebLogin(service="auth", port=80, path="/auth"))
     # A rate limit on the auth service applies only to its own visitors.

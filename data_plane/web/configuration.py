@@ -67,6 +67,8 @@ _RETRY_OPTIONS = "  retries 1\n  retry-on conn-failure empty-response\n  option 
 """Retry safe requests once, through `_LOOP`, if the task closes the connection without a response."""
 _NO_REUSE_OPTIONS = "  http-reuse never\n  option http-server-close\n"
 """Use a new connection for each unsafe request, because the task may be closing an idle one."""
+_WAIT_FOR_SMALL_BODY = "  http-request wait-for-body time 1h if { req.hdr_val(content-length) 1:32768 }\n"
+"""If `_LOOP` fails while a body is still being sent to it, its 502 is lost, and the client may resend."""
 _TLS_OPTIONS = " ssl verify none sni req.fhdr(host),field(1,:),lower,rtrim(.)"
 """Tasks use self-signed certificates, so skip verification. Send the Host header as SNI."""
 _REDISPATCH_OPTIONS = "  retries 1\n  option redispatch\n"
@@ -380,7 +382,7 @@ def _render_backends(settings: ProxySettings) -> Iterator[str]:
     # Redispatch is safe, because nothing has been sent if the connection fails.
     once = (
         f"{_NO_REUSE_OPTIONS}{_REDISPATCH_OPTIONS}"
-        f".if version_before(3.0)\n  use-server {_LOOP} if !{{ http_first_req }}\n.endif\n"
+        f".if version_before(3.0)\n{_WAIT_FOR_SMALL_BODY}  use-server {_LOOP} if !{{ http_first_req }}\n.endif\n"
     )
     for plain, special, options in (("tasks", "options", _RETRY_OPTIONS), ("once", "options-once", once)):
         yield f"backend {plain}\n{options}{servers}"
@@ -396,7 +398,7 @@ def _render_backends(settings: ProxySettings) -> Iterator[str]:
     # Buffer requests, because unauthenticated clients can post forms slowly.
     yield f"backend {CONSOLE_FLAG}-once\n{once}  option http-buffer-request\n{console}{loop}"
     # gRPC bypasses the loopback frontend, because HTTP/1.1 would lose trailers-only error responses.
-    http2_options = f"{_NO_REUSE_OPTIONS}  use-server {_LOOP} if !{{ http_first_req }} !{_IS_GRPC}\n"
+    http2_options = f"{_NO_REUSE_OPTIONS}{_WAIT_FOR_SMALL_BODY}  use-server {_LOOP} if !{{ http_first_req }} !{_IS_GRPC}\n"
     http2_servers = f"{use_task}{_task_server(settings, ' proto h2 weight 0')}{loop_http2}"
     yield f"backend {HTTP2_FLAG}\n{http2_options}{_site_options()}{http2_servers}"
 
