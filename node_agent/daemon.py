@@ -37,7 +37,6 @@ from docker_api.resources.audit import AuditResource
 from docker_api.resources.cluster import ClusterResource
 from docker_api.resources.cluster_backups import ClusterBackupHandlers
 from docker_api.resources.data_locations import DataLocationsResource, build_node_data_routes
-from docker_api.resources.event_log import EventLog
 from docker_api.resources.events import EventsResource
 from docker_api.resources.existing_volumes import VolumeAdopter
 from docker_api.resources.explanations import ExplanationsResource
@@ -51,6 +50,7 @@ from docker_api.resources.nodes import NodeHandlers
 from docker_api.resources.passwords import PasswordVerifier
 from docker_api.resources.planner_api import PlannerThreads, ReadOnlyRoutes
 from docker_api.resources.port_forward import PortForwardHandlers
+from docker_api.resources.problem_events import ProblemMonitor
 from docker_api.resources.progress import ProgressHandlers
 from docker_api.resources.project_files import ProjectFileHandlers
 from docker_api.resources.reboots import RebootHandlers
@@ -315,7 +315,8 @@ def _build_api_loops(
 ) -> tuple[Loop, ...]:
     """Return the loops that serve the HTTP API and metrics on the bound sockets."""
     # Shared dependencies
-    events = EventLog()
+    events, status = dependencies.events, StatusHandlers(swarm, clock)
+    problems = ProblemMonitor(status.fetch_status, swarm.local_snapshot, events, clock)
     live = LiveEvents(events, swarm, clock).stream
     mapper = SwarmNetworkMapper(swarm, networks)
     # Bind mounts of the engine's socket are rewritten to this socket.
@@ -323,7 +324,7 @@ def _build_api_loops(
     rewriter = RequestRewriter(
         client, mapper, clock, api_socket=shoal_socket, sticky_volumes=swarm.sticky_volumes
     )
-    metrics = MetricsEndpoint(VERSION, swarm, dependencies.snapshot_status, clock)
+    metrics = MetricsEndpoint(VERSION, swarm, dependencies.snapshot_status, problems, clock)
     images = SharedImages(swarm, client)
     networks_resource = NetworksResource(swarm, client, clock, mapper)
     system = SystemHandlers(product, client, swarm, hostname=config.hostname)
@@ -347,6 +348,7 @@ def _build_api_loops(
             events,
             clock,
             live_handler=live,
+            get_complete_since=events.get_complete_since,
             translate_line=rewriter.translate_event,
             find_bridge=mapper.find_bridge,
         ),
@@ -365,7 +367,7 @@ def _build_api_loops(
         ServiceRestoreHandlers(swarm, lambda volume: swarm.manager().list_backups(volume)),
         VolumeBackupHandlers(swarm, lambda volume: swarm.manager().list_backups(volume)),
         ClusterBackupHandlers(swarm),
-        StatusHandlers(swarm, clock),
+        status,
         NodeHandlers(swarm),
         RebootHandlers(swarm),
         UpgradeHandlers(swarm, UpgradeStorage(config.data, clock)),
@@ -444,7 +446,8 @@ def _build_api_loops(
     )
 
     return (
-        partial(swarm.stream_events, events),
+        partial(swarm.wake_event_watchers, events),
+        problems.run,
         partial(server.run, sockets.api),
         partial(metrics_server.run, sockets.metrics),
         partial(webhook_server.run, sockets.webhooks),

@@ -4,11 +4,12 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from random import Random
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from cluster.aio.clock import Clock
 from cluster.api.features import FEATURE_LEVEL
 from data_plane.datapath_factory import DatapathChoice
+from docker_api.resources.event_log import EventLog
 from manager.image_updates.controller import RegistriesFactory
 from manager.raft.open_storage import StorageVerifier
 from node_agent.host.inventory import Inventory
@@ -54,5 +55,7 @@ class NodeDependencies(Struct, frozen=True, kw_only=True):
     """API socket for tasks that mount docker.sock. If empty, they get the engine's socket."""
     key_rotation_interval: float
     """Seconds between key rotations for encrypted networks, while this node is the leader."""
+    events: EventLog = field(default_factory=EventLog)
+    """Cluster events, recorded while this node is a manager."""
     feature_level: int = FEATURE_LEVEL
     """Feature level that this daemon advertises and is limited to."""

@@ -7,7 +7,8 @@ from cli.formatting.render import FORMAT, QUIET
 from cli.framework.command import Command
 from cli.session import Session
 from client.flags.key_values import FILTER, group_filters
-from client.flags.parser import LONG_DURATION, SWITCH, Flag, ParsedArguments
+from client.flags.parser import LONG_DURATION, SWITCH, TEXT, Flag, ParsedArguments
+from client.flags.timestamps import parse_time_range
 from client.util import humanize
 
 COLUMNS = (
@@ -22,7 +23,11 @@ COLUMNS = (
 
 def _audit(session: Session, parsed: ParsedArguments) -> None:
     flags = parsed.flags
-    since = {"since": f"{flags.value('since')}s"} if "since" in flags else {}
+    try:
+        # An age is relative to the manager's clock.
+        since = {"since": f"{LONG_DURATION.parse(flags.text('since'))}s"}
+    except ValueError:
+        since = dict(parse_time_range(flags))
     entries = session.client.list("/shoal/audit", group_filters(flags.get_list("filter")), **since)
     print_objects(
         session,
@@ -42,7 +47,7 @@ audit = Command(
         Flag("filter", FILTER, "Filter entries (e.g. user=ann or stack=shop)", short="f"),
         FORMAT,
         QUIET,
-        Flag("since", LONG_DURATION, "Maximum age of entries to show (e.g. 1d)"),
+        Flag("since", TEXT, "Show entries after a timestamp or relative time (e.g. 1d or yesterday)"),
         Flag("timestamps", SWITCH, "Show exact timestamps", short="t"),
     ),
 )

@@ -26,6 +26,8 @@ def _events(session: Session, parsed: ParsedArguments) -> None:
         **encode_filters(group_filters(parsed.flags.get_list("filter"))),
     }
     with session.client.stream("/events", query) as response, suppress(KeyboardInterrupt):
+        if since := response.headers.get("shoal-complete-since"):
+            session.warn(f"This manager's history of cluster events is incomplete before {since}")
         for event in iter_json_stream(response):
             session.out.write(format_event(event, output_format, on_terminal=session.is_terminal) + "\n")
             session.flush()

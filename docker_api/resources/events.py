@@ -7,7 +7,7 @@ duplicates, and loses only the events that the engine itself discards.
 import asyncio
 import logging
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
 from contextlib import aclosing, suppress
 from typing import NamedTuple, Protocol
 
@@ -20,7 +20,8 @@ from docker_api.http.filters import Filters
 from docker_api.http.messages import ApiRequest, Handler, Response, StreamingResponse
 from docker_api.http.routing import Route
 from docker_api.http.scoped_task import scoped_task
-from docker_api.http.timestamps import format_unix_timestamp, parse_timestamp
+from docker_api.http.timestamps import format_rfc3339, format_unix_timestamp, parse_timestamp
+from docker_api.resources.event_log import PROBLEM
 from docker_api.resources.event_merge import (
     REORDER_WINDOW,
     REPLAY_REORDER_WINDOW,
@@ -33,7 +34,7 @@ from engine.docker.versions import MAX_API_VERSION, ApiVersion
 
 log = logging.getLogger("shoal.api")
 
-SWARM_ONLY_TYPES = frozenset({"node", "service", "task", "secret", "config"})
+SWARM_ONLY_TYPES = frozenset({"node", "service", "task", "secret", "config", PROBLEM})
 """Event types that engines never emit."""
 SWARM_TYPES = SWARM_ONLY_TYPES | {"network"}
 EVENT_TYPES = SWARM_TYPES | {"container", "daemon", "image", "plugin", "volume"}
@@ -41,6 +42,8 @@ EVENT_TYPES = SWARM_TYPES | {"container", "daemon", "image", "plugin", "volume"}
 FILTERS = EVENT_TYPES | {"event", "label", "scope", "type"}
 LIVE_PARAMETERS = ("after", "alive")
 """Shoal-specific parameters. Requests that use them are handled by `live_events`."""
+COMPLETE_SINCE_HEADER = "Shoal-Complete-Since"
+"""Set if some of the requested swarm events may be missing. All those after this time are retained."""
 RETRY_INTERVAL = 0.5
 """Seconds between attempts to reconnect to the engine."""
 RECONNECT_OVERLAP = SECOND
@@ -142,6 +145,7 @@ class EventsResource:
         live_handler: Handler | None = None,
         translate_line: Callable[[bytes], bytes | None] = lambda line: line,
         find_bridge: Callable[[str], str | None] = lambda _: None,
+        get_complete_since: Callable[[Collection[str]], int] = lambda _: 0,
     ) -> None:
         """`swarm` is the non-engine event source, usually the swarm's event log.
 
@@ -150,9 +154,10 @@ class EventsResource:
         that use `LIVE_PARAMETERS`.
 
         `translate_line` rewrites an engine event, or returns None to hide it. `find_bridge` maps a cluster
-        network to its name in the engine.
+        network to its name in the engine. For `get_complete_since`, see `EventLog`.
         """
         self._client, self._swarm, self._clock = client, swarm, clock
+        self._get_complete_since = get_complete_since
         self._live_handler, self._translate_line, self._find_bridge = (
             live_handler,
             translate_line,
@@ -168,9 +173,11 @@ class EventsResource:
         # Docker clients never send these parameters.
         if self._live_handler is not None and any(name in request.query for name in LIVE_PARAMETERS):
             return await self._live_handler(request)
-        return StreamingResponse(
-            chunks=self._stream_merged(parse_event_query(request, now=self._clock.wall()))
-        )
+        query, headers = parse_event_query(request, now=self._clock.wall()), {}
+        complete_since = self._get_complete_since(query.filters.get("type"))
+        if request.query.get("since") and query.includes_swarm and max(query.since, 0) < complete_since:
+            headers[COMPLETE_SINCE_HEADER] = format_rfc3339(complete_since)
+        return StreamingResponse(chunks=self._stream_merged(query), headers=headers)
 
     async def _stream_merged(self, event_filter: EventQuery) -> AsyncGenerator[bytes, None]:
         """Yield the events of both sources in timestamp order."""

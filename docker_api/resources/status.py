@@ -58,31 +58,42 @@ class StatusHandlers:
         )
 
     async def get_status(self, _: ApiRequest) -> ApiResponse:
-        """Return the cluster's problems.
+        response, snapshot = await self.fetch_status(with_notes=True)
+        if snapshot is None:
+            return json_response(response)
+        if (backups := backup_summary_to_json(snapshot)) is not None:
+            response["ClusterBackup"] = backups
+        # Relays exist only with WireGuard.
+        if snapshot.cluster is not None and snapshot.cluster.wireguard:
+            page = await self._swarm.manager().fetch_usage()
+            response["Relayed"] = relayed_traffic_to_json(snapshot, page.nodes)
+        return json_response(response, headers=build_index_header(snapshot))
 
-        If there is no leader, report only that, because the local state may be stale.
+    async def fetch_status(self, *, with_notes: bool = False) -> tuple[Json, Snapshot | None]:
+        """Return the cluster's problems, and the snapshot that they describe.
+
+        If there is no leader, report only that, because the local state may be stale. `with_notes` also
+        runs the node queries that can only result in a note.
         """
         if reason := self._swarm.no_leader_reason:
-            return _no_leader_response(no_leader_problem(reason))
+            return _no_leader_status(no_leader_problem(reason))
         try:
             snapshot = await self._swarm.read()
             # Autoscaler decisions cost an extra RPC and only explain why a service has too few tasks.
             needs_scaling = any(map(is_at_max_replicas, snapshot.services.values()))
             scaling = await self._swarm.manager().fetch_scaling_decisions() if needs_scaling else ()
             lost_images = await self._lost_images.find_lost_images(snapshot)
-            single_copies = await self._lost_images.find_single_copies(snapshot)
+            single_copies = await self._lost_images.find_single_copies(snapshot) if with_notes else None
         except NoLeader as no_leader_error:
-            return _no_leader_response(
-                no_leader_problem(self._swarm.no_leader_reason or str(no_leader_error))
-            )
+            return _no_leader_status(no_leader_problem(self._swarm.no_leader_reason or str(no_leader_error)))
         except LeaderTimeout as timeout_error:
             title = "The swarm leader is not responding; running tasks are unaffected"
-            return _no_leader_response(
+            return _no_leader_status(
                 no_leader_problem(str(timeout_error), code=timeout_error.code, title=title)
             )
         except ManagerDiskUnwritable as error:
             title = "This manager has dropped out of the swarm, which continues without it"
-            return _no_leader_response(no_leader_problem(str(error), code=error.code, title=title))
+            return _no_leader_status(no_leader_problem(str(error), code=error.code, title=title))
         forecasts = await self._swarm.manager().fetch_forecasts()
         response = build_status_json(
             snapshot,
@@ -92,13 +103,7 @@ class StatusHandlers:
             single_copies=single_copies,
             forecasts=forecasts,
         )
-        if (backups := backup_summary_to_json(snapshot)) is not None:
-            response["ClusterBackup"] = backups
-        # Relays exist only with WireGuard.
-        if snapshot.cluster is not None and snapshot.cluster.wireguard:
-            page = await self._swarm.manager().fetch_usage()
-            response["Relayed"] = relayed_traffic_to_json(snapshot, page.nodes)
-        return json_response(response, headers=build_index_header(snapshot))
+        return response, snapshot
 
     async def notify_test(self, _: ApiRequest) -> ApiResponse:
         """Send a test notification from this manager to every receiver."""
@@ -115,8 +120,8 @@ def notification_test_response(results: Sequence[DeliveryTestResult]) -> ApiResp
 
 
 # -- JSON views ----------------------------------------------------------------------------------------------
-def _no_leader_response(problem: Json) -> ApiResponse:
-    return json_response({"Leader": False, "Troubles": [problem]})
+def _no_leader_status(problem: Json) -> tuple[Json, None]:
+    return {"Leader": False, "Troubles": [problem]}, None
 
 
 def no_leader_problem(

@@ -74,7 +74,14 @@ def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Seq
     live = LiveEvents(events, swarm, clock, redact=swarm.filter_event)
     resources = (
         TeamContainerHandlers(swarm, engine, system, clock),
-        EventsResource(None, events, clock, redact=swarm.filter_event, live_handler=live.stream),
+        EventsResource(
+            None,
+            events,
+            clock,
+            redact=swarm.filter_event,
+            live_handler=live.stream,
+            get_complete_since=events.get_complete_since,
+        ),
         AuditResource(swarm, clock),
         ServiceHandlers(swarm, clock, images),
         LogHandlers(swarm, clock),

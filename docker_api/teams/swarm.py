@@ -50,6 +50,7 @@ from docker_api.manager_facade import (
     replace_denied_command,
 )
 from docker_api.passthrough.remote_containers import find_remote_task
+from docker_api.resources.event_log import PROBLEM
 from docker_api.resources.event_merge import Event
 from docker_api.resources.interfaces import AdminSwarm, Swarm
 from docker_api.resources.swarm_events import SWARM_LABEL_PREFIX
@@ -246,12 +247,32 @@ class TeamSwarm:
                 name: value for name, value in attributes.items() if name in _VISIBLE_NODE_ATTRIBUTES
             }
             return replace(event, actor=replace(event.actor, attributes=visible_attributes))
+        if event.type == PROBLEM:
+            return self._filter_problem_event(event, snapshot)
         if not self._is_event_visible(event, snapshot):
             return None
         if "reason" not in attributes:
             return event
         (reason,) = self.redact_messages(snapshot, [attributes["reason"]])
         return replace(event, actor=replace(event.actor, attributes={**attributes, "reason": reason}))
+
+    def _filter_problem_event(self, event: Event, snapshot: Snapshot) -> Event | None:
+        """Return the redacted event if its problem is of a kind that `build_team_status` shows."""
+        attributes, object_id = dict(event.actor.attributes), event.actor.id
+        if attributes["kind"] == Kind.SERVICE:
+            is_visible = self._is_object_visible(snapshot, Kind.SERVICE, object_id, attributes["name"])
+        elif attributes["kind"] == Kind.VOLUME:
+            is_visible = self.can_see_volume(object_id)
+        else:
+            is_visible = attributes["code"] == "deployment_failed" and self._scope.can_view(object_id)
+        if not object_id or not is_visible:
+            return None
+        texts = [attributes.get("title", ""), attributes.get("reason", "")]
+        if attributes.pop("objects", ""):
+            # The text names the other objects, and those that were removed since cannot be redacted.
+            texts = [f"{attributes['name']}: {attributes['code'].replace('_', ' ')}", ""]
+        attributes["title"], attributes["reason"] = self.redact_messages(snapshot, texts)
+        return replace(event, actor=replace(event.actor, attributes=attributes))
 
     def _is_event_visible(self, event: Event, snapshot: Snapshot) -> bool:
         """True if the event concerns a visible object, or a task of a visible service."""

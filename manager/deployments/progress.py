@@ -191,6 +191,13 @@ def _count_hook_steps(snapshot: Snapshot, service: Service) -> int:
 
 
 # -- replicas ------------------------------------------------------------------------------------------------
+def count_replicas(snapshot: Snapshot, service: Service) -> tuple[int, int]:
+    """Return how many replicas should be serving, and how many are, with a task of any version."""
+    desired, replicas, _ = _collect_replicas(snapshot, service)
+    completed = sum(_has_completed(snapshot, service, replica) for replica in replicas)
+    return max(0, desired - completed), sum(map(_is_serving, replicas))
+
+
 def _collect_replicas(snapshot: Snapshot, service: Service) -> tuple[int, list[_Replica], int]:
     """Return the desired replica count, the replicas, and the number of nodes that a global service skips."""
     is_current = make_up_to_date_predicate(snapshot)

@@ -18,6 +18,8 @@ from cluster.api.states import NodeState, TaskState
 from cluster.rpc.call_stats import CallStats
 from data_plane.web.metrics import SiteMetrics
 from docker_api.manager_facade import iter_host_certificates
+from manager.deployments.progress import count_replicas
+from manager.diagnostics.checks.codes import PROBLEM_CODES
 from manager.raft.status import RaftStatus
 from manager.store.snapshot import Snapshot
 from manager.volumes.cluster_backups.coverage import get_enabled_backups
@@ -34,10 +36,12 @@ class SwarmCollector(Collector):
         snapshot: Callable[[], Snapshot | None],
         raft: Callable[[], RaftStatus | None],
         snapshot_age: float | None = None,
+        problem_counts: Mapping[str, int] | None = None,
     ) -> None:
         """`snapshot_age` is the seconds since the last automatic snapshot, or None if they are disabled."""
         self._snapshot = snapshot
         self._raft = raft
+        self._problem_counts = problem_counts
         self._snapshot_age = snapshot_age
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
@@ -48,6 +52,14 @@ class SwarmCollector(Collector):
         if snapshot is not None:
             yield from _store_metrics(snapshot)
             yield from _cluster_backup_metrics(snapshot)
+            yield from _replica_metrics(snapshot)
+        if self._problem_counts is not None:
+            problems = GaugeMetricFamily(
+                "shoal_problems", "Number of problems in `shoal status`, by code.", labels=["code"]
+            )
+            for code in sorted({*PROBLEM_CODES.values(), *self._problem_counts}):
+                problems.add_metric([code], self._problem_counts.get(code, 0))
+            yield problems
         if self._snapshot_age is not None:
             description = "Seconds since this manager's last automatic snapshot, or +Inf if there is none."
             yield GaugeMetricFamily("shoal_snapshot_age_seconds", description, value=self._snapshot_age)
@@ -85,6 +97,21 @@ class SwarmCollector(Collector):
                 "Number of event loop stalls longer than 100 ms.",
                 value=raft.stalls,
             )
+
+
+def _replica_metrics(snapshot: Snapshot) -> Iterator[GaugeMetricFamily]:
+    desired = GaugeMetricFamily(
+        "shoal_service_desired_replicas", "Number of replicas that should be ready.", labels=["service"]
+    )
+    ready = GaugeMetricFamily(
+        "shoal_service_ready_replicas", "Number of replicas that have a ready task.", labels=["service"]
+    )
+    for service in snapshot.services.values():
+        if service.job_status is None:
+            desired_count, ready_count = count_replicas(snapshot, service)
+            desired.add_metric([service.spec.name], desired_count)
+            ready.add_metric([service.spec.name], ready_count)
+    yield from (desired, ready)
 
 
 def _cluster_backup_metrics(snapshot: Snapshot) -> Iterator[GaugeMetricFamily]:

@@ -9,6 +9,7 @@ from cluster.rpc.call_stats import CALL_STATS
 from docker_api.http.exchange import Exchange
 from docker_api.http.messages import ApiRequest, ApiResponse, EnginePassthrough
 from docker_api.http.routing import Route
+from docker_api.resources.problem_events import ProblemMonitor
 from node_agent.api.swarm_backend import SwarmBackend
 from node_agent.snapshots.controller import SnapshotStatus
 
@@ -35,11 +36,17 @@ class MetricsEndpoint:
     """Handler for `GET /metrics`."""
 
     def __init__(
-        self, version: str, swarm: SwarmBackend, snapshot_status: SnapshotStatus, clock: Clock
+        self,
+        version: str,
+        swarm: SwarmBackend,
+        snapshot_status: SnapshotStatus,
+        problems: ProblemMonitor,
+        clock: Clock,
     ) -> None:
         self._version = version
         self._swarm = swarm
         self._snapshot_status = snapshot_status
+        self._problems = problems
         self._clock = clock
 
     def routes(self) -> Sequence[Route]:
@@ -65,7 +72,13 @@ class MetricsEndpoint:
         rpcs = RpcCollector(CALL_STATS)
         return ApiResponse(
             body=render_metrics(
-                (node, ingress, relayed, rpcs, SwarmCollector(swarm.local_snapshot, swarm.raft_status, age))
+                (
+                    node,
+                    ingress,
+                    relayed,
+                    rpcs,
+                    SwarmCollector(swarm.local_snapshot, swarm.raft_status, age, self._problems.counts),
+                )
             ),
             content_type=CONTENT_TYPE,
         )

@@ -7,12 +7,10 @@ top of the node lifecycle.
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
 from cluster.aio.byte_stream import ByteStream
 from cluster.aio.clock import Clock
-from cluster.aio.supervise import background, wait_first
 from cluster.aio.watched_value import WatchedValue, wait_any_change
 from cluster.api.assignment import LogChunk
 from cluster.api.cluster_backups import RecoveryFile
@@ -302,15 +300,16 @@ class SwarmBackend:
     def raft_status(self) -> RaftStatus | None:
         return self._lifecycle.require_manager().raft_status() if self.is_manager else None
 
-    async def stream_events(self, events: EventLog) -> None:
-        """Feed store changes to the event log, across membership changes. Never returns."""
-        async for node in self._lifecycle.current_node.values():
-            if node is not None:
-                await wait_first(
-                    partial(_stream_manager_events, node.current_manager, events),
-                    self._lifecycle.stopped.wait,
-                )
-                events.wake()
+    async def wake_event_watchers(self, events: EventLog) -> None:
+        """Wake the event log's watchers when the leader or this node's membership changes. Never returns."""
+        while True:
+            watched: list[WatchedValue[Any]] = [self._lifecycle.current_node]
+            if (node := self._lifecycle.node) is not None:
+                watched.append(node.current_manager)
+                if node.manager is not None:
+                    watched.append(node.manager.leadership)
+            await wait_any_change(*((value, value.revision) for value in watched))
+            events.wake()
 
     async def execute(self, command: Command) -> Outcome:
         try:
@@ -432,15 +431,3 @@ class SwarmBackend:
             self._lifecycle.unlock(key)
             with suppress(Unavailable):
                 await self._lifecycle.wait_active(timeout=UNLOCK_TIMEOUT)
-
-
-async def _stream_manager_events(current_manager: WatchedValue[Manager | None], events: EventLog) -> None:
-    async for manager in current_manager.values():
-        if manager is not None:
-            async with background(partial(_wake_on_leadership_change, manager, events)):
-                await events.watch_store(manager.store.watch_all())
-
-
-async def _wake_on_leadership_change(manager: Manager, events: EventLog) -> None:
-    async for _ in manager.leadership.values():
-        events.wake()

@@ -34,6 +34,7 @@ from manager.image_updates.controller import RegistriesFactory
 from manager.manager import Manager, ManagerDependencies
 from manager.raft.core.configuration import MemberId
 from manager.raft.driver import Raft
+from manager.raft.encryption import RecordCipher
 from manager.raft.errors import LogLost
 from manager.raft.interfaces import Storage
 from manager.raft.open_storage import open_storage
@@ -68,6 +69,7 @@ from node_agent.process import system
 from node_agent.snapshots.controller import SnapshotController
 from node_agent.state.directory import NodeMetadata, StateDirectory
 from node_agent.state.durable import AsyncFile
+from node_agent.state.event_journal import EventJournal
 from node_agent.upgrade.storage import UpgradeStorage
 
 log = logging.getLogger(__name__)
@@ -147,8 +149,11 @@ async def run_manager(
         raft, seeds=managers, probe=make_member_probe(lambda: identity.value), clock=deps.clock
     )
     autolock = AutolockController(deps.state.keys, store, read=manager.read, clock=deps.clock)
+    journal = EventJournal(
+        deps.events, deps.state.events_file, RecordCipher(key, node.cluster_id), deps.clock
+    )
     try:
-        async with _serve_rpc(deps, node, manager, identity, pool) as bootstrap:
+        async with journal.record(store), _serve_rpc(deps, node, manager, identity, pool) as bootstrap:
             if not raft.status().last_index:
                 rejoiner.seeds.clear()  # a manager with an empty log cannot be fenced
             check_fencing = partial(

@@ -9,6 +9,7 @@ DATA_ROOT/swarm/        removed by `swarm leave`
     roots.pem           trusted CAs, current one first; updated by each session
     raft/  raft.key     managers: the Raft log and its encryption key, without which it is lost
     raft.begun          managers: marks that a log existed. If the log is missing, voting is unsafe
+    events              managers: event history, encrypted with raft.key
     loads               managers: node and service usage for the last day
     levels              managers: disk and memory usage for the last two weeks
     wireguard           WireGuard private key and last known peers, if the mesh is enabled
@@ -233,6 +234,10 @@ class StateDirectory:
         return get_raft_dir(self.root)
 
     @property
+    def events_file(self) -> Path:
+        return self.swarm_dir / "events"
+
+    @property
     def loads_file(self) -> Path:
         return self.swarm_dir / "loads"
 
@@ -340,6 +345,7 @@ class StateDirectory:
         """Remove the Raft log, its key and the autolock file, but keep the node's identity."""
         self.reset_log()
         (self.swarm_dir / LOG_KEY).unlink(missing_ok=True)
+        self.events_file.unlink(missing_ok=True)
         self.keys.remove_lock()
 
     def quarantine_raft_log(self, *, now: int, still_member: bool = False) -> Path | None:
@@ -352,6 +358,7 @@ class StateDirectory:
         path = quarantine_log(self.swarm_dir, now=now) if self.raft_dir.exists() else None
         if not still_member:
             self.reset_log()
+        self.events_file.unlink(missing_ok=True)
         # The quarantine directory has its own copy of the key.
         (self.swarm_dir / LOG_KEY).unlink(missing_ok=True)
         return path

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -92,6 +93,7 @@ class Eventful(DaemonClient):
     """A daemon that always has one more event."""
 
     is_left = False
+    head = SimpleNamespace(headers={})
 
     async def stream(self, *_: object, **__: object) -> Any:
         return self
