@@ -107,7 +107,7 @@ from manager.orchestrator.budget_waits import find_update_wait
 from manager.orchestrator.canaries import is_canary
 from manager.orchestrator.drift import list_equivalent_versions, make_up_to_date_predicate
 from manager.orchestrator.modes import get_job_size
-from manager.orchestrator.policies import get_monitor_period
+from manager.orchestrator.policies import get_verification_period
 from manager.orchestrator.secret_versions.usage import (
     describe_version_changes,
     get_versions_by_name,
@@ -177,6 +177,7 @@ from manager.volumes.moves.plan import explain_blocked_evacuation, list_volumes_
 from manager.volumes.schedules import next_backup_time
 from manager.web.auth_checks import requires_cluster_account
 from manager.web.certificates.selection import HostCertificate, iter_host_certificates
+from manager.web.traffic import RECENT_PERIOD, TrafficHistory, list_failing_paths
 
 __all__ = [
     "CLUSTER_SERIES_ID",
@@ -184,6 +185,7 @@ __all__ = [
     "LOAD_STEP",
     "LOAD_STEPS",
     "MAX_STACK_FILE_BYTES",
+    "RECENT_PERIOD",
     "AuditRecord",
     "Changes",
     "CheckImages",
@@ -221,6 +223,7 @@ __all__ = [
     "TaskFilter",
     "TaskGroup",
     "TaskSelector",
+    "TrafficHistory",
     "assign_backups",
     "build_backup_store",
     "build_cluster_status",
@@ -280,7 +283,6 @@ __all__ = [
     "get_file_references",
     "get_issuing_ca",
     "get_job_size",
-    "get_monitor_period",
     "get_node_name",
     "get_oidc_provider",
     "get_pinned_volumes",
@@ -296,6 +298,7 @@ __all__ = [
     "get_usable_secret_data",
     "get_user_ca",
     "get_user_scope",
+    "get_verification_period",
     "get_versions_by_name",
     "has_copy_on",
     "has_failed",
@@ -325,6 +328,7 @@ __all__ = [
     "list_changed_services",
     "list_covered_volumes",
     "list_equivalent_versions",
+    "list_failing_paths",
     "list_held_back_files",
     "list_hostnames",
     "list_ingress_addresses",

@@ -12,6 +12,7 @@ from typing import Any
 
 from cluster.api import service_options as rows
 from cluster.api.service_options import Option, ValueSyntax
+from cluster.text.percentages import RATE_OFF, parse_percentage
 from stack_specs import autoscale, forward_auth, hooks, hot_reload, option_values, units, web
 from stack_specs.option_values import parse_string
 
@@ -67,6 +68,14 @@ def _parse_backup_schedule(raw: Any) -> str:
     return "" if schedule.lower() == "off" else schedule
 
 
+def _normalize_rate(raw: Any) -> str:
+    text = units.normalize_percentage(parse_string(raw)).lower()
+    if text == "false":  # YAML's reading of `off`
+        return RATE_OFF
+    parse_percentage(text)
+    return text
+
+
 _PARSERS: Mapping[ValueSyntax, Parser] = {
     ValueSyntax.TEXT: parse_string,
     ValueSyntax.SWITCH: option_values.parse_bool,
@@ -74,6 +83,7 @@ _PARSERS: Mapping[ValueSyntax, Parser] = {
     ValueSyntax.NUMBER: option_values.parse_int,
     ValueSyntax.UNSIGNED: option_values.parse_int,
     ValueSyntax.SHARE: lambda raw: units.normalize_percentage(parse_string(raw)),
+    ValueSyntax.PERCENTAGE: _normalize_rate,
     ValueSyntax.SIZE: option_values.parse_size,
     ValueSyntax.SWAP: option_values.parse_swap,
     ValueSyntax.SWAPPINESS: option_values.parse_swappiness,

@@ -74,8 +74,10 @@ from docker_api.manager_facade import (
     LogRequest,
     RepositoryBackup,
     Snapshot,
+    TrafficHistory,
 )
 from docker_api.resources import views
+from docker_api.resources.audit import AuditResource
 from docker_api.resources.cluster_backups import ClusterBackupHandlers
 from docker_api.resources.data_locations import DataLocationsResource
 from docker_api.resources.errors import with_grpc_prefix
@@ -330,6 +332,7 @@ class FakeMetrics:
 
     def __init__(self, snapshot: Snapshot) -> None:
         self._snapshot = snapshot
+        self.traffic = TrafficHistory()
 
     async def fetch_scaling_decisions(self) -> Sequence[AutoscaleReport]:
         return ()
@@ -451,6 +454,7 @@ async def run_fake_swarm(
                 ExplanationsResource(api, clock),
                 JobRunHandlers(api),
                 UsageHandlers(api, clock),
+                AuditResource(api, clock),
                 StackCheckHandlers(api, swarm.check_network),
                 StackFileHandlers(api),
                 StackDeployHandlers(api),

@@ -1,6 +1,6 @@
 """`service stats`: show the resource usage of service tasks on all nodes.
 
-For autoscaled services, also shows the leader's scaling decision.
+Also shows each service's memory limit, its HTTP ingress requests and the autoscaler's decision.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from client.flags.parser import ParsedArguments
 from client.tasks import NameCache
 from client.util import humanize
 from client.util.names import natural_sort_key
+from cluster.text.percentages import format_percentage
 
 HEADERS = {
     "Name": "NAME",
@@ -44,11 +45,14 @@ def _show_usage(session: Session, services: list[str], output_format: str) -> No
     tasks = {task["ID"]: task for task in session.client.list("/tasks", {"service": services})}
     names = NameCache(session.client, resolve=True)
     nodes = {node["ID"]: node["Node"] for node in usage["Nodes"]}
-    rows = []
+    rows, limits = [], set()
     for task_usage in usage["Tasks"]:
         # Tasks left in the map have no metrics.
         if task := tasks.pop(task_usage["ID"], None):
             rows.append(build_task_stats_row(task_usage, names.get_task_name(task), nodes))
+            resources = task.get("Spec", {}).get("Resources") or {}
+            if limit := (resources.get("Limits") or {}).get("MemoryBytes"):
+                limits.add((names.get_service_name(task["ServiceID"]), limit))
     rows.sort(key=lambda row: natural_sort_key(str(row["Name"])))
     visible_columns = [
         field for field in HEADERS if field in DEFAULT_COLUMNS or any(row[field] for row in rows)
@@ -57,8 +61,28 @@ def _show_usage(session: Session, services: list[str], output_format: str) -> No
 
     _report_unresponsive_nodes(session, list(tasks.values()), names)
     if output_format in {"", "table"}:
+        for name, limit in sorted(limits):
+            session.print_line(f"{name}: memory limit {humanize.format_binary_size(limit)} per task")
+        for requests in usage.get("Requests") or ():
+            session.print_line(
+                f"{names.get_service_name(requests['ServiceID'])}: {format_requests(requests)}"
+            )
         for scaling in usage.get("Scaling") or ():
             session.print_line(f"{names.get_service_name(scaling['ServiceID'])}: {scaling['Message']}")
+
+
+def format_requests(summary: Json) -> str:
+    if not summary["Requests"]:
+        return "requests (5 min): none"
+    rate, p95 = summary["RequestsPerSecond"], summary["P95Seconds"]
+    latency = f"{p95:g} s" if p95 >= 1 else f"{1000 * p95:g} ms"
+    text = (
+        f"requests (5 min): {rate:{'.0f' if rate >= 10 else '.2g'}}/s, "
+        f"{format_percentage(summary['Errors'] / summary['Requests'])} 5xx, "
+        f"p95 {'over' if summary['IsP95Higher'] else 'under'} {latency}"
+    )
+    paths = ", ".join(summary["FailingPaths"])
+    return f"{text}; failing paths: {paths}" if paths else text
 
 
 def _report_unresponsive_nodes(session: Session, tasks: Sequence[Json], names: NameCache) -> None:
@@ -94,7 +118,7 @@ def build_task_stats_row(usage: Json, name: str, nodes: Mapping[str, str]) -> Ro
 stats = Command(
     "stats",
     _show_stats,
-    help="Show task resource usage and autoscaling status for services",
+    help="Show resource usage, HTTP requests and autoscaling status for services",
     arguments="SERVICE [SERVICE...]",
     flags=(FORMAT,),
     complete="service",

@@ -152,7 +152,7 @@ def _diagnose_service(session: Session, service: Json, name: str, row: Progress)
     if (
         explanation is None
         or row.is_rolled_back
-        or row.code in (ProgressCode.NO_TASKS, ProgressCode.PORT_NOT_LISTENING)
+        or row.code in (ProgressCode.NO_TASKS, ProgressCode.PORT_NOT_LISTENING, "error_rate_exceeded")
     ):
         _print_task_log(session, Failure("", row.task_id), name, service)
         if row.is_rolled_back and row.update_state == "rollback_completed" and row.task_id:

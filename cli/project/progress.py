@@ -63,6 +63,8 @@ class ProjectProgressDisplay:
             marker, text = "x", "failed"  # the reason is printed later, after the logs
         elif row.is_rolled_back:
             text = f"rolling back: {text}"
+        elif row.has_canaries and row.update_message.startswith(row.message):
+            text = row.update_message  # adds when the canaries are promoted
         elif result.is_done and row.is_job:
             text = "done"
         elif result.is_done and row.code == ProgressCode.NO_TASKS:

@@ -130,7 +130,8 @@ def format_service_problems(services: Collection[str], status: Json) -> Iterator
     `services` holds service IDs. `status` is the response behind `shoal status`.
     """
     # A service that listens on none of its ports gets only a note at first, because it may be starting.
-    notes = [note for note in status.get("Notes") or () if note.get("Code") == "port_not_listening"]
+    codes = ("port_not_listening", "error_rate_not_evaluated")
+    notes = [note for note in status.get("Notes") or () if note.get("Code") in codes]
     for problem in (*(status.get("Troubles") or ()), *notes):
         if problem["Kind"] == "service" and not set(problem["IDs"]).isdisjoint(services):
             remediation = (problem.get("Cure") or {}).get("Text")

@@ -87,6 +87,8 @@ def _build_note(result: Result) -> ProgressBar | None:
         return None
     if row.has_canaries or row.code == "disruption_budget":
         return ProgressBar("", row.update_message.removeprefix("update in progress; "))
+    if row.code == ProgressCode.MONITORING_ERRORS:
+        return ProgressBar("verify", row.message)
     if result.is_done:
         return (
             ProgressBar("", "job complete")

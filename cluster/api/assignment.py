@@ -15,6 +15,7 @@ from cluster.api.reports import NodeDescription, TaskStatus
 from cluster.api.run_options import RunOptions
 from cluster.api.specs import Labels, NamedResource, PortConfig, TaskSpec
 from cluster.api.states import Role, TaskState
+from cluster.api.traffic import NodeTraffic
 from cluster.api.upgrades import Package, UpgradeAction
 from cluster.api.values import Value
 from cluster.api.volume_transfer import VolumeRequest
@@ -440,6 +441,8 @@ class NodeHeartbeat(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=T
     away_ms: int = 0
     usage: NodeUsage | None = None
     """Included in roughly every fifth heartbeat. Older managers ignore it."""
+    traffic: NodeTraffic | None = None
+    """Like `usage`, if any service has a hostname."""
 
 
 class ReportedStatus(Value, frozen=True, kw_only=True):

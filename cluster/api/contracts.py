@@ -28,6 +28,7 @@ from cluster.api.image_gc import RetentionRequest, RetentionResponse
 from cluster.api.recoveries import Outage
 from cluster.api.recoveries import Recovery as RecoveryRecord
 from cluster.api.states import Kind, Role
+from cluster.api.traffic import TrafficSample
 from cluster.api.volume_transfer import VolumeRequest
 from cluster.api.wireguard import WireGuardStatus
 
@@ -345,6 +346,8 @@ class UsageBucket(Struct, frozen=True, gc=False, array_like=True):
     """Failed task counts."""
     connections: Mapping[Id, int] = {}
     """Set only for services that autoscale on connections."""
+    requests: Mapping[Id, tuple[float, float, int]] = {}
+    """For services with hostnames: requests per second, error rate, and 95th percentile in milliseconds."""
 
 
 class UsageHistoryRequest(Struct, frozen=True, gc=False, array_like=True):
@@ -358,6 +361,16 @@ class UsageBuckets(Struct, frozen=True, gc=False, array_like=True):
     buckets: tuple[UsageBucket, ...] = ()
 
 
+class TrafficRequest(Struct, frozen=True, gc=False, array_like=True):
+    after: float = 0.0
+    """End of the caller's latest sample."""
+
+
+class TrafficPage(Struct, frozen=True, gc=False, array_like=True):
+    samples: tuple[TrafficSample, ...] = ()
+    has_more: bool = False
+
+
 class LoadHistory(Protocol):
     """Replicates usage history between managers, so that it survives a leader change."""
 
@@ -369,6 +382,11 @@ class LoadHistory(Protocol):
     @allow(MANAGERS)
     async def hours(self, caller: Caller, request: UsageHistoryRequest) -> UsageBuckets:
         """Return hourly buckets for the last two weeks. See manager/load/utilization_history.py."""
+        ...
+
+    @allow(MANAGERS)
+    async def traffic(self, caller: Caller, request: TrafficRequest) -> TrafficPage:
+        """Return recent HTTP ingress request counts. See manager/web/traffic.py."""
         ...
 
 

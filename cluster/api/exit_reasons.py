@@ -17,6 +17,9 @@ They do not count as crashes: the task is replaced immediately, regardless of th
 UNHEALTHY = "unhealthy container"
 """Docker's error prefix for failed health checks. In a Compose project, the task may keep running."""
 
+OUT_OF_MEMORY = "out of memory"
+"""Appears in the error of a task that the OOM killer ended."""
+
 START_FAILED = "starting container failed: "
 """Docker's error prefix for a container that failed to start."""
 

@@ -99,6 +99,12 @@ class Extensions(Value, frozen=True, kw_only=True):
     """Time the canaries must stay ready before automatic promotion. 0 requires `service promote`."""
     update_progress_deadline: int = 0
     """Time that a rollout may go without progress. 0 selects the default."""
+    update_max_error_rate: str = ""
+    """Increase in 5xx responses on the new tasks that fails an update, such as `5%`. Disabled by default."""
+    web_error_threshold: str = ""
+    """Share of 5xx responses that is reported as a problem, or `off`. It is not part of `web`, so that it can
+    be set for routes from Traefik labels.
+    """
     schedule: Schedule | None = None
     """Schedule on which a job runs."""
     files_in_place: tuple[str, ...] = ()

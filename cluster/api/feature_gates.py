@@ -367,6 +367,7 @@ def _feature_for_service(service: Service) -> Feature | None:
         features.REPLICA_IDENTITY: bool(service.adopted_hostnames),
         features.LIFECYCLE_HOOKS: service.hook_run is not None,
         features.UPDATE_CODES: service.update_status is not None and bool(service.update_status.code),
+        features.ERROR_RATES: service.error_check is not None,
         features.SKIPPED_JOBS: service.is_job_skipped,
         features.AUTO_UPDATES: service.image_updates is not None,
         features.UPDATE_HINTS: service.image_updates is not None and service.image_updates.has_hints,

@@ -274,6 +274,8 @@ REVISION_ADMINISTRATORS = Feature(14, "recording the team administrator who depl
 """AttributedCommand.user and Revision.administrator. Below this level, they are not stored."""
 PROGRESS_DEADLINES = Feature(14, "setting the progress deadline of a service")
 """Extensions.update_progress_deadline. An older manager would drop it."""
+ERROR_RATES = Feature(14, "setting limits for the HTTP error rate")
+"""Extensions.update_max_error_rate and web_error_threshold, and Service.error_check."""
 DEFERRED_COMMITS = Feature(14, "retrying and skipping Git commits")
 """GitOpsState.rejection_code and DeploymentOptions.manifest_digest. Implicit: not set below this level."""
 SKIPPED_JOBS = Feature(14, "restoring a job without running it")

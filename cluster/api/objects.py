@@ -57,6 +57,7 @@ from cluster.api.states import (
     UpdateState,
 )
 from cluster.api.teams import Teams
+from cluster.api.traffic import ErrorCheck
 from cluster.api.values import Value
 from cluster.api.volume_replicas import VolumeFailover, VolumeReplica
 from cluster.api.volumes import (
@@ -255,6 +256,7 @@ class Service(Value, frozen=True, kw_only=True, tag="service", tag_field="t"):
     rebalance: Rebalance | None = None
     canaries: CanaryState | None = None
     """Set while canary tasks are testing the current template."""
+    error_check: ErrorCheck | None = None
     runs: JobRuns | None = None
     """Run state of a scheduled or manually triggered job."""
     skipped_data_versions: Mapping[Id, int] = field(default={}, name="PassedOver")

@@ -32,5 +32,7 @@ class ProgressCode(enum.StrEnum):
     SERVICE_REMOVED = "service_removed"
     NO_ELIGIBLE_NODE = "no_eligible_node"
     """Not a failure, because a node may join or free up capacity."""
+    MONITORING_ERRORS = "monitoring_error_rate"
+    """All replicas are updated, but HTTP errors can still fail the update."""
     NO_TASKS = "no_tasks"
     """No node can run a global service or job."""

@@ -28,6 +28,8 @@ class ValueSyntax(StrEnum):
     """A number whose flag rejects a sign."""
     SHARE = auto()
     """A number or a percentage."""
+    PERCENTAGE = auto()
+    """A percentage, or `off`."""
     SIZE = auto()
     SWAP = auto()
     SWAPPINESS = auto()
@@ -272,6 +274,26 @@ OPTIONS = (
         "Time that a rollout may go without progress before it fails (ms|s|m|h)",
         default="10m",
         feature=features.PROGRESS_DEADLINES,
+        for_teams=True,
+        inherited_by=Inheritor.NONE,
+    ),
+    Option(
+        "update-max-error-rate",
+        "UpdateMaxErrorRate",
+        ValueSyntax.PERCENTAGE,
+        "Increase in HTTP 5xx responses on the new tasks that fails an update (e.g. 5%)",
+        default="off",
+        feature=features.ERROR_RATES,
+        for_teams=True,
+        inherited_by=Inheritor.NONE,
+    ),
+    Option(
+        "web-error-threshold",
+        "WebErrorThreshold",
+        ValueSyntax.PERCENTAGE,
+        "Share of HTTP 5xx responses that is reported as a problem (off to disable)",
+        default="5%",
+        feature=features.ERROR_RATES,
         for_teams=True,
         inherited_by=Inheritor.NONE,
     ),

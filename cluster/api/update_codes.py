@@ -19,6 +19,7 @@ class UpdateCode(enum.StrEnum):
     PRE_START_FAILED = "pre_start_failed"
     PRE_START_TIMEOUT = "pre_start_timeout"
     PROGRESS_DEADLINE_EXCEEDED = "progress_deadline_exceeded"
+    ERROR_RATE_EXCEEDED = "error_rate_exceeded"
     CANARY_IN_PROGRESS = "canary_in_progress"
     AWAITING_PROMOTION = "awaiting_promotion"
     DISRUPTION_BUDGET = "disruption_budget"

@@ -28,6 +28,7 @@ from docker_api.manager_facade import (
     NodeStream,
     RepositoryBackup,
     Snapshot,
+    TrafficHistory,
 )
 
 
@@ -140,6 +141,9 @@ class AdminSwarm(Swarm, Protocol):
 
 class ManagerQueries(Protocol):
     """Admin queries that the manager serves directly. Implemented by `manager.manager.Manager`."""
+
+    traffic: TrafficHistory
+    """Recent HTTP ingress requests."""
 
     async def fetch_usage(self) -> UsagePage:
         """Return the leader's latest per-node usage and autoscaling metrics."""

@@ -18,9 +18,9 @@ from docker_api.manager_facade import (
     get_effective_mode,
     get_failure_action,
     get_job_size,
-    get_monitor_period,
     get_progress_timeout,
     get_service_progress,
+    get_verification_period,
 )
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.run_views import run_summary_to_json
@@ -155,6 +155,6 @@ def _describe_rollout(snapshot: Snapshot, service: Service, progress: ServicePro
         "Steps": progress.steps,
         "Uptime": max(0, now - last_change) / SECOND if last_change else 0,
         "MinUptime": progress.min_uptime,
-        "MonitorPeriod": get_monitor_period(service) / SECOND,
+        "MonitorPeriod": get_verification_period(service) / SECOND,
         "ProgressTimeout": 0 if progress.is_suspended else timeout,
     }

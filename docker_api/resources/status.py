@@ -28,6 +28,7 @@ from docker_api.manager_facade import (
     Remediation,
     RemediationAction,
     Snapshot,
+    TrafficHistory,
     build_cluster_status,
     get_node_name,
     get_pinned_volumes,
@@ -102,6 +103,7 @@ class StatusHandlers:
             lost_images=lost_images,
             single_copies=single_copies,
             forecasts=forecasts,
+            traffic=self._swarm.manager().traffic,
         )
         return response, snapshot
 
@@ -149,6 +151,7 @@ def build_status_json(
     lost_images: Collection[str] = (),
     single_copies: Mapping[str, Id] | None = None,
     forecasts: Sequence[Forecast] = (),
+    traffic: TrafficHistory | None = None,
 ) -> Json:
     """Compute the cluster status as JSON. `at` is the wall-clock time in ns, for problems with a grace
     period.
@@ -160,6 +163,7 @@ def build_status_json(
         lost_images=lost_images,
         single_copies=single_copies,
         forecasts=forecasts,
+        traffic=traffic,
     )
     return status_to_json(summary, snapshot)
 

@@ -22,9 +22,12 @@ from docker_api.manager_facade import (
     CLUSTER_SERIES_ID,
     LOAD_STEP,
     LOAD_STEPS,
+    RECENT_PERIOD,
     LoadPoint,
     Snapshot,
+    TrafficHistory,
     get_node_name,
+    list_failing_paths,
 )
 from docker_api.resources.interfaces import AdminSwarm
 from docker_api.resources.requests import resolve_object
@@ -57,6 +60,9 @@ class UsageHandlers:
         page = await self._swarm.manager().fetch_usage()
         usage = usage_to_json(
             snapshot, page.nodes, services, nodes, tasks=request.query.get_bool("tasks", default=True)
+        )
+        usage["Requests"] = requests_to_json(
+            snapshot, self._swarm.manager().traffic, services, self._clock.wall()
         )
         return json_response({**usage, "Scaling": scaling_to_json(snapshot, page.scaling, services)})
 
@@ -112,6 +118,14 @@ def load_history_to_json(points: Sequence[LoadPoint], services: Iterable[Service
         series["MemoryBytes"][step] = point.memory_bytes
         series["Failures"][step] = point.failures
         series["Connections"][step] = point.connections
+        if point.requests is not None:
+            per_second, error_rate, p95 = point.requests
+            for name, value in (
+                ("RequestsPerSecond", round(per_second, 3)),
+                ("ErrorRate", round(error_rate, 5) if per_second else None),
+                ("P95Seconds", p95 / 1000 if per_second else None),
+            ):
+                series.setdefault(name, [None] * LOAD_STEPS)[step] = value
     # Connections are counted only for services that autoscale on them.
     if set(series["Connections"]) == {None}:
         del series["Connections"]
@@ -167,6 +181,26 @@ def usage_to_json(
             if task is not None and (not services or task.service_id in services):
                 task_views.append(_task_usage_to_json(task, report.node_id, usage, loads.get(task.id)))
     return {"Nodes": node_views, "Tasks": task_views}
+
+
+def requests_to_json(snapshot: Snapshot, traffic: TrafficHistory, services: Set[Id], at: int) -> list[Json]:
+    """Return the recent HTTP ingress requests of the services, omitting those without a measurement. Pure."""
+    entries: list[Json] = []
+    for service_id in sorted(services):
+        if measured := traffic.measure(snapshot.services[service_id], at / SECOND - RECENT_PERIOD):
+            counts, per_second = measured
+            entry = {
+                "ServiceID": service_id,
+                "Requests": counts.requests,
+                "Errors": counts.errors,
+                "RequestsPerSecond": round(per_second, 3),
+                "FailingPaths": list_failing_paths(counts),
+            }
+            if counts.requests:
+                bound, is_within = counts.p95
+                entry |= {"P95Seconds": bound / 1000, "IsP95Higher": not is_within}
+            entries.append(entry)
+    return entries
 
 
 def scaling_to_json(

@@ -38,6 +38,7 @@ from docker_api.manager_facade import (
     Snapshot,
     StackSelector,
     TaskSelector,
+    TrafficHistory,
     build_team_status,
     can_view_volume,
     check_container_access,
@@ -219,6 +220,10 @@ class TeamSwarm:
     async def scaling(self) -> Sequence[AutoscaleReport]:
         return await self._swarm.manager().fetch_scaling_decisions()
 
+    @property
+    def traffic(self) -> TrafficHistory:
+        return self._swarm.manager().traffic
+
     def load_history(self, service: Service) -> Sequence[LoadPoint]:
         return self._swarm.manager().get_load_history(service.id)
 
@@ -226,7 +231,12 @@ class TeamSwarm:
         """Return the problems of the user's services. `at` is the wall-clock time in nanoseconds."""
         full_snapshot, forecasts = await self._swarm.read(), await self._swarm.manager().fetch_forecasts()
         return build_team_status(
-            full_snapshot, self._filter_snapshot(full_snapshot), self._scope, at=at, forecasts=forecasts
+            full_snapshot,
+            self._filter_snapshot(full_snapshot),
+            self._scope,
+            at=at,
+            forecasts=forecasts,
+            traffic=self.traffic,
         )
 
     # -- messages and events ---------------------------------------------------------------------------------

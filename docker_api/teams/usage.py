@@ -12,7 +12,7 @@ from cluster.api.states import Kind
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from docker_api.http.routing import Route
 from docker_api.resources.requests import resolve_object
-from docker_api.resources.usage import load_history_to_json, scaling_to_json, usage_to_json
+from docker_api.resources.usage import load_history_to_json, requests_to_json, scaling_to_json, usage_to_json
 from docker_api.teams.swarm import TeamSwarm
 
 
@@ -36,6 +36,9 @@ class TeamUsageHandlers:
         }
         page = await self._swarm.usages()
         usage = usage_to_json(visible_snapshot, page.nodes, services)
+        usage["Requests"] = requests_to_json(
+            visible_snapshot, self._swarm.traffic, services, self._clock.wall()
+        )
         nodes = [
             {"ID": node["ID"], "Node": node["Node"], "Total": None, "Reserved": None}
             for node in usage["Nodes"]

@@ -2379,6 +2379,21 @@ components:
         Nodes: {type: array, items: {$ref: '#/components/schemas/NodeUsage'}}
         Tasks: {type: array, items: {$ref: '#/components/schemas/TaskUsage'}}
         Scaling: {type: array, items: {$ref: '#/components/schemas/ScalingDecision'}}
+        Requests:
+          type: array
+          items: {$ref: '#/components/schemas/RequestSummary'}
+          description: For the services in the filter that have a hostname, once an ingress node has reported.
+    RequestSummary:
+      description: HTTP ingress requests in the last five minutes.
+      type: object
+      properties:
+        ServiceID: {type: string}
+        Requests: {type: integer}
+        Errors: {type: integer, description: 5xx responses.}
+        RequestsPerSecond: {type: number}
+        FailingPaths: {type: array, items: {type: string}}
+        P95Seconds: {type: number, description: Histogram bound that covers 95% of the requests.}
+        IsP95Higher: {type: boolean, description: True if even the highest bound covers fewer.}
     NodeUsage:
       description: '`InUse` is absent until the node reports. Team members get only `ID` and `Node`.'
       type: object
@@ -2424,6 +2439,9 @@ components:
           type: array
           items: {type: [number, 'null']}
           description: Only for autoscaling by connections.
+        RequestsPerSecond: {type: array, items: {type: [number, 'null']}, description: Only with a hostname.}
+        ErrorRate: {type: array, items: {type: [number, 'null']}, description: Fraction of 5xx responses.}
+        P95Seconds: {type: array, items: {type: [number, 'null']}, description: Capped at 10.}
         Changes: {type: array, items: {$ref: '#/components/schemas/SpecChange'}}
     SpecChange:
       type: object

@@ -21,7 +21,7 @@ from cluster.api.update_codes import UpdateCode
 from manager.deployments.progress import ServiceProgress, get_service_progress
 from manager.deployments.rollout import can_restart, with_sidecars
 from manager.orchestrator.dependencies import find_all_dependencies
-from manager.orchestrator.policies import get_monitor_period
+from manager.orchestrator.policies import get_verification_period
 from manager.orchestrator.update_deadline import format_timeout, get_progress_timeout, has_running_job
 from manager.orchestrator.volatile_state import ClockReading
 from manager.store.snapshot import Snapshot
@@ -162,7 +162,7 @@ def get_stability_period(snapshot: Snapshot, service: Service, revision: Revisio
         stack = snapshot.stacks.get(revision.stack)
         if stack is not None and stack.spec.is_project:
             return STABILITY_PERIOD
-    return get_monitor_period(service) / SECOND
+    return get_verification_period(service) / SECOND
 
 
 # -- dependent restarts --------------------------------------------------------------------------------------

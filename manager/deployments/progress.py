@@ -41,6 +41,7 @@ from manager.orchestrator.policies import (
     CRASH_LOOP_THRESHOLD,
     allows_clean_exit,
     get_restart_policy,
+    is_checking_errors,
     is_paused,
     is_updating,
 )
@@ -91,9 +92,9 @@ class ServiceProgress(Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def is_suspended(self) -> bool:
-        """True if the service waits for a user or a disruption budget, so that no deadline applies."""
+        """True if the service waits for a user, a budget or its monitor period, so no deadline applies."""
         waits_for_user = self.state in (ProgressState.PAUSED, ProgressState.AWAITING_PROMOTION)
-        return waits_for_user or self.code == UpdateCode.DISRUPTION_BUDGET
+        return waits_for_user or self.code in (UpdateCode.DISRUPTION_BUDGET, ProgressCode.MONITORING_ERRORS)
 
 
 class _Replica(Struct, frozen=True, gc=False):
@@ -150,6 +151,10 @@ def get_service_progress(
     has_surplus = not is_job and sum(map(_has_desired_task, replicas)) > desired
     if len(healthy) < desired or has_surplus or service.canaries is not None:
         progress = _describe_pending(snapshot, service, progress, replicas)
+    elif is_checking_errors(service):
+        progress = replace(
+            progress, code=str(ProgressCode.MONITORING_ERRORS), message="monitoring the HTTP error rate"
+        )
     else:
         message = _describe_healthy(service, healthy, skipped)
         progress = replace(progress, state=ProgressState.HEALTHY, message=message)

@@ -8,14 +8,23 @@ Each manager computes its own capacity forecasts once an hour.
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 import msgspec
+from msgspec.structs import replace
 
 from cluster.aio.clock import Clock, align_interval
 from cluster.api.assignment import NodeUsage
-from cluster.api.contracts import Caller, LoadHistory, UsageBucket, UsageBuckets, UsageHistoryRequest
+from cluster.api.contracts import (
+    Caller,
+    LoadHistory,
+    TrafficPage,
+    TrafficRequest,
+    UsageBucket,
+    UsageBuckets,
+    UsageHistoryRequest,
+)
 from cluster.api.errors import ShoalError
 from cluster.api.ids import Id
 from cluster.rpc.pool import ConnectionPool
@@ -39,6 +48,7 @@ from manager.load.utilization_history import (
 )
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
+from manager.web.traffic import TrafficHistory
 
 log = logging.getLogger(__name__)
 
@@ -48,7 +58,7 @@ UTILIZATION_SAMPLE_STRIDE = 4
 """Utilization is recorded on every Nth usage sample."""
 SYNC_TIMEOUT = 5.0
 """Timeout for history requests to other managers, in seconds."""
-MAX_BUCKETS_PER_RESPONSE = 24
+MAX_BUCKETS_PER_RESPONSE = 12
 """Keeps a response within 1 MiB."""
 BUCKETS_PER_SAVE = 6
 """Number of buckets between writes to disk. The history is also saved on shutdown."""
@@ -88,6 +98,7 @@ class LoadCollector:
         get_usages: Callable[[], Mapping[Id, NodeUsage] | None],
         usage_file: HistoryFile | None = None,
         utilization_file: HistoryFile | None = None,
+        traffic: TrafficHistory | None = None,
     ) -> None:
         """`get_peers` returns the addresses of the other managers.
 
@@ -96,6 +107,7 @@ class LoadCollector:
         self._store = store
         self._clock = clock
         self._pool = pool
+        self._traffic = traffic or TrafficHistory()
         self._get_peers = get_peers
         self._get_usages = get_usages
         self._usage_history, self._utilization_history, self._sampler = (
@@ -121,7 +133,16 @@ class LoadCollector:
         """Return the last day's usage of a node or service."""
         if self._current_bucket is None:
             return self._usage_history.get_points(id_)
-        return self._usage_history.get_points(id_, self._current_bucket.to_bucket())
+        return self._usage_history.get_points(id_, self._build_bucket(self._current_bucket, [id_]))
+
+    def _build_bucket(self, usage: UsageAccumulator, service_ids: Iterable[Id]) -> UsageBucket:
+        """Return the accumulated usage, along with the requests of these services."""
+        requests = {}
+        for service in filter(None, map(self._store.snapshot.services.get, service_ids)):
+            if measured := self._traffic.measure(service, usage.start, usage.start + BUCKET_SECONDS):
+                counts, per_second = measured
+                requests[service.id] = (per_second, counts.error_rate, counts.p95[0])
+        return replace(usage.to_bucket(), requests=requests)
 
     # The RPC contract's role check has already authorized the caller.
     async def steps(self, caller: Caller, request: UsageHistoryRequest) -> UsageBuckets:  # noqa: ARG002
@@ -133,6 +154,11 @@ class LoadCollector:
         return UsageBuckets(
             self._utilization_history.get_missing(request.known, limit=MAX_BUCKETS_PER_RESPONSE)
         )
+
+    async def traffic(self, caller: Caller, request: TrafficRequest) -> TrafficPage:  # noqa: ARG002
+        """Return the request counts that the calling manager is missing."""
+        samples = self._traffic.get_page(request.after)
+        return TrafficPage(samples, has_more=bool(samples) and samples[-1].end < self._traffic.updated_at)
 
     async def run(self) -> None:
         """Collect until canceled, then save the partial buckets so that a restart leaves no gap."""
@@ -194,7 +220,8 @@ class LoadCollector:
     def _close_bucket(self) -> None:
         """Move the current bucket into the usage history."""
         if self._current_bucket is not None:
-            self._usage_history.add([self._current_bucket.to_bucket()], now=self._now())
+            bucket = self._build_bucket(self._current_bucket, self._store.snapshot.services)
+            self._usage_history.add([bucket], now=self._now())
         self._current_bucket = None
 
     def _sample_utilization(self, snapshot: Snapshot, usages: Mapping[Id, NodeUsage]) -> None:

@@ -60,6 +60,8 @@ class UsagePoint(NamedTuple):
     memory_bytes: int | None
     connections: int | None
     failures: int
+    requests: tuple[float, float, int] | None = None
+    """See `UsageBucket.requests`."""
 
 
 # -- sampling ------------------------------------------------------------------------------------------------
@@ -282,6 +284,7 @@ def _unpack_point(bucket: UsageBucket, id_: Id, row: bytes) -> UsagePoint:
         memory_bytes=round(memory * _GIB) if has_usage else None,
         connections=bucket.connections.get(id_),
         failures=bucket.failures.get(id_, 0),
+        requests=bucket.requests.get(id_),
     )
 
 

@@ -14,6 +14,7 @@ from manager.orchestrator.drift import is_node_schedulable
 from manager.orchestrator.plan import find_affected_keys, list_service_keys, plan
 from manager.orchestrator.volatile_state import ClockReading, VolatileState
 from manager.store.snapshot import Snapshot
+from manager.web.traffic import TrafficHistory
 
 REMOVAL_DEBOUNCE, MAX_REMOVAL_DELAY = 0.1, 0.5
 """Seconds to defer stopping the tasks of removed services, measured from the last and the first removal.
@@ -33,12 +34,13 @@ class Orchestrator:
         generate_id: IdGenerator,
         find_infeasible_nodes: FeasibilityCheck = lambda *_: (),
         has_heartbeat: HeartbeatCheck = lambda *_: True,
+        traffic: TrafficHistory | None = None,
     ) -> None:
         self._has_heartbeat = has_heartbeat
         self._clock = clock
         self._generate_id = generate_id
         self._find_infeasible_nodes = find_infeasible_nodes
-        self._volatile = VolatileState(leader_since=clock.monotonic())
+        self._volatile = VolatileState(leader_since=clock.monotonic(), traffic=traffic)
         self._queue = WorkQueue[ReconcileKey]()
         self._timers: list[tuple[float, int, ReconcileKey]] = []
         """Min-heap of (deadline, sequence number, key). The sequence number keeps ties in FIFO order."""

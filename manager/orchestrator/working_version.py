@@ -13,9 +13,10 @@ from cluster.api.features import LATE_FAILURES
 from cluster.api.objects import Service, Task
 from cluster.api.specs import SECOND
 from cluster.api.states import TaskState, UpdateState
+from cluster.api.update_codes import UpdateCode, get_update_code
 from manager.orchestrator.dependencies import creation_order
 from manager.orchestrator.drift import is_task_unreachable, make_up_to_date_predicate, with_template
-from manager.orchestrator.policies import is_paused, is_updating
+from manager.orchestrator.policies import is_checking_errors, is_paused, is_updating
 from manager.store.indexes import Slot, slot_of
 from manager.store.sidecars import is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
@@ -69,9 +70,15 @@ def is_unproven(snapshot: Snapshot, service: Service) -> bool:
     if service.job_status is not None:
         return False
     is_current = make_up_to_date_predicate(snapshot)
-    if any(
-        task.is_desired and not is_current(task) and not is_task_unreachable(snapshot, task)
-        for task in snapshot.tasks_of(service.id).values()
+    # Ready tasks prove nothing if they respond with errors.
+    has_errors = is_paused(service) and get_update_code(service) == UpdateCode.ERROR_RATE_EXCEEDED
+    if (
+        has_errors
+        or is_checking_errors(service)
+        or any(
+            task.is_desired and not is_current(task) and not is_task_unreachable(snapshot, task)
+            for task in snapshot.tasks_of(service.id).values()
+        )
     ):
         return True
     latest = [tasks[-1] for tasks in group_current_tasks(snapshot, service).values()]

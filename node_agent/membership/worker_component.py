@@ -33,6 +33,7 @@ from node_agent.fencing.client import WatchdogClient
 from node_agent.host.addresses import split_port
 from node_agent.host.inventory import Inventory
 from node_agent.host.node_description import NodeDescriptionMerger
+from node_agent.host.traffic_meter import TrafficMeter
 from node_agent.host.usage_meter import UsageMeter
 from node_agent.image_gc.collector import ImageCollector
 from node_agent.manager_client import (
@@ -177,6 +178,7 @@ async def run_worker(
             meter = UsageMeter(
                 lambda: worker.processes, deps.clock, fetch_relayed_bytes=plane.get_relayed_bytes
             )
+            traffic = TrafficMeter(plane.get_request_totals, deps.clock)
             load = LoadMeter(lambda: worker.load_targets, deps.engine, plane, deps.clock)
             settings = SessionSettings(
                 addr=split_port(node.advertise_addr)[0],
@@ -194,6 +196,7 @@ async def run_worker(
                 clock=deps.clock,
                 rng=deps.rng,
                 get_usage=partial(_collect_usage, meter, load, deps.inventory),
+                get_traffic=traffic.pop_traffic,
                 node_id=node.node_id,
             )
             worker_side = _build_worker_side(
@@ -232,6 +235,7 @@ async def run_worker(
                     deps.inventory.report_path_mtus,
                 ),
                 meter.run,
+                traffic.run,
                 load.run,
                 retained_logs.run,
                 partial(request_logs.run, plane.read_requests),

@@ -106,6 +106,7 @@ SAMPLES_BY_SYNTAX = {
     ValueSyntax.NUMBER: ("10000",),
     ValueSyntax.UNSIGNED: ("500",),
     ValueSyntax.SHARE: ("1", "50%"),
+    ValueSyntax.PERCENTAGE: ("5%", "off"),
     ValueSyntax.SIZE: ("64m",),
     ValueSyntax.SWAP: ("256m",),
     ValueSyntax.SWAPPINESS: ("10",),

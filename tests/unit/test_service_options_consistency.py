@@ -371,6 +371,7 @@ EXAMPLES = {
     ValueSyntax.NUMBER: "3",
     ValueSyntax.UNSIGNED: "3",
     ValueSyntax.SHARE: "3",
+    ValueSyntax.PERCENTAGE: "2.5%",
     ValueSyntax.SIZE: "64m",
     ValueSyntax.DURATION: "3s",
     ValueSyntax.DURATION_OR_OFF: "3s",

@@ -7,7 +7,7 @@ import re
 
 from cluster.aio.log_throttle import LogThrottle, format_repeat_suffix
 from cluster.api.assignment import AssignedTask
-from cluster.api.exit_reasons import IMAGE_COPY_HINT, PROCESS_EXITED, START_FAILED, UNHEALTHY
+from cluster.api.exit_reasons import IMAGE_COPY_HINT, OUT_OF_MEMORY, PROCESS_EXITED, START_FAILED, UNHEALTHY
 from cluster.api.hooks import get_hook_owner_name
 from cluster.api.images import FROM_NODES, FROM_NODES_AUTO, FROM_REGISTRY_OR_NODES, image_digest
 from cluster.api.reports import TaskStatus
@@ -48,7 +48,7 @@ def format_exit_error(container: ContainerState, resources: Resources | None) ->
     text = f"task: non-zero exit ({container.exit_code})"
     cause = container.error
     if container.oom_killed:
-        cause = "out of memory" + _format_memory_limit(resources)
+        cause = OUT_OF_MEMORY + _format_memory_limit(resources)
     return f"{text}: {cause}" if cause else text
 
 

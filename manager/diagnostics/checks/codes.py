@@ -86,6 +86,8 @@ PROBLEM_CODES: Mapping[str, str] = {
     "cluster-restoring": "cluster_restore_unfinished",
     "cluster-inactive": "cluster_inactive",
     "no-host-names": "ingress_unavailable",
+    "http-errors": "high_error_rate",
+    "errors-unknown": "error_rate_not_evaluated",
     "no-login": "forward_auth_unavailable",
     "router-left-out": "traefik_router_ignored",
     "certificate": "certificate_issuance_failed",

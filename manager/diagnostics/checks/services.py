@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from cluster.api.constraints import Constraint
 from cluster.api.deployments import DeploymentSource
+from cluster.api.exit_reasons import OUT_OF_MEMORY
 from cluster.api.ids import Id
 from cluster.api.images import strip_digest
 from cluster.api.objects import Network, Service, Task, UpdateStatus
@@ -46,7 +47,7 @@ from manager.jobs.states import get_effective_mode
 from manager.orchestrator.canaries import format_canary_status, is_canary
 from manager.orchestrator.dependencies import creation_order, get_failed_pre_start_job, get_wait_reason
 from manager.orchestrator.drift import get_placement_constraints, make_up_to_date_predicate
-from manager.orchestrator.policies import is_paused
+from manager.orchestrator.policies import NONE, get_restart_policy, is_paused, is_updating
 from manager.orchestrator.update import iter_rollback_blockers
 from manager.scheduler.explain import NodeRejection, explain_rejections
 from manager.store.indexes import slot_of
@@ -200,7 +201,8 @@ def _crash_loop_problem(snapshot: Snapshot, service: Service, issues: TaskIssues
         # Prefer a rollback to reading logs: the last update is the likely cause, and reverting it helps
         # immediately.
         remediation=_suggest_registry_login(service, last)
-        or _suggest_rollback(snapshot, service)
+        or _suggest_more_memory(service, last)
+        or suggest_rollback(snapshot, service)
         or _suggest_inspection(service, last),
         **_describe_affected_tasks(snapshot, service, failed),
     )
@@ -255,6 +257,20 @@ def _suggest_registry_login(service: Service, failed: Task) -> Remediation | Non
     return suggest_ecr_login(service, failed.status.err) if failed.state is TaskState.REJECTED else None
 
 
+def _suggest_more_memory(service: Service, failed: Task) -> Remediation | None:
+    """Suggest doubling the limit of a task that exceeded it, unless an update is still being rolled out."""
+    resources, name = service.spec.task_template.resources, service.spec.name
+    limit = resources.limits.memory_bytes if resources and resources.limits else 0
+    if not limit or OUT_OF_MEMORY not in failed.status.err or is_updating(service) or service.hook_run:
+        return None
+    return Remediation(
+        code="raise_memory_limit",
+        text="Reduce the application's memory use, or raise its limit",
+        command=f"shoal service update --limit-memory {2 * limit >> 20}M {name}",
+        details={"service": name},
+    )
+
+
 def _suggest_inspection(service: Service, failed: Task) -> Remediation:
     """Suggest a command for investigating a task failure.
 
@@ -282,13 +298,19 @@ def _permanent_failure_problem(snapshot: Snapshot, service: Service, tasks: Sequ
         command=f"shoal service update --force {service.spec.name}",
         details={"service": service.spec.name},
     )
+    policy = get_restart_policy(service.spec.task_template, service)
+    if policy.condition == NONE and service.job_status is None:
+        stack = snapshot.stacks.get(service.spec.labels.get(STACK_LABEL, ""))
+        if stack is not None and stack.spec.is_project:
+            text = "Set `restart: unless-stopped` in the Compose file. To restart the service once"
+            remediation = replace(remediation, text=text)
     return _make_problem(
         service,
         "failed",
         title,
         describe_task_exit(snapshot, last),
         context=explain_no_restart(snapshot, last),
-        remediation=remediation,
+        remediation=_suggest_more_memory(service, last) or remediation,
         **_describe_affected_tasks(snapshot, service, tasks),
     )
 
@@ -583,15 +605,16 @@ def _paused_update_problem(snapshot: Snapshot, service: Service) -> Problem:
         "total_tasks": len(tasks),
         "old_version_running": is_old_version_running,
     }
+    has_errors = details["cause"] == UpdateCode.ERROR_RATE_EXCEEDED
     # All tasks are up to date, so resuming just completes the update.
-    if tasks and new_tasks == len(tasks) and all(task.is_ready for task in tasks):
+    if not has_errors and tasks and new_tasks == len(tasks) and all(task.is_ready for task in tasks):
         kind = "rollback" if is_rollback else "update"
         title = f"The {kind} of {name} is paused, although all tasks are up to date and ready"
         return _make_problem(service, "update-paused", title, reason, remediation=remediation, **details)
 
-    if failure and not is_rollback:
+    if (failure or has_errors) and not is_rollback:
         # Resuming would fail again, so prefer a rollback.
-        remediation = _suggest_rollback(snapshot, service) or remediation
+        remediation = suggest_rollback(snapshot, service) or remediation
         if any(iter_rollback_blockers(snapshot, service)):
             command = f"shoal service logs --tail 20 {name}"
             remediation = Remediation(
@@ -700,12 +723,14 @@ def _rollback_problem(snapshot: Snapshot, service: Service) -> Problem:
     verb = "is rolling" if service.update_status.state is UpdateState.ROLLBACK_STARTED else "was rolled"
     if service.history and _get_short_image(service.history[0].spec) == image:
         image = "the previous version"
+    # A task that failed before the update began is not its cause.
+    began_at = service.history[1].at if len(service.history) > 1 else 0
+    failure = _describe_last_failure(snapshot, service, current_template=False, since=began_at)
     return _make_problem(
         service,
         "update-failed",
         f"{name} {verb} back to {image} after a failed update",
-        _describe_last_failure(snapshot, service, current_template=False)
-        or _format_update_message(snapshot, service.update_status),
+        failure or _format_update_message(snapshot, service.update_status),
         context=_describe_skipped_version(service),
         remediation=Remediation(
             code="view_history",
@@ -726,7 +751,9 @@ def _describe_skipped_version(service: Service) -> str:
     return f"automatic updates will skip {strip_digest(update_state.failed)} and wait for a newer version"
 
 
-def _describe_last_failure(snapshot: Snapshot, service: Service, *, current_template: bool) -> str:
+def _describe_last_failure(
+    snapshot: Snapshot, service: Service, *, current_template: bool, since: int = 0
+) -> str:
     """Describe the latest failure among tasks of the current template, or of other templates.
 
     Running tasks count as failed if they are unhealthy or a hot reload failed.
@@ -734,8 +761,10 @@ def _describe_last_failure(snapshot: Snapshot, service: Service, *, current_temp
     failed = []
     for task in snapshot.tasks_of(service.id).values():
         is_current = task.template_version == service.template_version
-        if is_current is current_template and (
-            task.state in _FAILED_STATES or task.is_unhealthy or task.status.files_error
+        if (
+            is_current is current_template
+            and task.updated_at >= since
+            and (task.state in _FAILED_STATES or task.is_unhealthy or task.status.files_error)
         ):
             failed.append(task)
     if not failed:
@@ -748,7 +777,7 @@ def _describe_last_failure(snapshot: Snapshot, service: Service, *, current_temp
     )
 
 
-def _suggest_rollback(snapshot: Snapshot, service: Service) -> Remediation | None:
+def suggest_rollback(snapshot: Snapshot, service: Service) -> Remediation | None:
     """Suggest a rollback if the previous spec has a different task template and can still be restored."""
     previous_spec = service.previous_spec
     # A pre-start job follows its service, and cannot be rolled back on its own.
@@ -834,7 +863,7 @@ def _count_slots(snapshot: Snapshot, service: Service, affected: Sequence[Task])
     slots = {
         slot_of(task) for task in snapshot.tasks_of(service.id).values() if _is_active_task(snapshot, task)
     }
-    return max(len(slots), len(affected))
+    return max(len(slots.union(map(slot_of, affected))), len(affected))
 
 
 def _is_active_task(snapshot: Snapshot, task: Task) -> bool:

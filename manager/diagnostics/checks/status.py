@@ -32,6 +32,7 @@ from manager.diagnostics.checks.nodes import check_manager_count, check_nodes, c
 from manager.diagnostics.checks.problem import Problem
 from manager.diagnostics.checks.receivers import check_receivers
 from manager.diagnostics.checks.replica_identity import check_replica_identity
+from manager.diagnostics.checks.requests import check_requests
 from manager.diagnostics.checks.roles import check_roles
 from manager.diagnostics.checks.secrets import check_secrets
 from manager.diagnostics.checks.services import check_networks, check_services
@@ -45,6 +46,7 @@ from manager.diagnostics.checks.web import check_forward_auth, check_ingress_nod
 from manager.diagnostics.checks.wireguard import check_wireguard
 from manager.load.utilization_history import Forecast
 from manager.store.snapshot import Snapshot
+from manager.web.traffic import TrafficHistory
 
 
 class ClusterStatus(Struct, frozen=True, kw_only=True, gc=False):
@@ -68,6 +70,7 @@ def build_cluster_status(
     lost_images: Collection[str] = (),
     single_copies: Mapping[str, Id] | None = None,
     forecasts: Sequence[Forecast] = (),
+    traffic: TrafficHistory | None = None,
     full_snapshot: Snapshot | None = None,
 ) -> ClusterStatus:
     """Run all health checks against the snapshot.
@@ -77,7 +80,7 @@ def build_cluster_status(
 
     The other arguments are not in the store: `scaling` holds the leader's autoscaling reports, `lost_images`
     the images that no node has, `single_copies` those that one node has,
-    and `forecasts` the predicted disk and memory exhaustion.
+    `traffic` the recent requests, and `forecasts` the predicted disk and memory exhaustion.
     """
     scan = scan_slots(snapshot, at)
     task_problems = chain(
@@ -94,6 +97,7 @@ def build_cluster_status(
         *check_leader_controllers(snapshot),
         *check_manager_reachability(snapshot),
         *annotated,
+        *check_requests(snapshot, traffic or TrafficHistory(), at),
         *check_single_copies(snapshot, single_copies or {}),
         *check_replica_identity(snapshot),
         *check_disruption_budgets(snapshot),

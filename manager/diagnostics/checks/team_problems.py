@@ -15,6 +15,7 @@ from manager.diagnostics.checks.problem import Problem, Remediation
 from manager.diagnostics.checks.status import ClusterStatus, build_cluster_status
 from manager.load.utilization_history import Forecast
 from manager.store.snapshot import Snapshot
+from manager.web.traffic import TrafficHistory
 
 _TEAM_KINDS = (Kind.SERVICE, Kind.TASK, Kind.VOLUME)
 
@@ -26,6 +27,7 @@ def build_team_status(
     *,
     at: int,
     forecasts: Sequence[Forecast] = (),
+    traffic: TrafficHistory | None = None,
 ) -> ClusterStatus:
     """Return the status visible to `scope`.
 
@@ -39,7 +41,9 @@ def build_team_status(
         indexes=replace(team_snapshot.indexes, usage=full_snapshot.indexes.usage),
     )
     team_forecasts = [forecast for forecast in forecasts if forecast.resource.id in team_snapshot.services]
-    summary = build_cluster_status(snapshot, at=at, forecasts=team_forecasts, full_snapshot=full_snapshot)
+    summary = build_cluster_status(
+        snapshot, at=at, forecasts=team_forecasts, traffic=traffic, full_snapshot=full_snapshot
+    )
 
     def filter_and_redact(problems: Iterable[Problem]) -> tuple[Problem, ...]:
         return tuple(

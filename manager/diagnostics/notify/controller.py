@@ -55,6 +55,7 @@ from manager.load.utilization_history import Forecast
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
+from manager.web.traffic import TrafficHistory
 
 log = logging.getLogger(__name__)
 
@@ -105,6 +106,7 @@ class Notifier:
         scaling: Callable[[], Sequence[AutoscaleReport]] = tuple,
         lost_images: Callable[[Snapshot], Awaitable[Collection[str]]] | None = None,
         forecasts: Callable[[], Sequence[Forecast]] = tuple,
+        traffic: TrafficHistory | None = None,
     ) -> None:
         self._store = store
         self._proposer = proposer
@@ -112,6 +114,7 @@ class Notifier:
         self._rng = rng
         self._generate_id = generate_id
         self._send = send
+        self._traffic = traffic
         self.stall_detector = StallDetector("notifier")
         self._scaling, self._fetch_lost_images, self._forecasts = scaling, lost_images, forecasts
         self._lost_images: Collection[str] = ()
@@ -249,12 +252,18 @@ class Notifier:
                 scaling=self._scaling(),
                 lost_images=self._lost_images,
                 forecasts=self._forecasts(),
+                traffic=self._traffic,
             )
             return snapshot, overview
         scope = get_team_scope(snapshot.cluster, team)
         visible_snapshot = filter_snapshot(snapshot, scope)
         return visible_snapshot, build_team_status(
-            snapshot, visible_snapshot, scope, at=wall_time, forecasts=self._forecasts()
+            snapshot,
+            visible_snapshot,
+            scope,
+            at=wall_time,
+            forecasts=self._forecasts(),
+            traffic=self._traffic,
         )
 
     def _find_due_messages(self, receivers: Sequence[Receiver]) -> list[tuple[Receiver, Notification]]:

@@ -87,6 +87,8 @@ TEXTS = {
     "endpoint-affinity": "client-ip",
     "endpoint-prefer-local": "true",
     "update-canary": "25%",
+    "update-max-error-rate": "5%",
+    "web-error-threshold": "off",
     "update-progress-deadline": "20m0s",
     "update-promote-after": "10m0s",
     "files-in-place": "SIGHUP",

@@ -13,7 +13,7 @@ from cluster.api.specs import SECOND, Limits, Resources, ServiceSpec, TaskSpec
 from cluster.api.states import NodeState
 from cluster.api.teams import Team, TeamRole, Teams
 from cluster.api.web import CONSOLE_LABEL, WebLogin, WebRoute, WebRules, WebSite
-from docker_api.manager_facade import Snapshot, get_user_scope
+from docker_api.manager_facade import Snapshot, TrafficHistory, get_user_scope
 from docker_api.teams.status import TeamStatusHandlers
 from docker_api.teams.swarm import TeamSwarm
 from docker_api.teams.why import TeamExplainHandlers
@@ -29,6 +29,7 @@ class Swarm:
     """Two services and a node fill up."""
 
     no_leader_reason = ""
+    traffic = TrafficHistory()
 
     def __init__(self) -> None:
         services = [

@@ -47,6 +47,7 @@ from manager.orchestrator.secret_versions.controller import SecretVersionControl
 from manager.scheduler.controller import Scheduler
 from manager.scheduler.explain import explain_permanent_rejections
 from manager.store.store import Store
+from manager.web.traffic import TrafficHistory
 from testkit.memory_proposer import MemoryProposer
 from tests.sim import virtual_time
 from tests.sim.virtual_time import LoopClock
@@ -79,6 +80,7 @@ class Rig:
         self.proposer = MemoryProposer(self.store, self.clock)
         self.control = Control(store=self.store, proposer=self.proposer, clock=self.clock)
         self._ids = count()
+        self.traffic = TrafficHistory()
         self.id_random = None
         """If set, IDs are unordered, as real ones are."""
         self.held = {"slow"}
@@ -213,7 +215,7 @@ class Rig:
                 self.store, self.proposer, clock, actions=actions, remove_old_images=self._remove_old_images
             )
             controllers = (
-                Orchestrator(clock, self.generate_id, explain_permanent_rejections),
+                Orchestrator(clock, self.generate_id, explain_permanent_rejections, traffic=self.traffic),
                 Allocator(),
                 Scheduler(clock),
                 SecretVersionController(clock),

@@ -1,0 +1,38 @@
+"""Copies the leader's recent HTTP ingress traffic to a follower."""
+
+import logging
+from collections.abc import Callable
+
+from cluster.aio.clock import Clock, align_interval
+from cluster.api.contracts import LoadHistory, TrafficRequest
+from cluster.api.errors import ShoalError
+from cluster.rpc.pool import ConnectionPool
+from manager.load.collector import SYNC_TIMEOUT
+from manager.store.store import Store
+from manager.web.routes import get_allocated_routes
+from manager.web.traffic import SAMPLE_SECONDS, TrafficHistory
+
+log = logging.getLogger(__name__)
+
+
+async def follow_traffic(
+    traffic: TrafficHistory, store: Store, pool: ConnectionPool, clock: Clock, get_leader: Callable[[], str]
+) -> None:
+    """Poll until canceled. `get_leader` returns the leader's address if that is another manager."""
+    while True:
+        await clock.sleep(align_interval(clock.monotonic(), SAMPLE_SECONDS))
+        address = get_leader()
+        if not address or not any(map(get_allocated_routes, store.snapshot.services.values())):
+            continue
+        try:
+            while True:
+                page = await pool.get_client(address).unary(
+                    LoadHistory.traffic, TrafficRequest(traffic.updated_at), timeout=SYNC_TIMEOUT
+                )
+                if get_leader() != address:
+                    break
+                traffic.add(page.samples)
+                if not page.has_more:
+                    break
+        except ShoalError as error:  # the leader is unreachable or runs an older version
+            log.debug("cannot fetch request counts from manager %s: %s", address, error)

@@ -1,0 +1,127 @@
+"""Applies `update_max_error_rate` to rolling and canary updates. Pure.
+
+The baseline is stored when the update starts, so it survives a leader change. The leader then tracks the new
+tasks' share of the ready tasks, and evaluates only periods in which a new task was ready throughout. This
+excludes the downtime of a stop-first update. Rollbacks are never evaluated. `error_rate` has the statistics.
+"""
+
+from math import inf
+
+from msgspec.structs import replace
+
+from cluster.api.endpoint import CLIENT_IP
+from cluster.api.objects import Service
+from cluster.api.specs import SECOND
+from cluster.api.traffic import ErrorCheck, RequestCounts
+from cluster.text.humanize import format_count
+from cluster.text.percentages import format_percentage, parse_percentage
+from manager.orchestrator.context import ReconcileContext
+from manager.orchestrator.drift import is_task_unreachable
+from manager.orchestrator.error_rate import Observation, find_regression, select_baseline
+from manager.orchestrator.policies import is_checking_errors
+from manager.orchestrator.working_version import find_previous_version
+from manager.store.update_order import is_rolling_back
+from manager.web.routes import get_allocated_site
+from manager.web.traffic import PROPAGATION_DELAY, RETENTION, list_failing_paths
+
+EVALUATION_INTERVAL = 2
+MIN_REQUESTS = 30
+"""An update that saw fewer requests is reported as not evaluated."""
+
+
+def plan_check(service: Service, context: ReconcileContext) -> ErrorCheck | None:
+    """Return the state that the service must store before its update can be evaluated."""
+    check, now = service.error_check, context.timestamp.wall / SECOND
+    if is_rolling_back(service):
+        # The errors of the abandoned version must not excuse the next one.
+        context.volatile.baseline_since[service.id] = now + PROPAGATION_DELAY
+        return check and ErrorCheck(
+            baseline_requests=check.baseline_requests, baseline_errors=check.baseline_errors
+        )
+    if not is_checking_errors(service) or (check and check.template_version == service.template_version):
+        return check
+    if check and check.template_version:
+        # The replaced update never passed, so its errors are no baseline.
+        return replace(check, template_version=service.template_version, is_successor=True)
+    since = max(now - RETENTION, context.volatile.baseline_since.get(service.id, 0.0))
+    history = [
+        Observation(now - sample.end, counts)
+        for sample, counts in context.volatile.traffic.iter_counts(service.id, since)
+    ]
+    if check:
+        history.append(Observation(inf, _get_baseline(check)))
+    baseline = select_baseline(history)
+    return ErrorCheck(
+        template_version=service.template_version,
+        baseline_requests=baseline.requests,
+        baseline_errors=baseline.errors,
+    )
+
+
+def explain_failure(service: Service, context: ReconcileContext) -> str:
+    """Return why the update must fail, or "" if it may continue until the next evaluation."""
+    limit = parse_percentage(service.extensions.update_max_error_rate)
+    if limit is None or service.error_check is None or not is_checking_errors(service):
+        return ""
+    context.requeue_at(int(context.timestamp.monotonic) + EVALUATION_INTERVAL, service.id)
+    baseline = _get_baseline(service.error_check)
+    regression = find_regression(baseline, _observe(service, context), limit)
+    if regression is None:
+        return ""
+    counts = regression.counts
+    before = f", up from {format_percentage(baseline.error_rate)}" if baseline.requests else ""
+    paths = ", ".join(list_failing_paths(counts))
+    return (
+        f"because the new tasks added about {format_percentage(regression.increase)} errors (limit "
+        f"{service.extensions.update_max_error_rate}): {counts.errors} of the service's {counts.requests} "
+        f"requests failed with 5xx{before}{f'; failing paths: {paths}' if paths else ''}"
+    )
+
+
+def finish_check(service: Service, context: ReconcileContext) -> ErrorCheck | None:
+    """Return the state to store with the completed update or rollback."""
+    if not is_checking_errors(service):
+        return service.error_check if is_rolling_back(service) else None
+    requests = sum(item.counts.requests for item in _observe(service, context))
+    if context.volatile.traffic.updated_at * SECOND <= service.update_started_at:
+        return ErrorCheck(skip_reason="no ingress node reported its requests")
+    return ErrorCheck(skip_reason=format_count(requests, "request") if requests < MIN_REQUESTS else "")
+
+
+def _get_baseline(check: ErrorCheck) -> RequestCounts:
+    return RequestCounts(check.baseline_requests, check.baseline_errors)
+
+
+def _observe(service: Service, context: ReconcileContext) -> list[Observation]:
+    """Return the requests that new tasks took part in, each period with their highest share in it."""
+    now = context.timestamp.wall / SECOND
+    changes = context.volatile.track_share(service, now, _get_share(service, context))
+    periods = list(zip(changes, [*(at for at, _ in changes[1:]), inf], strict=True))
+    observed = []
+    for sample, counts in context.volatile.traffic.iter_counts(service.id, now - RETENTION):
+        start = sample.start - PROPAGATION_DELAY
+        shares = [share for (since, share), until in periods if since <= sample.end and until > start]
+        if shares and all(shares):
+            observed.append(Observation(now - sample.end, counts, max(shares)))
+    return observed
+
+
+def _get_share(service: Service, context: ReconcileContext) -> float:
+    ready = [
+        task
+        for task in context.snapshot.tasks_of(service.id).values()
+        if task.is_desired and task.is_ready and not is_task_unreachable(context.snapshot, task)
+    ]
+    is_new = [context.is_up_to_date(task, service) for task in ready]
+    if service.error_check and service.error_check.is_successor:
+        stable = find_previous_version(context.snapshot, service) or service
+        if not all(
+            new or context.is_up_to_date(task, stable) for task, new in zip(ready, is_new, strict=True)
+        ):
+            return 0.0  # the errors may come from the replaced update
+    if not any(is_new):
+        return 0.0
+    site, options = get_allocated_site(service), service.extensions
+    if (site and site.sticky) or options.endpoint_prefer_local or options.endpoint_affinity == CLIENT_IP:
+        return 1.0  # one task may get all requests
+    return sum(is_new) / len(is_new)

@@ -1,0 +1,93 @@
+"""The last ten minutes of HTTP ingress traffic, by service. No I/O.
+
+The leader adds up the nodes' reports, and the other managers copy its samples. Every manager can thus answer
+queries, and a new leader knows the error rates from before its election. Nothing enters the Raft log.
+
+A period without a sample is unknown. A service that is absent from a sample had no requests. Times are Unix
+seconds.
+"""
+
+from collections.abc import Iterable, Iterator
+from math import inf
+from urllib.parse import quote
+
+from cluster.api.ids import Id
+from cluster.api.objects import Service
+from cluster.api.specs import SECOND
+from cluster.api.traffic import NodeTraffic, RequestCounts, TrafficSample, merge_counts, sum_counts
+from manager.web.routes import get_allocated_routes
+
+SAMPLE_SECONDS = 5
+RETENTION = 600
+RECENT_PERIOD = 300
+"""The period that `status` and `service stats` describe."""
+PROPAGATION_DELAY = 2.0
+"""Seconds after a task becomes ready or is deregistered in which responses may not reflect that yet."""
+MIN_ERRORS = 10
+"""Fewer errors never raise a problem or fail an update."""
+MAX_COUNTS_PER_RESPONSE = 1_000
+"""Keeps a response to another manager under 1 MiB, not counting its last sample."""
+_MAX_LISTED_PATHS, _MAX_PATH_LENGTH = 3, 80
+
+
+class TrafficHistory:
+    def __init__(self) -> None:
+        self._samples: dict[float, TrafficSample] = {}
+
+    def record(self, report: NodeTraffic, *, now: float) -> None:
+        """Add a node's report."""
+        sample = self._samples.get(now // SAMPLE_SECONDS, TrafficSample(now, now))
+        start = min(sample.start, now - report.age_ms / 1000)
+        self.add([TrafficSample(start, now, merge_counts(sample.services, report.services))])
+
+    def add(self, samples: Iterable[TrafficSample]) -> None:
+        """Store consecutive samples. They replace later ones, which a clock that ran ahead has dated."""
+        for sample in samples:
+            key = sample.end // SAMPLE_SECONDS
+            if key != next(reversed(self._samples), None):
+                oldest = key - RETENTION // SAMPLE_SECONDS
+                self._samples = {other: kept for other, kept in self._samples.items() if oldest < other < key}
+            self._samples[key] = sample
+
+    @property
+    def updated_at(self) -> float:
+        return next((sample.end for sample in reversed(self._samples.values())), 0.0)
+
+    def get_page(self, after: float) -> tuple[TrafficSample, ...]:
+        """Return the oldest samples that a manager lacks whose history was updated at `after`."""
+        if after > self.updated_at:
+            after = 0.0  # the previous leader's clock was ahead
+        page, size = [], 0
+        for sample in self._samples.values():
+            if sample.end > after and size < MAX_COUNTS_PER_RESPONSE:
+                page.append(sample)
+                size += len(sample.services)
+        return tuple(page)
+
+    def iter_counts(self, service_id: Id, since: float) -> Iterator[tuple[TrafficSample, RequestCounts]]:
+        """Yield the service's counts in the samples that hold nothing older than `since`, oldest first."""
+        for sample in self._samples.values():
+            if sample.start >= since and service_id in sample.services:
+                yield sample, sample.services[service_id]
+
+    def count(self, service_id: Id, since: float) -> RequestCounts:
+        return sum_counts(counts for _, counts in self.iter_counts(service_id, since))
+
+    def measure(self, service: Service, start: float, end: float = inf) -> tuple[RequestCounts, float] | None:
+        """Return the requests reported in a period and their number per second, or None if unknown."""
+        if not get_allocated_routes(service):
+            return None
+        start = max(start, service.created_at / SECOND)
+        samples = [sample for sample in self._samples.values() if start <= sample.end < end]
+        if not samples:
+            return None
+        counts = sum_counts(
+            sample.services[service.id] for sample in samples if service.id in sample.services
+        )
+        return counts, counts.requests / max(samples[-1].end - samples[0].start, SAMPLE_SECONDS)
+
+
+def list_failing_paths(counts: RequestCounts) -> list[str]:
+    """Return the paths with the most errors. Visitors choose them, so anything like markup is encoded."""
+    paths = sorted(counts.failing_paths, key=lambda path: (-counts.failing_paths[path], path))
+    return [quote(path, safe="/%")[:_MAX_PATH_LENGTH] for path in paths[:_MAX_LISTED_PATHS]]

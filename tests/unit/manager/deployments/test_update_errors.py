@@ -1,0 +1,206 @@
+"""HTTP errors fail updates and deployments, and appear in the status, on the leader's real controllers."""
+
+from asyncio import sleep
+
+import pytest
+
+from cluster.aio.supervise import background
+from cluster.api.commands import CreateNetwork
+from cluster.api.errors import InvalidArgument
+from cluster.api.specs import SECOND, NetworkSpec, UpdateConfig
+from cluster.api.traffic import NodeTraffic, RequestCounts
+from cluster.api.web import Web, WebRoute
+from manager.diagnostics.checks.requests import check_requests
+from manager.web.traffic import TrafficHistory
+from testkit.assertions import raises_code
+from tests.remedies import admission
+from tests.unit.manager.deployments.rig import service, with_rig
+
+CANARY = {"update_canary": "1", "update_promote_after": 30 * SECOND}
+
+
+def app(image="v1", *, action="rollback", order="start-first", limit="5%", replicas=3, delay=0, **fields):
+    return service(
+        "app",
+        image,
+        replicas=replicas,
+        update_config=UpdateConfig(parallelism=1, failure_action=action, order=order, delay=delay * SECOND),
+        web=Web(routes=(WebRoute(host="a.test", port=80),), plain=True),
+        update_max_error_rate=limit,
+        **fields,
+    )
+
+
+def visitors(rig, per_second=36):
+    """Report requests as an ingress node does. Images named `bad*` fail a third of theirs."""
+
+    async def run():
+        while True:
+            errors = 0
+            for _ in range(5):
+                await sleep(1)
+                rates = [image.startswith("bad") / 3 for image in rig.serving("app")] or [1]
+                errors += round(per_second * sum(rates) / len(rates))
+            counts = RequestCounts(
+                5 * per_second, errors, failing_paths={"/pay/<b>\x1b": errors} if errors else {}
+            )
+            rig.traffic.record(NodeTraffic(5000, {rig.get("app").id: counts}), now=rig.clock.wall() / SECOND)
+
+    return background(run)
+
+
+async def start(rig, first):
+    await rig.execute(
+        CreateNetwork(id="ingress", spec=NetworkSpec(name="ingress", driver="overlay", ingress=True))
+    )
+    await rig.deploy(first)
+
+
+def list_findings(rig):
+    return list(check_requests(rig.snapshot, rig.traffic, rig.clock.wall()))
+
+
+@pytest.mark.parametrize("case", [{}, CANARY, {"update_canary": "1"}, {"replicas": 1, "order": "stop-first"}])
+@with_rig
+async def test_bad_release_is_rolled_back_every_time(rig, case):
+    await start(rig, app(**case))
+    async with visitors(rig):
+        await sleep(60)
+        for _ in range(3):
+            await rig.deploy(app("bad", **case))
+            async with rig.clock.timeout(30):
+                await rig.store.latest.wait_until(
+                    lambda _: (
+                        (status := rig.get("app").update_status) and status.state == "rollback_completed"
+                    )
+                )
+            assert (rig.deployment.state, rig.deployment.code) == ("failed", "error_rate_exceeded")
+            assert "/pay/%3Cb%3E%1B" in rig.get("app").update_status.message
+        await sleep(10)
+        assert (set(rig.serving("app")), list_findings(rig)) == ({"v1"}, [])
+
+
+@with_rig
+async def test_stack_is_rolled_back_with_the_service(rig):
+    await start(rig, app())
+    async with visitors(rig):
+        await rig.deploy(app(), service("worker"))
+        await sleep(60)
+        await rig.deploy(app("bad", action="pause"), service("worker", "v2"), rollback_on_failure=True)
+        await sleep(40)
+    assert {*rig.serving("app"), *rig.serving("worker")} == {"v1"}
+    assert rig.states[-2:] == ["failed", "successful"]
+
+
+@with_rig
+async def test_new_leader_evaluates_canaries_before_promoting_them(rig):
+    await start(rig, app(**CANARY))
+    async with visitors(rig):
+        await sleep(60)
+    await rig.deploy(app("bad", **CANARY))
+    await sleep(58)
+    rig.traffic = TrafficHistory()
+    await rig.change_leader()
+    async with visitors(rig):
+        for _ in range(20):
+            await sleep(1)
+            assert rig.serving("app").count("bad") <= 1
+    assert rig.image("app") == "v1"
+
+
+@with_rig
+async def test_existing_errors_are_not_blamed_after_a_leader_change(rig):
+    await start(rig, app("bad"))
+    async with visitors(rig):
+        await sleep(60)
+        await rig.deploy(app("bad-2"))
+        await sleep(5)
+        rig.traffic = TrafficHistory()
+        await rig.change_leader()
+        await sleep(70)
+    assert (rig.image("app"), rig.deployment.state) == ("bad-2", "successful")
+
+
+@with_rig
+async def test_downtime_of_a_stop_first_update_is_not_counted(rig):
+    options = {"replicas": 1, "order": "stop-first", "update_progress_deadline": 30 * SECOND}
+    await start(rig, app(**options))
+    async with visitors(rig):
+        await sleep(60)
+        await rig.deploy(app("slow", **options))
+        await sleep(22)
+        rig.held.clear()
+        await sleep(55)
+        assert (rig.deployment.state, rig.progress("app").code) == ("running", "monitoring_error_rate")
+        assert list_findings(rig) == []
+        await sleep(8)
+    assert (rig.serving("app"), rig.deployment.state, list_findings(rig)) == (["slow"], "successful", [])
+
+
+@with_rig
+async def test_update_without_traffic_is_reported_as_not_evaluated(rig):
+    await start(rig, app())
+    await sleep(10)
+    await rig.deploy(app("v2"))
+    await sleep(70)
+    (unknown,) = list_findings(rig)
+    async with visitors(rig, per_second=0):
+        await rig.deploy(app("v3"))
+        await sleep(70)
+    (idle,) = list_findings(rig)
+    assert rig.states == ["successful"] * 3
+    assert (idle.code, idle.is_note, idle.reason) == ("error_rate_not_evaluated", True, "0 requests")
+    assert unknown.reason != idle.reason
+
+
+@pytest.mark.parametrize("case", [{}, CANARY])
+@with_rig
+async def test_paused_release_does_not_become_the_way_back(rig, case):
+    await start(rig, app(**case))
+    async with visitors(rig):
+        await sleep(60)
+        await rig.update(*app("bad", action="pause", **case))
+        await sleep(60)
+        problems = admission.status(rig.snapshot, at=rig.clock.wall()).problems
+        assert [item.remediation.code for item in problems if item.code == "update_paused"] == [
+            "roll_back_service"
+        ]
+        await rig.update(*app("bad-2", **case))
+        await sleep(40)
+    assert set(rig.serving("app")) == {"v1"}
+
+
+@with_rig
+async def test_status_reports_errors_until_they_stop(rig):
+    await start(rig, app(limit=""))
+    async with visitors(rig):
+        await sleep(400)
+        await rig.deploy(app("bad", limit=""))
+        await sleep(15)
+        (problem,) = list_findings(rig)
+        assert (problem.code, problem.remediation.code) == ("high_error_rate", "roll_back_service")
+        for threshold, expected in (("40%", 0), ("off", 0), ("30%", 1)):
+            await rig.update(*app("bad", limit="", web_error_threshold=threshold))
+            assert len(list_findings(rig)) == expected
+        await rig.deploy(app("v2", limit=""))
+        await sleep(15)
+        assert list_findings(rig) == []
+
+
+@pytest.mark.parametrize("case", ["5", "0.05", "101%", "-1%", "nan%", "5%\n"])
+@with_rig
+async def test_invalid_limit_is_rejected(rig, case):
+    with raises_code(InvalidArgument, "invalid_value"):
+        await start(rig, app(limit=case))
+
+
+@with_rig
+async def test_fix_is_not_blamed_for_the_paused_release(rig):
+    await start(rig, app())
+    async with visitors(rig):
+        await sleep(60)
+        await rig.update(*app("bad", action="pause"))
+        await sleep(60)
+        await rig.update(*app("v2", delay=30))
+        await sleep(130)
+    assert (rig.serving("app"), rig.get("app").update_status.state) == (["v2"] * 3, "completed")
