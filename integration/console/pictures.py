@@ -103,6 +103,7 @@ PAGES = {
     "secrets": "/secrets",
     "configs": "/configs",
     "events": "/events",
+    "audit": "/audit",
     "managers": "/managers",
     "settings": "/settings",
     "settings-backups": "/settings?tab=backups",

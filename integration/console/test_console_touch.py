@@ -25,6 +25,7 @@ PAGES = (
     "/networks",
     "/secrets",
     "/events",
+    "/audit",
     "/managers",
 )
 OUT_OF_REACH = """least => {

@@ -6,12 +6,19 @@ import { createAsking } from "./nodes/asking.js";
 import { renew } from "./service/rows.js";
 import { bytes, count, plain, series } from "./words.js";
 
-/** Milliseconds between two requests, as there is a new value every five minutes. */
-const EVERY = 60_000;
+/** Milliseconds between two requests, as often as the latest value changes. */
+const EVERY = 15_000;
 const HEIGHT = 36;
 const number = (value) => value.toLocaleString("en", { maximumFractionDigits: value < 10 ? 2 : 0 });
+const percent = (value) => `${number(100 * value)}%`;
+/** The last bound of the latency histogram also stands for all slower responses. */
+const latency = (seconds) =>
+  seconds >= 10 ? "over 5 s" : `under ${seconds < 1 ? `${seconds * 1000} ms` : `${seconds} s`}`;
 /** {member of the answer: [name, value as text, value in a sentence]} */
 const ROWS = {
+  RequestsPerSecond: ["Requests", (value) => `${number(value)}/s`, (value) => `${number(value)} requests/s`],
+  ErrorRate: ["Errors (5xx)", percent, (value) => `${percent(value)} errors`],
+  P95Seconds: ["Latency (p95)", latency, (value) => `p95 ${latency(value)}`],
   NanoCPUs: [
     "CPU",
     (value) => number(value / 1e9),
@@ -68,6 +75,22 @@ function readingOf(answer) {
   };
 }
 
+/** Return the answer without the steps before its first value. Pure. */
+export function fitToData(answer) {
+  const { at, first } = readingOf(answer);
+  if (first <= 0) return answer;
+  const columns = [...Object.keys(ROWS), "Failures"].filter((name) => answer[name]);
+  return {
+    ...answer,
+    ...Object.fromEntries(columns.map((name) => [name, answer[name].slice(first)])),
+    Begin: new Date(at(first)).toISOString(),
+    Changes: answer.Changes.filter(({ At }) => Date.parse(At) >= at(first)),
+  };
+}
+
+/** Return the minutes between two labels on a time axis that spans `minutes`. */
+const tickInterval = (minutes) => [5, 10, 15, 30, 60, 120, 180].find((tick) => minutes <= 5 * tick) ?? 360;
+
 /** Return the day in sentences, for screen readers. Pure. */
 export function summaryOf(answer) {
   const { at, first } = readingOf(answer);
@@ -108,16 +131,17 @@ export function momentOf(answer, place, nameOf) {
 
 /**
  * `path`: in the API. `nameOf(id)`: the name of a service. `tops()`: the {NanoCPUs, MemoryBytes} that a node
- * has.
+ * has, or that a service may use.
  */
 export function createDay({ api, path, nameOf, tops = () => ({}) }) {
   const rows = element("div", { class: "rows", tabindex: 0, role: "img" });
   const said = element("p", { class: "soft", "aria-live": "polite" });
   const hours = element("div", { class: "hours", "aria-hidden": "true" });
+  const title = element("h2");
   const whole = element(
     "section",
     { class: "card day", hidden: true },
-    element("h2", {}, "Last 24 hours"),
+    title,
     rows,
     hours,
     said,
@@ -128,37 +152,41 @@ export function createDay({ api, path, nameOf, tops = () => ({}) }) {
   function draw() {
     whole.hidden = !answer;
     if (!answer) return;
-    const { at, changes, first } = readingOf(answer);
+    const { at, first } = readingOf(answer);
     const steps = answer.Tasks.length;
+    const minutes = (steps * answer.StepSeconds) / 60;
+    title.textContent = minutes < 24 * 60 ? `Metrics since ${minute(at(0))}` : "Last 24 hours";
     const known = Object.keys(ROWS).filter((of) => answer[of]?.some((value) => value !== null));
     const limits = tops() ?? {};
+    const markers = new Set(
+      answer.Changes.map(({ At }) =>
+        ((Date.parse(At) - at(0)) / 1000 / answer.StepSeconds).toFixed(steps > 48 ? 0 : 2),
+      ),
+    );
     renew(rows, [answer, limits], () =>
       known.map((of) => {
         const [name, write] = ROWS[of];
         const values = answer[of];
         const highest = Math.max(...values);
-        const top = limits[of] ?? highest;
+        const top = Math.max(limits[of] ?? 0, highest, of === "ErrorRate" ? 0.05 : 0);
         const last = values.findLast((value) => value !== null);
         const failed =
           of === "Tasks" ? [...answer.Failures.keys()].filter((place) => answer.Failures[place]) : [];
-        const most = last === highest ? write(highest) : `${write(last)}, peak ${write(highest)}`;
+        const latest = limits[of] ? `${write(last)} of ${write(limits[of])}` : write(last);
+        const most = write(last) === write(highest) ? "" : ` (highest 5 min: ${write(highest)})`;
         return element(
           "div",
-          {},
+          { class: of === "ErrorRate" && highest > 0 && "errors" },
           element(
             "span",
             {},
             element("b", {}, name),
-            element("span", { class: "soft" }, limits[of] ? `${most} of ${write(limits[of])}` : most),
+            element("span", { class: "soft" }, latest + most),
           ),
           drawn(
             "svg",
             { viewBox: `0 0 ${steps} ${HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true" },
-            [...changes.keys()]
-              .filter((place) => place >= 0)
-              .map((place) =>
-                drawn("line", { class: "change", x1: place + 0.5, x2: place + 0.5, y1: 0, y2: HEIGHT }),
-              ),
+            [...markers].map((x) => drawn("line", { class: "change", x1: x, x2: x, y1: 0, y2: HEIGHT })),
             partsOf(values, top).map((points) => drawn("polyline", { points })),
             failed.map((place) =>
               drawn("line", {
@@ -174,11 +202,11 @@ export function createDay({ api, path, nameOf, tops = () => ({}) }) {
         );
       }),
     );
-    renew(hours, [answer.Begin], () =>
-      [...Array(steps).keys()]
+    renew(hours, [answer.Begin, steps], () =>
+      [...Array(steps + 1).keys()]
         .filter((place) => {
           const then = new Date(at(place));
-          return then.getHours() % 6 === 0 && then.getMinutes() * 60_000 < answer.StepSeconds * 1000;
+          return (then.getHours() * 60 + then.getMinutes()) % tickInterval(minutes) === 0;
         })
         .map((place) => {
           const hour = element("span", {}, minute(at(place)));
@@ -225,7 +253,7 @@ export function createDay({ api, path, nameOf, tops = () => ({}) }) {
     () => api.get(path),
     EVERY,
     (found) => {
-      answer = found ?? answer;
+      answer = found ? fitToData(found) : answer;
       draw();
     },
   );

@@ -26,6 +26,7 @@ const PAGES = [
   ["Secrets", "/secrets"],
   ["Configs", "/configs"],
   ["Events", "/events"],
+  ["Audit log", "/audit"],
   ["Managers", "/managers"],
   ["Settings", "/settings"],
 ].filter(([, address]) => !OF_ADMINISTRATORS.includes(address));
@@ -49,6 +50,7 @@ const ROUTES = [
   ["/secrets", "secrets"],
   ["/configs", "configs"],
   ["/events", "events"],
+  ["/audit", "audit"],
   ["/managers", "managers"],
   ["/settings", "settings"],
   ["/run", "run"],

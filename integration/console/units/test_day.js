@@ -1,5 +1,5 @@
 import { equal, ok } from "./check.js";
-import { gapsOf, momentOf, partsOf, summaryOf } from "/js/day.js";
+import { fitToData, gapsOf, momentOf, partsOf, summaryOf } from "/js/day.js";
 
 const hours = (time) =>
   new Date(time).toLocaleTimeString("en", { hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
@@ -55,4 +55,11 @@ export function test_a_moment_says_what_was_used_and_what_happened() {
   const nameOf = (id) => ({ s1: "web" })[id];
   equal(momentOf(day(), 2, nameOf), `${at(2)}: 2 CPUs, 3 MB of memory, 2 tasks; web updated; 3 tasks failed`);
   equal(momentOf(day(), 1, nameOf), `${at(1)}: no data`);
+}
+
+export function test_chart_starts_with_its_data() {
+  const requests = { RequestsPerSecond: [null, null, 41, 0], ErrorRate: [null, null, 0.33, null] };
+  const fitted = fitToData(day({ Tasks: [null, null, 2, 1], ...requests }));
+  equal([fitted.Tasks, fitted.Failures, fitted.Changes.length], [[2, 1], [3, 0], 1]);
+  ok(momentOf(fitted, 0, () => "web").startsWith(`${at(2)}: 41 requests/s, 33% errors`), "the first step");
 }

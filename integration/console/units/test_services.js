@@ -381,16 +381,10 @@ export function test_a_step_back_says_what_it_brings_back() {
   equal(
     [
       [one("image", "a:2", "library/a:1")],
-      [one("replicas", "3", "2"), one("environment variable LOG", "1", "")],
-      [one("environment variable LOG", "1", "")],
-      [one("memory limit", "", "64 MiB")],
-    ].map(stepBack),
-    [
-      "Roll back to a:1",
-      "Roll back to 2 replicas (+1 more)",
-      "Remove environment variable LOG",
-      "Roll back to memory limit 64 MiB",
-    ],
+      [one("replicas", "3", "2"), one("image", "a:2", "a:1")],
+      [one("environment variable LOG", "1", "2")],
+    ].map((found) => stepBack(found, 7)),
+    ["Roll back to a:1", "Roll back to a:1 (+1 more)", "Roll back to version 7"],
   );
   equal(
     [goingBack({}, 0), goingBack({}, 1)],

@@ -66,7 +66,8 @@ function stateOf({ Status: { State: state, Message: message }, Spec: { Availabil
 }
 
 /** Return "leader", "manager" or an empty text. */
-export const roleOf = ({ ManagerStatus: manager }) => (manager?.Leader ? "leader" : manager ? "manager" : "");
+export const roleOf = ({ ManagerStatus: manager, Spec: spec }) =>
+  manager?.Leader ? "leader" : manager || spec?.Role === "manager" ? "manager" : "";
 /** Return the host's name, or its ID as long as the name is unknown. */
 export const nameOf = (node) => node.Description?.Hostname || node.ID;
 /** Return the address of a node's page. */

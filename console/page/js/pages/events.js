@@ -12,11 +12,11 @@ import { emptyState, pageHeader } from "../ui/layout.js";
 import { createTable } from "../ui/table.js";
 
 /** Number of events that are kept. */
-const KEPT = 5000;
+const KEPT = 7000;
 const SINCE = 24 * 3600;
 /** IDs in reasons, which are replaced by names. */
 const TASK_ID = /\b[a-z0-9]{25}\b/g;
-const KINDS = { "": "All", service: "Services", task: "Tasks", node: "Nodes" };
+const KINDS = { "": "All", problem: "Problems", service: "Services", task: "Tasks", node: "Nodes" };
 const DATE = new Intl.DateTimeFormat("en", { day: "numeric", month: "short" });
 const COLUMNS = [
   {
@@ -76,10 +76,11 @@ export function show(root, { live, keys, parameters }) {
   const steps = element("input", { type: "checkbox", onchange: draw });
   const hold = element("button", { onclick: pause }, "Pause");
   const nothing = element("div");
+  const incomplete = element("span");
   root.append(
     pageHeader([
       element("h1", {}, "Events"),
-      element("p", { class: "soft" }, "Cluster activity in the last 24 hours, updated live."),
+      element("p", { class: "soft" }, "Cluster activity in the last 24 hours, updated live.", incomplete),
     ]),
     element(
       "div",
@@ -124,6 +125,10 @@ export function show(root, { live, keys, parameters }) {
   function hear(events, behind) {
     const fresh = [];
     for (const event of events) {
+      if (event.CompleteSince) {
+        const since = Date.parse(event.CompleteSince);
+        incomplete.textContent = ` The history is incomplete before ${DATE.format(since)}, ${clock(since)}.`;
+      }
       const row = told(event);
       if (!row || row.at <= behind) continue;
       if (row.kind === "task") names.set(event.Actor.ID, row.name);
@@ -174,12 +179,12 @@ export function show(root, { live, keys, parameters }) {
       ),
     );
     const told = held ? `${rows.length - held.length} new while paused` : "";
+    const period = incomplete.textContent ? "in the retained history" : "in the last 24 hours";
     renewAloud(said, told, () => told);
     renew(
       nothing,
-      [found.length > 0, from.length > 0],
-      () =>
-        !found.length && emptyState(from.length ? "No matching events" : "No events in the last 24 hours"),
+      [found.length > 0, from.length > 0, period],
+      () => !found.length && emptyState(from.length ? "No matching events" : `No events ${period}`),
     );
     const midnight = new Date().setHours(0, 0, 0, 0);
     list.update(shown.map((row) => ({ ...row, day: row.at < midnight ? `${DATE.format(row.at)}, ` : "" })));

@@ -15,7 +15,7 @@ import { createTable } from "../ui/table.js";
 /** Milliseconds between two requests. */
 const EVERY = 5000;
 const ROLES = [
-  ["view", "View: read-only access to team stacks"],
+  ["view", "View: read team stacks, including logs and passwords in variables"],
   ["deploy", "Deploy: manage team stacks"],
   ["lead", "Lead: manage team stacks and members"],
   ["admin", "Admin: full access to the cluster"],

@@ -17,6 +17,7 @@ import { createLogView } from "../service/log_view.js";
 import { createMadeOf } from "../service/made_of.js";
 import { createPathView } from "../service/path_view.js";
 import { ENDED, endsOf, placesOf, ranAt } from "../service/places.js";
+import { createProblemsView } from "../service/problems_view.js";
 import { paced, renew } from "../service/rows.js";
 import { STANDINGS, TONES, standingOf } from "../service/standing.js";
 import { createTasksView } from "../service/tasks_view.js";
@@ -127,7 +128,16 @@ function showService(place, { ID: id, Spec: { Name: name } }, { model, api, live
         ? nodeName(model.now, node)
         : (named(model.now, model.now.tasks.get(task)) ?? `${name} on ${nodeName(model.now, node)}`),
   });
-  const day = createDay({ api, path: pathOf`/shoal/services/${id}/load`, nameOf: () => name });
+  const problems = createProblemsView({ api, model, id }, () => draw(model.now));
+  const day = createDay({
+    api,
+    path: pathOf`/shoal/services/${id}/load`,
+    nameOf: () => name,
+    tops() {
+      const limit = model.now.services.get(id)?.Spec.TaskTemplate?.Resources?.Limits?.MemoryBytes;
+      return limit ? { MemoryBytes: limit * Math.max(1, count()) } : {};
+    },
+  });
   const facts = createFacts({ api, id, changed: () => draw(model.now) });
   const tabs = createTabs({
     label: "Service",
@@ -136,6 +146,7 @@ function showService(place, { ID: id, Spec: { Name: name } }, { model, api, live
         key: "overview",
         title: "Overview",
         content: [
+          problems.element,
           update.element,
           why.element,
           tasks.element,
@@ -150,7 +161,7 @@ function showService(place, { ID: id, Spec: { Name: name } }, { model, api, live
     onSelect: (key) => key === "logs" && log.reveal(),
   });
   place.append(
-    pageHeader([element("div", { class: "title" }, title, stands, rollout), made], buttons),
+    pageHeader([element("div", { class: "title" }, title, stands, rollout, problems.badge), made], buttons),
     tabs.element,
   );
 
@@ -194,7 +205,9 @@ function showService(place, { ID: id, Spec: { Name: name } }, { model, api, live
     const stack = service.Spec.Labels?.[STACK];
     const { state, serve, wanted, text } = standing;
     const isUpdating = state === "updates" || state === "paused";
-    renew(stands, standing, () => badge(TONES[isUpdating && serve === wanted ? "serves" : state], text));
+    const tone = TONES[isUpdating && serve === wanted ? "serves" : state];
+    const shownTone = tone === "success" && problems.exist() ? "neutral" : tone;
+    renew(stands, [standing, shownTone], () => badge(shownTone, text));
     renew(rollout, state, () => isUpdating && badge(TONES[state], STANDINGS[state]));
     const image = imageOf(service.Spec);
     const replaced = replacedImage(service);
@@ -250,6 +263,7 @@ function showService(place, { ID: id, Spec: { Name: name } }, { model, api, live
     tasks.leave();
     log.leave();
     day.leave();
+    problems.leave();
     madeOf.leave();
     path.leave();
   };

@@ -104,6 +104,10 @@ export function validateName(name, cluster) {
   if (better !== undefined) {
     throw new FieldError("name", `Names cannot contain spaces or quotes${better && `. Try ${better}`}.`);
   }
+  // Services and networks add a suffix, and their names are limited to 63 characters.
+  if (!/^[a-z0-9][\w-]{0,49}$/i.test(name)) {
+    throw new FieldError("name", "Use up to 50 letters, digits, - and _, and start with a letter or digit.");
+  }
   if (stackExists(name, cluster)) {
     throw new FieldError(
       "name",

@@ -290,18 +290,10 @@ export function goingBack({ RollbackConfig: config }, tasks) {
 /**
  * Return what a step back changes, in a few words for its button: "Roll back to nginx:1.26 (+2 more)". Pure.
  */
-export function stepBack(found) {
-  const wordsOf = ({ what, after }) =>
-    what === "image"
-      ? short(after)
-      : what === "replicas"
-        ? count(Number(after), "replica")
-        : `${what} ${shortened(after, 20)}`;
-  const back = found.filter(({ after }) => after);
-  const [first] = back.length ? back : found;
-  const more = found.length - 1;
-  const step = back.length ? `Roll back to ${wordsOf(first)}` : `Remove ${first.what}`;
-  return more ? `${step} (+${more} more)` : step;
+export function stepBack(found, version) {
+  const image = found.find(({ what }) => what === "image");
+  if (!image) return `Roll back to version ${version}`;
+  return `Roll back to ${short(image.after)}${found.length > 1 ? ` (+${found.length - 1} more)` : ""}`;
 }
 
 /** Return options as the header for them has them: base64 of JSON in UTF-8. */
@@ -324,7 +316,7 @@ export function backTo({ api, id, model, spec, shoal, version, main, tasks }) {
   const image = imageOf(spec);
   const isOther = image !== imageOf(service()?.Spec);
   if (version && !found.length) return undefined; // it is like this now
-  const name = version ? stepBack(found) : isOther ? `Roll back to ${short(image)}` : "Roll back";
+  const name = version ? stepBack(found, version) : isOther ? `Roll back to ${short(image)}` : "Roll back";
   return {
     name,
     main,

@@ -90,6 +90,13 @@ const NAMED = [
   ]),
   ["TaskTemplate.RestartPolicy.Condition", "restart condition", String],
   ["TaskTemplate.RestartPolicy.Delay", "restart delay", duration],
+  [
+    "Shoal.DependsOn",
+    "depends on",
+    (list) => list.map((one) => [one.Service, one.Condition].filter(Boolean).join(":")).join(", "),
+  ],
+  ["Shoal.CompanionOf", "sidecar of", String],
+  ["Shoal.Run.MemoryReservation", "soft memory limit", memory],
   ["Shoal.Devices", "devices", (list) => list.map((one) => one.PathOnHost ?? one.DeviceIDs).join(", ")],
   [
     "Shoal.DeviceRequests",

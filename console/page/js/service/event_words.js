@@ -1,6 +1,6 @@
 // Describes the swarm's events in sentences. Pure.
 
-import { count, plain } from "../words.js";
+import { count, lasting, plain } from "../words.js";
 import { isFailure } from "./update.js";
 
 const LABEL = "com.docker.swarm.";
@@ -47,6 +47,7 @@ export function told(event) {
   const { Type: kind, Action: action, Actor: { Attributes: facts = {} } = {} } = event;
   const at = event.timeNano / 1e6;
   if (kind === "task") return ofTask(action, facts, at);
+  if (kind === "problem") return describeProblem(action, facts, at);
   if (!ADDRESSES[kind]) return undefined;
   const does =
     action === "create"
@@ -58,7 +59,7 @@ export function told(event) {
         : changed(kind, facts);
   const failed =
     facts["state.new"] === "down" ||
-    (/paused$/.test(facts["updatestate.new"]) && isFailure(facts["updatestate.code"], facts.reason));
+    (/paused$|rollback_started/.test(facts["updatestate.new"]) && isFailure(facts["updatestate.code"], facts.reason));
   const name = facts.name || event.Actor?.ID || ""; // a joining node has no name yet
   return {
     at,
@@ -69,6 +70,20 @@ export function told(event) {
     failed,
     step: false,
     address: ADDRESSES[kind](name),
+  };
+}
+
+function describeProblem(action, { kind, name, title, reason, duration }, at) {
+  const isStart = action === "start";
+  return {
+    at,
+    kind: "problem",
+    name,
+    does: isStart ? title : `Resolved after ${lasting(1000 * parseInt(duration))}: ${title}`,
+    reason: (isStart && reason) || "",
+    failed: isStart,
+    step: false,
+    address: ADDRESSES[kind]?.(name) ?? { stack: "/stacks", volume: "/volumes" }[kind] ?? "/",
   };
 }
 

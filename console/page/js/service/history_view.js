@@ -25,6 +25,7 @@ export function stepsOf(history, created, networks = new Map()) {
       version: one.Version.Index,
       spec: one.Spec,
       shoal: one.Shoal,
+      author: one.By,
       at: older ? Date.parse(older.ReplacedAt) : history.length <= KEPT ? Date.parse(created) : 0,
       found: older && [...differences(whole(older, networks), whole(one, networks)), ...contents(older, one)],
     };
@@ -56,6 +57,7 @@ const COLUMNS = [
     class: "wide",
     cell: (step) => changesOf(step).map((text) => element("div", {}, plain(text))),
   },
+  { key: "author", title: "Author", class: "nowrap", cell: (step) => plain(step.author ?? "") },
   timeColumn("created", "Created"),
 ];
 

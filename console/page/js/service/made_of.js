@@ -9,6 +9,7 @@ import { paceOf } from "./acts.js";
 import { checkChange } from "./check.js";
 import { LEAVES_DATA, leavesData } from "./data.js";
 import { differences, facts, summary, whole as comparable, wordOf } from "./differences.js";
+import { hasAll, wordsOf } from "./find.js";
 import { createLookup, pinned } from "./images.js";
 import { createInFile } from "./in_file.js";
 import { renew } from "./rows.js";
@@ -135,8 +136,11 @@ export async function addLine(api, now, id, line, inFile) {
 }
 
 /** Return the options that can be added. One that a service can only have once is left out if it is set. */
-function choicesOf(options, lines) {
-  const open = [...options.values()].filter(
+function choicesOf(options, lines, search) {
+  const matches = [...options.values()].filter(({ option, word }) =>
+    hasAll(`${option} ${word}`.toLowerCase(), wordsOf(search)),
+  );
+  const open = matches.filter(
     ({ option, many }) => option !== "env" && (many || !lines.some((line) => line.option === option)),
   );
   const choice = ({ option, word }) => element("option", { value: option }, word);
@@ -170,11 +174,18 @@ export function createMadeOf({ api, id, model, tasks }) {
   const rest = element("div", { class: "soft" });
   const said = element("p", { class: "soft", role: "status" });
   const what = element("select", { "aria-label": "Setting to add" });
+  const search = element("input", {
+    type: "search",
+    placeholder: "Search settings",
+    "aria-label": "Search settings",
+    oninput: drawChoices,
+  });
   const adding = element(
     "div",
     { class: "adding", hidden: true },
+    search,
     what,
-    element("button", { type: "button", onclick: () => add(what.value) }, "Add"),
+    element("button", { type: "button", onclick: () => what.value && add(what.value) }, "Add"),
   );
   const list = element(
     "div",
@@ -239,13 +250,7 @@ export function createMadeOf({ api, id, model, tasks }) {
           element("div", {}, plain(`${place}: ${looksSecret("", text) ? "(hidden)" : text}`)),
         ),
       );
-      const chosen = what.value;
-      renew(
-        what,
-        lines.map(({ option }) => option),
-        () => choicesOf(options, lines),
-      );
-      if ([...what.options].some(({ value }) => value === chosen)) what.value = chosen;
+      drawChoices();
       adding.hidden = addVariable.hidden = !may();
       drawAll();
       if (edits.size) effect.plan();
@@ -253,6 +258,13 @@ export function createMadeOf({ api, id, model, tasks }) {
       of = undefined;
       said.textContent = plain(refused.message);
     }
+  }
+
+  function drawChoices() {
+    const chosen = what.value;
+    const used = lines.map(({ option }) => option);
+    renew(what, [used, search.value], () => choicesOf(options, lines, search.value));
+    if ([...what.options].some(({ value }) => value === chosen)) what.value = chosen;
   }
 
   function createLines(label, title) {
@@ -294,7 +306,9 @@ export function createMadeOf({ api, id, model, tasks }) {
     const label = [option.word, !isNew && (isVariable || !isReference) && line.name]
       .filter(Boolean)
       .join(" ");
-    const text = ((!isReference || !option.many) && known.get(label)) || line.text;
+    const source = ((!isReference || !option.many) && known.get(label)) || line.text;
+    // Show escaped braces as the task receives them. The edit field has the template.
+    const text = isVariable ? source.replace(/\{\{"(\{+)"\}\}/g, "$1") : source;
     const secret = isHidden(line) && !shown.has(line.key);
     const mode = !edit ? "view" : edit.text === undefined ? "removed" : "edit";
     const name = isVariable ? line.name : label;

@@ -2,9 +2,9 @@
 
 import { legacyUpdateCode } from "../legacy.js";
 
-const FAILURES = new Set(["task_failed", "pre_start_failed"]);
+const FAILURES = new Set(["task_failed", "pre_start_failed", "error_rate_exceeded"]);
 
-/** True if a failed task or pre-start hook stopped the update. */
+/** True if a failed task, a pre-start hook or HTTP errors stopped the update. */
 export const isFailure = (code, message) => FAILURES.has(code ?? legacyUpdateCode(message));
 
 /** With more tasks than this, the progress is shown in batches. */

@@ -12,6 +12,7 @@ import { createTable } from "./table.js";
  * @template Row
  * @typedef {object} ListOptions
  * @property {string} noun The resource in singular, such as "service".
+ * @property {string} [title] Defaults to the plural of `noun`.
  * @property {string} description
  * @property {unknown} [actions] The buttons in the header.
  * @property {string} placeholder
@@ -30,7 +31,7 @@ import { createTable } from "./table.js";
  */
 export function createListPage(root, { keys, parameters }, options) {
   const { noun, statuses = [] } = options;
-  const title = `${noun[0].toUpperCase()}${noun.slice(1)}s`;
+  const title = options.title ?? `${noun[0].toUpperCase()}${noun.slice(1)}s`;
   const table = createTable({ label: title, parameter: "sort", ...options.table });
   /** @type {HTMLInputElement} */
   const search = element("input", {
