@@ -74,3 +74,10 @@ class NameCache:
         if service_id not in self._services:
             self._services[service_id] = get_or_none(self._client, f"/services/{service_id}") or {}
         return self._services[service_id]
+
+
+NO_SHELL_HINT = (
+    "To debug an image without a shell, run `shoal service create --name dbg --sidecar-of "
+    "SERVICE:network,pid busybox sleep 600`, open a shell in dbg and look in /proc/1/root. "
+    "Or copy a static busybox into the task"
+)

@@ -18,6 +18,7 @@ from urllib.parse import quote
 from aiohttp import WSMsgType, web
 
 from client.errors import CliError
+from client.tasks import NO_SHELL_HINT
 from cluster.aio.supervise import wait_first
 from cluster.http.connection import PeerDisconnected
 from console.api_client import DaemonClient, DaemonError, StreamingResponse
@@ -80,7 +81,7 @@ class Terminal:
             stream.close()
         code = (await self._daemon.request_json("GET", f"{path}/json")).get("ExitCode")
         if code in _EXEC_FAILED_CODES and not self._pid:
-            return "Cannot start a shell: `sh` was not found in the image."
+            return f"Cannot start a shell: `sh` was not found in the image. {NO_SHELL_HINT}."
         if not code:
             return "Shell exited."
         return f"Shell exited with code {code}."

@@ -183,13 +183,14 @@ def list_cgroup_pids(directory: Path) -> list[int]:
 def was_oom_killed(cgroup_mounts: Mapping[str, CgroupMount], cgroup: str) -> bool:
     """Return True if the OOM killer killed a process in the cgroup. False if the cgroup no longer exists."""
     for version, directory in _iter_cgroup_dirs("memory", cgroup_mounts, {"memory": cgroup, V2: cgroup}):
-        name = "memory.events" if version == V2 else "memory.oom_control"
-        try:
-            with open(f"{directory}/{name}") as file:
-                return any(line.startswith("oom_kill ") and line != "oom_kill 0\n" for line in file)
-        except OSError:
-            continue
+        with suppress(OSError):
+            return _read_oom_kills(directory, is_v2=version == V2) > 0
     return False
+
+
+def _read_oom_kills(directory: str, *, is_v2: bool) -> int:
+    with open(f"{directory}/{'memory.events' if is_v2 else 'memory.oom_control'}") as file:
+        return sum(int(line.split()[1]) for line in file if line.startswith("oom_kill "))
 
 
 def _iter_cgroup_dirs(
@@ -214,6 +215,9 @@ class CgroupUsageReader:
         """Open the usage files. Raises OSError."""
         self._fds: list[int] = []
         self._sample_count = 0
+        self._memory_path = paths.memory
+        self.oom_kills = 0
+        """Number of processes that the OOM killer has ended. Refreshed along with the memory breakdown."""
         self._memory_total = 0
         self._reclaimable = 0
         """The reclaimable part of `_memory_total`."""
@@ -242,6 +246,9 @@ class CgroupUsageReader:
                 memory_total,
                 parse_reclaimable_memory(os.pread(stat_fd, _STAT_READ_SIZE, 0)),
             )
+            directory, name = os.path.split(self._memory_path)
+            with suppress(OSError):
+                self.oom_kills = _read_oom_kills(directory, is_v2=name == "memory.current")
         self._sample_count += 1
         return cpu_time, max(0, memory_total - self._reclaimable)
 

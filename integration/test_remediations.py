@@ -441,3 +441,34 @@ def test_a_snapshot_is_restored_with_the_certificate_of_a_manager(pair, tmp_path
     first.offline("restore", str(tmp_path / "snapshot"), "--certificate", str(saved))
     assert restart_and_check(first) == original
     assert first.get("/info")["Swarm"]["NodeID"] == node
+
+
+# -- memory and debugging ------------------------------------------------------------------------------------
+_CREATE = ("service", "create", "--detach", "--no-resolve-image", "--stop-grace-period=0s")
+_ALLOCATE = "dd if=/dev/zero of=/dev/null bs=40M count=1"
+
+
+def test_raising_the_memory_limit_ends_the_crashes(manager):
+    limit = ("--limit-memory=32M", "--memory-swap=0", "--restart-delay=1s")
+    manager.shoal(*_CREATE, "--name=parent", *limit, IMAGE, "sh", "-c", f"{_ALLOCATE}; sleep 999")
+    script = f"sleep 1; {_ALLOCATE} && touch /tmp/done && sleep 999"
+    manager.shoal(*_CREATE, "--name=hungry", *limit, IMAGE, "sh", "-c", script)
+    command = wait_recommended(manager, "service update --limit-memory", "status")
+    manager.shoal(*shlex.split(command)[1:])
+    assert "done" in manager.shoal("exec", "hungry.1", "ls", "/tmp")
+    wait_until(
+        lambda: "--limit-memory" in everything_printed(manager, "service", "why", "parent"),
+        what="the killed child is reported",
+        every=2,
+    )
+    assert "32MiB" in manager.shoal("service", "stats", "parent")
+
+
+def test_sidecar_debugs_an_image_without_a_shell(manager):
+    manager.shoal(*_CREATE, "--name=bare", IMAGE, "sleep", "999")
+    manager.wait_running("bare", 1)
+    assert "sidecar" not in error_of(manager, "exec", "bare.1", "sh", "-c", "mv /bin/sh /tmp/moved; exit 127")
+    command = recommended(error_of(manager, "exec", "bare.1", "sh"), "service create --name dbg --sidecar-of")
+    command = command.replace("SERVICE", "bare").replace("busybox", f"--no-resolve-image {IMAGE}")
+    manager.shoal(*shlex.split(command)[1:])
+    assert "moved" in manager.shoal("exec", "dbg.1", "ls", "/proc/1/root/tmp")

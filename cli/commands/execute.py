@@ -15,6 +15,7 @@ from cli.session import Session
 from client.connection.client import Json
 from client.errors import SilentExit
 from client.flags.parser import LIST, SWITCH, TEXT, Flag, Flags, ParsedArguments
+from client.tasks import NO_SHELL_HINT
 from client.util.files import read_file
 
 FLAGS = (
@@ -57,6 +58,9 @@ def _exec(session: Session, parsed: ParsedArguments) -> None:
     _run_attached(session, flags, exec_id, stdin_fd)
     # The stream does not carry the exit code, so inspect the exec instance.
     exec_state = session.client.get(f"/exec/{exec_id}/json")
+    has_not_started = exec_state.get("ExitCode") in (126, 127) and not exec_state.get("Pid")
+    if has_not_started and command[0].rpartition("/")[2] in ("sh", "bash"):
+        session.warn(NO_SHELL_HINT)
     if exec_state.get("ExitCode"):
         raise SilentExit(int(exec_state["ExitCode"]))
 

@@ -89,7 +89,7 @@ def format_team_memory(team: Json, field_prefix: str) -> str:
 
 
 def _format_amount(team: Json, field: str, formatter: Callable[[int], str]) -> str:
-    """Format a resource amount. Returns "any" if the team, or one of its services, has no limit.
+    """Format a resource amount. Usage is "unlimited" if one of the team's services has no limit.
 
     Returns "-" if the field is missing, because older daemons report only limits.
     """
@@ -97,7 +97,7 @@ def _format_amount(team: Json, field: str, formatter: Callable[[int], str]) -> s
         return "-"
     amount = team[field]
     if amount is None:
-        return "any"
+        return "any" if field.startswith("Limit") else "unlimited"
     if amount == 0:
         return "any" if field.startswith("Limit") else "0"
     return formatter(amount)

@@ -25,7 +25,10 @@ _TASK_ID = re.compile(r"\btask [a-z0-9]{25}\b")
 def format_task_summary(explanation: Json) -> str:
     """Return the service's ready or completed task count, such as "2 of 3 tasks ready"."""
     completed = explanation.get("CompletedTasks")
-    summary = f"{explanation['RunningTasks']} of {explanation['DesiredTasks']} tasks ready"
+    ready, desired = explanation["RunningTasks"], explanation["DesiredTasks"]
+    summary = f"{min(ready, desired)} of {desired} tasks ready"
+    if ready > desired:  # canaries, or tasks that are about to stop
+        summary += f", and {ready - desired} more during the rollout"
     if completed is None:
         return summary
     return f"{completed} of {explanation['DesiredTasks']} tasks completed"

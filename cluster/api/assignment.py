@@ -389,6 +389,8 @@ class TaskUsage(Struct, frozen=True, gc=False, array_like=True):
     task_id: Id
     nano_cpus: int
     memory_bytes: int
+    oom_kills: int = 0
+    """Number of the task's processes that the kernel has killed for lack of memory."""
 
 
 class TaskLoad(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):

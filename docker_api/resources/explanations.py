@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from cluster.aio.clock import Clock
 from cluster.api.autoscale import AUTOSCALER_LABEL
-from cluster.api.contracts import AutoscaleReport
+from cluster.api.contracts import AutoscaleReport, UsagePage
 from cluster.api.errors import InvalidArgument
 from cluster.api.objects import Node, Service, Task
 from cluster.api.specs import START_FIRST, STOP_FIRST
@@ -54,7 +54,11 @@ class ExplanationsResource:
         fetch_scaling = self._swarm.manager().fetch_scaling_decisions
         return json_response(
             await fetch_service_explanation(
-                service, snapshot, at=self._clock.wall(), fetch_scaling=fetch_scaling
+                service,
+                snapshot,
+                at=self._clock.wall(),
+                fetch_scaling=fetch_scaling,
+                fetch_usage=self._swarm.manager().fetch_usage,
             )
         )
 
@@ -105,10 +109,12 @@ async def fetch_service_explanation(
     *,
     at: int,
     fetch_scaling: Callable[[], Awaitable[Sequence[AutoscaleReport]]],
+    fetch_usage: Callable[[], Awaitable[UsagePage]],
 ) -> Json:
     """Return a service's explanation as JSON.
 
-    `fetch_scaling` costs a request to the leader, so it is called only for autoscaled services.
+    `fetch_scaling` costs a request to the leader, so it is called only for autoscaled services. Likewise,
+    `fetch_usage` is called only for services with a memory limit.
     """
     explanation = _service_explanation_to_json(explain_service_state(snapshot, service, at=at), snapshot)
     # Autoscaling can also be enabled by a third-party label.
@@ -116,6 +122,17 @@ async def fetch_service_explanation(
         for text in explain_autoscaling(service, await fetch_scaling()):
             explanation["Reasons"].append(text)
             explanation["Causes"].append({**code_fields("autoscaling", {}), "Message": text})
+    resources = service.spec.task_template.resources
+    if explanation["RunningTasks"] and resources and resources.limits and resources.limits.memory_bytes:
+        tasks = snapshot.tasks_of(service.id)
+        usages = (usage for report in (await fetch_usage()).nodes for usage in report.usage.tasks)
+        if kills := sum(usage.oom_kills for usage in usages if usage.task_id in tasks):
+            text = (
+                f"out of memory: the kernel has killed {kills} of the processes in running tasks. Reduce "
+                "their memory use, or raise --limit-memory"
+            )
+            explanation["Reasons"].append(text)
+            explanation["Causes"].append({**code_fields("processes_oom_killed", {}), "Message": text})
     return explanation
 
 

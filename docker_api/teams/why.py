@@ -45,7 +45,9 @@ class TeamExplainHandlers:
         at = self._clock.wall()
         return self._redacted_response(
             snapshot,
-            await fetch_service_explanation(service, snapshot, at=at, fetch_scaling=self._swarm.scaling),
+            await fetch_service_explanation(
+                service, snapshot, at=at, fetch_scaling=self._swarm.scaling, fetch_usage=self._swarm.usages
+            ),
         )
 
     async def explain_task(self, request: ApiRequest) -> ApiResponse:

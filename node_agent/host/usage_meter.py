@@ -161,7 +161,7 @@ class UsageMeter:
         nano_cpus = self._task_samples[task_id].rate(previous.get(task_id))
         if nano_cpus is None:
             return None
-        return TaskUsage(task_id, nano_cpus, memory)
+        return TaskUsage(task_id, nano_cpus, memory, cgroup.oom_kills)
 
 
 def _close(cgroup: CgroupUsageReader | None) -> None:
