@@ -98,7 +98,7 @@ async def test_new_leader_evaluates_canaries_before_promoting_them(rig):
     async with visitors(rig):
         await sleep(60)
     await rig.deploy(app("bad", **CANARY))
-    await sleep(58)
+    await sleep(28)
     rig.traffic = TrafficHistory()
     await rig.change_leader()
     async with visitors(rig):
