@@ -177,7 +177,7 @@ from manager.volumes.moves.plan import explain_blocked_evacuation, list_volumes_
 from manager.volumes.schedules import next_backup_time
 from manager.web.auth_checks import requires_cluster_account
 from manager.web.certificates.selection import HostCertificate, iter_host_certificates
-from manager.web.traffic import RECENT_PERIOD, TrafficHistory, list_failing_paths
+from manager.web.traffic import RECENT_PERIOD, TRAFFIC_RETENTION, TrafficHistory, list_failing_paths
 
 __all__ = [
     "CLUSTER_SERIES_ID",
@@ -186,6 +186,7 @@ __all__ = [
     "LOAD_STEPS",
     "MAX_STACK_FILE_BYTES",
     "RECENT_PERIOD",
+    "TRAFFIC_RETENTION",
     "AuditRecord",
     "Changes",
     "CheckImages",

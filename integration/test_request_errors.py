@@ -166,9 +166,12 @@ def test_bad_release_is_rolled_back_and_stays_on_record(manager, tmp_path):
             up(manager, tmp_path, "bad", 33)
         assert_withdrawn_in_time(traffic, deployed_at)
     assert "/pay" in manager.shoal("service", "stats", "shop_web")
+    assert "/pay" in everything_printed(manager, "service", "logs", "--requests", "--tail", "20", "shop_web")
+    (problem,) = manager.problems("update_rolled_back")
+    assert "/pay" in problem["Reason"]
 
     wait_until(
-        lambda: list_problem_actions(manager, "deployment_failed"), what="the problem is recorded", every=3
+        lambda: list_problem_actions(manager, "update_rolled_back"), what="the problem is recorded", every=3
     )
     before = list_events(manager, "scope=swarm")
     assert "error_rate_exceeded" in json.dumps(before)

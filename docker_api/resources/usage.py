@@ -23,6 +23,7 @@ from docker_api.manager_facade import (
     LOAD_STEP,
     LOAD_STEPS,
     RECENT_PERIOD,
+    TRAFFIC_RETENTION,
     LoadPoint,
     Snapshot,
     TrafficHistory,
@@ -32,6 +33,9 @@ from docker_api.manager_facade import (
 from docker_api.resources.interfaces import AdminSwarm
 from docker_api.resources.requests import resolve_object
 from docker_api.resources.views import Json
+
+DETAIL_STEP = 30
+"""Seconds per step in the detailed history of a new service."""
 
 
 class UsageHandlers:
@@ -74,7 +78,10 @@ class UsageHandlers:
     async def service_load(self, request: ApiRequest) -> ApiResponse:
         """Return a service's load history."""
         service: Service = resolve_object(await self._swarm.read(), Kind.SERVICE, request.params["id"])
-        return self._history_response(service.id, [service])
+        manager = self._swarm.manager()
+        traffic = manager.traffic if request.query.get_bool("detail") else None
+        points = manager.get_load_history(service.id)
+        return json_response(service_load_to_json(points, service, traffic, at=self._clock.wall() // SECOND))
 
     async def node_load(self, request: ApiRequest) -> ApiResponse:
         """Return a node's load history, with the spec changes of the services that have tasks on it."""
@@ -99,18 +106,38 @@ def _resolve_ids(snapshot: Snapshot, kind: Kind, references: Iterable[str]) -> s
 
 
 # -- load history --------------------------------------------------------------------------------------------
-def load_history_to_json(points: Sequence[LoadPoint], services: Iterable[Service], *, at: int) -> Json:
-    """Return the time series and spec changes for the 24 hours up to `at`, in Unix seconds. Pure.
+def service_load_to_json(
+    points: Sequence[LoadPoint], service: Service, traffic: TrafficHistory | None, *, at: int
+) -> Json:
+    """Return a service's history. It has shorter steps while `traffic` covers all of it. Pure."""
+    created_at = service.created_at // SECOND
+    if traffic is None or at - created_at > TRAFFIC_RETENTION or not traffic.measure(service, created_at):
+        return load_history_to_json(points, [service], at=at)
+    by_start, detailed = {point.timestamp: point for point in points}, []
+    for start in range(created_at - created_at % DETAIL_STEP, at + 1, DETAIL_STEP):
+        if point := by_start.get(start - start % LOAD_STEP):
+            is_last = start + DETAIL_STEP > min(at, point.timestamp + LOAD_STEP - 1)
+            requests = traffic.summarize(service, start, start + DETAIL_STEP)
+            detailed.append(
+                point._replace(timestamp=start, requests=requests, failures=point.failures if is_last else 0)
+            )
+    return load_history_to_json(detailed, [service], at=at, interval=DETAIL_STEP)
+
+
+def load_history_to_json(
+    points: Sequence[LoadPoint], services: Iterable[Service], *, at: int, interval: int = LOAD_STEP
+) -> Json:
+    """Return the time series and spec changes for the steps up to `at`, in Unix seconds. Pure.
 
     Each series has one value per step, or null where there is no sample.
     """
     # The last step is the current, incomplete one.
-    start = at // LOAD_STEP * LOAD_STEP - (LOAD_STEPS - 1) * LOAD_STEP
+    start = at // interval * interval - (LOAD_STEPS - 1) * interval
     series: dict[str, list[float | None]] = {
         name: [None] * LOAD_STEPS for name in ("Tasks", "NanoCPUs", "MemoryBytes", "Failures", "Connections")
     }
     for point in points:
-        step = (point.timestamp - start) // LOAD_STEP
+        step = (point.timestamp - start) // interval
         if not 0 <= step < LOAD_STEPS:
             continue
         series["Tasks"][step] = point.tasks
@@ -137,7 +164,7 @@ def load_history_to_json(points: Sequence[LoadPoint], services: Iterable[Service
             recent.append(
                 {"At": format_rfc3339(changed_at), "ServiceID": service_id, "Version": {"Index": version}}
             )
-    return {"StepSeconds": LOAD_STEP, "Begin": format_rfc3339(start * SECOND), **series, "Changes": recent}
+    return {"StepSeconds": interval, "Begin": format_rfc3339(start * SECOND), **series, "Changes": recent}
 
 
 def _spec_changes(service: Service) -> Iterator[tuple[int, Id, int]]:

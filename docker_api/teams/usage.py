@@ -12,7 +12,12 @@ from cluster.api.states import Kind
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from docker_api.http.routing import Route
 from docker_api.resources.requests import resolve_object
-from docker_api.resources.usage import load_history_to_json, requests_to_json, scaling_to_json, usage_to_json
+from docker_api.resources.usage import (
+    requests_to_json,
+    scaling_to_json,
+    service_load_to_json,
+    usage_to_json,
+)
 from docker_api.teams.swarm import TeamSwarm
 
 
@@ -50,4 +55,5 @@ class TeamUsageHandlers:
     async def load(self, request: ApiRequest) -> ApiResponse:
         service: Service = resolve_object(await self._swarm.read(), Kind.SERVICE, request.params["id"])
         points = self._swarm.load_history(service)
-        return json_response(load_history_to_json(points, [service], at=self._clock.wall() // SECOND))
+        traffic = self._swarm.traffic if request.query.get_bool("detail") else None
+        return json_response(service_load_to_json(points, service, traffic, at=self._clock.wall() // SECOND))

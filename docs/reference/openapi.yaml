@@ -271,6 +271,8 @@ paths:
       summary: Get the load history of a service
       tags: [services]
       x-role: view
+      parameters:
+        - {name: detail, in: query, schema: {type: boolean}, description: Use 30-second steps for a new web service.}
       responses:
         '200':
           description: Success.

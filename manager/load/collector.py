@@ -139,9 +139,8 @@ class LoadCollector:
         """Return the accumulated usage, along with the requests of these services."""
         requests = {}
         for service in filter(None, map(self._store.snapshot.services.get, service_ids)):
-            if measured := self._traffic.measure(service, usage.start, usage.start + BUCKET_SECONDS):
-                counts, per_second = measured
-                requests[service.id] = (per_second, counts.error_rate, counts.p95[0])
+            if summary := self._traffic.summarize(service, usage.start, usage.start + BUCKET_SECONDS):
+                requests[service.id] = summary
         return replace(usage.to_bucket(), requests=requests)
 
     # The RPC contract's role check has already authorized the caller.

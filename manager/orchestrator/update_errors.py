@@ -22,7 +22,7 @@ from manager.orchestrator.policies import is_checking_errors
 from manager.orchestrator.working_version import find_previous_version
 from manager.store.update_order import is_rolling_back
 from manager.web.routes import get_allocated_site
-from manager.web.traffic import PROPAGATION_DELAY, RETENTION, list_failing_paths
+from manager.web.traffic import PROPAGATION_DELAY, TRAFFIC_RETENTION, list_failing_paths
 
 EVALUATION_INTERVAL = 2
 MIN_REQUESTS = 30
@@ -43,7 +43,7 @@ def plan_check(service: Service, context: ReconcileContext) -> ErrorCheck | None
     if check and check.template_version:
         # The replaced update never passed, so its errors are no baseline.
         return replace(check, template_version=service.template_version, is_successor=True)
-    since = max(now - RETENTION, context.volatile.baseline_since.get(service.id, 0.0))
+    since = max(now - TRAFFIC_RETENTION, context.volatile.baseline_since.get(service.id, 0.0))
     history = [
         Observation(now - sample.end, counts)
         for sample, counts in context.volatile.traffic.iter_counts(service.id, since)
@@ -98,7 +98,7 @@ def _observe(service: Service, context: ReconcileContext) -> list[Observation]:
     changes = context.volatile.track_share(service, now, _get_share(service, context))
     periods = list(zip(changes, [*(at for at, _ in changes[1:]), inf], strict=True))
     observed = []
-    for sample, counts in context.volatile.traffic.iter_counts(service.id, now - RETENTION):
+    for sample, counts in context.volatile.traffic.iter_counts(service.id, now - TRAFFIC_RETENTION):
         start = sample.start - PROPAGATION_DELAY
         shares = [share for (since, share), until in periods if since <= sample.end and until > start]
         if shares and all(shares):

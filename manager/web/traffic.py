@@ -18,7 +18,7 @@ from cluster.api.traffic import NodeTraffic, RequestCounts, TrafficSample, merge
 from manager.web.routes import get_allocated_routes
 
 SAMPLE_SECONDS = 5
-RETENTION = 600
+TRAFFIC_RETENTION = 600
 RECENT_PERIOD = 300
 """The period that `status` and `service stats` describe."""
 PROPAGATION_DELAY = 2.0
@@ -45,7 +45,7 @@ class TrafficHistory:
         for sample in samples:
             key = sample.end // SAMPLE_SECONDS
             if key != next(reversed(self._samples), None):
-                oldest = key - RETENTION // SAMPLE_SECONDS
+                oldest = key - TRAFFIC_RETENTION // SAMPLE_SECONDS
                 self._samples = {other: kept for other, kept in self._samples.items() if oldest < other < key}
             self._samples[key] = sample
 
@@ -84,7 +84,15 @@ class TrafficHistory:
         counts = sum_counts(
             sample.services[service.id] for sample in samples if service.id in sample.services
         )
-        return counts, counts.requests / max(samples[-1].end - samples[0].start, SAMPLE_SECONDS)
+        seconds = min(samples[-1].end - samples[0].start, end - start)
+        return counts, counts.requests / max(seconds, SAMPLE_SECONDS)
+
+    def summarize(self, service: Service, start: float, end: float) -> tuple[float, float, int] | None:
+        """Like `measure`, in the form of `UsageBucket.requests`."""
+        if (measured := self.measure(service, start, end)) is None:
+            return None
+        counts, per_second = measured
+        return per_second, counts.error_rate, counts.p95[0]
 
 
 def list_failing_paths(counts: RequestCounts) -> list[str]:

@@ -25,7 +25,7 @@ PACKAGES = (
 )
 POSITIONAL_CODES = {"Cause": ("cause", 0), "_to_causes": ("cause", 0), "_ChallengeError": ("error", 1)}
 """Callables that take a code as a positional argument, with its kind and position."""
-CODE_FIELDS_KINDS = {"autoscaling": "cause", "escalate": "remediation"}
+CODE_FIELDS_KINDS = {"autoscaling": "cause", "processes_oom_killed": "cause", "escalate": "remediation"}
 """Kinds of the codes that handlers pass directly to `code_fields`. All others are problem codes."""
 
 

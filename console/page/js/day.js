@@ -40,6 +40,9 @@ export function partsOf(values, top, height = HEIGHT) {
   return parts.filter((part) => part.length).map((part) => part.join(" "));
 }
 
+const areaBelow = (points) =>
+  `${parseInt(points)},${HEIGHT} ${points} ${parseInt(points.split(" ").at(-1))},${HEIGHT}`;
+
 /** Number of the latest steps that may only be missing because this manager does not have them yet. */
 const LATE = 2;
 
@@ -89,7 +92,8 @@ export function fitToData(answer) {
 }
 
 /** Return the minutes between two labels on a time axis that spans `minutes`. */
-const tickInterval = (minutes) => [5, 10, 15, 30, 60, 120, 180].find((tick) => minutes <= 5 * tick) ?? 360;
+const tickInterval = (minutes) =>
+  [1, 2, 5, 10, 15, 30, 60, 120, 180].find((tick) => minutes <= 5 * tick) ?? 360;
 
 /** Return the day in sentences, for screen readers. Pure. */
 export function summaryOf(answer) {
@@ -168,12 +172,12 @@ export function createDay({ api, path, nameOf, tops = () => ({}) }) {
         const [name, write] = ROWS[of];
         const values = answer[of];
         const highest = Math.max(...values);
-        const top = Math.max(limits[of] ?? 0, highest, of === "ErrorRate" ? 0.05 : 0);
+        const top = Math.max(limits[of] ?? 0, 1.25 * highest, of === "ErrorRate" ? 0.05 : 0);
         const last = values.findLast((value) => value !== null);
         const failed =
           of === "Tasks" ? [...answer.Failures.keys()].filter((place) => answer.Failures[place]) : [];
         const latest = limits[of] ? `${write(last)} of ${write(limits[of])}` : write(last);
-        const most = write(last) === write(highest) ? "" : ` (highest 5 min: ${write(highest)})`;
+        const most = write(last) === write(highest) ? "" : ` (highest average: ${write(highest)})`;
         return element(
           "div",
           { class: of === "ErrorRate" && highest > 0 && "errors" },
@@ -187,7 +191,10 @@ export function createDay({ api, path, nameOf, tops = () => ({}) }) {
             "svg",
             { viewBox: `0 0 ${steps} ${HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true" },
             [...markers].map((x) => drawn("line", { class: "change", x1: x, x2: x, y1: 0, y2: HEIGHT })),
-            partsOf(values, top).map((points) => drawn("polyline", { points })),
+            partsOf(values, top).flatMap((points) => [
+              drawn("polygon", { points: areaBelow(points) }),
+              drawn("polyline", { points }),
+            ]),
             failed.map((place) =>
               drawn("line", {
                 class: "failure",
@@ -206,7 +213,8 @@ export function createDay({ api, path, nameOf, tops = () => ({}) }) {
       [...Array(steps + 1).keys()]
         .filter((place) => {
           const then = new Date(at(place));
-          return (then.getHours() * 60 + then.getMinutes()) % tickInterval(minutes) === 0;
+          const minuteOfDay = then.getHours() * 60 + then.getMinutes() + then.getSeconds() / 60;
+          return minuteOfDay % tickInterval(minutes) === 0;
         })
         .map((place) => {
           const hour = element("span", {}, minute(at(place)));

@@ -90,9 +90,9 @@ def _error_rate_problem(snapshot: Snapshot, service: Service, counts: RequestCou
         context="the service was updated within the last hour" if rollback else "",
         remediation=rollback
         or Remediation(
-            code="view_logs",
-            text="View recent logs",
-            command=f"shoal service logs --tail 20 {name}",
+            code="view_requests",
+            text="View the failed requests",
+            command=f"shoal service logs --requests --tail 20 {name}",
             details={"service": name},
         ),
         details={"service": name, "requests": counts.requests, "errors": counts.errors, "paths": paths},

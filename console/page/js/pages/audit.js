@@ -2,7 +2,6 @@
 
 import { element } from "../dom.js";
 import { createAsking } from "../nodes/asking.js";
-import { resourceLink } from "../ui/cells.js";
 import { createListPage } from "../ui/list_page.js";
 import { plain } from "../words.js";
 
@@ -16,9 +15,9 @@ const TIME = new Intl.DateTimeFormat("en", { dateStyle: "medium", timeStyle: "me
 
 /** @type {import("../ui/table.js").Column<Row>[]} */
 const COLUMNS = [
-  { key: "action", title: "Action", class: "wide", sortBy: (row) => row.What, cell: (row) => plain(row.What) },
   { key: "user", title: "User", class: "nowrap", sortBy: (row) => row.By, cell: (row) => plain(row.By) },
-  { key: "stack", title: "Stack", sortBy: (row) => row.Stack, cell: (row) => resourceLink("stacks", row.Stack) },
+  { key: "what", title: "Action", class: "wide", sortBy: (row) => row.What, cell: (row) => plain(row.What) },
+  { key: "stack", title: "Stack", sortBy: (row) => row.Stack, cell: (row) => plain(row.Stack) },
   {
     key: "time",
     title: "Time",

@@ -131,7 +131,7 @@ function showService(place, { ID: id, Spec: { Name: name } }, { model, api, live
   const problems = createProblemsView({ api, model, id }, () => draw(model.now));
   const day = createDay({
     api,
-    path: pathOf`/shoal/services/${id}/load`,
+    path: pathOf`/shoal/services/${id}/load?detail=1`,
     nameOf: () => name,
     tops() {
       const limit = model.now.services.get(id)?.Spec.TaskTemplate?.Resources?.Limits?.MemoryBytes;

@@ -10,7 +10,9 @@ from cluster.api.errors import InvalidArgument
 from cluster.api.specs import SECOND, NetworkSpec, UpdateConfig
 from cluster.api.traffic import NodeTraffic, RequestCounts
 from cluster.api.web import Web, WebRoute
+from docker_api.resources.usage import service_load_to_json
 from manager.diagnostics.checks.requests import check_requests
+from manager.load.load_history import UsagePoint
 from manager.web.traffic import TrafficHistory
 from testkit.assertions import raises_code
 from tests.remedies import admission
@@ -204,3 +206,21 @@ async def test_fix_is_not_blamed_for_the_paused_release(rig):
         await rig.update(*app("v2", delay=30))
         await sleep(130)
     assert (rig.serving("app"), rig.get("app").update_status.state) == (["v2"] * 3, "completed")
+
+
+@with_rig
+async def test_chart_of_a_new_service_shows_when_errors_began(rig):
+    await start(rig, app(limit=""))
+    async with visitors(rig):
+        await sleep(90)
+        await rig.deploy(app("bad", limit=""))
+        await sleep(90)
+    now = rig.clock.wall() // SECOND
+    points = [UsagePoint(at - at % 300, 3, 0, 0, None, 0) for at in (now - 300, now)]
+    chart = service_load_to_json(points, rig.get("app"), rig.traffic, at=now)
+    assert (chart["ErrorRate"][-5], chart["ErrorRate"][-2], chart["RequestsPerSecond"][-2]) == (
+        0,
+        0.33333,
+        36,
+    )
+    assert (chart["RequestsPerSecond"][-10], len(chart["Changes"])) == (None, 2)

@@ -3,7 +3,7 @@
 from cluster.aio.clock import ManualClock
 from cluster.api.traffic import NodeTraffic, RequestCounts
 from data_plane.web.metrics import SiteMetrics
-from manager.web.traffic import RETENTION, SAMPLE_SECONDS, TrafficHistory
+from manager.web.traffic import SAMPLE_SECONDS, TRAFFIC_RETENTION, TrafficHistory
 from node_agent.host.traffic_meter import TrafficMeter
 
 
@@ -34,9 +34,13 @@ def test_follower_has_the_bounded_history_of_the_leader():
     for now in range(1000, 2000):
         leader.record(report, now=now)
         while now > 1900 and (page := leader.get_page(follower.updated_at)):
-            assert len(page) < RETENTION / SAMPLE_SECONDS
+            assert len(page) < TRAFFIC_RETENTION / SAMPLE_SECONDS
             follower.add(page)
-    assert follower.count("0", 0) == leader.count("0", 0) == RequestCounts(2 * RETENTION, RETENTION)
+    assert (
+        follower.count("0", 0)
+        == leader.count("0", 0)
+        == RequestCounts(2 * TRAFFIC_RETENTION, TRAFFIC_RETENTION)
+    )
 
 
 def test_percentile_beyond_the_histogram_is_marked():
