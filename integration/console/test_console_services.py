@@ -269,6 +269,11 @@ def test_a_service_is_found_by_what_is_known_of_it_and_tells_why_it_waits(
     follow(page, "/events")
     page.get_by_label("Search events").fill("waits no suitable node")
     expect(page.get_by_role("table", name="Events")).to_contain_text("waits.1is pending")
+    follow(page, "/services/waits")
+    expect(page.locator(".problem")).to_contain_text("waits.1")
+    follow(page, "/audit")
+    page.get_by_label("Search records").fill("create waits")
+    expect(table_rows(page, "Audit log").first).to_contain_text("service create waits")
 
 
 def test_a_console_that_only_shows_has_no_buttons_that_act(

@@ -131,8 +131,9 @@ function cureOf(cure, { IDs: ids, Reason: reason = "" }, model) {
     ? [labelling(labels, ids.map((one) => services.get(one)).filter(Boolean), model, named)]
     : [];
   if (given.length && !cure.Request) return given;
-  if (code === "view_logs" && service) {
-    return [{ label: cure.Text, go: `/services/${encodeURIComponent(service.Spec.Name)}?show=log` }];
+  if ((code === "view_logs" || code === "view_requests") && service) {
+    const query = code === "view_logs" ? "show=log" : "show=log&task=requests";
+    return [{ label: cure.Text, go: `/services/${encodeURIComponent(service.Spec.Name)}?${query}` }];
   }
   // The service's page shows the reasons.
   if (!cure.Request) return [{ label: cure.Text, command: shows && service ? "" : cure.Command }];
