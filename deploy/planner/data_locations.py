@@ -186,10 +186,17 @@ def plan_placement(
     # New data needs a single node, whereas a share is usable from every candidate.
     new_groups = [(_colocated_services(group), candidates) for group, new, candidates in located if new]
     selected = iter(select_nodes(new_groups) if new_groups else ())
+    by_nodes: dict[tuple[str, ...], _LocatedGroup] = {}
     for group, new_sources, candidates in located:
         group_nodes = [next(selected)] if new_sources else candidates
         plan = _merge_plans(plan, _plan_group(group, new_sources, group_nodes, nodes))
-    return plan
+        # A placement that allows every node is not worth a note. Groups on the same nodes share theirs.
+        if len(group_nodes) < len(nodes):
+            merged = by_nodes.setdefault(tuple(node.id for node in group_nodes), ([], [], group_nodes))
+            merged[0].extend(group)
+            merged[1].extend(new_sources)
+    notes = tuple(note for merged in by_nodes.values() for note in _placement_notes(*merged))
+    return _merge_plans(plan, PlacementPlan(notes=notes))
 
 
 def _place_together(
@@ -413,12 +420,6 @@ def _plan_group(
     existing_volumes = {
         source.name for source in group if source.name in first.volumes and not source.seed_directory
     }
-    # A placement that allows every node is not worth a note.
-    notes = (
-        ()
-        if len(selected_nodes) == len(nodes)
-        else tuple(_placement_notes(group, new_sources, selected_nodes))
-    )
     return PlacementPlan(
         # Volumes need no constraints, because they are sticky.
         constraints=constraints,
@@ -438,7 +439,6 @@ def _plan_group(
             for source in group
             if source.seed_directory and source.name not in first.homes
         },
-        notes=notes,
         data_warnings=tuple(_unreachable_node_warnings(new_sources, nodes)),
     )
 
@@ -529,22 +529,20 @@ def _placement_notes(
 ) -> Iterator[PlanNote]:
     """Yield notes on where a group's data is and where its services will run."""
     paths = [source for source in group if source.is_path and source.name not in _TEMPORARY_DIRECTORIES]
-    yield from _path_notes(
+    yield from _location_notes(
         [source for source in paths if source in new_sources], ("starts empty", "start empty"), selected_nodes
     )
-    yield from _path_notes(
+    yield from _location_notes(
         [source for source in paths if source not in new_sources], ("is", "are"), selected_nodes
     )
-    names = _format_node_names(selected_nodes)
-    for source in group:
-        services, run = _format_list(source.services), "runs" if len(source.services) == 1 else "run"
-        path = ("services", source.services[0], "volumes")
-        if source.is_path:
-            continue
-        if source.name in selected_nodes[0].volumes or _is_newly_adopted(source, selected_nodes[0]):
-            yield PlanNote(
-                path=path, text=f"volume {source.name} exists on {names}, so {services} {run} there"
-            )
+    first = selected_nodes[0]
+    volumes = [
+        source
+        for source in group
+        if not source.is_path and (source.name in first.volumes or _is_newly_adopted(source, first))
+    ]
+    for note in _location_notes(volumes, ("exists", "exist"), selected_nodes):
+        yield PlanNote(path=note.path, text=f"{'volumes' if len(volumes) > 1 else 'volume'} {note.text}")
 
 
 def _is_newly_adopted(source: MountSource, node: NodeDataReport) -> bool:
@@ -552,10 +550,10 @@ def _is_newly_adopted(source: MountSource, node: NodeDataReport) -> bool:
     return source.name not in node.homes and node.found.get(source.name, HostPathInfo()).has_data
 
 
-def _path_notes(
+def _location_notes(
     sources: Sequence[MountSource], verbs: tuple[str, str], selected_nodes: Sequence[NodeDataReport]
 ) -> Iterator[PlanNote]:
-    """Yield one note for co-located paths. `verbs` holds the singular and plural forms."""
+    """Yield one note for co-located sources. `verbs` holds the singular and plural forms."""
     if not sources:
         return
     services = [*dict.fromkeys(chain.from_iterable(source.services for source in sources))]
