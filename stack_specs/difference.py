@@ -138,4 +138,5 @@ def _flatten_list(entries: Sequence[Any], path: str) -> Iterator[tuple[str, Any]
         texts = list(map(str, entries))
         if path.rpartition(".")[2] in UNORDERED_LISTS:
             texts.sort(key=lambda text: text.partition("=")[0])
-        yield path, " ".join(texts)
+        # A single empty argument differs from none.
+        yield path, " ".join(texts) or ("(empty)" if path.endswith((".Args", ".Command")) else "")

@@ -24,8 +24,11 @@ async def test_empty_argument_of_an_earlier_version_stays_until_the_file_changes
     text = "services: {web: {image: 'app:1', command: []}}"
     async with plan_rig(tmp_path) as rig:
         await rig.apply(with_file(project_manifest(text.replace("[]", "['']")), text=text))
-        assert not (await rig.plan(project_manifest(text))).has_changes
-        await rig.apply(project_manifest(f"{text} # edited"))
+        await rig.apply(project_manifest(text))
+        assert rig.service("web").spec.task_template.container.args == ("",)
+        edited = project_manifest(f"{text} # edited")
+        assert (await rig.plan(edited)).has_changes
+        await rig.apply(edited)
         assert rig.service("web").spec.task_template.container.args == ()
 
 
