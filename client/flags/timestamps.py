@@ -23,20 +23,20 @@ _NANOSECONDS_PER_DAY = 86_400 * 1_000_000_000
 
 def parse_time_range(flags: Flags) -> dict[str, str]:
     """Return --since and --until, if set, as API query parameters. Raises CliError if invalid."""
-    now = datetime.now().astimezone()
     bounds = {}
     for name in ("since", "until"):
         if text := flags.text(name):
             try:
-                bounds[name] = parse_timestamp(text, now=now)
+                bounds[name] = parse_timestamp(text)
             except ValueError as error:
                 hint = "expected a value such as 2h, 3d, yesterday or 2026-01-31T15:04"
                 raise CliError(f'invalid value for "{name}": {error}; {hint}') from None
     return bounds
 
 
-def parse_timestamp(text: str, *, now: datetime) -> str:
-    """Convert `text` to Unix time for the API. Times without a zone use the zone of `now`."""
+def parse_timestamp(text: str, *, now: datetime | None = None) -> str:
+    """Convert `text` to Unix time for the API. Times without a zone are local, unless `now` has a zone."""
+    now = now or datetime.now()  # noqa: DTZ005 - today's UTC offset may not apply to another day
     if re.fullmatch(_UNIX_TIMESTAMP, text):
         return text
     if match := _DAY_AND_TIME.fullmatch(text):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -143,6 +144,21 @@ def test_moments_are_given_to_the_api_as_seconds(text: str, seconds: str) -> Non
 def test_other_words_are_no_moments(text: str) -> None:
     with pytest.raises(ValueError, match="failed to parse"):
         timestamps.parse_timestamp(text, now=NOW)
+
+
+def test_local_times_use_the_utc_offset_of_their_own_day() -> None:
+    try:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
+            time.tzset()
+            for text, offset in (("2026-01-10T14:00", "+01:00"), ("2026-07-10T14:00", "+02:00")):
+                assert timestamps.parse_timestamp(text) == timestamps.parse_timestamp(text + offset)
+            seconds = timestamps.parse_timestamp(
+                "yesterday 14:00", now=datetime.fromisoformat("2026-10-25T09:00")
+            )
+            assert int(seconds) == datetime(2026, 10, 24, 12, tzinfo=UTC).timestamp()
+    finally:
+        time.tzset()
 
 
 def test_ranges_gateways_and_auxiliary_addresses_go_to_their_subnets() -> None:
