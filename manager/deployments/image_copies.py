@@ -18,6 +18,7 @@ from manager.streams.image_broker import ImageBroker
 from manager.streams.image_sources import (
     MIN_COPIES,
     get_task_images,
+    has_disk_problem,
     list_image_sharing_nodes,
     select_copy_nodes,
 )
@@ -111,6 +112,8 @@ class ImageCopier:
         snapshot = self._store.snapshot
         if last is not None or not is_being_fetched(snapshot, image, stack):
             for node_id in select_copy_nodes(snapshot, stack):
+                if has_disk_problem(snapshot.nodes[node_id]):
+                    continue  # its tasks need the remaining space, and garbage collection spares the copy
                 if 0 < len(holders) < MIN_COPIES and node_id not in holders:
                     try:
                         await self._copy(image, node_id)

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable
 from cluster.api.features import SHARED_IMAGES
 from cluster.api.ids import Id
 from cluster.api.images import directory_image_tag
-from cluster.api.objects import Task
+from cluster.api.objects import Node, Task
 from cluster.api.reports import DISK_PROBLEM
 from cluster.api.states import NodeState, TaskState
 from manager.store.snapshot import Snapshot
@@ -44,6 +44,10 @@ def list_image_sharing_nodes(snapshot: Snapshot) -> list[Id]:
     return sorted(nodes)
 
 
+def has_disk_problem(node: Node) -> bool:
+    return any(problem.startswith(_DISK_PROBLEM_PREFIX) for problem in node.description.problems)
+
+
 def select_copy_nodes(snapshot: Snapshot, stack: str) -> list[Id]:
     """Return the nodes that may get a spare copy of a stack's images, in order of preference.
 
@@ -53,7 +57,7 @@ def select_copy_nodes(snapshot: Snapshot, stack: str) -> list[Id]:
 
     def rank(node_id: Id) -> tuple[bool, bool, bytes]:
         node = snapshot.nodes[node_id]
-        is_full = any(problem.startswith(_DISK_PROBLEM_PREFIX) for problem in node.description.problems)
+        is_full = has_disk_problem(node)
         return is_full, node.member is None, hashlib.sha256(f"{stack}/{node_id}".encode()).digest()
 
     return sorted(list_image_sharing_nodes(snapshot), key=rank)[: MIN_COPIES + 1]

@@ -96,3 +96,15 @@ async def test_status_notes_a_single_copy_until_there_are_two():
             await rig.settle()
             await rig.settle()
         assert await detector.find_single_copies(snapshot) == {}
+
+
+async def test_node_with_a_full_disk_gets_its_copy_only_when_it_has_space():
+    rig = Rig(n1=(WEB,), n2=())
+    await rig.share()
+    node = rig.store.snapshot.nodes["n2"]
+    await rig.change(node, description=replace(node.description, problems=("the disk of / is full",)))
+    async with rig.lead():
+        assert await rig.settle() == {"n1"}
+        await rig.change(rig.store.snapshot.nodes["n2"], description=node.description)
+        await rig.clock.advance(VERIFY_INTERVAL)
+        assert await rig.settle() == {"n1", "n2"}
