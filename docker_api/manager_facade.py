@@ -135,7 +135,12 @@ from manager.store.revisions import (
 )
 from manager.store.roles import get_role
 from manager.store.secret_versions import get_file_references, list_held_back_files
-from manager.store.service_backups import ServiceBackups, assign_backups, list_placed_volumes
+from manager.store.service_backups import (
+    ServiceBackups,
+    assign_backups,
+    find_other_users,
+    list_placed_volumes,
+)
 from manager.store.snapshot import AuditRecord, Changes, Snapshot
 from manager.store.stack_compression import decompress_services
 from manager.store.stateful_volumes import describe_unrelated_volume
@@ -264,6 +269,7 @@ __all__ = [
     "filter_snapshot",
     "find_colocated_volumes",
     "find_expiring_user_certificates",
+    "find_other_users",
     "find_pending_drift",
     "find_rollback_cause",
     "find_rollback_target",

@@ -97,7 +97,16 @@ def wait_for_replica(
                         f"service why {quote(name)}`"
                     )
         status = tasks[-1]["Status"] if tasks else {"State": "new"}
-        if status["State"] == "running" and tasks[-1]["Shoal"]["Ready"]:
+        # The orchestrator shuts a task down and creates its replacement in one step.
+        final_state = status["State"] if all(task["DesiredState"] == "shutdown" for task in tasks) else ""
+        if final_state in ("failed", "rejected"):
+            display.clear()
+            raise ConvergenceError(
+                f"the data of {name}.{slot} was replaced, but its task has failed, and its restart policy "
+                f"doesn't restart it: {escape_control_chars(status.get('Err', ''))}. For details, run `shoal "
+                f"service why {quote(name)}`"
+            )
+        if final_state == "complete" or (status["State"] == "running" and tasks[-1]["Shoal"]["Ready"]):
             display.clear()
             return
         state = "running, not ready yet" if status["State"] == "running" else status["State"]

@@ -6,7 +6,6 @@ The cluster performs the restore. This command previews it, asks, and waits unti
 from __future__ import annotations
 
 import time
-from datetime import datetime
 from decimal import Decimal
 from shlex import quote
 
@@ -22,7 +21,7 @@ from cli.commands.volume_move import fetch_with_retry
 from cli.framework.command import ONE, Command
 from cli.session import Session
 from client.connection.client import Json, encode_filters, escape_path_segment
-from client.errors import CliError, UsageError
+from client.errors import ApiError, CliError, UsageError
 from client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
 from client.flags.service import DETACH
 from client.flags.timestamps import parse_timestamp
@@ -56,7 +55,13 @@ def _restore(session: Session, parsed: ParsedArguments) -> None:
             "The replaced data is retained for a day. To bring it back, run `shoal service restore --undo "
             f"{quote(name)}`"
         )
-        _wait_for_tasks(session, name)
+        wait_for_service(session, name, is_required=True)
+        for other in job["OtherServices"]:
+            try:
+                wait_for_service(session, other, is_required=False)
+            except ApiError as error:
+                if error.status != 404:  # a one-off container is removed when it stops
+                    raise
     session.print_line(name)
 
 
@@ -66,7 +71,7 @@ def _parse_selection(flags: Flags) -> Json:
         raise UsageError("--undo cannot be combined with --swarm.")
     if "at" in flags:
         try:
-            seconds = parse_timestamp(flags.text("at"), now=datetime.now().astimezone())
+            seconds = parse_timestamp(flags.text("at"))
         except ValueError as error:
             hint = 'expected a value such as 2h, "yesterday 14:00" or 2026-01-31T15:04'
             raise CliError(f'invalid value for "at": {error}; {hint}') from None
@@ -94,12 +99,17 @@ def _wait_for_data(session: Session, name: str, volume: str, job_id: str) -> Non
     print_hook_stderr(session, "restore-cmd", result)
 
 
-def _wait_for_tasks(session: Session, name: str) -> None:
+def wait_for_service(session: Session, name: str, *, is_required: bool) -> None:
+    """Wait for the restarted tasks. If `is_required`, one that has already failed is an error too."""
+    service = fetch_with_retry(session, f"/services/{escape_path_segment(name)}", time.sleep)
+    if not service["Spec"]["Mode"].get("Replicated", {}).get("Replicas"):
+        return
     tasks = fetch_with_retry(session, "/tasks", time.sleep, encode_filters({"service": [name]}))
-    current = [task for task in tasks if task["DesiredState"] in ("ready", "running")]
-    old_task_ids = {task["ID"] for task in tasks} - {task["ID"] for task in current}
-    for slot in sorted({task["Slot"] for task in current}):
-        wait_for_replica(session, name, slot, old_task_ids)
+    tasks.sort(key=lambda task: (task["DesiredState"] in ("ready", "running"), task["CreatedAt"]))
+    for slot, task in sorted({task["Slot"]: task for task in tasks}.items()):
+        has_failed = task["DesiredState"] == "shutdown" and task["Status"]["State"] in ("failed", "rejected")
+        if task["DesiredState"] in ("ready", "running") or (is_required and has_failed):
+            wait_for_replica(session, name, slot, {other["ID"] for other in tasks} - {task["ID"]})
 
 
 restore = Command(

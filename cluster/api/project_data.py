@@ -28,6 +28,11 @@ def is_tree_volume(name: str, project: str = "") -> bool:
     return name.startswith(infixes) if project else any(infix in name for infix in infixes)
 
 
+def is_file_volume(name: str) -> bool:
+    """Return True if a volume for project files holds a single file."""
+    return "_file-" in name and "_folder-" not in name
+
+
 class HostPathInfo(Struct, frozen=True, kw_only=True, rename="pascal"):
     """Metadata of a file or directory on a host."""
 

@@ -12,6 +12,7 @@ from cluster.api.commands import AsUser, RestoreService
 from cluster.api.errors import NotFound
 from cluster.api.objects import Service, Volume
 from cluster.api.states import Kind
+from cluster.api.sticky_paths import describe_volume
 from cluster.api.volumes import EMPTY_BACKUP, VolumeBackup
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from docker_api.http.routing import Route
@@ -21,6 +22,7 @@ from docker_api.manager_facade import (
     Snapshot,
     assign_backups,
     dry_run_command,
+    find_other_users,
     get_node_name,
     list_placed_volumes,
 )
@@ -85,12 +87,19 @@ class ServiceRestoreHandlers:
             }
             for name, backup in sorted(backups.items())
         ]
+        shared = find_other_users(visible, service, backups)
+        sharing_warnings = (
+            f"{describe_volume(name)} is restored as a whole, which also replaces the data of "
+            + ", ".join(users)
+            for name, users in shared.items()
+        )
         return json_response(
             {
                 "ID": job_id,
                 "Volumes": volumes,
                 "SourceReplica": source_slot,
-                "Warnings": [*warnings, *suspect_backup_warnings(snapshot, backups)],
+                "OtherServices": sorted({user for users in shared.values() for user in users}),
+                "Warnings": [*warnings, *sharing_warnings, *suspect_backup_warnings(snapshot, backups)],
             }
         )
 

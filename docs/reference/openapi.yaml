@@ -443,6 +443,7 @@ paths:
                         Node: {type: string}
                         Backup: {$ref: '#/components/schemas/Backup'}
                   SourceReplica: {type: integer}
+                  OtherServices: {type: array, items: {type: string}, description: Services that share the volumes.}
                   Warnings: {type: array, items: {type: string}}
         default: {$ref: '#/components/responses/Error'}
   /shoal/services/{id}/run:

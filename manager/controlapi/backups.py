@@ -91,15 +91,7 @@ def restore(snapshot: Snapshot, command: RestoreVolume) -> Admission:
         check_volume_name(name)
         volume = _get_volume_or_placeholder(snapshot, name)
         _check_restore_target(snapshot, volume, target)
-        service = _find_replicated_service(snapshot, volume)
-        if backup.is_dump and service is not None and service.extensions.primary is not None:
-            raise FailedPrecondition(
-                f"cannot load a dump into one replica of {service.spec.name}: it would start as a standby. "
-                f"Restore all replicas with `shoal service restore {quote(service.spec.name)}`",
-                code="service_restore_required",
-                volume=name,
-                service=service.spec.name,
-            )
+        _check_single_replica(snapshot, volume, backup)
         job = _build_restore(snapshot, volume, command.request_id, backup, target.id)
         changes.append(Put(object=replace(volume, restore=job), base=volume.version))
     request_record = RecordRequest(request_id=command.request_id, object_id=command.request_id)
@@ -117,12 +109,15 @@ def restore_service(snapshot: Snapshot, command: RestoreService) -> Admission:
     if service is None:
         raise NotFound(f"service {command.id} not found", kind="service", name=command.id)
     volumes = {volume.id: volume for volume in list_placed_volumes(snapshot, service)}
-    jobs = {}
+    jobs, warnings = {}, list[str]()
     for name, backup in command.backups.items():
         if (volume := volumes.get(name)) is None:
             raise NotFound(f"service {service.spec.name} has no volume {name}", kind="volume", name=name)
         check_volume_idle(snapshot, volume)
         _check_node_of_service(snapshot, service, volume)
+        if volume.claim is not None and volume.claim.service_name != service.spec.name:
+            _check_single_replica(snapshot, volume, backup)
+            warnings += _warn_newer_peers(snapshot, name)
         jobs[name] = _build_restore(snapshot, volume, command.request_id, backup, volume.primary_node)
     emptied_slots = {
         claim.slot
@@ -138,15 +133,29 @@ def restore_service(snapshot: Snapshot, command: RestoreService) -> Admission:
             signal = None  # that replica was rebuilt since, so its peers must not wait for its data
         after = replace(volumes[name], restore=replace(job, service_name=service.spec.name, signal=signal))
         changes.append(Put(object=after, base=after.version))
+    warnings += (
+        f"{describe_volume(name)} has nothing to restore, and keeps its current data"
+        for name in volumes
+        if name not in jobs
+    )
     return Admission(
         id=command.request_id,
         changes=(*changes, RecordRequest(request_id=command.request_id, object_id=command.request_id)),
-        warnings=tuple(
-            f"{describe_volume(name)} has nothing to restore, and keeps its current data"
-            for name in volumes
-            if name not in jobs
-        ),
+        warnings=tuple(dict.fromkeys(warnings)),
     )
+
+
+def _check_single_replica(snapshot: Snapshot, volume: Volume, backup: VolumeBackup) -> None:
+    """Raise FailedPrecondition if the volume cannot be restored without those of its peers."""
+    service = _find_replicated_service(snapshot, volume)
+    if backup.is_dump and service is not None and service.extensions.primary is not None:
+        raise FailedPrecondition(
+            f"cannot load a dump into one replica of {service.spec.name}: it would start as a standby. "
+            f"Restore all replicas with `shoal service restore {quote(service.spec.name)}`",
+            code="service_restore_required",
+            volume=volume.id,
+            service=service.spec.name,
+        )
 
 
 def _check_node_of_service(snapshot: Snapshot, service: Service, volume: Volume) -> None:

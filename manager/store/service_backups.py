@@ -5,7 +5,7 @@ Replicas are backed up at different times, so their backups disagree. The replic
 newer and would overwrite the rest: one without a backup is emptied.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from cluster.api.objects import Service, Volume
@@ -14,7 +14,7 @@ from cluster.api.volumes import EMPTY_BACKUP, VolumeBackup
 from manager.store.replicas import get_replica_mounts
 from manager.store.snapshot import Snapshot
 from manager.store.stateful_volumes import get_replica_volumes
-from manager.store.volumes import VolumeUsers, is_primary_available
+from manager.store.volumes import VolumeUsers, is_primary_available, service_mounts_volume
 
 
 class ServiceBackups(NamedTuple):
@@ -53,6 +53,16 @@ def list_placed_volumes(snapshot: Snapshot, service: Service) -> Sequence[Volume
         name for names in list_service_volumes(snapshot, service).values() for name in names
     )
     return [volume for name in names if (volume := snapshot.volumes.get(name)) and volume.primary_node]
+
+
+def find_other_users(snapshot: Snapshot, service: Service, names: Iterable[str]) -> dict[str, list[str]]:
+    """Return the other services that mount each of the volumes, for those that have any."""
+    others = [other for other in snapshot.services.values() if other.id != service.id and not other.hook_run]
+    users = {
+        name: sorted(other.spec.name for other in others if service_mounts_volume(snapshot, other, name))
+        for name in sorted(names)
+    }
+    return {name: found for name, found in users.items() if found}
 
 
 def assign_backups(snapshot: Snapshot, service: Service, own: Mapping[str, VolumeBackup]) -> ServiceBackups:

@@ -28,6 +28,7 @@ from cluster.api.feature_gates import downgrade_volume
 from cluster.api.features import BACKUP_MAINTENANCE, VOLUME_PINNING
 from cluster.api.ids import Id
 from cluster.api.objects import Node, Service, Task, Template, Volume
+from cluster.api.project_data import DIRECTORY_LABEL, is_file_volume
 from cluster.api.specs import Mode, Mount, service_mode
 from cluster.api.states import Availability, NodeState, TaskState
 from cluster.api.sticky_paths import is_subpath
@@ -619,16 +620,27 @@ def with_current_template(snapshot: Snapshot, task: Task) -> Task:
     return replace(task, template_version=service.template_version)
 
 
-def find_dump_tasks(snapshot: Snapshot, name: str) -> Iterator[tuple[Task, Service]]:
-    """Yield (task, service) for the tasks whose backup and restore commands apply to this volume.
+def get_dump_volume(snapshot: Snapshot, task: Task) -> str:
+    """Return the volume that the task's backup and restore commands apply to, or "". It is the first one.
 
-    Those commands apply to a service's first volume.
+    A dump cannot stand for a tree of project files that the task mounts only part of: the rest would have no
+    backup, and a restore would empty it.
     """
+    mounts = snapshot.template_of(task).spec.container.mounts
+    for name in get_movable_volumes(snapshot, task):
+        own = [mount for mount in mounts if mount.source == name and DIRECTORY_LABEL in mount.labels]
+        if not own or not all(mount.volume_options and mount.volume_options.subpath for mount in own):
+            return name
+        if not is_file_volume(name) and not all(mount.read_only for mount in own):
+            break  # the database may be here, so the dump cannot stand for a later volume either
+    return ""
+
+
+def find_dump_tasks(snapshot: Snapshot, name: str) -> Iterator[tuple[Task, Service]]:
+    """Yield (task, service) for the tasks whose backup and restore commands apply to this volume."""
     for task in VolumeUsers(snapshot).find_tasks(name):
         service = snapshot.services.get(task.service_id)
-        if service is not None and get_movable_volumes(snapshot, with_current_template(snapshot, task))[
-            :1
-        ] == (name,):
+        if service is not None and get_dump_volume(snapshot, with_current_template(snapshot, task)) == name:
             yield task, service
 
 

@@ -125,7 +125,13 @@ class VolumeFiles:
 
     def clear(self) -> None:
         """Empty the volume. The current contents are retained, unless earlier contents already are."""
-        self.swap_in(self.create_staging_dir())
+        empty = self.create_staging_dir()
+        # The marks of uploads describe the old contents. Blank ones make the next upload start over.
+        with suppress(OSError):
+            for name in os.listxattr(empty):
+                if name.startswith("trusted.shoal."):
+                    os.setxattr(empty, name, b"")
+        self.swap_in(empty)
 
     # -- replica sync ----------------------------------------------------------------------------------------
     def prepare_sync(self) -> Sequence[str]:

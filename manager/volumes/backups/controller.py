@@ -44,7 +44,7 @@ from manager.store.service_backups import is_replica_lagging
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from manager.store.volume_stops import plan_stop_request
-from manager.store.volumes import format_node_name, get_movable_volumes
+from manager.store.volumes import format_node_name, get_dump_volume
 from manager.volumes.backups import plan, restores
 from manager.volumes.backups.restores import (
     Finish,
@@ -467,7 +467,7 @@ class BackupController:
         restore, deadline = require_restore(volume), self._clock.monotonic() + LOAD_RETRY_TIMEOUT
         request = self._build_request(
             # The primary may be another replica than the one that wrote the dump.
-            volume.id if task.node_id == restore.target else get_movable_volumes(snapshot, task)[0],
+            volume.id if task.node_id == restore.target else get_dump_volume(snapshot, task),
             OP_RESTORE,
             backup=restore.backup.id,
             task_id=task.id,

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from cluster.api.specs import Mount
+from tests.unit.worker.project_files.test_volume import Site
 from worker.volumes.file_swap import VolumeFiles, find_disks_to_recover
 
 
@@ -195,3 +196,12 @@ def test_another_nodes_copy_replaces_the_last_one_as_a_whole(volume: Path) -> No
             return
         fill(volume)
     pytest.fail("it never ended")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="trusted attributes require root")
+def test_project_files_are_uploaded_again_after_a_dump_has_emptied_their_volume(tmp_path):
+    site = Site(tmp_path)
+    site.up({"init.sql": "1", "conf/a": "2"})
+    VolumeFiles(str(site.data), "r1").clear()
+    assert not site.up().conflicts
+    assert [(site.data / name).read_text() for name in ("init.sql", "conf/a")] == ["1", "2"]

@@ -25,10 +25,10 @@ from tests.unit.manager.volumes.test_cluster_backups import WITH_DUMPS, World
 
 
 class RestoreWorld(World):
-    def __init__(self, extensions=STATEFUL):
+    def __init__(self, extensions=STATEFUL, spec=None):
         super().__init__()
         self.enable()
-        self.deploy(db(), extensions)
+        self.deploy(spec or db(), extensions)
         self.available = []
 
     def back_up(self, name, at, cluster_id="", **fields):

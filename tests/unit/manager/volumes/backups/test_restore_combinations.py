@@ -1,0 +1,168 @@
+"""Restoring a service together with teams, shared volumes, project files and restart policies."""
+
+import io
+import json
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from cli.commands.service_restore import wait_for_service
+from cli.session import Session
+from client.errors import CliError
+from cluster.api.changes import Put
+from cluster.api.errors import FailedPrecondition, Forbidden, NotFound
+from cluster.api.project_data import DIRECTORY_LABEL
+from cluster.api.specs import STACK_LABEL, Mount, RestartPolicy, VolumeOptions
+from cluster.api.states import TaskState
+from cluster.api.teams import Team, TeamRole, Teams
+from docker_api.http.messages import Query
+from docker_api.manager_facade import get_user_scope
+from docker_api.resources.service_restores import ServiceRestoreHandlers
+from docker_api.resources.task_views import task_to_json
+from docker_api.teams.swarm import TeamSwarm
+from manager.controlapi.control import admit
+from manager.store.volumes import get_dump_volume
+from testkit.assertions import mentions, raises_code
+from tests.unit.manager.volumes.backups.test_service_restores import RestoreWorld
+from tests.unit.manager.volumes.stateful_world import STATEFUL, STATELESS, db, with_mounts
+from tests.unit.manager.volumes.test_cluster_backups import WITH_DUMPS
+
+TEAMS = (
+    Team(name="shop", stacks=("shop",), members={"ann": TeamRole.DEPLOY, "eve": TeamRole.VIEW}),
+    Team(name="bank", stacks=("bank",), members={"bob": TeamRole.DEPLOY}),
+)
+
+
+def shop(name="db", replicas=1, **fields):
+    labels = {STACK_LABEL: "shop"}
+    return db("shop_data", name=f"shop_{name}", labels=labels, replicas=replicas, sticky="true", **fields)
+
+
+class Shop(RestoreWorld):
+    """Serves the real route from the world's state."""
+
+    def __init__(self, spec, extensions=STATELESS):
+        super().__init__(extensions, spec)
+        cluster = replace(self.now.cluster, teams=Teams(teams=TEAMS))
+        self.do(Put(object=cluster, base=cluster.version))
+        self.back_up("shop_data", 10)
+
+    async def read(self):
+        return self.now
+
+    def local_snapshot(self):
+        return self.now
+
+    def manager(self):
+        return self
+
+    def generate_id(self):
+        return next(self.request_ids)
+
+    async def list_backups(self, _):
+        return self.available
+
+    async def execute(self, command):
+        admission = admit(self.now, command)
+        self.do(*admission.changes)
+        return admission
+
+    async def post(self, user="ann", service="shop_db", query="", **body):
+        async def read_body(*_, **__):
+            return body
+
+        swarm = TeamSwarm(self, get_user_scope(self.now.cluster, user))
+        request = SimpleNamespace(params={"id": service}, query=Query(query), json=read_body)
+        response = await ServiceRestoreHandlers(swarm, swarm.backups, self, user).restore(request)
+        return json.loads(response.body)
+
+
+async def test_only_a_member_who_may_deploy_restores_and_undoes():
+    world = Shop(shop(replicas=3, image="postgres"), STATEFUL)
+    for name in world.now.volumes:
+        world.back_up(name, 20)
+    for query in ("", "dryRun=1"):
+        for user, error in (("eve", Forbidden), ("bob", NotFound)):
+            with pytest.raises(error):
+                await world.post(user, query=query)
+    for is_undo in (False, True):
+        job = await world.post(Undo=is_undo)
+        assert (len(job["Volumes"]), job["Warnings"]) == (6, [])
+        world.switch()
+        assert len(world.running()) == 3
+
+
+async def test_services_that_share_a_volume_are_named_and_restarted():
+    world = Shop(shop())
+    world.deploy(shop("web"), STATELESS, "s2")
+    (before,) = world.running("s2")
+    job = await world.post()
+    assert job["OtherServices"] == ["shop_web"]
+    assert mentions(job["Warnings"][0], "shop_data", "shop_web")
+    world.switch()
+    (after,) = world.running("s2")
+    assert after.id != before.id
+
+
+async def test_member_cannot_replace_the_files_of_a_service_with_host_access():
+    world, agent = Shop(shop()), shop("agent")
+    host = Mount(type="bind", source="/srv", target="/host")
+    world.deploy(with_mounts(agent, *agent.task_template.container.mounts, host), STATELESS, "s2")
+    with raises_code(Forbidden, "restricted_volume"):
+        await world.post()
+
+
+async def test_service_that_shares_one_replicas_volume_gets_the_checks_of_a_volume_restore():
+    world = Shop(shop(replicas=3), WITH_DUMPS)
+    world.deploy(shop("tool"), STATELESS, "s2")
+    preview = await world.post(service="shop_tool", query="dryRun=1")
+    assert mentions(preview["Warnings"][0], "shoal service restore shop_db")
+    world.back_up("shop_data", 20, is_dump=True)
+    with raises_code(FailedPrecondition, "service_restore_required"):
+        await world.post(service="shop_tool")
+
+
+@pytest.mark.parametrize(
+    ("source", "subpath", "read_only", "expected"),
+    [
+        ("shop_file-init.sql", "init.sql", False, "shop_data"),
+        ("shop_folder-data", "conf", True, "shop_data"),
+        ("shop_folder-data", "db", False, ""),
+        ("shop_folder-data", "", False, "shop_folder-data"),
+    ],
+)
+def test_dump_does_not_stand_for_other_project_files(source, subpath, read_only, expected):
+    options = VolumeOptions(subpath=subpath, labels={DIRECTORY_LABEL: "data"})
+    first = Mount(type="volume", source=source, target="/a", read_only=read_only, volume_options=options)
+    world = Shop(with_mounts(shop(), first, *shop().task_template.container.mounts))
+    assert get_dump_volume(world.now, *world.running()) == expected
+
+
+@pytest.mark.parametrize("polls_before_exit", [0, 1])
+@pytest.mark.parametrize(
+    ("condition", "state", "is_error"),
+    [("none", TaskState.FAILED, True), ("none", TaskState.COMPLETE, False), ("any", TaskState.FAILED, False)],
+)
+async def test_wait_ends_if_the_restored_task_exits(
+    monkeypatch, polls_before_exit, condition, state, is_error
+):
+    world = Shop(shop(template={"restart_policy": RestartPolicy(condition=condition)}))
+    await world.post()
+    world.switch()
+    polls = iter(range(4))
+
+    def get(path, *_):
+        if path != "/tasks":
+            return {"Spec": msgspec.to_builtins(world.now.services["s1"].spec)}
+        if next(polls) == polls_before_exit:
+            world.report(1, state=state, err="bad page")
+            world.wait(30, step=5)
+        return [task_to_json(task, world.now) for task in world.now.tasks.values()]
+
+    session = Session(host=None, tls=None, env={}, config_dir="", out=io.StringIO(), err=io.StringIO())
+    monkeypatch.setattr(Session, "client", SimpleNamespace(get=get))
+    with pytest.raises(CliError, match="bad page") if is_error else nullcontext():
+        wait_for_service(session, "shop_db", is_required=True)
