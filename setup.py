@@ -18,13 +18,15 @@ class BuildWithVendored(build_py):
     """Adds the vendored JavaScript files and the host files to the build."""
 
     def run(self) -> None:
+        if not self.editable_mode:
+            # An earlier build may have left files that this version no longer has.
+            shutil.rmtree(self.build_lib, ignore_errors=True)
         super().run()
         if self.editable_mode:
             return
         if problem := fetch(Path(self.build_lib) / "console" / "vendor"):
             self.warn(f"{WITHOUT}: {problem}")
         target = Path(self.build_lib) / HOST_FILES_DIR
-        shutil.rmtree(target, ignore_errors=True)
         for name in HOST_FILES:
             (target / name).parent.mkdir(parents=True, exist_ok=True)
             copy = shutil.copytree if (ROOT / name).is_dir() else shutil.copy
