@@ -6,8 +6,10 @@ test writes. Their conflicts are those of Debian's and Docker's packages.
 
 import os
 import re
+import shlex
 import shutil
 import subprocess
+import sys
 
 import pytest
 
@@ -55,14 +57,20 @@ def run_on_host(directory, command, *, installed=(), programs=(), repository=REL
         f'Dir::State::lists "{directory}/lists"; Dir::State::status "{directory}/dpkg/status";\n'
         f'Dir::State::extended_states "{directory}/extended_states"; APT::Get::Simulate "true";\n'
     )
-    for program in ("sh", "id", "grep", "dpkg", "dpkg-query", "apt-cache"):
+    for program in ("sh", "id", "grep", "sleep", "dpkg", "dpkg-query", "apt-cache"):
         (directory / "bin" / program).symlink_to(shutil.which(program))
     for program in programs:
         (directory / "bin" / program).symlink_to(shutil.which("true"))
     log = directory / "apt.log"
     log.touch()
-    (directory / "bin/apt-get").write_text(f'#!/bin/sh\nexec {shutil.which("apt-get")} "$@" >>{log}\n')
+    (directory / "bin/apt-get").write_text(
+        # A simulated update would take no lock.
+        '#!/bin/sh\n[ "$2" != update ] || set -- -o APT::Get::Simulate=false "$@"\n'
+        f'exec {shutil.which("apt-get")} "$@" >>{log}\n'
+    )
     (directory / "bin/apt-get").chmod(0o755)
+    (directory / "bin/systemctl").write_text(f'#!/bin/sh\necho systemctl "$@" >>{log}\n')
+    (directory / "bin/systemctl").chmod(0o755)
     # The script also searches the sbin directories, where this machine has its own engine.
     hide = "; ".join(f"mount -t tmpfs none {path}" for path in ("/usr/sbin", "/usr/local/sbin", "/snap"))
     script = f"({hide}) 2>/dev/null; PATH={directory}/bin; {command}"
@@ -105,6 +113,28 @@ def test_an_engine_is_installed_only_if_there_is_none(tmp_path, readme_command, 
     result, packages = run_on_host(tmp_path, readme_command, installed=installed, programs=programs)
     assert result.returncode == 0, result.stderr
     assert packages & ENGINE_PACKAGES == added
+    assert packages >= set(NODE.split())
+    assert "systemctl disable --now haproxy" in (tmp_path / "apt.log").read_text()
+
+
+def test_an_installed_haproxy_keeps_its_service(tmp_path, readme_command):
+    result, _ = run_on_host(tmp_path, readme_command, installed=("haproxy",))
+    assert result.returncode == 0, result.stderr
+    assert "systemctl" not in (tmp_path / "apt.log").read_text()
+
+
+def test_the_installation_waits_for_the_lock_on_the_package_lists(tmp_path):
+    hold_lock = f"""
+import fcntl, subprocess
+with open("{tmp_path}/lists/lock", "w") as lock:
+    fcntl.lockf(lock, fcntl.LOCK_EX)
+    script = subprocess.Popen("packaging/packages.sh", stdout=subprocess.PIPE, text=True)
+    assert any(line.startswith("Waiting") for line in script.stdout)
+script.communicate()
+raise SystemExit(script.returncode)
+"""
+    result, packages = run_on_host(tmp_path, shlex.join((sys.executable, "-c", hold_lock)))
+    assert result.returncode == 0, result.stderr
     assert packages >= set(NODE.split())
 
 

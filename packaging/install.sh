@@ -62,7 +62,7 @@ install_files() {
         rm -rf build # of another version: pip would take its files for newer ones
         pip_install .
     fi
-    "$prefix/bin/python" -P -c 'import node_agent.daemon, cli.main' ||
+    "$prefix/bin/python" -P -c 'import node_agent.daemon, cli.main, data_plane.dns.__main__' ||
         fail "the daemon does not load on $python: see the error above. Set PYTHON to another interpreter"
     # The previous version could not be restored after a migration.
     [ -z "${STATE_FORMAT:-}" ] ||
@@ -88,6 +88,8 @@ install_units() {
         for unit in shoald.service shoald.socket; do
             sed -e "s|file:///opt/shoal|file://$page|g" -e "s|=/opt/shoal|=$program|" "packaging/$unit" >"/etc/systemd/system/$unit"
         done
+        mkdir -p /etc/needrestart/conf.d
+        cp packaging/needrestart.conf /etc/needrestart/conf.d/shoal-local.conf
         # `shoald docker-socket take` names the program in the unit of Docker's socket.
         for file in /etc/systemd/system/*.socket.d/shoal.conf; do
             if [ -f "$file" ]; then sed -i "s|=-[^ ]*/bin/shoald |=-$program/bin/shoald |" "$file"; fi

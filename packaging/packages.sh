@@ -6,11 +6,13 @@
 set -eu
 PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin:/snap/bin
 export DEBIAN_FRONTEND=noninteractive
+export NEEDRESTART_SUSPEND=1 # or installing a package could restart the host's other services
 
 NETWORK="nftables libnftables1 iproute2 conntrack curl ca-certificates"
 FEATURES="haproxy rsync restic" # HTTP ingress, volume moves, backups
 SLOW_LINKS="vde-switch vde-wirefilter"
 TEST_SERVERS="openssh-server docker-registry"
+LOCK_TIMEOUT=900 # seconds
 updated=""
 
 fail() { echo "packages.sh: $*" >&2; exit 1; }
@@ -20,8 +22,24 @@ is_available() { LC_ALL=C apt-cache policy "$1" 2>/dev/null | grep -q 'Candidate
 is_root() { [ "$(id -u)" = 0 ]; }
 missing_of() { for package in "$@"; do is_installed "$package" || printf ' %s' "$package"; done; }
 
+# Repeats a command while another process, such as unattended-upgrades, holds a lock. apt's own timeout covers
+# neither its lists nor its archives.
+run_when_unlocked() {
+    waited=0
+    until errors=$(LC_ALL=C "$@" 2>&1 >/dev/null); do
+        if [ $waited -ge $LOCK_TIMEOUT ] || ! echo "$errors" | grep -qE 'Could not get lock|locked by another process'; then
+            echo "$errors" >&2
+            return 1
+        fi
+        [ $waited != 0 ] || echo "Waiting for another package manager to finish."
+        sleep 2
+        waited=$((waited + 2))
+    done
+    [ -z "$errors" ] || echo "$errors" >&2
+}
+
 update_once() {
-    if is_root && [ -z "$updated" ]; then apt-get -qq -o DPkg::Lock::Timeout=300 update; fi
+    if is_root && [ -z "$updated" ]; then run_when_unlocked apt-get -qq update; fi
     updated=yes
 }
 
@@ -35,8 +53,10 @@ install() {
     echo "Installing packages:$missing"
     update_once
     # shellcheck disable=SC2086
-    apt-get -qq -o DPkg::Lock::Timeout=300 install -y --no-remove --no-install-recommends $missing >/dev/null ||
+    run_when_unlocked apt-get -qq install -y --no-remove --no-install-recommends $missing ||
         fail "cannot install$missing: see apt's message above. No package was removed"
+    # Shoal runs its own HAProxy process. A package that was already installed keeps its service.
+    case "$missing " in *" haproxy "*) systemctl disable --now haproxy >/dev/null 2>&1 || true ;; esac
 }
 
 # Ubuntu 22.04 ships Python 3.10. On 3.14, pip compiles one dependency.
@@ -108,6 +128,10 @@ if ! has_program dpkg-query; then
     exit 0 # tests report what they lack
 fi
 [ $# != 0 ] || is_root || fail "must run as root"
+# After a power failure, apt refuses to run until this is done.
+if [ $# = 0 ] && [ -n "$(ls -A "${DPKG_ADMINDIR:-/var/lib/dpkg}/updates" 2>/dev/null)" ]; then
+    run_when_unlocked dpkg --configure -a
+fi
 
 # shellcheck disable=SC2086
 for group in ${groups:-node}; do

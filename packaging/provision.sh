@@ -94,8 +94,6 @@ packages() {
         mkdir -p /etc/docker
         echo '{"live-restore": true}' >/etc/docker/daemon.json
     fi
-    # After a power failure, apt refuses to run until this is done.
-    if [ -n "$(ls -A /var/lib/dpkg/updates 2>/dev/null)" ]; then DEBIAN_FRONTEND=noninteractive dpkg --configure -a; fi
     $STAGE/packaging/packages.sh
 }
 

@@ -26,6 +26,7 @@ HOST_FILES_DIR = "client/provision/host_files"
 HOST_FILES = (
     "constraints.txt",
     "packaging/install.sh",
+    "packaging/needrestart.conf",
     "packaging/packages.sh",
     "packaging/provision.sh",
     "packaging/purge.sh",

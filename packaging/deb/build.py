@@ -46,6 +46,7 @@ HOME = Path("usr/lib/shoal")
 interpreter.
 """
 PROGRAMS = {"shoal": "cli.main", "shoald": "node_agent.main"}
+NEEDRESTART_CONFIG = "etc/needrestart/conf.d/shoal.conf"
 COMPLETIONS = {
     "bash": "usr/share/bash-completion/completions/shoal",
     "zsh": "usr/share/zsh/vendor-completions/_shoal",
@@ -139,6 +140,7 @@ def _stage_files(root: Path, release: Release, arch: str, wheel: Path) -> None:
         text = (REPOSITORY / "packaging" / unit).read_text()
         text = text.replace("/opt/shoal/share/doc", "/usr/share/doc/shoal").replace("/opt/shoal", f"/{HOME}")
         _write(root / "usr/lib/systemd/system" / unit, text)
+    _write(root / NEEDRESTART_CONFIG, (REPOSITORY / "packaging/needrestart.conf").read_text())
     for shell, path in COMPLETIONS.items():
         _write(root / path, run(sys.executable, "-m", "cli.main", "completion", shell))
     doc_dir = root / "usr/share/doc/shoal"
@@ -167,6 +169,7 @@ def _write_control_files(root: Path, release: str, arch: str) -> None:
     }
     _write(control / "control", Template((HERE / "control").read_text()).substitute(fields))
     _write(control / "md5sums", run("md5sum", *(str(path.relative_to(root)) for path in files), cwd=root))
+    _write(control / "conffiles", f"/{NEEDRESTART_CONFIG}\n")
     for script in ("postinst", "prerm", "postrm"):
         _write(control / script, (HERE / script).read_text(), mode=0o755)
     for path in root.rglob("*"):
