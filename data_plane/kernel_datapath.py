@@ -206,7 +206,10 @@ class KernelDatapath:
         """
         # A local client's source address equals the destination address.
         is_local = client[0] == connection.getsockname()[0]
-        if not is_local and not is_port_open_to_all(self._firewall.firewalls, self._firewall.traffic, port):
+        report = self._firewall
+        if not is_local and (
+            report.is_unreadable or not is_port_open_to_all(report.firewalls, report.traffic, port)
+        ):
             return ()
         return await select_ipv4_loopback(port, connection, client)
 

@@ -249,7 +249,7 @@ def test_a_host_speaks_to_itself_and_names_are_answered_while_ufw_reloads(way: W
         rules.close()
 
 
-def test_a_slow_listing_is_not_mistaken_for_a_flushed_firewall(
+def test_a_slow_or_failed_listing_is_not_mistaken_for_a_flushed_firewall(
     host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     saved = tmp_path / "rules"
@@ -266,6 +266,12 @@ def test_a_slow_listing_is_not_mistaken_for_a_flushed_firewall(
             patch.setenv("PATH", str(tmp_path), prepend=":")
             patch.setattr("data_plane.kernel.host_firewall._COMMAND_TIMEOUT", 0.5)
             assert firewall.apply(HostTraffic(), rules) == report
+            slow.write_text("#!/bin/sh\nexit 4\n")
+            patch.setattr("data_plane.kernel.host_firewall._COMMAND_TIMEOUT", 60)
+            failed = firewall.apply(HostTraffic(), rules)
+            assert failed.is_unreadable
+            assert failed.firewalls == report.firewalls
+        assert firewall.apply(HERE, rules).problems == report.problems
         assert has_same_rules(host.run("iptables-save", "-t", "filter"), before)
     finally:
         rules.close()

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from cluster.aio.helper_process import HelperHello, read_frame, write_frame
+from cluster.aio.helper_process import BUILD_VARIABLE, HelperHello, read_frame, write_frame
 
 ControlHandler = Callable[[bytes], Awaitable[bytes | None]]
 
@@ -64,7 +64,9 @@ class ControlSocket:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
-            write_frame(writer, msgspec.msgpack.encode(HelperHello(protocol=self._protocol, pid=os.getpid())))
+            build = os.environ.get(BUILD_VARIABLE, "")
+            hello = HelperHello(protocol=self._protocol, pid=os.getpid(), build=build)
+            write_frame(writer, msgspec.msgpack.encode(hello))
             while True:
                 request = await read_frame(reader)
                 # The old and new daemon can both be connected during a restart.

@@ -18,8 +18,10 @@ import msgspec
 
 from cluster.aio.detached_process import DetachedProcess
 from cluster.kernel.syscalls import pidfd_getfd, pidfd_open
+from cluster.system.outdated import list_replaced_libraries
 from cluster.system.python import build_python_command, build_python_environment
 
+BUILD_VARIABLE = "SHOAL_HELPER_BUILD"
 _START_TIMEOUT = 10.0
 _RESPONSE_TIMEOUT = 5.0
 _MAX_FRAME_SIZE = 64 * 1024 * 1024
@@ -35,6 +37,8 @@ class HelperHello(msgspec.Struct, frozen=True, kw_only=True, tag="standing"):
 
     protocol: int
     pid: int
+    build: str = ""
+    """The value of `BUILD_VARIABLE` that the helper was started with."""
 
 
 class Stop(msgspec.Struct, frozen=True, kw_only=True, tag="stop"):
@@ -105,14 +109,17 @@ class HelperProcess:
         arguments: tuple[str, ...] = (),
         start_timeout: float = _START_TIMEOUT,
         inherited_ports: Collection[int] = (),
+        build: str = "",
     ):
         """The helper runs as `PREFIX python -m MODULE --control CONTROL ARGUMENTS`.
 
         `name` appears in error messages. `start_timeout` is the seconds each attempt waits for a new process.
+        Set `build` if the helper can be replaced without an outage. It is then replaced after any update.
         """
         self._name = name
         self._module = module
         self._protocol = protocol
+        self._build = build
         self._control_path = control
         self._prefix = prefix
         self._arguments = arguments
@@ -146,8 +153,7 @@ class HelperProcess:
         except (OSError, EOFError):
             # No helper is running, or the socket is stale.
             hello = await self._start()
-        # The helper was started by a different version of Shoal.
-        if hello.protocol != self._protocol:
+        if hello.protocol != self._protocol or self._is_outdated(hello):
             # The listeners stay open, so the kernel queues requests until the new helper reads them.
             with _duplicate_listeners(hello.pid, self._inherited_ports) as listeners:
                 await self.stop()
@@ -155,6 +161,14 @@ class HelperProcess:
             hello = await self._start()
         self._process.watch(hello.pid)
         return True
+
+    def _is_outdated(self, hello: HelperHello) -> bool:
+        if not self._build:
+            return False
+        # Only a daemon that has started with the new libraries proves that a new helper can.
+        return hello.build != self._build or bool(
+            list_replaced_libraries(hello.pid) and not list_replaced_libraries(os.getpid())
+        )
 
     async def exchange(self, content: bytes) -> bytes:
         """Send a message and return the response.
@@ -223,9 +237,8 @@ class HelperProcess:
         command = (*self._prefix, *python_command, "--control", str(self._control_path), *self._arguments)
         command += tuple(f"--listen-fd={fd}" for fd in listeners)
         log = self._control_path.with_suffix(".log")
-        self._process.start(
-            command, log=log, environment=build_python_environment(os.environ), pass_fds=listeners
-        )
+        environment = {**build_python_environment(os.environ), BUILD_VARIABLE: self._build}
+        self._process.start(command, log=log, environment=environment, pass_fds=listeners)
         self._is_starting = True
 
     async def stop(self) -> None:

@@ -7,6 +7,7 @@ import msgspec
 
 from cluster.aio.helper_process import HelperProcess
 from cluster.kernel.netns import build_nsenter_prefix
+from cluster.system.outdated import fingerprint_packages
 from data_plane.dns.zone_update import PROTOCOL, ZoneApplied, ZoneUpdate, diff_zones
 from data_plane.plan.zone import DNS_SERVER_PORTS, Zone
 
@@ -23,6 +24,7 @@ class DnsServerClient:
             prefix=build_nsenter_prefix(namespace),
             arguments=("--resolv-conf", str(resolv_conf)),
             inherited_ports=DNS_SERVER_PORTS,
+            build=fingerprint_packages("cluster", "data_plane"),
         )
         self._applied_zone: Zone | None = None
         self._bind_errors: Mapping[str, str] = {}

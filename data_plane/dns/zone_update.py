@@ -9,7 +9,7 @@ from cluster.api.ids import Id
 from data_plane.plan.shards import ShardedMap, diff_maps
 from data_plane.plan.zone import DnsClient, NetworkZone, ServiceNames, Zone
 
-PROTOCOL = 8
+PROTOCOL = 9
 T = TypeVar("T")
 
 

@@ -3,6 +3,7 @@
 `plan.host_firewall` computes the rules. Blocking; runs on the worker thread.
 """
 
+import shutil
 import subprocess
 from collections.abc import Sequence
 from contextlib import suppress
@@ -18,6 +19,7 @@ from data_plane.plan.host_firewall import (
     ENGINE_RULES_FLUSHED,
     ENGINE_TABLE,
     RULES_REJECTED,
+    RULES_UNREADABLE,
     HostTraffic,
     analyze_firewall,
     are_engine_rules_flushed,
@@ -33,6 +35,10 @@ _PROC_NET = Path("/proc/thread-self/net")
 _COMMAND_TIMEOUT = 10
 
 
+class _ListingFailed(Exception):
+    """`iptables-save` is installed but failed, so the rules are unknown."""
+
+
 class HostFirewallReport(Value, frozen=True, kw_only=True):
     """Problems that remain in the host firewall after repair."""
 
@@ -42,6 +48,7 @@ class HostFirewallReport(Value, frozen=True, kw_only=True):
     firewalls: tuple[Firewall, ...] = ()
     traffic: HostTraffic = msgspec.field(default=HostTraffic(), name="Here")
     """The traffic that was checked, for `is_port_open_to_all`."""
+    is_unreadable: bool = False
 
 
 class HostFirewall:
@@ -65,12 +72,25 @@ class HostFirewall:
         if cache_key == self._cache_key and not has_legacy:
             return self._report
         self._cache_key = None
-        # The rules are changing concurrently, or the host is overloaded. The next call retries.
-        with suppress(NftError, subprocess.TimeoutExpired):
-            saved = self._run(f"{self._ip}tables-save", "-t", "filter")
+        try:
+            saved = self._list_filter_table()
             self._report = self._check_and_repair(saved or "", traffic, nft, has_legacy=has_legacy)
             self._cache_key = None if saved is None else cache_key
+        except (NftError, subprocess.TimeoutExpired):
+            pass  # The rules are changing concurrently, or the host is overloaded. The next call retries.
+        except _ListingFailed:
+            self.ensure_engine_accept_rule(nft, traffic.mark_base)
+            problems = (*self._report.problems, RULES_UNREADABLE.format(ip=self._ip))
+            return msgspec.structs.replace(self._report, problems=problems, is_unreadable=True)
         return self._report
+
+    def _list_filter_table(self) -> str | None:
+        """Return the rules, or None if iptables is not installed. Raises _ListingFailed."""
+        program = f"{self._ip}tables-save"
+        saved = self._run(program, "-t", "filter")
+        if saved is None and shutil.which(program):
+            raise _ListingFailed
+        return saved
 
     def ensure_engine_accept_rule(self, nft: Ruleset, mark_base: int) -> None:
         """Add an accept rule for Shoal's traffic to Docker's nftables table, if the table exists."""
@@ -97,7 +117,7 @@ class HostFirewall:
         if analysis.restore_input and not self._restore(analysis.restore_input):
             # Retry if another process changed the rules concurrently, as an engine does at startup.
             if attempts > 1:
-                current = self._run(f"{self._ip}tables-save", "-t", "filter") or ""
+                current = self._list_filter_table() or ""
                 if not has_same_rules(current, saved):
                     return self._check_and_repair(
                         current, traffic, nft, has_legacy=has_legacy, attempts=attempts - 1

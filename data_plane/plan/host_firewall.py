@@ -36,6 +36,7 @@ ENGINE_RULES_FLUSHED = (
     "the engine's firewall rules were flushed, so new networks, host-mode ports and standalone containers "
     "may not work. Restart the engine"
 )
+RULES_UNREADABLE = "cannot read the host firewall. Check the output of `{ip}tables-save -t filter`"
 RULES_REJECTED = (
     "cannot add Shoal's rules to the host firewall. Check the output of `iptables-save -t filter`"
 )

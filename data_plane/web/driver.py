@@ -21,6 +21,7 @@ from pathlib import Path
 from cluster.aio.detached_process import DetachedProcess
 from cluster.api.web import HAPROXY_INSTALL_COMMAND, HAPROXY_TOO_OLD, WebProxyConfig, WebSite
 from cluster.kernel.netns import build_nsenter_prefix, enter_netns
+from cluster.system.outdated import list_replaced_libraries
 from data_plane.kernel.connections import list_bound_sockets
 from data_plane.kernel.port_reservations import describe_socket_owners
 from data_plane.plan.published_ports import PROXY_PORTS
@@ -244,7 +245,9 @@ class WebProxy:
         return 0
 
     def _is_current(self, pid: int, config_text: str) -> bool:
-        """Return False if an upgrade replaced the HAProxy binary or changed the generated configuration."""
+        """Return False if an update replaced HAProxy's binary, one of its libraries or its configuration."""
+        if list_replaced_libraries(pid):
+            return False
         try:
             is_removed = os.readlink(f"/proc/{pid}/exe").endswith(" (deleted)")
             return not is_removed and (self._directory / _CONFIG_FILE).read_text() == config_text
@@ -327,8 +330,15 @@ class WebProxy:
             except _ExitedDuringStart:
                 # HAProxy may have rejected a certificate. Retry without certificates; `configure` adds them
                 # again.
+                certificates = (self._directory / CRT_LIST_FILE).read_bytes()
                 self._write_atomic(CRT_LIST_FILE, b"")
+            try:
                 return await self._launch(executable, previous_pid)
+            except ProxyUnavailable:
+                self._write_atomic(CRT_LIST_FILE, certificates)
+                # The previous process keeps running, and must not be mistaken for an up-to-date one.
+                self._write_atomic(_CONFIG_FILE, f"{config_text}# HAProxy did not start.\n".encode())
+                raise
         except OSError as error:
             raise ProxyUnavailable(f"cannot start HAProxy in {self._directory}: {error.strerror}") from error
 

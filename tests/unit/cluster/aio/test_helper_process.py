@@ -63,3 +63,21 @@ async def test_a_helper_that_starts_slowly_is_awaited_and_not_started_again(tmp_
     await process.stop()
     assert attempts > 1, "an interpreter needs longer than that"
     assert (tmp_path / "control.starts").read_text() == "started\n"
+
+
+async def test_a_helper_is_replaced_only_by_another_build(tmp_path: Path) -> None:
+    starts = []
+    for build in ("", "new", "new"):
+        process = HelperProcess(
+            name="the helper",
+            module="tests.unit.cluster.late_helper",
+            protocol=1,
+            control=tmp_path / "control",
+            start_timeout=120,
+            build=build,
+        )
+        await process.connect()
+        await process.close()
+        starts.append((tmp_path / "control.starts").read_text().count("started"))
+    await process.stop()
+    assert starts == [1, 2, 2]
