@@ -11,6 +11,11 @@ from cluster.api.values import Value
 MAX_PACKAGE_SIZE = 64 * 1024 * 1024
 TRIAL_TIMEOUT = 120
 """Seconds within which the leader must confirm a new daemon, or its host restores the previous version."""
+REINSTALL_ADVICE = (
+    "Reinstall it with `shoal node add USER@HOST`, or with `shoal cluster create USER@HOST` if your context "
+    "points to that host. Both keep the node's state"
+)
+BROKEN_INSTALLATION = f"Shoal is not installed for the host's current Python. {REINSTALL_ADVICE}"
 
 
 class Package(Value, frozen=True, kw_only=True):
@@ -45,6 +50,10 @@ class Installation(Value, frozen=True, kw_only=True):
     attempt: str = ""
     """The attempt that was prepared or that failed."""
     error: str = ""
+    is_broken: bool = False
+    """True if the daemon could not start again, because the host's Python has changed."""
+    needs_restart: bool = False
+    """True if the daemon uses libraries that an update has replaced."""
 
 
 class UpgradeAction(enum.StrEnum):

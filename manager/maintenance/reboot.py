@@ -17,6 +17,7 @@ from cluster.api.maintenance import Maintenance, MaintenanceState, NodeReboot, R
 from cluster.api.objects import Node
 from cluster.api.specs import NodeSpec
 from cluster.api.states import Availability, Kind
+from cluster.api.upgrades import BROKEN_INSTALLATION
 from cluster.api.volumes import DRAIN_VOLUMES
 from manager.maintenance import rolling, workloads
 from manager.maintenance.rolling import TRANSFERRING_LEADERSHIP, LeaderView, Plan
@@ -29,6 +30,8 @@ def find_reboot_obstacle(snapshot: Snapshot, node: Node) -> str:
     description, cluster = node.description, snapshot.cluster
     if not description.boot_id or description.feature_level < NODE_REBOOTS.level:
         return "it runs an older version of Shoal. Upgrade it first"
+    if description.installation.is_broken:
+        return BROKEN_INSTALLATION
     if node.member is not None and cluster is not None and cluster.spec.encryption_config.auto_lock_managers:
         return (
             "autolock is enabled, so the manager would stay locked. Reboot it by hand and unlock it, or "

@@ -12,7 +12,7 @@ from cluster.api.assignment import UpgradeOrder
 from cluster.api.ids import Id
 from cluster.api.maintenance import Maintenance, MaintenanceState, Upgrade
 from cluster.api.objects import Node
-from cluster.api.upgrades import InstallationState, Package, UpgradeAction
+from cluster.api.upgrades import BROKEN_INSTALLATION, InstallationState, Package, UpgradeAction
 from manager.maintenance import rolling
 from manager.maintenance.rolling import TRANSFERRING_LEADERSHIP, LeaderView, Plan
 from manager.store.snapshot import Snapshot
@@ -34,6 +34,8 @@ def find_upgrade_obstacle(snapshot: Snapshot, node: Node) -> str:
         return "its version of Shoal predates this command. Upgrade it manually once"
     if installation.unsupported:
         return installation.unsupported
+    if installation.is_broken:
+        return BROKEN_INSTALLATION
     if node.member is not None and cluster is not None and cluster.spec.encryption_config.auto_lock_managers:
         return "autolock is enabled, so the manager would restart locked. Disable autolock during the upgrade"
     return ""

@@ -33,7 +33,7 @@ from node_agent.config import Config
 from node_agent.host.addresses import read_ipv6_addresses, read_routed_networks
 from node_agent.host.disks import stat_disks
 from node_agent.host.reboot import find_reboot_obstacle
-from node_agent.upgrade.installation import UPGRADE_DIR, inspect_installation
+from node_agent.upgrade.installation import UPGRADE_DIR, detect_host_updates, inspect_installation
 from worker.interfaces import Engine, EngineError, EngineInfo, VolumeStore
 
 log = logging.getLogger(__name__)
@@ -181,7 +181,7 @@ class Inventory:
             reboot_required=os.path.exists(self._config.reboot_required_file),
             reboot_unsupported=self._reboot_unsupported,
             reboot_failure=self._reboot_failure,
-            installation=self._installation,
+            installation=detect_host_updates(self._installation, Path(sys.prefix)),
         )
 
     def _check_disks(self) -> Iterator[str]:

@@ -340,7 +340,9 @@ def _collect_usage(meter: UsageMeter, load: LoadMeter, inventory: Inventory) -> 
     return replace(usage, loads=load.latest, disks=inventory.disks)
 
 
-def _build_upgrade_handler(deps: NodeDependencies, session: Session, pool: ConnectionPool) -> UpgradeHandler:
+def _build_upgrade_handler(
+    deps: NodeDependencies, session: Session, pool: ConnectionPool, plane: DataPlane
+) -> UpgradeHandler:
     storage = UpgradeStorage(deps.state.root, deps.clock)
 
     async def read_chunk(address: str, request: PackageRequest) -> PackageChunk:
@@ -356,6 +358,7 @@ def _build_upgrade_handler(deps: NodeDependencies, session: Session, pool: Conne
         prefix=Path(sys.prefix),
         download=download,
         report=deps.inventory.report_installation,
+        find_fault=plane.find_fault,
         clock=deps.clock,
     )
 
@@ -436,7 +439,7 @@ def _build_worker_side(
             reboot=deps.reboot_host,
             report_failure=deps.inventory.report_reboot_failure,
         ),
-        upgrades=_build_upgrade_handler(deps, session, pool),
+        upgrades=_build_upgrade_handler(deps, session, pool, plane),
         call_leader=ask,
         attachments=NetworkAttachments(
             plane,

@@ -33,6 +33,9 @@ log = logging.getLogger(__name__)
 
 MIN_UPTIME = 5.0
 """Seconds that a new daemon must keep running after the leader first finds it healthy."""
+FAULT_TIMEOUT = 30.0
+"""Seconds for which its networking may fail before it asks for the previous version."""
+_MAX_FAULT_LENGTH = 500
 
 
 class UpgradeHandler:
@@ -44,6 +47,7 @@ class UpgradeHandler:
         prefix: Path,
         download: Callable[[str], Awaitable[None]],
         report: Callable[[Installation], None],
+        find_fault: Callable[[], Awaitable[str]],
         clock: Clock,
     ) -> None:
         """`download` saves the package that has the given checksum in `storage`."""
@@ -52,10 +56,12 @@ class UpgradeHandler:
         self._prefix = prefix
         self._download = download
         self._report = report
+        self._find_fault = find_fault
         self._clock = clock
         self._order = WatchedValue[UpgradeOrder | None](None)
         self._switched_attempt = ""
-        self._healthy_since: float | None = None
+        self._last_check: tuple[bool, float] | None = None
+        """Whether the last check found a fault, and since when all checks had that result."""
 
     def submit(self, order: UpgradeOrder) -> None:
         self._order.set(order)
@@ -117,12 +123,14 @@ class UpgradeHandler:
             await self._run_installer("start-switch")
 
     async def _confirm(self) -> None:
-        if self._healthy_since is None:
-            self._healthy_since = self._clock.monotonic()
-        if self._clock.monotonic() - self._healthy_since < MIN_UPTIME:
+        fault, now = await self._find_fault(), self._clock.monotonic()
+        if self._last_check is None or self._last_check[0] != bool(fault):
+            self._last_check = bool(fault), now
+        if now - self._last_check[1] < (FAULT_TIMEOUT if fault else MIN_UPTIME):
             return
+        verdict = f"with the new version, {fault[:_MAX_FAULT_LENGTH]}" if fault else installer.KEEP
         try:
-            verdict = await asyncio.to_thread(installer.decide, self._storage.directory, installer.KEEP)
+            verdict = await asyncio.to_thread(installer.decide, self._storage.directory, verdict)
         except OSError as error:
             log.error("cannot confirm the upgrade: %s", error)
             return

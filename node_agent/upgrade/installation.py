@@ -1,11 +1,13 @@
 """Finds out which build this daemon runs, whether it can replace it, and how the last upgrade went."""
 
 import os
+import re
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from cluster.api.upgrades import Installation, InstallationState
+from cluster.system.outdated import list_replaced_libraries
 from cluster.version import VERSION
 from node_agent.upgrade import installer
 
@@ -30,6 +32,26 @@ def inspect_installation(directory: Path, prefix: Path) -> Installation:
         return replace(installation, state=InstallationState.PREPARED, attempt=record["attempt"])
     error = f"{verdict}, so the previous version was restored. For details, run `journalctl -u shoald` there"
     return replace(installation, state=InstallationState.FAILED, attempt=record["attempt"], error=error)
+
+
+def detect_host_updates(installation: Installation, prefix: Path) -> Installation:
+    """Add the effects of the host's own updates. A daemon that runs from a checkout reports none."""
+    if not Path(__file__).is_relative_to(prefix):
+        return installation
+    return replace(
+        installation,
+        is_broken=is_venv_broken(prefix),
+        needs_restart=bool(list_replaced_libraries(os.getpid())),
+    )
+
+
+def is_venv_broken(prefix: Path) -> bool:
+    """Return True if the interpreter is gone, or is now a version for which Shoal is not installed."""
+    if not (prefix / "pyvenv.cfg").exists():
+        return False
+    python = Path(os.path.realpath(prefix / "bin/python"))
+    directory = python.name if re.fullmatch(r"python3\.\d+", python.name) else "python3.*"
+    return not python.exists() or not any(prefix.glob(f"lib/{directory}/site-packages/node_agent"))
 
 
 def find_obstacle(prefix: Path) -> str:

@@ -8,9 +8,13 @@ from itertools import count
 
 import pytest
 
-from cluster.api.upgrades import InstallationState
+from cluster.aio.clock import ManualClock
+from cluster.api.assignment import UpgradeOrder
+from cluster.api.upgrades import Installation, InstallationState, Package, UpgradeAction
 from node_agent.upgrade import installer
-from node_agent.upgrade.installation import DEBIAN_PREFIX, find_obstacle, inspect_installation
+from node_agent.upgrade.handler import FAULT_TIMEOUT, UpgradeHandler
+from node_agent.upgrade.installation import DEBIAN_PREFIX, find_obstacle, inspect_installation, is_venv_broken
+from node_agent.upgrade.storage import UpgradeStorage
 from testkit.assertions import mentions
 
 
@@ -128,3 +132,40 @@ def test_a_damaged_package_is_not_unpacked(tmp_path, monkeypatch):
 def test_packages_and_development_daemons_are_not_replaced(tmp_path):
     assert mentions(find_obstacle(DEBIAN_PREFIX), "apt")
     assert mentions(find_obstacle(tmp_path), "packaging/install.sh")
+
+
+@pytest.mark.parametrize(
+    ("faults", "verdict"), [(["", "no DNS", "no DNS"], "no DNS"), (["no DNS", "", ""], installer.KEEP)]
+)
+async def test_only_a_lasting_result_of_the_self_test_decides(tmp_path, faults, verdict):
+    clock, results = ManualClock(), iter(faults)
+    storage = UpgradeStorage(tmp_path, clock)
+    storage.directory.mkdir(exist_ok=True)
+
+    async def find_fault():
+        return next(results)
+
+    trial = Installation(build_id="new", state=InstallationState.TRIAL)
+    handler = UpgradeHandler(
+        storage, trial, prefix=tmp_path, download=None, report=print, find_fault=find_fault, clock=clock
+    )
+    package = Package(version="2", build_id="new", feature_level=1, sha256="")
+    for _ in faults:
+        assert not installer.read_verdict(storage.directory)
+        await handler.execute(
+            UpgradeOrder(action=UpgradeAction.CONFIRM, attempt="a", package=package, timeout=1)
+        )
+        await clock.advance(FAULT_TIMEOUT)
+    assert verdict in installer.read_verdict(storage.directory)
+
+
+@pytest.mark.parametrize(
+    ("target", "is_broken"), [("python3.11", False), ("python3.13", True), ("gone", True)]
+)
+def test_a_new_python_breaks_the_installation(tmp_path, target, is_broken):
+    for directory in ("bin", "lib/python3.11/site-packages/node_agent"):
+        (tmp_path / directory).mkdir(parents=True)
+    for file in ("pyvenv.cfg", "python3.11", "python3.13"):
+        (tmp_path / file).touch()
+    (tmp_path / "bin/python").symlink_to(tmp_path / target)
+    assert is_venv_broken(tmp_path) is is_broken
