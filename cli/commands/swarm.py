@@ -159,6 +159,8 @@ def _update_settings(session: Session, parsed: ParsedArguments) -> None:
     swarm = session.client.get("/swarm")
     was_autolocked = ((swarm["Spec"].get("EncryptionConfig") or {}).get("AutoLockManagers")) or False
     spec = merge_swarm_flags(swarm["Spec"], parsed.flags)
+    if pools := parsed.flags.get_list("default-addr-pool"):
+        spec["Labels"] = {**(spec.get("Labels") or {}), "io.shoal.default-addr-pool": ",".join(pools)}
     feature_gate.check_settings_supported(
         session.client, swarm["Spec"].get("Labels") or {}, spec.get("Labels") or {}
     )
@@ -295,6 +297,7 @@ update = Command(
     help="Update swarm settings",
     flags=(
         *SETTINGS,
+        Flag("default-addr-pool", SUBNETS, "Address pools for new networks and the ingress network"),
         Flag("acme-retry", SWITCH, "Retry issuing missing certificates immediately"),
         Flag(
             "notify-test",

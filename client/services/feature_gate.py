@@ -58,6 +58,7 @@ SETTING_LEVELS = {
     "image-gc": 13,
     "protect-revisions": 14,
     "web-defaults": 14,
+    "default-addr-pool": 14,
     "keep-logs": 10,
     "backup-repository": 7,
     "backup-keys": 7,

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from cluster.api import features
 from cluster.api.accounts import Accounts, Session
+from cluster.api.address_pools import ADDRESS_POOL_LABEL
 from cluster.api.backup_settings import BACKUP_LABELS
 from cluster.api.certificates import ACME_DNS_LABEL, ACME_EAB_LABEL, ACME_LABELS, WEB_ADDRESS_LABEL
 from cluster.api.changes import AuditEntry, Change, Put, Remove, Scale
@@ -128,6 +129,7 @@ LABEL_FEATURES: Mapping[str, Feature] = {
     ACME_EAB_LABEL: features.ACME_EAB,
     TRUSTED_PROXIES_LABEL: features.TRUSTED_PROXIES,
     CONSOLE_LABEL: features.SWARM_CONSOLE,
+    ADDRESS_POOL_LABEL: features.POOL_CHANGES,
     WIREGUARD_LABEL: features.WIREGUARD,
     WIREGUARD_MTU_LABEL: features.WIREGUARD_MTU_SETTING,
     **dict.fromkeys(BACKUP_LABELS, features.BACKUPS),

@@ -290,6 +290,8 @@ PORT_HISTORY = Feature(14, "waiting for the published ports that a task's predec
 """Task.port_history. Implicit: below this level, only the ports of ingress routes are required."""
 WEB_DEFAULTS = Feature(14, "setting safe defaults for web services")
 """The `WEB_DEFAULTS_LABEL` cluster label. An older manager would plan deployments without the defaults."""
+POOL_CHANGES = Feature(14, "changing the address pools")
+"""The `ADDRESS_POOL_LABEL` cluster label, which an older leader would ignore."""
 CLUSTER_BACKUPS = Feature(14, "backing up the whole cluster")
 """Cluster.backups and restore, their commands, and the node operations for images and the cluster state."""
 BACKUP_POLICIES = Feature(14, "storing a backup policy with its volume")

@@ -3,6 +3,7 @@
 Service labels are options, and are derived from `cluster.api.service_options`.
 """
 
+from cluster.api.address_pools import ADDRESS_POOL_LABEL
 from cluster.api.backup_settings import BACKUP_LABELS
 from cluster.api.certificates import ACME_LABELS, WEB_ADDRESS_LABEL
 from cluster.api.cluster_spec import (
@@ -44,6 +45,7 @@ _CLUSTER_LABELS = frozenset(
         IMAGE_GC_LABEL,
         PROTECT_REVISIONS_LABEL,
         WEB_DEFAULTS_LABEL,
+        ADDRESS_POOL_LABEL,
         SHARE_IMAGES_LABEL,
         STICKY_VOLUMES_LABEL,
         TRAEFIK_FILES_LABEL,

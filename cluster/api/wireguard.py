@@ -177,6 +177,10 @@ def is_private_address(host: str) -> bool:
     return any(address in network for network in _PRIVATE_NETWORKS)
 
 
+def is_public_address(host: str) -> bool:
+    return not is_hostname(host) and not is_private_address(host)
+
+
 def is_hostname(host: str) -> bool:
     """Return True if `host` is not an IP address."""
     try:

@@ -401,6 +401,11 @@ def list_routes(netlink: Netlink, family: int = socket.AF_INET) -> list[Route]:
     return [route for table, route in _dump_routes(netlink, family) if table == MAIN_TABLE]
 
 
+def list_all_routes(netlink: Netlink) -> list[Route]:
+    """Return the IPv4 routes of all tables."""
+    return [route for _, route in _dump_routes(netlink)]
+
+
 def list_default_routes(netlink: Netlink, family: int = socket.AF_INET) -> dict[int, tuple[str, int]]:
     """Map each table except the main one to the (gateway, device) of its default route."""
     return {

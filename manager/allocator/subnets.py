@@ -83,7 +83,9 @@ def iter_network_ranges(networks: Iterable[Network]) -> Iterator[AddressRange]:
 
 
 def list_used_ranges(snapshot: Snapshot) -> list[AddressRange]:
-    return [*iter_host_ranges(snapshot.nodes.values()), *iter_network_ranges(snapshot.networks.values())]
+    ranges = [*iter_host_ranges(snapshot.nodes.values()), *iter_network_ranges(snapshot.networks.values())]
+    mesh = None if snapshot.cluster is None else parse_ipv4_network(snapshot.cluster.wireguard)
+    return ranges if mesh is None else [*ranges, to_address_range(mesh)]
 
 
 def parse_ipv4_network(text: str) -> IPv4Network | None:

@@ -5,12 +5,18 @@ import ipaddress
 import socket
 import struct
 from collections.abc import Mapping, Sequence
+from contextlib import closing
 from pathlib import Path
 
 from cluster.api.addresses import is_ip_address, join_host_port
 from cluster.api.errors import Conflict, InvalidArgument
+from cluster.formats.resolv_conf import parse_resolv_conf
+from cluster.kernel.netlink import Netlink
+from cluster.kernel.rtnetlink import list_all_routes, list_links
+from engine.host_dns import read_host_resolv_conf
 
 DEFAULT_PORT = 2377
+_TCP_ESTABLISHED = "01"
 _SIOCGIFADDR = 0x8915
 _SHOAL_INTERFACE_PREFIXES = ("shoal", "sb-", "sv-", "sc-")
 """Name prefixes of the interfaces that the data plane creates."""
@@ -61,6 +67,26 @@ def read_routed_networks(text: str | None = None) -> Sequence[str]:
         if mask:
             networks.append(f"{ipaddress.IPv4Address(network)}/{mask.bit_count()}")
     return tuple(dict.fromkeys(networks))
+
+
+def read_networks_in_use() -> Sequence[str]:
+    """Return all that reveals which IPv4 addresses the host uses, for choosing an address pool.
+
+    A VPN can have its own routing table, and the administrator's SSH session can come from any network.
+    """
+    with closing(Netlink()) as netlink:
+        links, routes = list_links(netlink), list_all_routes(netlink)
+    own = {link.index for name, link in links.items() if name.startswith(_SHOAL_INTERFACE_PREFIXES)}
+    networks = [
+        route.destination for route in routes if route.device not in own and route.destination != "0.0.0.0/0"
+    ]
+    servers = parse_resolv_conf(read_host_resolv_conf()).nameservers
+    networks += (server for server in servers if is_ip_address(server) and ":" not in server)
+    for line in Path("/proc/net/tcp").read_text().splitlines()[1:]:
+        _, _, remote, state, *_ = line.split()
+        if state == _TCP_ESTABLISHED:
+            networks.append(socket.inet_ntoa(struct.pack("=I", int(remote[:8], 16))))
+    return networks
 
 
 def read_ipv6_addresses(text: str | None = None) -> Sequence[str]:

@@ -8,13 +8,12 @@ instead: see `recover`.
 import asyncio
 from collections.abc import Sequence
 from contextlib import closing
-from ipaddress import IPv4Network
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.aio.clock import Clock
-from cluster.api.address_pools import choose_default_pool
+from cluster.api.address_pools import parse_address_pools
 from cluster.api.changes import ChangeSet, encode_entry
 from cluster.api.cluster_spec import WEB_DEFAULTS_LABEL
 from cluster.api.contracts import Caller, ManagerReportRequest
@@ -39,7 +38,7 @@ from manager.recovery.recovery import get_peer_managers
 from manager.store import frames
 from manager.store.snapshot import Snapshot
 from manager.volumes.cluster_backups.restored_state import SavedCluster, build_restored_state
-from node_agent.host.addresses import read_routed_networks
+from node_agent.host.addresses import read_networks_in_use, read_routed_networks
 from node_agent.membership.lifecycle import NodeLifecycle
 from node_agent.membership.node_addresses import resolve_node_addresses
 from node_agent.membership.recover import force_recovery, parse_address_overrides
@@ -76,9 +75,10 @@ async def init_cluster(
     """
     lifecycle.check_not_enrolled()
     saved = None
+    in_use = await asyncio.to_thread(read_networks_in_use)
     if request.restore is not None:
         saved = await fetch_saved_cluster(request.restore, clock, feature_level=feature_level)
-        request = inherit_network_settings(request, saved.snapshot, read_routed_networks())
+        request = inherit_network_settings(request, saved.snapshot, in_use)
     else:
         settings = {
             IMAGE_GC_LABEL: IMAGE_GC,
@@ -88,10 +88,13 @@ async def init_cluster(
         defaults = {label: "true" for label, feature in settings.items() if feature_level >= feature.level}
         request = replace(request, spec=replace(request.spec, labels={**defaults, **request.spec.labels}))
     advertise = request.advertise_addr or advertise
+    pools, _ = parse_address_pools(request.default_addr_pool, request.subnet_size, in_use)
+    request = replace(request, default_addr_pool=pools)
     wireguard = None
     if request.spec.labels.get(WIREGUARD_LABEL) == "true":
-        pools, _ = parse_address_pools(request.default_addr_pool, request.subnet_size, read_routed_networks())
-        wireguard = await asyncio.to_thread(bootstrap_wireguard, request, advertise, pools)
+        networks = () if saved is None else saved.snapshot.networks.values()
+        reserved = [network.subnet for network in networks if network.subnet]
+        wireguard = await asyncio.to_thread(bootstrap_wireguard, request, advertise, reserved)
         listen, advertised, data_path = wireguard.listen, wireguard.advertise, wireguard.settings.address
     else:
         listen, advertised, data_path = resolve_node_addresses(
@@ -251,52 +254,6 @@ def build_initial_state(
         ),
         created_at=now,
     )
-
-
-def parse_address_pools(
-    cidrs: Sequence[str], size: int, host_networks: Sequence[str] = ()
-) -> tuple[tuple[str, ...], int]:
-    """Return the default address pools and the prefix length of the subnets allocated from them.
-
-    Raises InvalidArgument if a pool is unusable.
-    """
-    size = size or 24
-    if not 8 <= size <= 29:
-        raise InvalidArgument(
-            f"subnet size is out of range: {size}: expected a prefix length from 8 to 29",
-            code="invalid_value",
-            field="SubnetSize",
-            value=size,
-        )
-    pools: list[IPv4Network] = []
-    # The default pools would hold only a few very large subnets.
-    for cidr in cidrs or (choose_default_pool(host_networks) if size >= 16 else "10.0.0.0/8",):
-        try:
-            pool = IPv4Network(cidr, strict=False)
-        except ValueError as error:
-            raise InvalidArgument(
-                f"invalid base pool {cidr}: expected an IPv4 network such as 10.20.0.0/16",
-                code="invalid_value",
-                field="DefaultAddrPool",
-                value=cidr,
-            ) from error
-        if pool.prefixlen > size:
-            raise InvalidArgument(
-                f"invalid base pool {cidr}: smaller than the subnet size (/{size})",
-                code="address_pool_too_small",
-                pool=cidr,
-                subnet_size=size,
-            )
-        for other in pools:
-            if other.overlaps(pool):
-                raise InvalidArgument(
-                    f"invalid base pool {cidr}: overlaps with {other}",
-                    code="address_pool_overlap",
-                    pool=cidr,
-                    other=str(other),
-                )
-        pools.append(pool)
-    return tuple(map(str, pools)), size
 
 
 # -- persistence ---------------------------------------------------------------------------------------------

@@ -166,12 +166,13 @@ class WireGuardBootstrap(NamedTuple):
     settings: WireGuardSettings
 
 
-def bootstrap_wireguard(request: InitRequest, advertise: str, pools: Sequence[str]) -> WireGuardBootstrap:
+def bootstrap_wireguard(request: InitRequest, advertise: str, reserved: Sequence[str]) -> WireGuardBootstrap:
     """Configure a new mesh with this host as its first node. Blocking.
 
-    `advertise` is the optional external address. Raises ShoalError.
+    `advertise` is the optional external address. `reserved` lists the subnets of restored networks.
+    Raises ShoalError.
     """
-    subnet = choose_mesh_subnet(request.wireguard_subnet, pools)
+    subnet = choose_mesh_subnet(request.wireguard_subnet, request.default_addr_pool, reserved)
     prepared = prepare_wireguard(
         subnet,
         listen=request.listen_addr,
@@ -196,7 +197,7 @@ def bootstrap_wireguard(request: InitRequest, advertise: str, pools: Sequence[st
     )
 
 
-def choose_mesh_subnet(requested: str, pools: Sequence[str] = ()) -> str:
+def choose_mesh_subnet(requested: str, pools: Sequence[str] = (), reserved: Sequence[str] = ()) -> str:
     """Return the requested mesh subnet, or a random one that does not overlap the host's networks."""
     if requested:
         try:
@@ -217,7 +218,7 @@ def choose_mesh_subnet(requested: str, pools: Sequence[str] = ()) -> str:
                 subnet=requested,
             )
         return f"{network.network_address}/{WIREGUARD_PREFIX_LENGTH}"
-    host_networks = [IPv4Network(route) for route in read_routed_networks()]
+    host_networks = [IPv4Network(route) for route in (*read_routed_networks(), *reserved)]
     for candidate in list_candidate_subnets(pools, int.from_bytes(system.generate_key()[:4], "big")):
         if not any(map(candidate.overlaps, host_networks)):
             return str(candidate)

@@ -20,6 +20,7 @@ from cluster.api.objects import Node, Service, Volume
 from cluster.api.specs import replica_count
 from cluster.api.states import NodeState
 from cluster.api.volumes import EMPTY_BACKUP, VolumeRestore
+from cluster.api.wireguard import is_public_address
 from manager.deployments.images import list_current_images
 from manager.orchestrator.dependencies import (
     find_all_dependencies,
@@ -39,6 +40,7 @@ from manager.store.service_backups import assign_recorded_backups, list_placed_v
 from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import VolumeUsers, service_mounts_volume
+from manager.web.certificates.preflight import get_public_addresses
 from manager.web.routes import get_allocated_routes, get_console_hostname, list_ingress_nodes
 
 MAX_RESTORES_PER_NODE = 4
@@ -286,6 +288,5 @@ def list_hostnames(snapshot: Snapshot) -> list[str]:
 def list_ingress_addresses(snapshot: Snapshot) -> list[str]:
     """Return the addresses for the DNS records. A node's address in a WireGuard mesh is private."""
     configured = parse_web_addresses(snapshot.settings)
-    if configured or (snapshot.cluster is not None and snapshot.cluster.wireguard):
-        return [*configured]
-    return sorted(node.status.addr for node in list_ingress_nodes(snapshot))
+    candidates = filter(None, map(get_public_addresses, list_ingress_nodes(snapshot)))
+    return [*configured] or sorted(next(filter(is_public_address, hosts), hosts[0]) for hosts in candidates)

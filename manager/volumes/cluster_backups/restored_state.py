@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from cluster.api.address_pools import ADDRESS_POOL_LABEL
 from cluster.api.certificates import WEB_ADDRESS_LABEL
 from cluster.api.changes import Change, ChangeSet, Put, Remove
 from cluster.api.cluster_backups import (
@@ -104,7 +105,8 @@ def build_restored_state(saved: SavedCluster, config: BootstrapConfig, *, now: i
 
 
 def _inherit_settings(cluster: Cluster, source: Cluster, access: RepositoryAccess) -> Cluster:
-    labels = {key: value for key, value in source.spec.labels.items() if key != WEB_ADDRESS_LABEL}
+    of_old_hosts = (WEB_ADDRESS_LABEL, ADDRESS_POOL_LABEL)
+    labels = {key: value for key, value in source.spec.labels.items() if key not in of_old_hosts}
     ca_config = replace(cluster.spec.ca_config, node_cert_expiry=source.spec.ca_config.node_cert_expiry)
     backups = source.backups
     assert backups is not None

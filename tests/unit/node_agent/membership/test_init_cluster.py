@@ -8,10 +8,11 @@ from pathlib import Path
 import pytest
 
 from cluster.aio.supervise import background
+from cluster.api.address_pools import parse_address_pools
 from cluster.api.errors import FailedPrecondition, InvalidArgument
 from cluster.api.membership import InitRequest
 from cluster.api.states import Role
-from node_agent.membership.init_cluster import force_new_cluster, parse_address_pools
+from node_agent.membership.init_cluster import force_new_cluster
 from node_agent.state.directory import NodeMetadata
 from testkit.assertions import raises_code
 from tests.unit.host_tools.recovery.test_offline import founded
