@@ -6,7 +6,7 @@ from testkit.cluster_rig import Daemon
 from testkit.forked_daemon import run_forked
 from testkit.waits import wait_until
 
-MACHINE_DEPENDENT_SUBJECTS = ("disk", "sysctl", "cgroups", "conntrack", "descriptors")
+MACHINE_DEPENDENT_SUBJECTS = ("disk", "sysctl", "cgroups", "conntrack", "descriptors", "software")
 """Subjects whose warnings depend on the machine that runs the tests."""
 
 

@@ -31,7 +31,7 @@ from cli.views.task_table import (
 )
 from cli.views.usage_columns import NODE_USAGE_COLUMNS, USAGE_FLAG, fetch_node_usage_cells
 from client.connection.client import Json, fetch_swarm_info
-from client.errors import CliError
+from client.errors import ApiError, CliError
 from client.flags import values
 from client.flags.key_values import FILTER, LABELS, group_filters
 from client.flags.parser import LIST, SWITCH, TEXT, Flag, Flags, ParsedArguments
@@ -152,7 +152,16 @@ def _ps(session: Session, parsed: ParsedArguments) -> None:
 # -- rm and update -------------------------------------------------------------------------------------------
 def _rm(session: Session, parsed: ParsedArguments) -> None:
     query = {"force": True} if parsed.flags.is_enabled("force") else None
-    run_for_each(session, parsed.args, lambda name: session.client.delete(f"/nodes/{name}", query))
+
+    def remove(name: str) -> None:
+        try:
+            session.client.delete(f"/nodes/{name}", query)
+        except ApiError as error:
+            if error.has_code("node_not_down"):
+                error.message += "\nRun `shoal swarm leave` on that host, then remove the node again"
+            raise
+
+    run_for_each(session, parsed.args, remove)
 
 
 def _update(session: Session, parsed: ParsedArguments) -> None:

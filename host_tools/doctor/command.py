@@ -24,6 +24,7 @@ CHECKS: tuple[Check, ...] = (
     swarm_checks.check_swarm_status,
     swarm_checks.check_managers,
     host_checks.check_engine,
+    host_checks.check_software,
     check_docker_socket,
     host_checks.check_node_certificate,
     host_checks.check_api_certificates,
@@ -51,7 +52,7 @@ def run_checks(facts: HostFacts) -> list[Finding]:
     return [finding for check in CHECKS for finding in check(facts)]
 
 
-def diagnose_host(config: Config, address: str) -> list[Finding]:
+def diagnose_host(config: Config, address: str, peers: Sequence[str] = ()) -> list[Finding]:
     """Gather facts and run every check that the current privileges allow.
 
     `address` selects a daemon by its listen address if several are running.
@@ -63,7 +64,7 @@ def diagnose_host(config: Config, address: str) -> list[Finding]:
         config = resolve_config(config, daemons, address=address)
     except DaemonNotInspectable as error:
         return [fail("daemon", error.reason, error.remediation)]
-    return run_checks(gather_facts(config, daemons))
+    return run_checks(gather_facts(config, daemons, peers))
 
 
 def _diagnose_without_root(config: Config, address: str) -> list[Finding]:
@@ -97,14 +98,15 @@ def format_findings(findings: Sequence[Finding]) -> str:
     default="",
     help="Listen address of the daemon to check",
 )
+@click.option("--peer", "peers", metavar="ID", multiple=True, help="Fail unless this node responds")
 @click.pass_obj
-def doctor(config: Config, form: str, address: str) -> None:
+def doctor(config: Config, form: str, address: str, peers: Sequence[str]) -> None:
     """Diagnose problems on this host and suggest fixes.
 
     Does not require a running daemon. If one is running, its settings are detected automatically. Exits with
     status 1 if a check fails, or 0 if there are only warnings.
     """
-    results = diagnose_host(config, address)
+    results = diagnose_host(config, address, peers)
     if form == "json":
         click.echo(msgspec.json.encode(results).decode())
     else:

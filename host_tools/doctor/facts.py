@@ -87,6 +87,7 @@ class DaemonFacts(Value, frozen=True, kw_only=True):
     """Other daemons in the same network namespace."""
     descriptors: int = 0
     descriptor_limit: int = 0
+    replaced_libraries: tuple[str, ...] = ()
     data_plane: str = ""
     """Data plane mode: `nftables`, `userspace, because ...`, or empty if unknown."""
 
@@ -197,10 +198,17 @@ class HostFacts(Value, frozen=True, kw_only=True):
     accepts_in: tuple[str, ...] = ()
     """Locations in Docker's firewall rules that contain Shoal's accept rules."""
     firewalls: tuple[Firewall, ...] = ()
+    is_firewall_unreadable: bool = False
+    restic_version: tuple[int, ...] = ()
+    """Empty if restic is missing or a custom build."""
+    python_prerelease: str = ""
+    """Python's version, unless it is a final release."""
     missing_features: Mapping[str, str] = msgspec.field(default={}, name="Lacking")
     """Kernel error for each unavailable feature that the data plane needs."""
     unreachable_nodes: Mapping[str, str] = msgspec.field(default={}, name="Heard")
     """Nodes that do not respond over the routing mesh, and whether their host responds."""
+    required_peers: tuple[str, ...] = ()
+    """IDs of the nodes that are known to be up, so that their silence is a failure."""
     black_holes: Mapping[str, int] = {}
     """Working MTU of each node that full-size packets do not reach."""
     skews: Mapping[str, float] = {}

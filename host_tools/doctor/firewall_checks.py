@@ -52,7 +52,11 @@ class TrafficCheck(Value, frozen=True, kw_only=True):
 # -- findings ------------------------------------------------------------------------------------------------
 def check_firewall(facts: HostFacts) -> Iterator[Finding]:
     """Report required traffic that the host firewall drops."""
-    passing, has_problem = 0, False
+    passing, has_problem = 0, facts.is_firewall_unreadable
+    if facts.is_firewall_unreadable:
+        yield warn(
+            "firewall", "the iptables rules cannot be read", "fix the error that `iptables-save` prints"
+        )
     for check in build_traffic_checks(facts):
         verdict = evaluate_packet(facts.firewalls, check.required_rule.hook, check.packet)
         if not verdict.dropped:

@@ -4,7 +4,10 @@ Sources are the state directory, the runtime directory, the engine, the managers
 """
 
 import os
+import platform
+import re
 import shutil
+import sys
 import time
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
@@ -19,6 +22,7 @@ from cluster.api.states import Role
 from cluster.kernel.mountinfo import read_process_mounts
 from cluster.kernel.ports import is_local_address
 from cluster.rpc.identity import parse_certificate
+from cluster.system.outdated import list_replaced_libraries
 from data_plane import runtime_files
 from data_plane.datapath_factory import DATAPATH_FILE
 from data_plane.kernel.port_reservations import find_port_owners
@@ -50,7 +54,7 @@ from node_agent.state.directory import ADDRESS_HISTORY_FILE, NodeMetadata, find_
 from node_agent.state.key_files import KeyFiles
 
 
-def gather_facts(config: Config, daemons: Sequence[DaemonProcess]) -> HostFacts:
+def gather_facts(config: Config, daemons: Sequence[DaemonProcess], peers: Sequence[str] = ()) -> HostFacts:
     """Collect all host facts. If a daemon is running, `config` must be its configuration."""
     is_root = os.geteuid() == 0
     member, state_error = read_membership(config.data)
@@ -88,6 +92,9 @@ def gather_facts(config: Config, daemons: Sequence[DaemonProcess]) -> HostFacts:
         missing_features=gather_kernel.probe_missing_features(),
         snapshots=read_snapshot_facts(member, swarm) if is_root else None,
         disks=disks,
+        required_peers=tuple(peers),
+        restic_version=_read_restic_version(),
+        python_prerelease="" if sys.version_info.releaselevel == "final" else platform.python_version(),
         unwritable={path: problem for path, problem in write_errors.items() if problem},
         **probe_managers(member, swarm)._asdict(),
         **kernel._asdict(),
@@ -101,7 +108,7 @@ def gather_facts(config: Config, daemons: Sequence[DaemonProcess]) -> HostFacts:
     if member is not None and ROUTING_MESH_DEVICE in kernel.links:
         facts = msgspec.structs.replace(
             facts,
-            unreachable_nodes=probe_unreachable_nodes(network_state, member.node_id),
+            unreachable_nodes=probe_unreachable_nodes(network_state, member.node_id, peers),
             black_holes=measure_black_holes(network_state, member.node_id, kernel.links),
         )
     return msgspec.structs.replace(
@@ -109,6 +116,11 @@ def gather_facts(config: Config, daemons: Sequence[DaemonProcess]) -> HostFacts:
         port_conflicts=tuple(_find_port_conflicts(network_state, (daemon.pid, *helpers))),
         http_ingress=_inspect_http_ingress(network_state, helpers),
     )
+
+
+def _read_restic_version() -> tuple[int, ...]:
+    match = re.match(r"restic (\d+)\.(\d+)", gather_kernel.run_for_output("restic", "version"))
+    return () if match is None else tuple(map(int, match.groups()))
 
 
 def _read_api_certificate_expiry(config: Config) -> Iterator[tuple[str, float]]:
@@ -166,6 +178,7 @@ def _inspect_daemon(config: Config, daemon: DaemonProcess | None) -> DaemonFacts
         pid=daemon.pid,
         command=format_daemon_command(daemon),
         descriptors=descriptors,
+        replaced_libraries=tuple(list_replaced_libraries(daemon.pid)),
         descriptor_limit=_parse_open_file_limit(limits),
         data_plane=data_plane.read_text().strip() if data_plane.exists() else "",
     )

@@ -53,6 +53,7 @@ class KernelFacts(NamedTuple):
     tables: tuple[str, ...]
     accepts_in: tuple[str, ...]
     firewalls: tuple[Firewall, ...]
+    is_firewall_unreadable: bool
 
 
 def inspect_kernel(mark_base: int, local_address: str, peer_addresses: Sequence[str]) -> KernelFacts:
@@ -91,6 +92,7 @@ def inspect_kernel(mark_base: int, local_address: str, peer_addresses: Sequence[
         tables=tuple(name for name in (TABLE, SHADOW_TABLE, ANCHOR_TABLE) if f"table ip {name}" in tables),
         accepts_in=tuple(_find_accept_rules(mark_base)),
         firewalls=tuple(_read_firewalls()),
+        is_firewall_unreadable=bool(shutil.which("iptables-save")) and _try_run("iptables-save") is None,
     )
 
 
@@ -138,6 +140,10 @@ def _read_firewalls() -> Iterator[Firewall]:
 
 def run_for_output(*command: str) -> str:
     """Run a command and return its stdout, or an empty string if it is missing or fails."""
+    return _try_run(*command) or ""
+
+
+def _try_run(*command: str) -> str | None:
     try:
         process = subprocess.run(
             command,
@@ -150,5 +156,5 @@ def run_for_output(*command: str) -> str:
             env={**os.environ, "LC_ALL": "C"},
         )
     except (OSError, subprocess.TimeoutExpired):
-        return ""
-    return process.stdout if process.returncode == 0 else ""
+        return None
+    return process.stdout if process.returncode == 0 else None

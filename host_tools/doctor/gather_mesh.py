@@ -5,7 +5,7 @@ its node address. A host that is down responds on neither, and the managers list
 """
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 
 from cluster.api.ids import Id
@@ -19,11 +19,13 @@ MESH_UNREACHABLE, HOST_UNREACHABLE = "nothing", "nothing, nor beside the tunnel"
 _CONNECT_TIMEOUT = 1.5
 
 
-def probe_unreachable_nodes(network_state: NodeNetworkState, local_node_id: Id) -> Mapping[str, str]:
+def probe_unreachable_nodes(
+    network_state: NodeNetworkState, local_node_id: Id, required: Collection[Id] = ()
+) -> Mapping[str, str]:
     """Map each node that does not respond over the routing mesh to MESH_UNREACHABLE, or to HOST_UNREACHABLE
     if its host does not respond either.
 
-    Hosts that do not respond at all are omitted, unless the managers still list ready tasks on them.
+    Hosts that do not respond at all are omitted, unless they are `required` or have ready tasks.
     """
     peers, mesh_addresses = network_state.view.peers, get_mesh_addresses(network_state, local_node_id)
     replied = ping_all(
@@ -46,7 +48,7 @@ def probe_unreachable_nodes(network_state: NodeNetworkState, local_node_id: Id) 
             continue
         if (peers[node_id].addr, 0) in replied:
             unreachable[_format_node(network_state, node_id)] = MESH_UNREACHABLE
-        elif node_id in with_tasks:
+        elif node_id in with_tasks or node_id in required:
             unreachable[_format_node(network_state, node_id)] = HOST_UNREACHABLE
     return unreachable
 

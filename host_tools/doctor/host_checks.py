@@ -7,6 +7,7 @@ from cluster.text.humanize import format_count
 from host_tools.doctor.facts import DaemonFacts, EngineFacts, HostFacts
 from host_tools.doctor.findings import Finding, fail, ok, warn
 from node_agent.host.disks import MIN_FREE_BYTES, Disk
+from worker.volumes.backup.restic import MIN_RESTIC_VERSION
 
 _HOUR = 3600.0
 _EXPIRY_WARNING_PERIOD = 14 * 24 * _HOUR
@@ -66,6 +67,26 @@ def _check_descriptors(daemon: DaemonFacts) -> Finding:
         )
         return warn("descriptors", text, remediation)
     return ok("descriptors", f"{used} of {limit} open")
+
+
+def check_software(facts: HostFacts) -> Iterator[Finding]:
+    """Report outdated libraries and programs."""
+    if libraries := facts.daemon.replaced_libraries:
+        text = f"the daemon still uses libraries that an update has replaced, such as {libraries[0]}"
+        yield warn("software", text, "systemctl restart shoald")
+    if () < facts.restic_version < MIN_RESTIC_VERSION:
+        found, needed = (
+            ".".join(map(str, version)) for version in (facts.restic_version, MIN_RESTIC_VERSION)
+        )
+        remediation = f"install restic {needed} or later from restic.net as /usr/local/bin/restic"
+        yield warn("software", f"restic {found} is too old for backups", remediation)
+    if facts.python_prerelease:
+        text = f"Shoal runs on Python {facts.python_prerelease}, a prerelease that lacks later fixes"
+        yield warn(
+            "software",
+            text,
+            "upgrade the distribution, or reinstall Shoal with PYTHON set to a final release",
+        )
 
 
 # -- engine --------------------------------------------------------------------------------------------------

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from cluster.api.address_pools import find_hidden_network, format_renumbering_advice, guess_private_networks
 from cluster.api.endpoint import Peer
 from cluster.api.reports import SSH_PORT_ADVICE, is_ssh_conflict
 from cluster.kernel.routes import find_overlapping_route
@@ -117,7 +118,9 @@ def check_mesh_connectivity(facts: HostFacts) -> Iterator[Finding]:
             )
             if facts.underlay.wireguard_device:
                 remediation = facts.wireguard_remediation
-        yield warn("tunnel", text, remediation)
+        yield (fail if facts.required_peers else warn)("tunnel", text, remediation)
+    if unknown := sorted(set(facts.required_peers) - facts.network_state.view.peers.keys()):
+        yield fail("tunnel", f"this node has no address for {', '.join(unknown)}", "check `shoal node ls`")
     for node, path_mtu in sorted(facts.black_holes.items()):
         text = f"full-size packets to {node} are dropped (path MTU {path_mtu}): connections to its tasks hang"
         smallest = min(facts.black_holes.values())
@@ -135,7 +138,7 @@ def check_mesh_connectivity(facts: HostFacts) -> Iterator[Finding]:
 
 # -- conflicts -----------------------------------------------------------------------------------------------
 def check_subnet_overlap(facts: HostFacts) -> Iterator[Finding]:
-    """Check that no overlay subnet overlaps a host route."""
+    """Check that no overlay subnet overlaps a host route, or hides a part of the network around it."""
     managed_links = [
         link.index for name, link in facts.links.items() if name.startswith(("sb-", "sv-", "shoal"))
     ]
@@ -146,6 +149,13 @@ def check_subnet_overlap(facts: HostFacts) -> Iterator[Finding]:
     if facts.network_state.view.ingress_subnet:
         # Every node has the ingress network, even with no task attached.
         ranges["ingress"] = facts.network_state.view.ingress_subnet
+    routed = [
+        route.destination
+        for route in facts.routes
+        if route.device not in managed_links and route.destination != "0.0.0.0/0"
+    ]
+    private = guess_private_networks(routed)
+    advice = f"if you use those addresses, {format_renumbering_advice(routed)}"
     for name, subnet in sorted(ranges.items()):
         route = find_overlapping_route(subnet, facts.routes, managed_links)
         if route is not None:
@@ -153,6 +163,12 @@ def check_subnet_overlap(facts: HostFacts) -> Iterator[Finding]:
             text = f"network {name} ({subnet}) overlaps host route {route.destination} on {interface}"
             remediation = f"recreate network {name} with a different --subnet, or change the host route"
             yield fail("subnets", text, remediation)
+        elif hidden := find_hidden_network(subnet, private):
+            yield warn("subnets", f"network {name} hides {subnet} of private network {hidden}", advice)
+    mesh = facts.network_state.view.wireguard
+    if mesh is not None and (hidden := find_hidden_network(mesh.subnet, private)):
+        text = f"the WireGuard mesh hides {mesh.subnet} of private network {hidden}"
+        yield warn("subnets", text, f"{advice}. To move the mesh, disable and enable WireGuard")
 
 
 def check_port_conflicts(facts: HostFacts) -> Iterator[Finding]:

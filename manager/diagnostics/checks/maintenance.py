@@ -1,9 +1,10 @@
-"""Health checks for hosts that need a reboot, and for a reboot or upgrade that has not ended. No I/O."""
+"""Health checks for the effects of host updates, and for a reboot or upgrade that has not ended. No I/O."""
 
 from collections.abc import Iterator
 
 from cluster.api.maintenance import Maintenance, MaintenanceState
 from cluster.api.states import Kind, NodeState
+from cluster.api.upgrades import REINSTALL_ADVICE
 from manager.diagnostics.checks.problem import Problem, Remediation, format_name_list
 from manager.maintenance.reboot import find_reboot_obstacle
 from manager.store.maintenance import get_maintenance, is_rebooting
@@ -15,6 +16,7 @@ def check_maintenance(snapshot: Snapshot) -> Iterator[Problem]:
     operation = get_maintenance(snapshot)
     if operation is not None:
         yield _describe_operation(snapshot, operation)
+    yield from _check_installations(snapshot)
     nodes = [
         node
         for node in sorted(snapshot.nodes.values(), key=lambda node: node.called)
@@ -42,6 +44,41 @@ def check_maintenance(snapshot: Snapshot) -> Iterator[Problem]:
         is_note=True,
         details={"nodes": names},
     )
+
+
+def _check_installations(snapshot: Snapshot) -> Iterator[Problem]:
+    broken, outdated = dict[str, str](), dict[str, str]()
+    for node in snapshot.nodes.values():
+        installation = node.description.installation
+        if installation.is_broken and not node.has_left:
+            broken[node.id] = node.called
+        elif installation.needs_restart and node.status.state is NodeState.READY:
+            outdated[node.id] = node.called
+    if names := sorted(broken.values()):
+        yield Problem(
+            type_key="installation-broken",
+            kind=Kind.NODE,
+            ids=tuple(sorted(broken)),
+            title=f"The daemon cannot start again on {format_name_list(names)}",
+            reason="Shoal is not installed for the host's current Python, as after a release upgrade",
+            remediation=Remediation(code="reinstall_node", text=REINSTALL_ADVICE),
+            details={"nodes": names},
+        )
+    if names := sorted(outdated.values()):
+        yield Problem(
+            type_key="restart-required",
+            kind=Kind.NODE,
+            ids=tuple(sorted(outdated)),
+            title=f"The daemon needs a restart on {format_name_list(names)}",
+            reason="it still uses libraries that an update has replaced",
+            remediation=Remediation(
+                code="restart_daemon",
+                text="Restart one daemon at a time, and unlock it if necessary. Containers keep running",
+                command="systemctl restart shoald",
+            ),
+            is_note=True,
+            details={"nodes": names},
+        )
 
 
 def _describe_operation(snapshot: Snapshot, operation: Maintenance) -> Problem:

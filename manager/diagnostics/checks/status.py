@@ -38,6 +38,7 @@ from manager.diagnostics.checks.secrets import check_secrets
 from manager.diagnostics.checks.services import check_networks, check_services
 from manager.diagnostics.checks.slot_scan import list_unavailable_services, scan_slots
 from manager.diagnostics.checks.start_order import annotate_blocked_services
+from manager.diagnostics.checks.subnets import check_subnets
 from manager.diagnostics.checks.task_ports import check_task_ports
 from manager.diagnostics.checks.user_certificates import check_user_certificates
 from manager.diagnostics.checks.volume_replicas import check_volume_replicas
@@ -109,6 +110,7 @@ def build_cluster_status(
         *check_port_conflicts(snapshot),
         *check_task_ports(snapshot, scan, at),
         *check_networks(snapshot),
+        *check_subnets(snapshot),
         *check_ingress_nodes(snapshot),
         *check_forward_auth(snapshot, full_snapshot or snapshot),
         *check_traefik_labels(snapshot),

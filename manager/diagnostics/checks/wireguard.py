@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from cluster.api.features import WIREGUARD_LATE_DISABLE
 from cluster.api.objects import Cluster, Node
 from cluster.api.states import Kind, NodeState
-from cluster.api.wireguard import WIREGUARD_PORT, WireGuardPhase
+from cluster.api.wireguard import WIREGUARD_PORT, WireGuardPhase, is_public_address
 from manager.diagnostics.checks.problem import Problem, Remediation, format_name_list
 from manager.leader.wireguard_migration import find_pending_nodes
 from manager.store.snapshot import Snapshot
@@ -26,6 +26,7 @@ def check_wireguard(snapshot: Snapshot) -> Iterator[Problem]:
     yield from _check_path_mtu(snapshot, snapshot.cluster)
     if not snapshot.cluster.wireguard:
         yield from _check_stranded_nodes(snapshot)
+        yield from _check_public_traffic(snapshot)
     if nodes := find_pending_nodes(snapshot):
         yield _describe_migration(snapshot, snapshot.cluster, nodes)
 
@@ -71,6 +72,28 @@ def _check_path_mtu(snapshot: Snapshot, cluster: Cluster) -> Iterator[Problem]:
         reason=f"the path MTU is {mtu}. Larger packets are dropped silently, so uploads and sessions hang",
         remediation=remediation,
         details={"mtu": mtu},
+    )
+
+
+def _check_public_traffic(snapshot: Snapshot) -> Iterator[Problem]:
+    nodes = [node for node in snapshot.nodes.values() if not node.has_left]
+    public = [node for node in nodes if is_public_address(node.data_path_addr)]
+    if not public or len(nodes) == 1:
+        return
+    names = sorted(node.called for node in public)
+    yield Problem(
+        type_key="unencrypted",
+        kind=Kind.NODE,
+        ids=tuple(sorted(node.id for node in public)),
+        title=f"Traffic to the public addresses of {format_name_list(names)} is unencrypted",
+        reason="anyone on the path can read connections between tasks, and forwarded HTTPS requests",
+        remediation=Remediation(
+            code="enable_wireguard",
+            text=f"Allow {WIREGUARD_PORT}/udp between the nodes, then enable WireGuard",
+            command="shoal swarm update --wireguard",
+        ),
+        is_note=True,
+        details={"nodes": names},
     )
 
 

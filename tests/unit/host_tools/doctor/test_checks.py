@@ -35,6 +35,7 @@ from host_tools.doctor.firewall_checks import check_firewall, check_ineffective_
 from host_tools.doctor.gather import inspect_disks
 from host_tools.doctor.gather_mesh import HOST_UNREACHABLE, MESH_UNREACHABLE
 from host_tools.doctor.gather_swarm import probe_managers
+from host_tools.doctor.host_checks import check_software
 from host_tools.doctor.leftovers import check_leftovers
 from host_tools.doctor.socket_check import check_docker_socket
 from node_agent.config import Config
@@ -369,7 +370,7 @@ def test_each_check_fails_once() -> None:
         check_firewall,
         check_ineffective_rules,
     }
-    assert {check for check, *_ in SICK.values()} | elsewhere == set(CHECKS)
+    assert {check for check, *_ in SICK.values()} | elsewhere | {check_software} == set(CHECKS)
 
 
 def test_everything_of_ours_is_left_over_once_a_host_is_no_member() -> None:
@@ -657,3 +658,10 @@ def test_what_others_called_their_programs_is_text() -> None:
         format_findings([ok("daemon", "runs as a\x1b[2J\nok    daemon")])
         == "ok    daemon  runs as a\\x1b[2J\\nok    daemon"
     )
+
+
+def test_the_restic_and_python_of_ubuntu_22_04_are_reported():
+    restic, python = check_software(HostFacts(restic_version=(0, 12), python_prerelease="3.11.0rc1"))
+    assert "0.14" in restic.remediation
+    assert "3.11.0rc1" in python.text
+    assert not list(check_software(HostFacts(restic_version=(0, 14))))

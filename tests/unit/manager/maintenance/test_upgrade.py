@@ -9,10 +9,12 @@ from cluster.api.errors import Conflict, FailedPrecondition
 from cluster.api.features import FEATURE_LEVEL
 from cluster.api.upgrades import TRIAL_TIMEOUT, Installation, InstallationState, Package, UpgradeAction
 from manager.controlapi.maintenance import list_managers
+from manager.diagnostics.checks.maintenance import check_maintenance
 from manager.dispatcher.nodes import restart_grace_period
 from manager.loops.features import plan_feature_level
+from manager.maintenance.reboot import find_reboot_obstacle
 from manager.maintenance.rolling import LeaderView, find_node_blocker, store_operation
-from manager.maintenance.upgrade import MAX_CONCURRENT_PREPARATIONS, plan_upgrade
+from manager.maintenance.upgrade import MAX_CONCURRENT_PREPARATIONS, find_upgrade_obstacle, plan_upgrade
 from testkit.assertions import mentions, raises_code
 from tests.unit.manager.maintenance.test_reboot import RebootWorld
 
@@ -229,3 +231,11 @@ def test_the_preflight_names_every_node_that_cannot_be_upgraded():
 def test_a_downgrade_is_rejected(older):
     with raises_code(FailedPrecondition, "downgrade_unsupported"):
         UpgradeWorld().upgrade(replace(PACKAGE, **older))
+
+
+def test_a_node_that_could_not_start_again_is_reported_and_not_restarted():
+    world = UpgradeWorld()
+    world.describe(world.leader, installation=replace(OLD, is_broken=True, needs_restart=True))
+    for find_obstacle in (find_reboot_obstacle, find_upgrade_obstacle):
+        assert mentions(find_obstacle(world.now, world.now.nodes[world.leader]), "shoal node add")
+    assert [problem.code for problem in check_maintenance(world.now)] == ["installation_broken"]

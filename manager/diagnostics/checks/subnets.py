@@ -1,0 +1,37 @@
+"""Finds cluster subnets that probably hide a part of the nodes' private network. No I/O."""
+
+from collections.abc import Iterator
+
+from cluster.api.address_pools import find_hidden_network, format_renumbering_advice, guess_private_networks
+from cluster.api.states import Kind
+from manager.allocator.subnets import parse_ipv4_network
+from manager.diagnostics.checks.problem import Problem, Remediation, format_name_list
+from manager.store.snapshot import Snapshot
+
+
+def check_subnets(snapshot: Snapshot) -> Iterator[Problem]:
+    """Yield a note, because only the administrator knows whether the hidden addresses are in use."""
+    nodes = (node for node in snapshot.nodes.values() if not node.has_left)
+    routes = [*filter(parse_ipv4_network, {route for node in nodes for route in node.description.subnets})]
+    private = guess_private_networks(routes)
+    networks = [
+        network
+        for network in snapshot.networks.values()
+        if network.subnet and find_hidden_network(network.subnet, private)
+    ]
+    if not networks:
+        return
+    names = format_name_list(sorted(f"{network.spec.name} ({network.subnet})" for network in networks))
+    yield Problem(
+        type_key="subnet-conflict",
+        kind=Kind.NETWORK,
+        ids=tuple(sorted(network.id for network in networks)),
+        title="Cluster networks may hide a part of your private network",
+        reason=f"nodes and tasks cannot reach other hosts in the range of {names}",
+        remediation=Remediation(
+            code="change_address_pool",
+            text=f"If you use those addresses, {format_renumbering_advice(routes)}",
+        ),
+        is_note=True,
+        details={"networks": sorted(network.spec.name for network in networks)},
+    )
