@@ -28,13 +28,13 @@ class BenchmarkCgroup:
     def read_cpu_seconds(self) -> float:
         return _read_cpu_seconds(self._directory)
 
-    def read_memory_mib(self) -> float:
-        """Return the total PSS of the cgroup's processes, so that shared pages count once."""
+    def read_memory_mib(self, field: str = "Pss") -> float:
+        """Return the total memory of the cgroup's processes. With PSS, shared pages count once."""
         kib = 0
         for pid in self.procs_file.read_text().split():
             with suppress(OSError):  # the process exited
                 lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
-                kib += next(int(line.split()[1]) for line in lines if line.startswith("Pss:"))
+                kib += next(int(line.split()[1]) for line in lines if line.startswith(f"{field}:"))
         return kib / 1024
 
 
