@@ -1,10 +1,12 @@
 """`make test-vm`: from a laptop to HTTPS on two stock Debian hosts, then an upgrade and reboots under traffic.
 
 The laptop is a network namespace. It types the README's commands, and reaches the virtual machines only over
-their common switch. The hosts have Docker, and download everything else as a user's hosts would.
+their common switch. The addresses count as public, so the cluster uses the kernel's WireGuard. The first host
+has Docker and ufw, and the second has no engine. They download everything else as a user's hosts would.
 """
 
 import http.client
+import json
 import shutil
 import socket
 import ssl
@@ -26,12 +28,18 @@ from testkit.pebble import Pebble, pebble
 from testkit.stock_debian import StockDebian
 from testkit.waits import wait_until
 
-NODES = {"one": "10.99.0.1", "two": "10.99.0.2"}
-LAPTOP = "10.99.0.9"
+NODES = {"one": "203.0.113.1", "two": "203.0.113.2"}
+LAPTOP = "203.0.113.9"
 HOSTNAME = "app.example.org"
 REQUEST_TIMEOUT = 30.0
 REQUEST_INTERVAL = 0.5
 MAX_TRAFFIC_SECONDS = 7200
+REMOVE_ENGINE = """\
+set -e
+DEBIAN_FRONTEND=noninteractive apt-get purge -y '?installed ?name(^docker)' containerd runc </dev/null
+rm -rf /etc/docker /var/lib/docker
+! command -v dockerd && ! command -v containerd
+"""
 DOCKERFILE = """\
 FROM scratch
 ADD root.tar /
@@ -138,6 +146,11 @@ def create_site(suite: str, directory: Path) -> Iterator[Site]:
         ca.point(HOSTNAME, NODES["one"])
         with step("boot"):
             run_parallel(StockDebian.boot, hosts.values())
+        with step("enable ufw on one host, and remove the engine from the other"):
+            hosts["one"].run("ufw allow 22/tcp && ufw --force enable")
+            hosts["two"].run(REMOVE_ENGINE)
+            hosts["two"].power_off()  # discards the engine's bridge and firewall rules
+            hosts["two"].boot()
         for name, host in hosts.items():
             host.run(f"echo {NODES['one']} {HOSTNAME} >>/etc/hosts")
             shoal.trust(NODES[name], host_key=host.run("cat /etc/ssh/ssh_host_ed25519_key.pub") + "\n")
@@ -151,7 +164,7 @@ def create_site(suite: str, directory: Path) -> Iterator[Site]:
 
 def create_cluster(site: Site) -> None:
     acme = ("--acme-email", "me@example.org", "--acme-server", site.ca.url, "--acme-root", str(site.ca.root))
-    site.shoal("cluster", "create", f"root@{NODES['one']}", *acme)
+    site.shoal("cluster", "create", f"root@{NODES['one']}", "--open-firewall", *acme)
     site.shoal("swarm", "update", "--dispatcher-heartbeat", "10s")  # for an emulated CPU
 
 
@@ -171,6 +184,12 @@ def wait_for_https(site: Site, node: str) -> None:
 
 def add_node(site: Site) -> None:
     site.shoal("node", "add", f"root@{NODES['two']}")
+    for node in json.loads(site.shoal("node", "inspect", *NODES)):
+        claim("the mesh uses the kernel", held=node["Shoal"]["WireGuard"]["Driver"] == "kernel")
+    live_restore = site.hosts["two"].run("docker info --format '{{.LiveRestoreEnabled}}'")
+    claim("Docker was installed with live-restore", held=live_restore == "true")
+    for state in site.collect("systemctl is-active haproxy; systemctl is-enabled haproxy; true").values():
+        claim("Debian's HAProxy service is off", held=state.split() == ["inactive", "disabled"], shown=state)
     wait_for_https(site, "two")
     site.shoal("service", "rebalance", "app_web")
     wait_for_balance(site)

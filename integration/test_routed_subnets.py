@@ -1,6 +1,7 @@
 """Clusters on a private network with a subnet per zone, where hosts reach other zones by their default route."""
 
 import shutil
+import socket
 import sys
 from contextlib import ExitStack
 from pathlib import Path
@@ -9,6 +10,8 @@ import pytest
 
 from testkit.assertions import mentions
 from testkit.cluster_rig import Cluster
+from testkit.commands import CommandFailed, run
+from testkit.doctor import assert_doctor_is_clean, doctor_problems
 from testkit.laptop import Laptop
 from testkit.netlab import engine_skip_reason
 from testkit.ssh_host import SshHost
@@ -34,20 +37,28 @@ def zones(tmp_path_factory):
 
 
 def ping(node, address):
-    return node.host.run("busybox", "ping", "-c1", "-W5", address)
+    return run(node.host.command("busybox", "ping", "-c1", "-W5", address))
 
 
 def deploy(node, archive):
     node.import_image("shoal-lab", archive, "ENV PATH=/bin")
-    node.shoal("network", "create", "-d", "overlay", "app")
-    flags = ("-d", "--no-resolve-image", "--network", "app", "-p", "8080:80")
-    node.shoal("service", "create", "--name", "web", *flags, "shoal-lab", "httpd", "-f", "-h", "/etc")
-    node.wait_running("web", 1)
+    file = node.folder / "compose.yaml"
+    file.write_text(
+        "services: {web: {image: shoal-lab, pull_policy: never, init: true, command: httpd -f -h /etc, ports: ['8080:80']}}"
+    )
+    node.shoal("project", "-p", "app", "-f", str(file), "up", "-d")
 
 
 def test_new_cluster_still_reaches_the_other_zones(zones, archive):
     node = zones.daemons["m1"].start()
-    node.shoal("swarm", "init", "--advertise-addr", node.address)
+    node.host.run("ip", "route", "add", "10.72.5.0/24", "via", "10.0.0.254", "table", "52")  # as a VPN adds
+    node.host.run("ip", "address", "add", "10.56.0.9/32", "dev", "lo")  # the peer of an open connection
+    with node.host.inside():
+        listener = socket.create_server(("10.56.0.9", 0))
+        connection = socket.create_connection(listener.getsockname())
+    with listener, connection:
+        node.shoal("swarm", "init", "--advertise-addr", node.address)
+    assert node.get("/swarm")["DefaultAddrPool"] == ["10.232.0.0/13"]
     deploy(node, archive)
     assert mentions(node.host.run("ip", "route"), "shoal_link")
     for address in NEIGHBORS:
@@ -56,10 +67,18 @@ def test_new_cluster_still_reaches_the_other_zones(zones, archive):
 
 @pytest.mark.soak
 @pytest.mark.skipif(not shutil.which("/usr/sbin/sshd"), reason="needs sshd")
-def test_node_add_explains_an_address_inside_a_cluster_subnet(zones, archive, tmp_path):
+def test_a_conflict_is_explained_and_the_advice_resolves_it(zones, archive, tmp_path):
     node = zones.daemons["m1"].start()
     node.shoal("swarm", "init", "--advertise-addr", node.address, "--default-addr-pool", "10.0.0.0/8")
     deploy(node, archive)
+    advice = "shoal swarm update --default-addr-pool 10.72.0.0/13"
+    conflicts = [finding for finding in doctor_problems(node) if finding["About"] == "subnets"]
+    assert [advice in finding["Cure"] for finding in conflicts] == [True, True]
+    assert mentions(" ".join(node.shoal("status").split()), "10.0.16.0/20", "10.0.32.0/24", advice)
+    worker = zones.add("w1", prefix=20).start()
+    worker.host.run("ip", "route", "add", "default", "via", "10.0.0.254")
+    zones.join(worker, node, "worker")
+    worker.import_image("shoal-lab", archive, "ENV PATH=/bin")
     key = tmp_path / "key"
     node.host.run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(key))
     laptop = Laptop(zones.lab.hosts["router"], tmp_path, Path(sys.prefix), key)
@@ -74,22 +93,27 @@ def test_node_add_explains_an_address_inside_a_cluster_subnet(zones, archive, tm
         for name in ("z0", "z1"):
             server = SshHost(zones.lab.hosts[name], name, tmp_path / name, wheels=tmp_path, key=key)
             stack.callback(server.power_off)
-        assert mentions(add(NEIGHBORS[0], 1), NEIGHBORS[0], "10.0.16.0/20", "--ingress")
-        assert mentions(add(NEIGHBORS[1], 1), NEIGHBORS[1], "10.0.32.0/24", "app")
+        assert mentions(add(NEIGHBORS[0], 1), NEIGHBORS[0], "10.0.16.0/20", advice)
+        assert mentions(add(NEIGHBORS[1], 1), NEIGHBORS[1], "10.0.32.0/24", "app_default")
 
-        node.shoal("service", "update", "-d", "--publish-rm", "80", "web")
-        wait_until(lambda: node.shoal("network", "rm", "ingress", stdin=b"y\n"), what="the port is released")
-        node.shoal(
-            "network", "create", "--driver", "overlay", "--ingress", "--subnet", "10.72.0.0/20", "ingress"
-        )
-        node.shoal("service", "update", "-d", "--publish-add", "8080:80", "web")
-        url = f"http://{node.address}:8080/hostname"
+        containers = node.running()
+        with pytest.raises(CommandFailed, match="no free /20"):
+            node.shoal("swarm", "update", "--default-addr-pool", "10.72.0.0/22")
+        node.shoal("swarm", "update", "--default-addr-pool", "10.72.0.0/13")
+        url = f"http://{worker.address}:8080/hostname"
         wait_until(
-            lambda: zones.lab.hosts["z0"].run("curl", "-sfm5", url), what="the zone reaches the service"
+            lambda: run(zones.lab.hosts["z0"].command("curl", "-sfm5", url)),
+            what="the zone reaches the service",
         )
         add(NEIGHBORS[0], 0)
 
-        node.remove_services()
-        node.shoal("network", "rm", "app")
+        assert node.running() == containers
+        node.shoal("project", "-p", "app", "down", "--yes")
+        deploy(node, archive)
         wait_until(lambda: ping(node, NEIGHBORS[1]), what="the route is removed")
         add(NEIGHBORS[1], 0)
+        wait_until(
+            lambda: run(zones.lab.hosts["z1"].command("curl", "-sfm5", url)), what="the project is back"
+        )
+    assert "private network" not in node.shoal("status")
+    assert_doctor_is_clean(node, worker)

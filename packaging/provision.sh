@@ -1,6 +1,6 @@
 #!/bin/sh
 # The host's side of `shoal cluster create` and `shoal node add`, which send this script over SSH and run one step
-# of it as root. `inspect` and `probe` change nothing, and every other step can be repeated.
+# of it as root. `inspect`, `resolve` and `probe` change nothing, and every other step can be repeated.
 set -eu
 umask 022
 export LC_ALL=C.UTF-8 PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/snap/bin
@@ -36,6 +36,22 @@ run_logged() {
     "$@" >>$LOG 2>&1 9>&- || { tail -n +$start $LOG | tail -n 15 >&2; exit 1; }
 }
 
+# Reports each rule as the command that adds it.
+inspect_firewall() {
+    if ufw status 2>/dev/null | grep -q '^Status: active'; then
+        report firewall ufw
+        ufw show added | sed -n "s/ comment '.*//; /^ufw /p" | report_each firewall_rule
+    elif firewall-cmd --state >/dev/null 2>&1; then
+        report firewall firewalld
+        report default_zone "$(firewall-cmd --get-default-zone)"
+        firewall-cmd --list-all-zones | awk '
+            /^[^ \t]/ { zone = $1 }
+            $1 == "ports:" || $1 == "interfaces:" {
+                for (i = 2; i <= NF; i++) print "firewall-cmd --zone=" zone " --add-" substr($1, 1, length($1) - 2) "=" $i
+            }' | report_each firewall_rule
+    fi
+}
+
 inspect() {
     report kernel "$(uname -s)"
     report system "$(sed -n 's/^PRETTY_NAME="*\([^"]*\).*/\1/p' /etc/os-release 2>/dev/null)"
@@ -50,8 +66,9 @@ inspect() {
     ip -o -4 address show dev "$device" scope global 2>/dev/null | sed -n '1s/.* inet \([0-9.]*\).*/\1/p' |
         report_each default_address
     ss -Hltn 2>/dev/null | awk '{ sub(/.*:/, "", $4); print $4 }' | report_each listening
-    if ufw status 2>/dev/null | grep -q '^Status: active'; then report firewall ufw; fi
-    if firewall-cmd --state >/dev/null 2>&1; then report firewall firewalld; fi
+    ip -o -4 address show scope global 2>/dev/null | awk '$2 != "shoal_wg" { sub("/.*", "", $4); print $4, $2 }' | report_each interface
+    inspect_firewall
+    if cloud-init status 2>/dev/null | grep -q '^status: running'; then report booting yes; fi
 
     # A stopped engine returns to its swarm when it starts.
     state=$(timeout 30 docker -H unix:///var/run/docker.sock info --format '{{.Swarm.LocalNodeState}}' 2>/dev/null) || state=""
@@ -62,11 +79,24 @@ inspect() {
 
     root=$(get_setting /etc/shoal/daemon.json data-root /var/lib/shoal)
     if [ -e "$root/swarm/node.json" ]; then report cluster_state "$root"; fi
+    report node_id "$(grep -os '"node_id": *"[^"]*' "$root/swarm/node.json" | sed -n '1s/.*"//p')"
     if has_program shoal && [ -S /run/shoal/shoal.sock ]; then report socket yes; fi
     if program=$(readlink /usr/local/bin/shoald); then
-        report build_id "$(cat "${program%/bin/shoald}/lib/shoal-build-id" 2>/dev/null)"
+        prefix=${program%/bin/shoald}
+        if [ ! -e "$prefix/lib/incomplete" ] && "$prefix/bin/python" -P -c 'import node_agent.daemon, cli.main' 2>/dev/null; then
+            report build_id "$(cat "$prefix/lib/shoal-build-id" 2>/dev/null)"
+        else
+            report broken yes
+            sed -n 's/^Version: //p' "$prefix"/lib/*/site-packages/shoal-*.dist-info/METADATA 2>/dev/null | report_each version
+        fi
     fi
 }
+
+# cloud-init may still install an engine or enable a firewall. Whether it succeeds is not Shoal's concern.
+await_boot() { timeout 900 cloud-init status --wait >/dev/null || [ $? != 124 ] || fail "cloud-init is still running after 15 minutes"; }
+
+# resolve HOSTNAME
+resolve() { getent ahostsv4 -- "$1" | awk 'NR == 1 { print $1 }' | report_each address; }
 
 # probe ADDRESS PORT [ADDRESS PORT...]: tries to connect to the managers.
 probe() {
@@ -102,6 +132,13 @@ install() {
     BUILD_ID=$2 $STAGE/packaging/install.sh "$STAGE/$1" && rm -r $STAGE
 }
 
+# reinstall WHEEL BUILD_ID: the marker makes install.sh start with an empty environment.
+reinstall() {
+    program=$(readlink /usr/local/bin/shoald)
+    touch "${program%/bin/shoald}/lib/incomplete" 2>/dev/null || true
+    install "$@"
+}
+
 start() {
     case $(find_engine) in
         podman) systemctl enable --now podman.socket ;;
@@ -120,11 +157,11 @@ $(journalctl --no-pager --output cat --lines 10 --unit shoald 2>/dev/null)"
 grant() { usermod --append --groups docker -- "$1"; }
 
 # The exit status only repeats the findings.
-doctor() { shoald doctor --format json | report_each findings; }
+doctor() { shoald doctor --format json "$@" | report_each findings; }
 
 # The script itself is on standard input, so nothing else may read that.
 case $1 in
-    packages | install) run_logged "$@" ;;
-    inspect | probe | unpack | start | grant | doctor) "$@" ;;
+    packages | install | reinstall) run_logged "$@" ;;
+    inspect | await_boot | resolve | probe | unpack | start | grant | doctor | ufw | firewall-cmd) "$@" ;;
     *) fail "unknown step $1" ;;
 esac </dev/null

@@ -70,20 +70,23 @@ class Laptop:
         with (self.directory / "ssh_config").open("a") as file:
             file.write(f"Host {name}\n HostName {address}\n User root\n")
 
-    def start(self, *args: str, program: str = "shoal", config: str = "docker") -> subprocess.Popen[str]:
+    def build_command(self, *args: str, program: str = "shoal", config: str = "docker") -> tuple[str, ...]:
         environment = {
             "PATH": f"{self.directory}/bin:/usr/bin:/bin",
             "HOME": str(self.directory),
             "DOCKER_CONFIG": str(self.directory / config),
             "PYTHONPATH": str(self.directory / "macos"),
         }
+        variables = (f"{name}={value}" for name, value in environment.items())
+        return self.host.command("env", "-i", *variables, str(self.venv / "bin" / program), *args)
+
+    def start(self, *args: str, **options: str) -> subprocess.Popen[str]:
         return subprocess.Popen(
-            self.host.command(str(self.venv / "bin" / program), *args),
+            self.build_command(*args, **options),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            env=environment,
             cwd=self.directory / "app",
             start_new_session=True,
         )
@@ -100,4 +103,4 @@ class Laptop:
         return output
 
     def fetch(self, *args: str) -> str:
-        return self.host.run("curl", "-sSf", "-m", "5", *args)
+        return run(self.host.command("curl", "-sSf", "-m", "5", *args))

@@ -30,13 +30,24 @@ from client.errors import ApiError, CliError, DaemonUnavailable, UsageError
 from client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
 from client.flags.swarm import JOIN_FLAGS, STRING_LABELS, merge_swarm_flags
 from client.provision import plan
+from client.provision.firewall import NodePorts, plan_rules
 from client.provision.plan import Blocked, HostFacts, Step
 from client.provision.remote_host import ConnectionLost, RemoteHost, connect, parse_destination
 from client.provision.wheel import Wheel, build_installer, build_wheel
 from client.recovery_file import read_recovery_file
+from cluster.api.wireguard import (
+    WIREGUARD_LABEL,
+    WIREGUARD_PORT,
+    is_hostname,
+    is_private_address,
+    is_public_address,
+    parse_endpoint_host,
+)
 from cluster.text.escape import escape_control_chars
 
 READY_TIMEOUT = 120.0
+PATH_TIMEOUT = 45.0
+"""Seconds within which a new node must reach the others. WireGuard may first have to fall back to a relay."""
 _INSTALL_LOG = "The full output is in /var/log/shoal-install.log on the host"
 _CHECK_HOST = "Run `shoal doctor` on the host"
 
@@ -64,11 +75,8 @@ def _create(session: Session, parsed: ParsedArguments) -> None:
     wheel = build_wheel()
     with _open_host(session, endpoint) as (host, facts):
         with _checking(host):
-            if facts.is_member:
-                plan.check_own_cluster(facts, has_context=has_context)
-                _warn_about_settings(session, host, flags)
-            else:
-                plan.check_new_host(facts, listen_port=_get_listen_port(flags))
+            _check_first_host(session, host, facts, flags, has_context=has_context)
+            plan.check_repair(facts, wheel.version)
         for other in others:
             _check_additional_host(session, other, may_be_member=facts.is_member)
         dialed = host.resolve_address()
@@ -78,6 +86,7 @@ def _create(session: Session, parsed: ParsedArguments) -> None:
             # Saved first, because it tells a repeated run that the cluster is this user's.
             actions.append(_Action(f"Save the context {context.name}", lambda: contexts.save(context, {})))
         if not facts.is_member:
+            flags = _choose_encryption(session, host, facts, flags)
             flags = _add_init_addresses(flags, facts, host.server_address, dialed)
         if recovery is not None:
             restore = partial(request_restore, session, host.client, recovery, flags, nodes=len(parsed.args))
@@ -87,7 +96,13 @@ def _create(session: Session, parsed: ParsedArguments) -> None:
         elif not facts.is_member:
             request = swarm.build_init_request(flags)
             title = f"Initialize the cluster{_describe_addresses(flags)}"
-            actions.append(_Action(title, lambda: host.client.post("/swarm/init", request)))
+            actions.append(_Action(title, lambda: _initialize(host, request)))
+        get_settings: Callable[[], Json]
+        if flags.is_enabled("dry-run") and (not facts.is_member or facts.needs_repair):
+            get_settings = partial(swarm.build_init_request, flags)
+        else:  # a restored cluster takes its settings from the backup
+            get_settings = partial(host.client.get, "/swarm")
+        actions += _plan_firewall(session, host, facts, flags, get_settings, is_manager=True)
         actions += [
             _Action("Wait until the node is ready", lambda: _wait_ready(host, host.client.get), _CHECK_HOST),
             _Action("Check the node", lambda: _run_doctor(session, host, has_joined=True)),
@@ -95,13 +110,51 @@ def _create(session: Session, parsed: ParsedArguments) -> None:
         ]
         restored = session.with_client(host.client, context.name)
         for number, other in enumerate(others, 2):
-            join = partial(_add_restored_node, restored, other, number, len(parsed.args))
+            join = partial(_add_restored_node, restored, other, flags, number, len(parsed.args))
             actions.append(_Action(f"Add {other.host} to the cluster", join, is_nested=True))
         if recovery is not None:
             title = "Restore the volumes and images, and start the services"
             actions.append(_Action(title, partial(follow_restore, restored, flags), is_nested=True))
         if _run_actions(session, host, actions, flags):
             _report_new_cluster(session, host, context, dialed, is_restored=recovery is not None)
+
+
+def _check_first_host(
+    session: Session, host: RemoteHost, facts: HostFacts, flags: Flags, *, has_context: bool
+) -> None:
+    if not facts.is_member:
+        plan.check_new_host(facts, listen_port=_get_listen_port(flags))
+        return
+    plan.check_own_cluster(facts, has_context=has_context)
+    if not facts.needs_repair:
+        _warn_about_settings(session, host, flags)
+
+
+def _choose_encryption(session: Session, host: RemoteHost, facts: HostFacts, flags: Flags) -> Flags:
+    """Enable WireGuard if task traffic would use a public address, unless the user has decided."""
+    address = _resolve_address(host, facts, flags, "data-path-addr") or _find_node_address(host, facts, flags)
+    if "wireguard" in flags or not is_public_address(address):
+        return flags
+    if "data-path-addr" in flags or _resolve_address(host, facts, flags, "listen-addr"):
+        session.warn(
+            f"WARNING: traffic between nodes will be unencrypted, although {address} is public. To use "
+            "WireGuard, omit --data-path-addr and the address in --listen-addr"
+        )
+        return flags
+    session.report_progress(
+        f"{address} is a public address, so WireGuard will encrypt all traffic between nodes. To opt out, "
+        "pass --wireguard=false"
+    )
+    return flags.with_value("wireguard", value=True)
+
+
+def _initialize(host: RemoteHost, request: Json) -> None:
+    try:
+        host.client.post("/swarm/init", request)
+    except ApiError as error:
+        if error.has_code("wireguard_unavailable"):
+            raise Blocked(error.cause, "To do without encryption, pass --wireguard=false") from error
+        raise
 
 
 def _check_additional_host(session: Session, endpoint: Endpoint, *, may_be_member: bool) -> None:
@@ -119,11 +172,12 @@ def _preview_restore(session: Session, facts: HostFacts, preview: Callable[[], o
         preview()
 
 
-def _add_restored_node(session: Session, endpoint: Endpoint, number: int, hosts: int) -> None:
+def _add_restored_node(session: Session, endpoint: Endpoint, flags: Flags, number: int, hosts: int) -> None:
     managers = plan.count_restored_managers(
         session.client.get("/shoal/cluster/restore")["SourceManagers"], hosts
     )
-    _add_node(session, endpoint, Flags({"manager": number <= managers}))
+    shared = {name: flags.value(name) for name in ("open-firewall", "wireguard-port") if name in flags}
+    _add_node(session, endpoint, Flags({**shared, "manager": number <= managers}))
 
 
 def choose_context(existing: Sequence[Context], endpoint: Endpoint, name: str) -> Context:
@@ -228,19 +282,35 @@ def _add_node(session: Session, endpoint: Endpoint, flags: Flags) -> None:
         with _checking(host):
             if facts.is_member:
                 plan.check_own_node(facts, nodes, as_manager=as_manager)
+                plan.check_repair(facts, wheel.version)
                 joining = []
             else:
                 plan.check_new_host(facts, listen_port=_get_listen_port(flags) if as_manager else None)
-                joining = [_plan_join(session, host, facts, nodes, flags, role=role)]
+                join, flags = _plan_join(session, host, facts, nodes, flags, role=role)
+                joining = [join]
+        is_installing = not facts.is_member or facts.needs_repair
+        if is_installing:
+            _warn_about_version(session, wheel)
+        is_manager = as_manager or any(
+            node["ID"] == facts.node_id and "ManagerStatus" in node for node in nodes
+        )
+        get_settings = partial(session.client.get, "/swarm")
+        # The `doctor` of another version may not be able to test the paths.
+        check = partial(
+            _check_added_node, session, host, tests_paths=is_installing or facts.build_id == wheel.build_id
+        )
         ready_fix = _CHECK_HOST
-        if as_manager:
+        if _uses_wireguard(get_settings()):
+            ready_fix = f"{_format_wireguard_fix(nodes)}. {_CHECK_HOST}"
+        elif as_manager:
             ready_fix = f"Allow 2377/tcp and 7946/tcp from the other nodes to this host. {_CHECK_HOST}"
         actions = [
+            *_plan_firewall(session, host, facts, flags, get_settings, is_manager=is_manager),
             *_plan_installation(session, host, facts, wheel),
             *(_plan_grant(host) if as_manager else ()),
             *joining,
             _Action("Wait until the node is ready", lambda: _wait_ready(host, session.client.get), ready_fix),
-            _Action("Check the node", lambda: _run_doctor(session, host, has_joined=True)),
+            _Action("Check the node and its UDP paths to the others", check),
         ]
         if _run_actions(session, host, actions, flags):
             node = session.client.get(f"/nodes/{fetch_swarm_info(host.client)['NodeID']}")
@@ -249,6 +319,34 @@ def _add_node(session: Session, endpoint: Endpoint, flags: Flags) -> None:
             ssh.refresh_managers(session.endpoint, logins={node["ID"]: endpoint.address})
             if as_manager:
                 _check_login(session, host)
+
+
+def _warn_about_version(session: Session, wheel: Wheel) -> None:
+    for component in session.client.get("/version").get("Components") or ():
+        if component["Name"] == "Shoal" and component["Version"] != wheel.version:
+            session.warn(
+                f"WARNING: the host gets this client's version, {wheel.version}, but the manager runs "
+                f"{component['Version']}. To align them, run `shoal cluster upgrade` with the newer client"
+            )
+
+
+def _check_added_node(session: Session, host: RemoteHost, *, tests_paths: bool) -> None:
+    deadline = time.monotonic() + PATH_TIMEOUT
+    while True:
+        nodes = session.client.list("/nodes") if tests_paths else ()
+        findings = _fetch_findings(host, [node["ID"] for node in nodes if node["Status"]["State"] == "ready"])
+        failed = {finding["About"] for finding in findings if finding["Level"] == "fail"}
+        if failed != {"tunnel"} or time.monotonic() > deadline:
+            break
+        time.sleep(5)
+    _report_findings(session, host, findings, has_joined=True)
+
+
+def _format_wireguard_fix(nodes: Sequence[Json]) -> str:
+    meshes = ((node.get("Shoal") or {}).get("WireGuard") or {} for node in nodes)
+    ports = {endpoint.rpartition(":")[2] for mesh in meshes for endpoint in mesh.get("Endpoints", ())}
+    allowed = " and ".join(f"{port}/udp" for port in sorted(ports or {str(WIREGUARD_PORT)}))
+    return f"Allow {allowed} between the nodes, in their host and cloud firewalls"
 
 
 def _fetch_join_token(session: Session, role: str) -> str:
@@ -266,12 +364,11 @@ def _fetch_join_token(session: Session, role: str) -> str:
 
 def _plan_join(
     session: Session, host: RemoteHost, facts: HostFacts, nodes: Sequence[Json], flags: Flags, *, role: str
-) -> _Action:
-    """Check that the host can reach the managers, and choose its address."""
+) -> tuple[_Action, Flags]:
+    """Check that the host can reach the managers. Also return the flags with the host's address."""
     statuses = (node.get("ManagerStatus") or {} for node in nodes)
     managers = [status["Addr"] for status in statuses if status.get("Reachability") == "reachable"]
-    labels = session.client.get("/swarm")["Spec"].get("Labels") or {}
-    uses_wireguard = labels.get("io.shoal.wireguard") == "true"
+    uses_wireguard = _uses_wireguard(session.client.get("/swarm"))
     required = plan.list_required_ports(managers, uses_wireguard=uses_wireguard)
     probed = host.run_step(
         "probe", *(str(part) for ports in required.values() for port in ports for part in port)
@@ -281,18 +378,38 @@ def _plan_join(
     networks = session.client.list("/networks", {"driver": ["overlay"]})
     # A conflict explains a failed probe. After a successful one, it matters only for the address in use.
     addresses = facts.addresses if unreachable else [source] if source and not uses_wireguard else []
-    if conflict := plan.find_subnet_conflict(addresses, networks):
-        raise conflict
+    subnets = plan.list_overlay_subnets(networks)
+    plan.check_subnets(addresses, subnets)
+    # Every node has a route for the ingress network.
+    plan.check_subnets(
+        facts.addresses, plan.list_overlay_subnets([item for item in networks if item.get("Ingress")])
+    )
+    plan.check_subnets([host.client_address], subnets, owner="your SSH client's")
     managers = plan.select_managers(required, unreachable, needs_all=role == "manager" and not uses_wireguard)
-    if not uses_wireguard:
+    hosts = map(parse_endpoint_host, managers)
+    # A mesh would otherwise assume that a host on the managers' private network is behind NAT.
+    if not uses_wireguard or all(not is_hostname(name) and is_private_address(name) for name in hosts):
         flags = _with_advertise_address(flags, plan.choose_advertise_address(facts, source))
+    warnings = [*plan.iter_subnet_warnings(facts, subnets)]
+    if not uses_wireguard:
+        address = _resolve_address(host, facts, flags, "data-path-addr") or _find_node_address(
+            host, facts, flags
+        )
+        warnings += plan.iter_encryption_warnings(address)
+    for warning in warnings:
+        session.warn(f"WARNING: {host.name}: {warning}")
 
     def join() -> None:
         # The installation takes minutes, in which the token may be rotated.
         request = swarm.build_join_request(flags, managers, _fetch_join_token(session, role))
-        session.report_warnings(host.client.post("/swarm/join", request))
+        try:
+            session.report_warnings(host.client.post("/swarm/join", request))
+        except ApiError as error:
+            if uses_wireguard and error.has_code("join_timeout"):
+                raise Blocked(error.cause, _format_wireguard_fix(nodes)) from error
+            raise
 
-    return _Action(f"Join the cluster as a {role}{_describe_addresses(flags)}", join)
+    return _Action(f"Join the cluster as a {role}{_describe_addresses(flags)}", join), flags
 
 
 # -- steps of both commands ----------------------------------------------------------------------------------
@@ -314,7 +431,11 @@ def _open_host(session: Session, endpoint: Endpoint) -> Iterator[tuple[RemoteHos
             host.check_root()
         with _checking(host):
             facts = plan.parse_facts(host.run_step("inspect"))
-            if facts.has_socket:
+            if facts.is_booting:
+                session.report_progress("Waiting for cloud-init to finish")
+                host.run_step("await_boot")
+                facts = plan.parse_facts(host.run_step("inspect"))
+            if facts.has_socket and not facts.is_broken:
                 with suppress(DaemonUnavailable):
                     facts = facts._replace(swarm=fetch_swarm_info(host.client))
                 # The daemon may restart before the next request, and a POST is not retried.
@@ -323,11 +444,65 @@ def _open_host(session: Session, endpoint: Endpoint) -> Iterator[tuple[RemoteHos
         yield host, facts
 
 
+def _plan_firewall(
+    session: Session,
+    host: RemoteHost,
+    facts: HostFacts,
+    flags: Flags,
+    get_settings: Callable[[], Json],
+    *,
+    is_manager: bool,
+) -> list[_Action]:
+    if not facts.firewall or not flags.value("open-firewall", default=True):
+        return []
+
+    def open_ports() -> None:
+        settings = get_settings()
+        ports = NodePorts(
+            listen=_get_listen_port(flags) if is_manager else None,
+            data_path=settings.get("DataPathPort") or 4789,
+            wireguard=(flags.number("wireguard-port") or WIREGUARD_PORT)
+            if _uses_wireguard(settings)
+            else None,
+            address=_find_node_address(host, facts, flags),
+            data_address=_resolve_address(host, facts, flags, "data-path-addr"),
+        )
+        commands = plan_rules(facts, ports)
+        if not commands:
+            return
+        session.report_progress(f"{facts.firewall} is active on {host.name}, and the node needs these rules:")
+        for command in commands:
+            session.report_progress(f"  {shlex.join(command)}")
+        if flags.is_enabled("dry-run"):
+            return
+        if flags.is_enabled("open-firewall") or _ask(session, "Add them?"):
+            for command in commands:
+                host.run_step(*command)
+        else:
+            session.warn("WARNING: the rules were not added. To add them, pass --open-firewall")
+
+    if flags.is_enabled("dry-run"):
+        open_ports()
+    return [_Action(f"Check the rules of {facts.firewall}", open_ports)]
+
+
+def _ask(session: Session, question: str) -> bool:
+    if not (session.is_terminal and session.stdin.isatty()):
+        return False
+    session.out.write(f"{question} [y/N] ")
+    session.out.flush()
+    return session.stdin.readline().strip().lower() in (b"y", b"yes")
+
+
 def _plan_installation(session: Session, host: RemoteHost, facts: HostFacts, wheel: Wheel) -> list[_Action]:
-    if facts.is_member:
+    if facts.needs_repair:
+        session.report_progress(
+            "Shoal no longer loads on this node, so it is reinstalled. The node keeps its state"
+        )
+    elif facts.is_member:
         session.report_progress("The host is already a node of this cluster, and keeps its version of Shoal")
         return []
-    for warning in plan.iter_warnings(facts):
+    for warning in () if facts.is_member else plan.iter_warnings(facts):
         session.warn(f"WARNING: {host.name}: {warning}")
 
     def upload() -> None:
@@ -349,32 +524,58 @@ def _plan_installation(session: Session, host: RemoteHost, facts: HostFacts, whe
         ),
         Step.INSTALL: _Action(
             "Install Shoal and its Python packages",
-            lambda: host.run_step("install", wheel.filename, wheel.build_id),
+            lambda: host.run_step(
+                "reinstall" if facts.is_broken else "install", wheel.filename, wheel.build_id
+            ),
             f"Make sure that the host has Python 3.11 to 3.14 and reaches a package index. {_INSTALL_LOG}",
         ),
         Step.START: _Action(
             "Start shoald", lambda: host.run_step("start"), "See `journalctl -u shoald` on the host"
         ),
     }
+    steps = [actions[step] for step in plan.plan_installation(facts, wheel.build_id)]
+    if facts.is_member:
+        return [*steps, _Action("Wait until the node has rejoined", lambda: _wait_active(host), _CHECK_HOST)]
     return [
-        *(actions[step] for step in plan.plan_installation(facts, wheel.build_id)),
+        *steps,
         _Action("Check the daemon and the engine", lambda: _run_doctor(session, host, has_joined=False)),
     ]
 
 
+def _wait_active(host: RemoteHost) -> None:
+    deadline = time.monotonic() + READY_TIMEOUT
+    while (state := fetch_swarm_info(host.client).get("LocalNodeState")) != "active":
+        if state == "locked":
+            raise Blocked("the manager is locked", "Run `shoal swarm unlock` on the host")
+        if time.monotonic() > deadline:
+            raise CliError(f"the node is {state} after {READY_TIMEOUT:.0f} s")
+        time.sleep(0.5)
+
+
 def _run_doctor(session: Session, host: RemoteHost, *, has_joined: bool) -> None:
-    """Report the findings of `shoald doctor`, and raise Blocked for its failures."""
-    output = "".join(host.run_step("doctor").get("findings", ()))
+    _report_findings(session, host, _fetch_findings(host), has_joined=has_joined)
+
+
+def _fetch_findings(host: RemoteHost, peers: Sequence[str] = ()) -> list[Json]:
+    output = "".join(host.run_step("doctor", *(f"--peer={peer}" for peer in peers)).get("findings", ()))
     if not output:
         raise Blocked("`shoald doctor` failed", _CHECK_HOST)
+    return list(json.loads(output))
+
+
+def _report_findings(
+    session: Session, host: RemoteHost, findings: Sequence[Json], *, has_joined: bool
+) -> None:
+    """Print the warnings of `shoald doctor`, and raise Blocked for its failures."""
     failures = []
-    for finding in json.loads(output):
+    for finding in findings:
         subject, text, fix = finding["About"], finding["Text"], finding.get("Cure", "")
         # Without a kernel feature, a node falls back to the userspace proxy. The daemon sets the sysctls when
         # it joins.
         if finding["Level"] == "fail" and subject != "kernel" and (has_joined or subject != "sysctl"):
             failures.append((f"{subject}: {text}", fix))
-        elif finding["Level"] != "ok" and has_joined:
+        # The bridge of a task that is just starting looks like a leftover.
+        elif finding["Level"] != "ok" and has_joined and subject != "left over":
             session.warn_once(f"WARNING: {host.name}: {subject}: {text}. Fix: {fix}")
     if failures:
         texts, fixes = zip(*failures, strict=True)
@@ -440,6 +641,31 @@ def _explain_failure(
         raise CliError(escape_control_chars("\n".join(lines), keep="\n\t")) from error
 
 
+def _uses_wireguard(settings: Json) -> bool:
+    return (settings["Spec"].get("Labels") or {}).get(WIREGUARD_LABEL) == "true"
+
+
+def _find_node_address(host: RemoteHost, facts: HostFacts, flags: Flags) -> str:
+    return (
+        _resolve_address(host, facts, flags, "advertise-addr")
+        or _resolve_address(host, facts, flags, "listen-addr")
+        or (facts.swarm or {}).get("NodeAddr")
+        or plan.choose_advertise_address(facts, host.server_address)
+    )
+
+
+def _resolve_address(host: RemoteHost, facts: HostFacts, flags: Flags, flag: str) -> str:
+    """Return the IP address that a flag names on the host, or an empty string if it names no single one."""
+    text = flags.text(flag)
+    name = parse_endpoint_host(text) if text.count(":") == 1 or "]:" in text else text.strip("[]")
+    if name in ("", "0.0.0.0", "::"):
+        return ""
+    if not is_hostname(name):
+        return name
+    assigned = [address for address, interface in facts.interfaces.items() if interface == name]
+    return next(iter(assigned or host.run_step("resolve", name).get("address", ())), "")
+
+
 def _with_advertise_address(flags: Flags, address: str) -> Flags:
     # The daemon advertises the address that it listens on, if that is a specific one.
     is_chosen = "advertise-addr" in flags or not flags.text("listen-addr", "0.0.0.0:").startswith("0.0.0.0:")
@@ -458,6 +684,7 @@ def _get_listen_port(flags: Flags) -> int:
 
 # -- command definitions -------------------------------------------------------------------------------------
 _DRY_RUN = Flag("dry-run", SWITCH, "Check the host and list the steps without changing anything")
+_OPEN_FIREWALL = Flag("open-firewall", SWITCH, "Add the required rules to ufw or firewalld without asking")
 _INIT_FLAGS = (
     "acme-email",
     "acme-root",
@@ -466,7 +693,6 @@ _INIT_FLAGS = (
     "default-addr-pool",
     "default-addr-pool-mask-length",
     "web-address",
-    "wireguard",
     "wireguard-subnet",
 )
 """The flags of `swarm init` that HTTPS needs or that are hard to change later."""
@@ -480,7 +706,9 @@ create = Command(
     flags=(
         *JOIN_FLAGS,
         *(flag for flag in swarm.init.flags if flag.name in _INIT_FLAGS),
+        Flag("wireguard", SWITCH, "Encrypt traffic between nodes (default: if the node's address is public)"),
         _DRY_RUN,
+        _OPEN_FIREWALL,
         Flag("name", TEXT, "Name of the context to save (default: the host)"),
         Flag("restore", TEXT, "Recovery file of a cluster to restore onto the hosts", complete="file"),
         BACKUP_FLAG,
@@ -492,5 +720,10 @@ add = Command(
     help="Install Shoal on a host over SSH and join it to the cluster",
     arguments="[USER@]HOST",
     arity=ONE,
-    flags=(*JOIN_FLAGS, _DRY_RUN, Flag("manager", SWITCH, "Join as a manager instead of a worker")),
+    flags=(
+        *JOIN_FLAGS,
+        _DRY_RUN,
+        _OPEN_FIREWALL,
+        Flag("manager", SWITCH, "Join as a manager instead of a worker"),
+    ),
 )

@@ -9,18 +9,15 @@ from ipaddress import ip_address, ip_network
 from typing import Any, NamedTuple
 
 from client.errors import CliError
+from cluster.api.address_pools import find_hidden_network, format_renumbering_advice, guess_private_networks
+from cluster.api.upgrades import parse_release
+from cluster.api.wireguard import WIREGUARD_PORT, is_public_address
 
 JOIN_PORT_OFFSET = 5569
 """A manager serves joins on its listen port plus this offset."""
 DEFAULT_PORT = 2377
 _PACKAGE_NAMES = {"nft": "nftables", "ip": "iproute2", "haproxy": "HAProxy"}
 _OPTIONAL_PROGRAMS = ("haproxy", "rsync", "restic")
-_FIREWALL_COMMANDS = {
-    "ufw": "ufw allow 2377,7946/tcp && ufw allow 4789,4790/udp",
-    "firewalld": (
-        "firewall-cmd --permanent --add-port={2377/tcp,7946/tcp,4789/udp,4790/udp} && firewall-cmd --reload"
-    ),
-}
 
 
 class Blocked(CliError):
@@ -45,11 +42,22 @@ class HostFacts(NamedTuple):
     default_address: str = ""
     """The address of the interface that has the default route."""
     listening: Collection[int] = ()
+    interfaces: Mapping[str, str] = {}
+    """The interface of each address."""
     firewall: str = ""
+    firewall_rules: Sequence[str] = ()
+    """Each as the command that adds it."""
+    default_zone: str = ""
+    is_booting: bool = False
+    """True while cloud-init is running."""
     is_docker_running: bool = False
     in_docker_swarm: bool = False
     cluster_state: str = ""
     """The state directory, if it belongs to a cluster member."""
+    node_id: str = ""
+    is_broken: bool = False
+    """True if Shoal is installed but does not load, as after a change of the host's Python."""
+    broken_version: str = ""
     has_socket: bool = False
     build_id: str = ""
     """Empty unless an installation from a client's wheel has completed."""
@@ -58,7 +66,13 @@ class HostFacts(NamedTuple):
 
     @property
     def is_member(self) -> bool:
-        return self.swarm is not None and self.swarm.get("LocalNodeState") != "inactive"
+        return self.needs_repair or (
+            self.swarm is not None and self.swarm.get("LocalNodeState") != "inactive"
+        )
+
+    @property
+    def needs_repair(self) -> bool:
+        return self.is_broken and bool(self.cluster_state)
 
 
 def parse_facts(reported: Mapping[str, Sequence[str]]) -> HostFacts:
@@ -75,7 +89,14 @@ def parse_facts(reported: Mapping[str, Sequence[str]]) -> HostFacts:
         addresses=reported.get("address", ()),
         default_address=first("default_address"),
         listening={int(port) for port in reported.get("listening", ()) if port.isdecimal()},
+        interfaces={line.split()[0]: line.split()[-1] for line in reported.get("interface", ())},
         firewall=first("firewall"),
+        firewall_rules=reported.get("firewall_rule", ()),
+        default_zone=first("default_zone"),
+        is_booting="booting" in reported,
+        node_id=first("node_id"),
+        is_broken="broken" in reported,
+        broken_version=first("version"),
         is_docker_running="docker_running" in reported,
         in_docker_swarm="docker_swarm" in reported,
         cluster_state=first("cluster_state"),
@@ -133,10 +154,16 @@ def check_own_cluster(facts: HostFacts, *, has_context: bool) -> None:
 
     The command saves its context before it initializes the cluster, so a repeated run always finds one.
     """
+    if facts.needs_repair and not has_context:
+        raise Blocked(
+            "the host already belongs to a cluster, and Shoal no longer loads on it",
+            "To repair it, run `shoal node add USER@HOST` in that cluster's context. If it is the only "
+            "manager, run `shoal context create NAME --docker host=ssh://USER@HOST` and try again",
+        )
     swarm = facts.swarm or {}
     if has_context and swarm.get("LocalNodeState") == "locked":
         raise Blocked("the host is a locked manager", "Run `shoal swarm unlock` on the host")
-    if not has_context or not swarm.get("ControlAvailable"):
+    if not has_context or not (swarm.get("ControlAvailable") or facts.needs_repair):
         raise Blocked(
             "the host already belongs to a cluster",
             "To use that cluster, run `shoal context create NAME --docker host=ssh://MANAGER`. To start "
@@ -146,7 +173,7 @@ def check_own_cluster(facts: HostFacts, *, has_context: bool) -> None:
 
 def check_own_node(facts: HostFacts, nodes: Sequence[Mapping[str, Any]], *, as_manager: bool) -> None:
     """Raise Blocked unless a member is one of the cluster's `nodes`, and a manager if one was asked for."""
-    node_id = (facts.swarm or {}).get("NodeID")
+    node_id = facts.node_id if facts.needs_repair else (facts.swarm or {}).get("NodeID")
     node = next((node for node in nodes if node["ID"] == node_id), None)
     if node is None:
         raise Blocked(
@@ -156,6 +183,15 @@ def check_own_node(facts: HostFacts, nodes: Sequence[Mapping[str, Any]], *, as_m
         )
     if as_manager and node["Spec"]["Role"] != "manager":
         raise Blocked("the host is already a worker in this cluster", f"Run `shoal node promote {node_id}`")
+
+
+def check_repair(facts: HostFacts, version: str) -> None:
+    """Raise Blocked if this client's version might not open the member's state."""
+    if facts.needs_repair and parse_release(version) < parse_release(facts.broken_version):
+        raise Blocked(
+            f"the host needs Shoal {facts.broken_version} or later, but this client is {version}",
+            "Upgrade the client",
+        )
 
 
 def list_required_ports(managers: Sequence[str], *, uses_wireguard: bool) -> dict[str, list[tuple[str, int]]]:
@@ -169,28 +205,47 @@ def list_required_ports(managers: Sequence[str], *, uses_wireguard: bool) -> dic
     return required
 
 
-def find_subnet_conflict(addresses: Sequence[str], networks: Sequence[Mapping[str, Any]]) -> Blocked | None:
-    """Return the problem if one of the host's addresses is inside the subnet of a cluster network."""
-    for network in networks:
-        configs = (network.get("IPAM") or {}).get("Config") if network.get("Driver") == "overlay" else ()
-        for subnet in filter(None, (config.get("Subnet") for config in configs or ())):
-            for address in addresses:
-                if ip_address(address) not in ip_network(subnet, strict=False):
-                    continue
-                name = network["Name"]
-                fix = f"Remove network {name} or its stack, add the node, and then create it again"
-                if network.get("Ingress"):
-                    fix = (
-                        "Move the network to a /20 that you don't use: remove the services' published ports "
-                        f"and hostnames, run `shoal network rm {name}` and `shoal network create --driver "
-                        f"overlay --ingress --subnet SUBNET {name}`, and publish them again"
-                    )
-                return Blocked(
-                    f"the host's address {address} is inside subnet {subnet} of cluster network {name}, so "
-                    "the other nodes cannot reach that address",
-                    f"{fix}. Alternatively, use a host outside that subnet",
+def list_overlay_subnets(networks: Sequence[Mapping[str, Any]]) -> dict[str, str]:
+    """Return the name of each cluster network by its IPv4 subnet."""
+    return {
+        config["Subnet"]: network["Name"]
+        for network in networks
+        if network.get("Driver") == "overlay"
+        for config in (network.get("IPAM") or {}).get("Config") or ()
+        if "." in config.get("Subnet", "")
+    }
+
+
+def check_subnets(addresses: Sequence[str], subnets: Mapping[str, str], *, owner: str = "the host's") -> None:
+    """Raise Blocked if one of the addresses is inside the subnet of a cluster network."""
+    for subnet, name in subnets.items():
+        for address in filter(None, addresses):
+            if ip_address(address) in ip_network(subnet, strict=False):
+                raise Blocked(
+                    f"{owner} address {address} is inside subnet {subnet} of cluster network {name}, so "
+                    "nodes cannot reach that address",
+                    f"To free it, {format_renumbering_advice(addresses)}",
                 )
-    return None
+
+
+def iter_subnet_warnings(facts: HostFacts, subnets: Mapping[str, str]) -> Iterator[str]:
+    private = guess_private_networks(facts.addresses)
+    if names := [
+        f"{name} ({subnet})" for subnet, name in subnets.items() if find_hidden_network(subnet, private)
+    ]:
+        yield (
+            f"cluster networks will hide a part of the host's private network: {', '.join(names)}. If you "
+            f"use those addresses, {format_renumbering_advice(facts.addresses)}"
+        )
+
+
+def iter_encryption_warnings(address: str) -> Iterator[str]:
+    """`address` carries task traffic without WireGuard."""
+    if is_public_address(address):
+        yield (
+            f"traffic between the public address {address} and other nodes is unencrypted. Allow "
+            f"{WIREGUARD_PORT}/udp between the nodes, and run `shoal swarm update --wireguard`"
+        )
 
 
 def select_managers(
@@ -218,8 +273,6 @@ def iter_warnings(facts: HostFacts) -> Iterator[str]:
             yield f"port {port}/tcp is in use. Stop the process that listens on it before you use --web"
     if facts.missing and not facts.has_apt:
         yield f"install {', '.join(list_missing(facts))} for HTTP ingress, volume moves and backups"
-    if command := _FIREWALL_COMMANDS.get(facts.firewall):
-        yield f"{facts.firewall} is active. If the cluster ports are not open yet, run on the host: {command}"
 
 
 # -- steps ---------------------------------------------------------------------------------------------------
@@ -233,9 +286,9 @@ class Step(enum.Enum):
 def plan_installation(facts: HostFacts, build_id: str) -> list[Step]:
     """Return the steps that give the host a running daemon of this build.
 
-    A member is never reinstalled or restarted: that would be an upgrade, which must respect the quorum.
+    A working member is never reinstalled: that would be an upgrade, which must respect the quorum.
     """
-    if facts.is_member:
+    if facts.is_member and not facts.needs_repair:
         return []
     if facts.build_id == build_id and not (facts.has_apt and list_missing(facts)):
         # A daemon that is running may still be the one from before the installation.

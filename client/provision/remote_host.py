@@ -82,6 +82,7 @@ class RemoteHost:
         self.groups: Sequence[str] = ()
         self.server_address = ""
         """The address at which the host received the connection."""
+        self.client_address = ""
         self.client: Client = _SharedConnectionClient(self)
         self._control_path = control_path
         self._sudo: tuple[str, ...] = ()
@@ -98,6 +99,7 @@ class RemoteHost:
         uid, self.user, groups, connection = fields
         self.groups = groups.split()
         self.server_address = "".join(connection.split()[2:3])
+        self.client_address = "".join(connection.split()[:1])
         self._sudo = () if uid == "0" else ("sudo", "-n", "--")
 
     def log_out(self) -> None:
@@ -182,8 +184,11 @@ def _run(command: Sequence[str], stdin: bytes = b"") -> str:
             raise CliError(f"cannot run ssh: {error.strerror}") from error
         errors.seek(0)
         message = errors.read().decode(errors="replace").replace("\r\n", "\n").strip()
+    output = result.stdout.decode(errors="replace")
     if result.returncode == _SSH_FAILED:
         raise ConnectionLost(message or "the SSH connection was closed")
     if result.returncode:
-        raise CliError(message or f"exit status {result.returncode}")
-    return result.stdout.decode(errors="replace")
+        # A key's forced command explains itself on standard output, as cloud-init's does for root.
+        lines = [line for line in output.splitlines() if line.strip() and not line.startswith("shoal-fact ")]
+        raise CliError("\n".join((*lines[-5:], message)).strip() or f"exit status {result.returncode}")
+    return output

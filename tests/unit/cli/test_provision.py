@@ -9,14 +9,16 @@ import tomllib
 import zipfile
 from importlib.metadata import distribution
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from cli.commands.provision import _add_init_addresses, choose_context
+from cli.commands.provision import _add_init_addresses, _choose_encryption, choose_context
 from client.connection.contexts import Context
 from client.errors import CliError
 from client.flags.parser import Flags
 from client.provision import plan, wheel
+from client.provision.firewall import NodePorts, plan_rules
 from client.provision.plan import Blocked, HostFacts, Step
 from client.provision.remote_host import RemoteHost, parse_destination
 from cluster.rpc.bootstrap import BOOTSTRAP_PORT_OFFSET
@@ -27,6 +29,7 @@ ROOT = Path(__file__).parents[3]
 HOST = HostFacts(engine="docker", addresses=("10.0.0.5", "192.168.1.5"), default_address="192.168.1.5")
 WORKER = HOST._replace(swarm={"LocalNodeState": "active", "NodeID": "n1", "ControlAvailable": False})
 MANAGER = HOST._replace(swarm={"LocalNodeState": "active", "NodeID": "n1", "ControlAvailable": True})
+BROKEN = HOST._replace(is_broken=True, cluster_state="/var/lib/shoal", node_id="n1", broken_version="1.10.0")
 EVERYTHING = [Step.UPLOAD, Step.PACKAGES, Step.INSTALL, Step.START]
 
 
@@ -39,6 +42,7 @@ EVERYTHING = [Step.UPLOAD, Step.PACKAGES, Step.INSTALL, Step.START]
         (HOST._replace(build_id="mine", swarm={"LocalNodeState": "inactive"}), [Step.START]),
         (HOST._replace(has_apt=False), [Step.UPLOAD, Step.INSTALL, Step.START]),
         (WORKER._replace(build_id="other"), []),
+        (BROKEN, EVERYTHING),
         (HOST._replace(swarm={"LocalNodeState": "pending"}), []),
     ],
 )
@@ -65,9 +69,9 @@ def test_an_unsuitable_host_is_rejected(changes, term):
 
 
 def test_problems_that_limit_only_some_features_are_warnings():
-    facts = HOST._replace(has_apt=False, missing=["restic"], listening={80, 2377}, firewall="ufw")
+    facts = HOST._replace(has_apt=False, missing=["restic"], listening={80, 2377})
     plan.check_new_host(facts, listen_port=None)
-    assert mentions(" ".join(plan.iter_warnings(facts)), "80/tcp", "restic", "ufw allow")
+    assert mentions(" ".join(plan.iter_warnings(facts)), "80/tcp", "restic")
 
 
 def test_cluster_create_continues_only_on_a_manager_that_has_a_context():
@@ -83,6 +87,54 @@ def test_node_add_continues_only_on_a_node_of_this_cluster():
     for cluster_nodes, as_manager in (([], False), (nodes, True)):
         with pytest.raises(Blocked):
             plan.check_own_node(WORKER, cluster_nodes, as_manager=as_manager)
+
+
+def test_a_repair_needs_a_node_of_this_cluster_and_never_downgrades():
+    plan.check_own_node(BROKEN, [{"ID": "n1"}], as_manager=False)
+    plan.check_repair(BROKEN, "1.10.0")
+    with pytest.raises(Blocked):
+        plan.check_own_node(BROKEN, [{"ID": "n2"}], as_manager=False)
+    with pytest.raises(Blocked):
+        plan.check_repair(BROKEN, "1.9.0")
+
+
+@pytest.mark.parametrize(
+    ("given", "server", "is_enabled", "warns"),
+    [
+        ({}, "203.0.113.1", True, False),
+        ({}, "10.0.0.5", False, False),
+        ({"wireguard": False}, "203.0.113.1", False, False),
+        ({"advertise-addr": "eth1"}, "203.0.113.1", False, False),
+        ({"advertise-addr": "eth0:2377"}, "10.0.0.5", True, False),
+        ({"listen-addr": "0.0.0.0:3000"}, "203.0.113.1", True, False),
+        ({"data-path-addr": "eth1"}, "203.0.113.1", False, False),
+        ({"data-path-addr": "eth0"}, "10.0.0.5", False, True),
+        ({"listen-addr": "eth0:2377"}, "10.0.0.5", False, True),
+    ],
+)
+def test_wireguard_is_the_default_for_public_traffic(given, server, is_enabled, warns):
+    interfaces, warnings = {"203.0.113.1": "eth0", "10.0.0.5": "eth1"}, []
+    facts = HOST._replace(addresses=[*interfaces], interfaces=interfaces)
+    session = SimpleNamespace(warn=warnings.append, report_progress=print)
+    flags = _choose_encryption(session, SimpleNamespace(server_address=server), facts, Flags(given))
+    assert (flags.is_enabled("wireguard"), bool(warnings)) == (is_enabled, warns)
+
+
+def test_a_private_cluster_opens_its_ports_only_on_the_private_network():
+    ports = NodePorts(listen=None, data_path=5000, wireguard=None, address="10.0.0.5")
+    ufw = HOST._replace(firewall="ufw", firewall_rules=["ufw allow 80/tcp", "ufw allow 5001/udp"])
+    assert [*map(" ".join, plan_rules(ufw, ports))] == [
+        "ufw allow to 10.0.0.5 port 5000 proto udp",
+        "ufw allow 443/tcp",
+    ]
+    firewalld = HOST._replace(
+        firewall="firewalld",
+        default_zone="public",
+        interfaces={"10.0.0.5": "eth1", "192.168.1.5": "eth0"},
+        firewall_rules=["firewall-cmd --zone=internal --add-interface=eth1"],
+    )
+    zones = {command[-1]: command[-2] for command in plan_rules(firewalld, ports)}
+    assert (zones["--add-port=5000/udp"], zones["--add-port=80/tcp"]) == ("--zone=internal", "--zone=public")
 
 
 def test_a_worker_needs_one_manager_and_a_manager_needs_all():

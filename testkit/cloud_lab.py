@@ -1,0 +1,104 @@
+"""A cloud provider in network namespaces: three routed zones, public addresses and a default-deny firewall.
+
+A server has a public address and one in its zone of 10.0.0.0/16. It reaches the other zones and a VPN client
+only through its default route. The public range is reserved for documentation, and the lab has no route out.
+"""
+
+from pathlib import Path
+
+from testkit.commands import run
+from testkit.laptop import Laptop, install_client
+from testkit.netlab import Lab
+from testkit.ssh_host import SshHost
+
+NEIGHBORS = ("10.0.0.50", "10.0.16.50", "10.0.32.50", "10.8.0.50")
+"""A host in each zone, and the VPN client."""
+_FIREWALL = """
+table bridge cloud {
+    set closed { type inet_service; }
+    chain servers {
+        meta l4proto { tcp, udp } th dport @closed drop
+        tcp flags & (syn | ack) != syn accept
+        tcp dport { 22, 80, 443, 2377, 7946 } accept
+        udp dport { 4789, 51820 } accept
+        drop
+    }
+    chain forward { type filter hook forward priority 0; ip daddr 203.0.113.0/26 jump servers; }
+}
+"""
+_START_FIREWALL = {
+    "ufw": "ufw logging off; ufw allow 22/tcp; ufw --force enable",
+    "firewalld": """
+        mkdir -p /run/dbus; dbus-daemon --system --fork
+        sed -i 's/^IPv6_rpfilter=.*/IPv6_rpfilter=no/' /etc/firewalld/firewalld.conf
+        firewalld --nofork --log-target console >/var/log/firewalld.log 2>&1 &
+        timeout 60 sh -c 'until firewall-cmd --state; do sleep 2; done' || { cat /var/log/firewalld.log >&2; exit 1; }
+    """,
+}
+
+
+class Cloud:
+    def __init__(self, lab: Lab, directory: Path) -> None:
+        self.lab, self.directory, self._key = lab, directory, directory / "key"
+        self.servers: dict[str, SshHost] = {}
+        self._rented = 0
+        venv, self._downloads = install_client(directory)
+        run(("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(self._key)))
+        self.shoal = Laptop(lab.host("laptop", "203.0.113.100/24"), directory, venv, self._key)
+        router = lab.host("router", "192.0.2.1/32")
+        router.run("sysctl", "net.ipv4.ip_forward=1")
+        for number, address in enumerate(NEIGHBORS):
+            gateway = f"{address.rpartition('.')[0]}.1"
+            router.run("ip", "address", "add", f"{gateway}/20", "dev", "eth0")
+            lab.host(f"n{number}", f"{address}/20").run("ip", "route", "add", "default", "via", gateway)
+        self._run_nft(_FIREWALL)
+
+    def close_ports(self, *ports: int) -> None:
+        """Of the ports that any cluster may need, close exactly these in the provider's firewall."""
+        elements = "".join(f"; add element bridge cloud closed {{ {port} }}" for port in ports)
+        self._run_nft(f"flush set bridge cloud closed{elements}")
+
+    def _run_nft(self, script: str) -> None:
+        with self.lab.on_the_wire():
+            run(("nft", "-f", "-"), stdin=script.encode())
+
+    def rent(self, name: str, *, firewall: str = "") -> SshHost:
+        """Boot a server in the next zone. Its `address` is the public one."""
+        zone = f"10.0.{self._rented % 3 * 16}"
+        self._rented += 1
+        host = self.lab.host(name, f"203.0.113.{self._rented}/24")
+        host.run("ip", "address", "add", f"{zone}.{10 + self._rented}/20", "dev", "eth0")
+        host.run("ip", "route", "add", "default", "via", f"{zone}.1")
+        server = SshHost(host, name, self.directory / name, wheels=self._downloads, key=self._key)
+        self.servers[name] = server
+        self.shoal.trust(server.address, host_key=Path(f"{self._key}.pub").read_text())
+        server.run("echo 'compile = false' >>/etc/pip.conf")
+        if firewall:
+            self.install(server, firewall)
+            server.run(_START_FIREWALL[firewall])
+        return server
+
+    def install(self, server: SshHost, package: str) -> None:
+        """Install a Debian package on the server only. A firewall must never run on the test machine."""
+        archives = self._downloads / package
+        if not archives.exists():
+            (archives / "partial").mkdir(parents=True)
+            options = (
+                f"-oDir::Cache::archives={archives}",
+                "-oDebug::NoLocking=1",
+                "--no-install-recommends",
+            )
+            run(
+                ("apt-get", "install", "-qq", "--download-only", "--reinstall", *options, package),
+                timeout=600,
+            )
+        server.run(f"DEBIAN_FRONTEND=noninteractive dpkg --no-triggers -i /opt/wheels/{package}/*.deb")
+
+    def destroy_servers(self) -> None:
+        while self.servers:
+            name, server = self.servers.popitem()
+            try:
+                (self.directory / f"{name}.log").write_text(server.run("cat /var/log/shoal*.log || true"))
+            finally:
+                server.power_off()
+                self.lab.unplug(name)
