@@ -204,6 +204,7 @@ def test_a_wheel_rebuilt_from_its_installed_files_is_identical(tmp_path, monkeyp
     for name in (*wheel.HOST_FILES, *modules, "cli/__pycache__/main.pyc", "console/vendor/xterm.mjs"):
         (checkout / name).parent.mkdir(parents=True, exist_ok=True)
         (checkout / name).write_text(name)
+    (checkout / "pyproject.toml").write_bytes((ROOT / "pyproject.toml").read_bytes())
     monkeypatch.setattr(wheel, "_ROOT", checkout)
     first = wheel.build_wheel()
     with zipfile.ZipFile(io.BytesIO(first.content)) as archive:
