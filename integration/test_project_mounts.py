@@ -8,11 +8,13 @@ from functools import partial
 import pytest
 
 from integration.test_cluster_upgrade_from import extract_commit
+from testkit import node_disk
 from testkit.api_client import send_request
 from testkit.assertions import fails_with
 from testkit.cluster_rig import REPOSITORY
 from testkit.commands import run
 from testkit.netlab import run_parallel
+from testkit.podman import podman_skip_reason
 from testkit.remote_checkout import SERVICE, start_remote_cluster
 from testkit.waits import wait_until
 
@@ -75,6 +77,14 @@ def test_files_are_shared_and_updated_from_two_checkouts(remote):
 
 
 @pytest.mark.soak
+def test_files_on_podman(archive):
+    if reason := podman_skip_reason():
+        pytest.skip(reason)
+    with start_remote_cluster("pmpod", archive, podman=True) as remote:
+        test_files_are_shared_and_updated_from_two_checkouts(remote)
+
+
+@pytest.mark.soak
 def test_data_survives_an_outer_mount_a_move_and_a_rollback(remote):
     shoal = remote.checkout("cat/wiki")
     shoal.write({"install": "i", "code": "c1", "lib/x": "x", "../site/index": "s1"})
@@ -98,7 +108,7 @@ def test_data_survives_an_outer_mount_a_move_and_a_rollback(remote):
 
     # A mounted subdirectory that has become a link must not show the node's files.
     shoal.shell("app", f"rm -r /code/lib; ln -s {remote.home} /code/lib")
-    with fails_with("lib"):
+    with fails_with("cannot access path"):
         shoal("restart", "db")
     shoal("down", "-v", "--yes")
 
@@ -128,7 +138,8 @@ def test_team_member_uploads_only_to_their_own_stack(remote, tmp_path):
     headers = {"Authorization": f"Bearer {token}"}
     (tmp_path / "config.json").write_text(json.dumps({"HttpHeaders": headers}))
     shoal = remote.checkout("fay/docs", connection=("--config", str(tmp_path), "-H", f"unix://{socket}"))
-    shoal.define(app=["./static:/s:ro", "./conf:/conf", "./app.ini:/app.ini"])
+    service = {key: value for key, value in SERVICE.items() if key != "network_mode"}
+    shoal.define(service, app=["./static:/s:ro", "./conf:/conf", "./app.ini:/app.ini"])
     for text in "12":
         shoal.write({"static/a": text, "conf/a": text, "app.ini": text})
         shoal("up", "-d", "--pull", "never")
@@ -136,7 +147,7 @@ def test_team_member_uploads_only_to_their_own_stack(remote, tmp_path):
     post = partial(send_request, socket, "POST", headers=headers)
     assert post("/shoal/stacks/bank/files").status == 403
     assert post("/shoal/stacks/docs/files?volume=bank_folder-data&node=m1").status == 400
-    shoal.define(app=[{"type": "image", "source": "shoal-folder/bank:1", "target": "/s"}])
+    shoal.define(service, app=[{"type": "image", "source": "shoal-folder/bank:1", "target": "/s"}])
     with fails_with("restricted"):
         shoal("up", "-d", "--pull", "never", "--yes")
     shoal("down", "-v", "--yes")
@@ -148,15 +159,18 @@ def test_project_of_the_first_release_keeps_its_data_and_containers(archive, tmp
     with start_remote_cluster("pmold", archive, source) as remote:
         old, new = remote.checkout("ann/blog", source), remote.checkout("ann/blog")
         old.write({"data/conf": "c1", "data/install": "i", "data/cert": "p1", "site/a": "s1", "app.ini": "a"})
-        app = ["../posts:/m/1", "./data:/m/2", "./data/up:/m/3", "./a/b:/m/4", "./a-b:/m/5"]
+        app = ["../posts:/m/1", "./data:/m/2", "./data/up:/m/3", "./a/b:/m/4", "./a-b:/m/5", "./etc/x:/x"]
+        old.write({"etc/x/ours": "o1", "etc/x/theirs": "t1"})
         web = ["./site:/site:ro", "./app.ini:/app.ini:ro", "./data/cert:/cert:ro", "./none:/none:ro"]
         old.define(ON_WORKER, app=app, web=web)
         old("up", "-d")
         files = old.shell("app", "rm /m/2/install; for n in 1 2 3 4 5; do touch /m/$n/$n; done; ls -R /m")
+        old.shell("app", "printf t2 >/x/theirs")
         containers = old("ps", "-q")
         assert "until all nodes are upgraded" in new("up", "-d")
 
         for daemon in remote.cluster.daemons.values():
+            node_disk.keep_namespace(remote.cluster.folder / "disks", daemon.name, daemon.engine_pid)
             daemon.stop()
             daemon.source = REPOSITORY
             daemon.start()
@@ -170,13 +184,16 @@ def test_project_of_the_first_release_keeps_its_data_and_containers(archive, tmp
         assert all(
             note in output for note in ("stored on a node", "do not share", "share their", "are copies")
         )
+        for client in (new, colleague):
+            client.define(ON_WORKER, app=[*app[:-1], "./etc:/outer"], web=web)
         colleague.write({"data/conf": "c2", "site/a": "s2"})
-        colleague("up", "-d", "--force-recreate")
+        colleague("up", "-d", "--force-recreate", "--yes")
         assert colleague.shell("app", "printf p2 >/m/2/cert; cat /m/2/conf") == "c2"
         assert colleague.shell("web", "cat /site/a /cert") == "s2p2"
         new("down")
         new("up", "-d")
         assert new.shell("app", "ls -R /m") == files
+        assert new.shell("app", "cat /outer/x/*") == "o1t2"
 
         new.define(ON_WORKER, app=["./posts:/m/1"])
         with fails_with(f"source to {remote.home}/ann/posts", "shoal down app"):

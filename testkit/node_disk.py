@@ -26,9 +26,16 @@ def inside(pid: int, *command: str) -> Sequence[str]:
     return ("nsenter", f"--target={pid}", "--mount", "--net", "--wdns=/", *command)
 
 
+def keep_namespace(disks: Path, name: str, engine_pid: int) -> None:
+    """Make a restarted daemon join the mount namespace of its running engine, which must see its mounts."""
+    (disks / f"{name}.namespace").symlink_to(f"/proc/{engine_pid}/ns/mnt")
+
+
 def main(path: str, disks: str, *arguments: str) -> None:
     name = arguments[arguments.index("--hostname") + 1]
     daemon = (sys.executable, "-P", "-m", "node_agent.main", *arguments)
+    if os.path.exists(namespace := f"{disks}/{name}.namespace"):
+        os.execvp("nsenter", ("nsenter", f"--mount={namespace}", *daemon))
     wrapper = ("unshare", "--mount", "--propagation", "slave", "sh", "-c", _MOUNT, f"{disks}/{name}", path)
     os.execvp(wrapper[0], (*wrapper, *daemon))
 

@@ -4,7 +4,7 @@ import json
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -14,6 +14,7 @@ from testkit.cluster_rig import REPOSITORY, SHOALD, Cluster, Daemon
 from testkit.commands import run
 from testkit.engine_choice import is_containerd
 from testkit.netlab import Host
+from testkit.podman import Podman
 
 SERVICE = {"image": "shoal-lab", "command": "sleep 10000", "stop_grace_period": "0s", "network_mode": "none"}
 _NETWORK, _PORT = "10.76.1", 2376
@@ -67,13 +68,18 @@ class RemoteCluster:
 
 
 @contextmanager
-def start_remote_cluster(tag: str, archive: Path, source: Path = REPOSITORY) -> Iterator[RemoteCluster]:
+def start_remote_cluster(
+    tag: str, archive: Path, source: Path = REPOSITORY, *, podman: bool = False
+) -> Iterator[RemoteCluster]:
     """Start m1 and w1 with the image `shoal-lab`. The teams API is at `teams.sock` in the manager's folder."""
     with tempfile.TemporaryDirectory(prefix="rc-") as name:
         root = Path(name)
-        # containerd runs outside the daemon's mount namespace, and must see the daemon's mounts.
-        program = SHOALD if is_containerd() else node_disk.program(root / "home", root / "disks")
-        with Cluster(tag, root, network=_NETWORK, program=program, source=source) as cluster:
+        # These engines run outside the daemon's mount namespace, and must see the daemon's mounts.
+        program = SHOALD if podman or is_containerd() else node_disk.program(root / "home", root / "disks")
+        with (
+            Cluster(tag, root, network=_NETWORK, program=program, source=source) as cluster,
+            ExitStack() as engines,
+        ):
             manager, worker = cluster.add("m1"), cluster.add("w1")
             authority = Authority(root, manager.address)
 
@@ -85,6 +91,10 @@ def start_remote_cluster(tag: str, archive: Path, source: Path = REPOSITORY) -> 
 
             manager.flags = (*issue("server"), "--team-host", f"unix://{manager.folder}/teams.sock")
             for daemon in (manager, worker):
+                if podman:
+                    engine = engines.enter_context(Podman(daemon.host, root / f"{daemon.name}-podman"))
+                    engine.start()
+                    daemon.flags = (*daemon.flags, "--engine", engine.address)
                 daemon.start().import_image("shoal-lab", archive, "ENV PATH=/bin")
             manager.enter_by_api("init", AdvertiseAddr=manager.address)
             manager.set_heartbeat("30s")

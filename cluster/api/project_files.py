@@ -32,6 +32,7 @@ DATABASE_MARKERS = frozenset(
     {
         *(b"PG_VERSION", b"ibdata1", b"aria_log_control", b"mysql.ibd", b"WiredTiger"),
         *(b"appendonly.aof.manifest", b"node.lock", b"schema.DAT", b"influxd.bolt", b"chunks_head"),
+        *(b"preprocessed_configs", b"replication-offset-checkpoint", b".minio.sys", b"raft_state.json"),
     }
 )
 """Names that identify their directory as a database."""
@@ -98,12 +99,14 @@ class Comparison(Value, frozen=True, kw_only=True):
     """Digests of the blocks to upload."""
     image: str = ""
     copied: int = 0
+    replaced: tuple[bytes, ...] = ()
     deleted: tuple[bytes, ...] = ()
     conflicts: tuple[bytes, ...] = ()
     kept: tuple[bytes, ...] = ()
     """Files that the checkout lacks, but may not delete."""
     error: str = ""
     """Why the volume could not be compared."""
+    can_retry: bool = False
 
 
 def get_parent(path: bytes) -> bytes:

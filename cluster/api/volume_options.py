@@ -19,10 +19,14 @@ PRUNE_GUARD_OPTIONS: DriverOptions = {"size": "0"}
 dockerd's `volume prune` skips volumes that have options. Before Docker 23 it removes all other unused
 volumes, as does `docker system prune --volumes`.
 """
+PODMAN_KEEP_OWNER_OPTIONS: DriverOptions = {"o": "uid=0"}
+"""No-op options that stop Podman from giving a volume to the user of its first container."""
 
 
 def strip_prune_guard(options: DriverOptions | None) -> DriverOptions:
     """Return the options without `PRUNE_GUARD_OPTIONS`, which do not change a volume's behavior."""
+    if options == {**PODMAN_KEEP_OWNER_OPTIONS, "UID": "0"}:  # as Podman reports them
+        return {}
     return {name: value for name, value in (options or {}).items() if PRUNE_GUARD_OPTIONS.get(name) != value}
 
 

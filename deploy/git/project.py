@@ -159,6 +159,10 @@ def build_commit_project(
     for warning in warnings:
         context.warn_once(warning)
     mounted = prepare_files(context, project, root=root)
+    for transfer in () if job.is_preview else mounted.transfers:
+        # Nothing would upload the files later if the commit counted as deployed.
+        if transfer.comparison.can_retry and not transfer.source.is_empty:
+            raise ApiError(503, f"cannot update {transfer.source.label}: {transfer.comparison.error}")
     for warning in () if job.is_preview else mounted.iter_warnings():
         context.warn_once(warning)
     project = use_published_images(context, project)

@@ -118,7 +118,7 @@ class ContentImages:
         local, unknown = await asyncio.to_thread(complete_listing, listing, base, sign_immutable)
         if unknown:
             return Comparison(unknown_buckets=unknown)
-        if base and await asyncio.to_thread(content.is_equivalent, local, base):
+        if len(base) > 0 and await asyncio.to_thread(content.is_equivalent, local, base):
             return Comparison(image=base_image, is_current=True)
         if await self._is_available(image):
             return Comparison(image=image, is_current=True)

@@ -51,6 +51,7 @@ from engine.docker.responses import StreamingResponse
 
 MAX_CONCURRENT_COMPARISONS = 4
 """Per request. Each occupies one of the daemon's threads."""
+_MAX_PATH_LENGTH = 4096
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,254}")
 
 
@@ -120,7 +121,7 @@ class ProjectFileHandlers:
                 try:
                     return await self._compare_volume(snapshot, stack, listing)
                 except ShoalError as error:  # the rest of the project can still be deployed
-                    return Comparison(error=str(error))
+                    return Comparison(error=str(error), can_retry=isinstance(error, Unavailable))
 
         listings = await request.json(list[Listing], max_bytes=MAX_LISTING_BYTES)
         return json_response(await asyncio.gather(*map(compare_one, listings)))
@@ -155,7 +156,7 @@ class ProjectFileHandlers:
         return json_response((await asyncio.to_thread(place_task_groups, snapshot, [group]))[0])
 
     async def upload(self, request: ApiRequest) -> ApiResponse:
-        """Store an upload as an image or in `volume`. A new volume is created on `node`, for `path`."""
+        """Store an upload as an image or in `volume`. A new volume needs `node`, and its project `path`."""
         stack, snapshot = self._authorize_stack(request), await self._swarm.read()
         if snapshot.feature_level < FILE_UPLOADS.level:
             raise FeatureLevelTooLow("cannot upload project files until all managers are upgraded")
@@ -163,6 +164,9 @@ class ProjectFileHandlers:
             return json_response(await self._images.upload(stack, request.body.stream()))
         self._authorize_volume(snapshot, stack, name)
         holder = _get_holder(snapshot, name)
+        tree = request.query.get("path")
+        if len(tree) > _MAX_PATH_LENGTH or not (holder or tree):
+            raise InvalidArgument(f"volume {name} requires a valid path", code="invalid_value", field="path")
         node_id = holder or resolve_object(snapshot, Kind.NODE, request.query.get("node")).id
         _check_writable(snapshot, name, node_id)
         client, new_in = self._connect(snapshot, node_id), "" if holder else stack
@@ -173,7 +177,7 @@ class ProjectFileHandlers:
             reply = await post_archive(client, path, {"stack": new_in}, body, StreamingResponse.read_all)
             response = to_api_response(reply)
         if response.status == 200:
-            await self._confirm_primary(name, node_id, format_tree_claim(stack, request.query.get("path")))
+            await self._confirm_primary(name, node_id, tree and format_tree_claim(stack, tree))
         return response
 
     async def _confirm_primary(self, name: str, node_id: Id, claim: str) -> None:
@@ -181,7 +185,7 @@ class ProjectFileHandlers:
         async with self._claims.setdefault(name, asyncio.Lock()):
             snapshot = await self._swarm.read()
             _check_writable(snapshot, name, node_id)
-            if not _get_holder(snapshot, name):
+            if claim and not (_get_holder(snapshot, name) and snapshot.volumes[name].project_path):
                 request_id = self._swarm.generate_id()
                 await self._swarm.execute(
                     SetVolumePrimary(request_id=request_id, name=name, node_id=node_id, beside=claim)

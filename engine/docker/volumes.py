@@ -9,7 +9,7 @@ from typing import Any
 
 from cluster.api.project_data import is_tree_volume
 from cluster.api.sticky_paths import is_host_path, is_subpath, sticky_path_error
-from cluster.api.volume_options import PRUNE_GUARD_OPTIONS, strip_prune_guard
+from cluster.api.volume_options import PODMAN_KEEP_OWNER_OPTIONS, PRUNE_GUARD_OPTIONS, strip_prune_guard
 from cluster.api.volumes import STICKY_LABEL
 from engine.cgroups import find_freezer_file
 from engine.docker.client import EngineClient, quote_path_segment
@@ -45,7 +45,10 @@ class DockerVolumes:
         return [_parse_volume(volume) for volume in body.get("Volumes") or ()]
 
     async def create(self, name: str, labels: Mapping[str, str] = {}) -> LocalVolume:
-        options = PRUNE_GUARD_OPTIONS if needs_prune_protection(await self._client.get_versions()) else {}
+        versions = await self._client.get_versions()
+        options = PRUNE_GUARD_OPTIONS if needs_prune_protection(versions) else {}
+        if versions.is_podman and is_tree_volume(name):
+            options = PODMAN_KEEP_OWNER_OPTIONS
         request = {"Name": name, "Labels": {STICKY_LABEL: "true", **labels}, "DriverOpts": options}
         return _parse_volume(
             (await self._client.request_checked("POST", "/volumes/create", json=request)).json()

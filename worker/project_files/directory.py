@@ -84,11 +84,12 @@ class VolumeDirectory:
         return any(mark in (self._read_marks(path) or b"") for path in (get_parent(entry.path), entry.path))
 
     def has_all_marks(self, directory: bytes) -> bool:
-        if (marks := self._read_marks(directory)) is not None:
-            return len(marks) < _MAX_MARKS * _MARK_SIZE
-        # Version 1.0.0 gave directories this time, which any deletion would have changed.
-        with suppress(*_ABSENT), open_beneath(self._root, directory) as descriptor:
-            return os.fstat(descriptor).st_mtime_ns == 0
+        marks = self._read_marks(directory)
+        return marks is not None and len(marks) < _MAX_MARKS * _MARK_SIZE
+
+    def is_from_archive(self, path: bytes) -> bool:
+        with suppress(*_ABSENT), open_beneath(self._root, path) as descriptor:
+            return os.fstat(descriptor).st_mtime_ns % 10**9 == 0
         return False
 
     def _read_marks(self, path: bytes) -> bytes | None:

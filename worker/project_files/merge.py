@@ -32,12 +32,21 @@ _HASH_MARGIN = 16 * 1024 * 1024
 """A file that has outgrown its known versions by this many bytes counts as changed without being read."""
 
 
+class Adoption(msgspec.Struct, frozen=True):
+    """A container's version that a user downloaded. A checkout that never had it must not overwrite it."""
+
+    replaced: bytes
+    """The content that was uploaded before."""
+    checkouts: tuple[str, ...] = ()
+
+
 class Record(msgspec.Struct, kw_only=True):
     """What was uploaded to a volume."""
 
     entries: dict[bytes, Entry] = {}
     checkouts: dict[bytes, tuple[str, ...]] = {}
     """For entries that Git does not know, the latest checkouts that had them."""
+    adopted: dict[bytes, Adoption] = {}
     disputed: set[bytes] = set()
     """Paths that were missing when the record began. A container may have deleted them."""
     pending: set[bytes] = set()
@@ -57,6 +66,9 @@ class VolumeView(Protocol):
 
     def has_all_marks(self, directory: bytes) -> bool:
         """Return True if a missing, unmarked child of the directory was never uploaded."""
+
+    def is_from_archive(self, path: bytes) -> bool:
+        """Return True if the file's time is in whole seconds, as after `cp` or an upload by version 1.0.0."""
 
 
 @dataclass
@@ -78,6 +90,8 @@ class Changes:
         self.record.entries.pop(path, None)
         if path in previous.entries:
             self.record.entries[path] = previous.entries[path]
+        if path in previous.adopted:
+            self.record.adopted[path] = previous.adopted[path]
 
 
 def plan_seed(local: Entries, listing: Listing) -> Changes:
@@ -100,7 +114,10 @@ class _Merge:
         self._required = _list_required(listing)
         self._is_database = cache(volume.is_database)
         self._new = Record(
-            entries={**self._old.entries}, checkouts={**self._old.checkouts}, disputed={*self._old.disputed}
+            entries={**self._old.entries},
+            checkouts={**self._old.checkouts},
+            disputed={*self._old.disputed},
+            adopted={**self._old.adopted},
         )
         self._changes = Changes(self._new)
         self._removed, self._created = set[bytes](), set[bytes]()
@@ -144,7 +161,7 @@ class _Merge:
                 if had_it:  # or the first new file in the directory would delete the others
                     others = (name for name in self._old.checkouts[path] if name != self._listing.checkout)
                     self._new.checkouts[path] = tuple(others)
-            else:
+            elif path not in self._old.adopted or base.flags & TRACKED:
                 self._plan_removal(base, is_allowed=had_it or bool(base.flags & TRACKED))
 
     def _plan_removal(self, base: Entry, *, is_allowed: bool) -> None:
@@ -189,6 +206,8 @@ class _Merge:
         if not is_edited or (current is not None and _has_same_content(current, entry)):
             if current is not None and current.kind == entry.kind and not self._is_in_database(path):
                 self._plan_metadata(base, entry, current)
+            if is_edited:
+                self._adopt(base, entry)
         elif self._is_in_database(path) and _is_hidden(path):
             return
         elif self._is_in_database(path) or not self._can_write(base, entry, current):
@@ -220,7 +239,16 @@ class _Merge:
         )
         if current.kind == "directory":
             return (is_uploaded or path in self._required) and self._becomes_empty(path)
+        if (adoption := self._old.adopted.get(path)) is not None:
+            is_newer = entry.flags & TRACKED and entry.content != adoption.replaced
+            return is_uploaded and bool(is_newer or self._listing.checkout in adoption.checkouts)
         return is_uploaded
+
+    def _adopt(self, base: Entry | None, entry: Entry) -> None:
+        """Note that the checkout has caught up with a file, unless it got there from a checkout."""
+        is_copied = (base is not None or not self._has_record) and self._volume.is_from_archive(entry.path)
+        if entry.kind == "file" and not is_copied and not self._volume.is_marked(entry):
+            self._new.adopted[entry.path] = Adoption(base.content if base else b"")
 
     def _plan_metadata(self, base: Entry | None, entry: Entry, current: Entry) -> None:
         if base is None and entry.path in self._required and (self._has_record or entry.owner):
@@ -248,6 +276,7 @@ class _Merge:
 
     def _write(self, entry: Entry) -> None:
         self._changes.writes.append(entry)
+        self._new.adopted.pop(entry.path, None)
         if entry.kind == "directory":
             self._created.add(entry.path)
 
@@ -297,3 +326,10 @@ def _record_checkout(record: Record, local: Entries, checkout: str) -> None:
         elif checkout not in known:
             record.checkouts[path] = (*known, checkout)[-_MAX_CHECKOUTS:]
     record.checkouts = {path: names for path, names in record.checkouts.items() if path in record.entries}
+    record.adopted = {path: adoption for path, adoption in record.adopted.items() if path in record.entries}
+    for path, adoption in record.adopted.items():
+        has_it = path in local and _has_same_content(local[path], record.entries[path])
+        if has_it and checkout not in adoption.checkouts:
+            record.adopted[path] = replace(
+                adoption, checkouts=(*adoption.checkouts, checkout)[-_MAX_CHECKOUTS:]
+            )

@@ -29,13 +29,15 @@ from worker.project_files.merge import Changes, Record, plan_merge, plan_seed
 from worker.project_files.spool import Spool, UploadOutdated
 
 _RECORD_DIGEST = "trusted.shoal.record"
-"""Attribute of the data directory. It reveals an old record if the volume moves away and back."""
+"""Attribute of the data directory. It reveals an old record after a restore, or a move and return."""
 
 
 class UploadedVolume:
     def __init__(self, path: str, container_root: tuple[int, int] = (0, 0)) -> None:
         self._path, self._container_root = path, container_root
         self._record_file = Path(path).with_name("shoal-uploads")
+        self._unstamped_file = self._record_file.with_suffix(".unstamped")
+        """Exists if the filesystem has no extended attributes."""
 
     def compare(self, listing: Listing) -> Comparison:
         with self._lock():
@@ -46,7 +48,8 @@ class UploadedVolume:
             changes = plan_merge(record, local, listing, directory)
         blocks = {block for entry in changes.writes for block in entry.blocks}
         blocks -= {block for entry in _list_replaced(changes, directory) for block in entry.blocks}
-        is_current = changes.record == record and not changes.writes and not changes.metadata
+        is_recorded = changes.record == record or (record is None and not local)
+        is_current = is_recorded and not changes.writes and not changes.metadata
         return replace(_summarize(changes, directory), blocks=tuple(blocks), is_current=is_current)
 
     def apply(self, spool: Spool, *, is_unused: bool) -> Comparison:
@@ -70,6 +73,8 @@ class UploadedVolume:
                     pending = record.pending | {entry.path for entry in changes.writes}
                     self._save_record(replace(record, pending=pending))
                 _apply_changes(directory, changes, record or Record(), spool, listing)
+                if record is None and not local:  # only a checkout with the files can begin the record
+                    return _summarize(changes, directory)
             _mark_directories(directory, record, changes)
             directory.flush()
             self._save_record(changes.record)
@@ -102,12 +107,16 @@ class UploadedVolume:
     def _load_record(self) -> Record | None:
         try:
             data = self._record_file.read_bytes()
-            with suppress(OSError):
-                if os.getxattr(self._path, _RECORD_DIGEST) != hash_block(data):
-                    return None
+            if not self._unstamped_file.exists() and self._read_stamp() != hash_block(data):
+                return None
             return msgspec.msgpack.decode(data, type=Record)
         except (FileNotFoundError, msgspec.DecodeError):
             return None
+
+    def _read_stamp(self) -> bytes:
+        with suppress(OSError):
+            return os.getxattr(self._path, _RECORD_DIGEST)
+        return b""
 
     def _save_record(self, record: Record) -> None:
         data, temporary = msgspec.msgpack.encode(record), self._record_file.with_suffix(".new")
@@ -116,8 +125,11 @@ class UploadedVolume:
             file.flush()
             os.fsync(file.fileno())
         temporary.rename(self._record_file)
-        with suppress(OSError):
+        try:
             os.setxattr(self._path, _RECORD_DIGEST, hash_block(data))
+            self._unstamped_file.unlink(missing_ok=True)
+        except OSError:
+            self._unstamped_file.touch()
 
 
 def _list_replaced(changes: Changes, directory: VolumeDirectory) -> list[Entry]:
@@ -157,7 +169,12 @@ def _mark_directories(directory: VolumeDirectory, previous: Record | None, chang
     changed -= {*map(get_parent, changes.record.disputed)}
     children: dict[bytes, list[Entry]] = {path: [] for path in changed}
     for path, entry in new.items():
-        if path and get_parent(path) in children and not entry.flags & HELD:
+        if (
+            path
+            and get_parent(path) in children
+            and not entry.flags & HELD
+            and path not in changes.record.adopted
+        ):
             children[get_parent(path)].append(entry)
     for path, entries in children.items():
         directory.mark_children(path, entries)
@@ -166,6 +183,7 @@ def _mark_directories(directory: VolumeDirectory, previous: Record | None, chang
 def _summarize(changes: Changes, directory: VolumeDirectory) -> Comparison:
     return Comparison(
         copied=sum(entry.kind != "directory" for entry in changes.writes),
+        replaced=tuple(entry.path for entry in changes.writes if entry.path in directory.inspected),
         deleted=tuple(sorted(directory.inspected.keys() & changes.removals)),
         conflicts=tuple(sorted(changes.conflicts)),
         kept=tuple(sorted(changes.kept)),

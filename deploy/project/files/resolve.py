@@ -255,9 +255,9 @@ class ProjectFiles:
             return
         if self._checkout.root != "/":
             entries = add_git_flags(entries, dict.fromkeys(entries, TRACKED))
-        elif store.is_file or len(entries) <= 1:  # nothing can be deleted, so the checkout is irrelevant
+        elif len(entries) <= 1:  # there are no files, so Git need not run
             entries = add_git_flags(entries, {})
-        elif (flags := read_git_flags(source.real)) is not None:
+        elif (flags := read_git_flags(source.real, is_file=store.is_file)) is not None:
             entries = add_git_flags(entries, flags)
         listing = Listing(
             buckets=hash_buckets(entries.values(), sign_writable),
@@ -265,9 +265,14 @@ class ProjectFiles:
             checkout=_identify_checkout(self._checkout.project.directory) if exists else "",
             mount_points=tuple(sorted(mounted | nested)),
         )
-        # A caller without the files must not begin the record of an older volume.
-        if exists or not is_live or mounted != {b""} or source.kind != "unknown":
-            self.transfers.append(Transfer(source, tree, entries, listing))
+        # Once it is mounted only as part of an outer tree, nothing else would tell where it belongs.
+        stores = {place.store for place in places if place.store.is_volume} - {store}
+        needs_claim = (
+            store.is_legacy
+            and any(is_subpath(source.real, other.root.real) and not other.is_legacy for other in stores)
+            and not any(is_subpath(other.root.real, source.real) for other in stores)
+        )
+        self.transfers.append(Transfer(source, tree, entries, listing, needs_claim=needs_claim))
 
     def _has_data(self, name: str) -> bool:
         return any(volume.name == name and volume.has_data for volume in self._cluster.volumes)

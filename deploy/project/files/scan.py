@@ -33,8 +33,9 @@ from cluster.api.project_files import (
     read_blocks,
 )
 
-_DATABASE_HEADERS = (b"SQLite format 3\0", b"REDIS00")
-_DATABASE_FILE = re.compile(rb"(\.(aof|mdb|duckdb|mv\.db)|-wal|-shm|(db|sqlite3?)-journal)$")
+_DATABASE_HEADERS = (b"SQLite format 3\0", b"\x37\x7f\x06", b"REDIS00")
+"""SQLite, its write-ahead log, and Redis."""
+_DATABASE_FILE = re.compile(rb"(\.(aof|mdb|duckdb|mv\.db)|(db|sqlite3?)-(wal|shm|journal))$")
 
 
 class TreeTooLarge(Exception):
@@ -106,6 +107,8 @@ def _walk(tree: LocalTree) -> Iterator[Entry]:
                 names, held = [], HELD
             if tree.is_writable and _is_database(names):
                 names, held = [] if tree.is_live else names, HELD
+            if tree.is_writable and path.endswith(b"__pycache__"):
+                names = []  # both sides regenerate these, so they would always conflict
             yield replace(entry, flags=flags | held)
             is_mounted = is_mounted or path in tree.included
             children = (os.path.join(path, name) for name in names)
@@ -137,9 +140,10 @@ def _hash_file(tree: LocalTree, entry: Entry) -> Entry:
     return replace(entry, size=size, content=b"".join(digests), flags=flags)
 
 
-def read_git_flags(directory: str) -> Mapping[bytes, int] | None:
+def read_git_flags(source: str, *, is_file: bool = False) -> Mapping[bytes, int] | None:
     """Return the flags of the paths that Git does not ignore, or None outside a repository."""
-    listing = ("ls-files", "-zt", "--cached", "--others", "--exclude-standard")
+    directory, name = os.path.split(source) if is_file else (source, ".")
+    listing = ("ls-files", "-zt", "--cached", "--others", "--exclude-standard", "--", name)
     with suppress(OSError, subprocess.CalledProcessError):
         command = ("git", "-C", directory, "-c", "core.fsmonitor=", *listing)
         output = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=True).stdout

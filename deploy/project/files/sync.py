@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 import msgspec
 from msgspec.structs import replace
 
+from client.connection.client import Query
 from client.context import ClientContext
 from client.errors import ApiError, CliError
 from client.util.humanize import format_decimal_size
@@ -38,6 +39,8 @@ class Transfer:
     entries: Entries
     listing: Listing
     comparison: Comparison = field(default_factory=Comparison)
+    needs_claim: bool = False
+    """True if the cluster must record the path of a volume from 1.0.0."""
 
     @property
     def is_seed(self) -> bool:
@@ -45,7 +48,7 @@ class Transfer:
 
     @property
     def is_pending(self) -> bool:
-        return not self.comparison.is_current and not self.comparison.error
+        return (self.needs_claim or not self.comparison.is_current) and not self.comparison.error
 
     def measure(self) -> int:
         """Return the number of bytes to upload."""
@@ -105,7 +108,9 @@ def describe_changes(transfers: Sequence[Transfer]) -> Iterator[str]:
         ranked = sorted(sizes, key=lambda transfer: (not transfer.source.is_outside, -sizes[transfer]))
         count = format_count(sum(transfer.comparison.copied for transfer in sizes), "file")
         paths = format_paths(transfer.source.label for transfer in ranked)
-        yield f"uploads {count} ({format_decimal_size(sum(sizes.values()))}) from {paths}"
+        replaced = format_paths(path for one in ranked for path in one.name_paths(one.comparison.replaced))
+        text = f"uploads {count} ({format_decimal_size(sum(sizes.values()))}) from {paths}"
+        yield f"{text}, replacing {replaced}" if replaced else text
     if deleted := [
         path for transfer in transfers for path in transfer.name_paths(transfer.comparison.deleted)
     ]:
@@ -118,7 +123,7 @@ def describe_omissions(transfers: Sequence[Transfer]) -> Iterator[str]:
     for transfer in transfers:
         comparison = transfer.comparison
         conflicts += transfer.name_paths(comparison.conflicts)
-        kept += transfer.name_paths(comparison.kept)
+        kept += transfer.name_paths(path for path in comparison.kept if b"/.git/" not in b"/" + path)
         if transfer.tree.is_live:
             held += transfer.name_paths(sorted(e.path for e in transfer.entries.values() if e.flags & HELD))
         if comparison.error:
@@ -142,23 +147,27 @@ def _describe_conflicts(paths: Sequence[str]) -> str:
 
 def upload(context: ClientContext, project: str, transfer: Transfer, node_id: str = "") -> None:
     """Apply a compared transfer. `node_id` is the node for a new volume. Raises CliError."""
-    query = {"volume": transfer.listing.volume, "path": transfer.source.path, "node": node_id}
+    claim = transfer.source.path if transfer.is_seed or transfer.needs_claim else ""
+    query = {"volume": transfer.listing.volume, "path": claim, "node": node_id}
     reported = {*transfer.comparison.conflicts}
-    for attempt in range(1, _MAX_ATTEMPTS + 1):
-        try:
-            body = _encode_upload(context, transfer)
-            with context.client.stream(
-                format_files_path(project), query, method="POST", body=body
-            ) as response:
-                result = msgspec.json.decode(response.read(), type=Comparison)
-            break
-        except ApiError as error:
-            if not error.has_code("upload_outdated") or attempt == _MAX_ATTEMPTS:
-                raise
-            compare(context, project, [transfer])
+    result = _send(context, project, transfer, query, _MAX_ATTEMPTS)
     if conflicts := [path for path in result.conflicts if path not in reported]:
         context.warn_once(f"! {_describe_conflicts([*transfer.name_paths(conflicts)])}")
     transfer.comparison = Comparison(is_current=True, image=result.image)
+
+
+def _send(
+    context: ClientContext, project: str, transfer: Transfer, query: Query, attempts: int
+) -> Comparison:
+    try:
+        body = _encode_upload(context, transfer)
+        with context.client.stream(format_files_path(project), query, method="POST", body=body) as response:
+            return msgspec.json.decode(response.read(), type=Comparison)
+    except ApiError as error:
+        if not error.has_code("upload_outdated") or attempts == 1:
+            raise
+    compare(context, project, [transfer])
+    return _send(context, project, transfer, query, attempts - 1)
 
 
 def _encode_upload(context: ClientContext, transfer: Transfer) -> Iterator[bytes]:

@@ -380,7 +380,8 @@ def _list_templates(snapshot: Snapshot, service: Service) -> list[Template]:
 
 
 def _find_template_violations(snapshot: Snapshot, scope: Scope, template: Template) -> Iterator[Violation]:
-    spec = ServiceSpec(name=template.service_name, task_template=template.spec)
+    labels = {STACK_LABEL: template.service_labels.get(STACK_LABEL, "")}
+    spec = ServiceSpec(name=template.service_name, labels=labels, task_template=template.spec)
     extensions = Extensions(
         devices=template.devices, device_requests=template.device_requests, run=template.run
     )

@@ -83,6 +83,18 @@ def test_one_sided_changes_are_kept_and_conflicts_last_until_both_sides_agree(si
     assert read(site.data)["both"] == "3"
 
 
+def test_downloaded_files_are_not_reset_by_an_older_checkout_or_deleted(site):
+    site.up({"acme.json": ""})
+    write(site.data, live := {"acme.json": "certificates", "photo": "c"})
+    for name in live:
+        os.utime(site.data / name, ns=(1, 1))  # never a whole second
+    site.up(live)
+    (site.local / "photo").unlink()
+    site.up()
+    assert site.up({"acme.json": ""}, checkout="bob").conflicts == (b"acme.json",)
+    assert read(site.data) == live
+
+
 def test_only_a_checkout_that_had_an_unmodified_file_deletes_it(site):
     site.up({"README": "1", "old/a": "1", "edited": "1"})
     write(site.data, {"edited": "c"})
