@@ -5,7 +5,8 @@ socket, the host's namespaces and its temporary files don't. Groups are derived 
 stored. The scheduler keeps a group's tasks together, and the planner does the same for its new data.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Set
+from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from cluster.api.extensions import Extensions
@@ -64,10 +65,11 @@ def _iter_links(services: ProjectServices) -> Iterator[HostGroup]:
 
     users: dict[str, set[str]] = {}
     provided = set[str]()
+    scratch = {path for name in single for path, _ in _iter_scratch_paths(movable[name][0])}
     for name, (spec, extensions) in movable.items():
         if (main := parse_main_service(extensions.companion_of).name) in movable:
             yield HostGroup(frozenset({name, main}), frozenset())
-        for resource, is_provider in _iter_resources(spec, extensions):
+        for resource, is_provider in _iter_resources(spec, extensions, scratch):
             users.setdefault(resource, set()).add(name)
             if is_provider:
                 provided.add(resource)
@@ -82,8 +84,13 @@ def _is_distributed(spec: ServiceSpec, extensions: Extensions) -> bool:
     return extensions.stateful or bool(extensions.rebalance) or extensions.autoscale is not None
 
 
-def _iter_resources(spec: ServiceSpec, extensions: Extensions) -> Iterator[tuple[str, bool]]:
-    """Yield each host resource that the service uses, and whether it can offer something through it."""
+def _iter_resources(
+    spec: ServiceSpec, extensions: Extensions, scratch: Set[str]
+) -> Iterator[tuple[str, bool]]:
+    """Yield each host resource that the service uses, and whether it can offer something through it.
+
+    `scratch` has the scratch paths of all services. Nested paths count as the outermost one.
+    """
     container = spec.task_template.container
     # Replicas on one host's network would compete for the same ports.
     if replica_count(spec) <= 1:
@@ -93,12 +100,19 @@ def _iter_resources(spec: ServiceSpec, extensions: Extensions) -> Iterator[tuple
             yield _HOST_NETWORK, False
         if extensions.run is not None and extensions.run.ipc == "host":
             yield "the host's IPC namespace", True
+        for path, is_writable in _iter_scratch_paths(spec):
+            yield min(scratch & {path, *map(str, PurePosixPath(path).parents)}, key=len), is_writable
     for mount in container.mounts:
         if _is_node_local_device(mount):
             yield f"volume {mount.source}", not mount.read_only
-        elif mount.type == "bind" and mount.source not in _SOCKET_PATHS and replica_count(spec) <= 1:
-            directories = (path for path in _SCRATCH_DIRECTORIES if is_subpath(mount.source, path))
-            yield from ((path, not mount.read_only) for path in directories)
+
+
+def _iter_scratch_paths(spec: ServiceSpec) -> Iterator[tuple[str, bool]]:
+    """Yield each mounted path in a scratch directory, and whether the mount is writable."""
+    for mount in spec.task_template.container.mounts:
+        is_path = mount.type == "bind" and mount.source not in _SOCKET_PATHS
+        if is_path and any(is_subpath(mount.source, directory) for directory in _SCRATCH_DIRECTORIES):
+            yield mount.source, not mount.read_only
 
 
 def _is_node_local_device(mount: Mount) -> bool:

@@ -51,6 +51,7 @@ def schedule(*services, is_project=True, at_once=False):
         ({"volumes": ["tmpfs:/a"]}, {"volumes": ["tmpfs:/b:ro"]}, True),
         ({"volumes": ["/run/php:/a"]}, {"volumes": ["/run/php/fpm.sock:/b:ro"]}, True),
         (HOST, {}, False),
+        ({"volumes": ["/var/log/nginx:/a"]}, {"volumes": ["/var/log/app:/a"]}, False),
         (HOST | on("n1"), HOST | on("n2"), False),
         ({}, SOCKET | {"command": "--providers.swarm"}, False),
         ({"volumes": ["nfs4:/a"]}, {"volumes": ["nfs4:/b"]}, False),
