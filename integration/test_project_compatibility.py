@@ -171,7 +171,11 @@ def test_image_is_pulled_or_built_as_in_compose(cluster, project, tmp_path):
         assert deploy() == "one"
         assert deploy(pull_policy="always") == "two"
         assert deploy("--build") == deploy() == "built"
+        project("pull")
+        assert deploy() == "built"
         assert deploy("--pull always") == deploy() == "two"
+        assert deploy(pull_policy="build") == "built"
+        project("down")
         assert deploy(image=f"{registry}/unpublished") == "built"
 
 

@@ -165,7 +165,13 @@ def build_commit_project(
             raise ApiError(503, f"cannot update {transfer.source.label}: {transfer.comparison.error}")
     for warning in () if job.is_preview else mounted.iter_warnings():
         context.warn_once(warning)
+    buildable = build.get_buildable_services(project.model).keys()
     project = use_published_images(context, project)
+    if pulled := sorted(buildable - build.get_buildable_services(project.model).keys()):
+        context.warn_once(
+            f"{', '.join(pulled)}: using the published image, so changes to the source have no effect. To "
+            "build each commit, set `pull_policy: build`"
+        )
     read, services = _CommitTree(root, files).read, build.get_buildable_services(project.model)
     policies = replace(COMPOSE_POLICIES, prune=job.job.prune)
     if job.is_preview:

@@ -58,18 +58,13 @@ def use_published_images(
 def _should_pull(
     context: ClientContext, name: str, service: Service, fetch_deployed: Callable[[], Mapping[str, Json]]
 ) -> bool:
-    if not is_always_pulled(service):
-        local = get_or_none(context.client, f"/images/{service.image}/json", not_found_statuses=(403, 404))
-        if local is None:
-            # The build may have run on another node.
-            if name in fetch_deployed() and is_nodes_only(
-                (fetch_deployed()[name].get("Shoal") or {}).get("ImageFrom")
-            ):
-                return False
-        elif not local.get("RepoDigests") or _is_build(local["Id"], local.get("RepoTags") or ()):
-            return False
-    # An outage of the registry must not replace a published image with a build.
+    if not is_always_pulled(service) and _has_local_build(context, service.image):
+        return False
     deployed = fetch_deployed().get(name)
+    # The build may have run on another node.
+    if deployed is not None and is_nodes_only((deployed.get("Shoal") or {}).get("ImageFrom")):
+        return is_always_pulled(service) and is_published(context, service.image)
+    # An outage of the registry must not replace a published image with a build.
     if deployed is not None and deployed["Spec"]["Labels"].get(STACK_IMAGE_LABEL) == service.image:
         return True
     return is_published(context, service.image)
@@ -80,5 +75,10 @@ def is_published(context: ClientContext, image: str) -> bool:
     return resolve_digest(context.client, with_default_tag(image), auth) is not None
 
 
-def _is_build(image_id: str, tags: Collection[str]) -> bool:
-    return any(tag.endswith(f":{image_id.removeprefix('sha256:')[:12]}") for tag in tags)
+def _has_local_build(context: ClientContext, image: str) -> bool:
+    """Return True if the connected node has the image, and did not get it from a registry."""
+    local = get_or_none(context.client, f"/images/{image}/json", not_found_statuses=(403, 404))
+    if local is None:
+        return False
+    build_tag = f":{local['Id'].removeprefix('sha256:')[:12]}"
+    return not local.get("RepoDigests") or any(tag.endswith(build_tag) for tag in local.get("RepoTags") or ())
