@@ -48,7 +48,9 @@ class DockerImages:
 
 
 # -- image inspection ----------------------------------------------------------------------------------------
-async def inspect_image(client: EngineClient, image: str) -> dict[str, Any] | None:
+async def inspect_image(
+    client: EngineClient, image: str, *, allow_incomplete: bool = False
+) -> dict[str, Any] | None:
     """Return the image's inspect response, or None if the image is not present."""
     try:
         description: dict[str, Any] = (
@@ -60,7 +62,7 @@ async def inspect_image(client: EngineClient, image: str) -> dict[str, Any] | No
         raise
     # The containerd image store still lists images whose content was removed.
     has_content = (description.get("RootFS") or {}).get("Type")
-    return description if has_content else None
+    return description if has_content or allow_incomplete else None
 
 
 def parse_progress_error(line: bytes) -> str:

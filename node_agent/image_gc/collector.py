@@ -99,7 +99,7 @@ class ImageCollector:
             if isinstance(candidate, CacheRecord):
                 has_progress |= await self._remove_cache(candidate)
             elif candidate.image.id not in needed:
-                has_progress |= await self._remove_image(candidate, images[candidate.image.id])
+                has_progress |= await self._remove_image(images[candidate.image.id])
         return has_progress
 
     async def _remove_cache(self, record: CacheRecord) -> bool:
@@ -110,13 +110,19 @@ class ImageCollector:
             log.info("image garbage collection removed build cache record %s", record.id)
         return is_removed
 
-    async def _remove_image(self, candidate: ImageCandidate, listed: Mapping[str, Any]) -> bool:
+    async def _remove_image(self, listed: Mapping[str, Any]) -> bool:
         """Repeat the decision with current data, because earlier removals take time, and remove the image."""
+        # The containerd image store spells names differently in a listing, so compare two inspections.
+        image = await self._engine.refresh(listed)
+        candidate = next(iter(await self._plan([image])), None) if image else None
+        if not isinstance(candidate, ImageCandidate):
+            return False
         if candidate.image.id in await self._fetch_needed([candidate.image]):
             return False
         async with self._ledger.lock:
             image = await self._engine.refresh(listed)
             if image is None or await self._plan([image]) != [candidate]:
+                log.info("image garbage collection skipped %s: it was just used or changed", listed["Id"])
                 return False
             if not await self._engine.remove_image(image, with_parents=candidate.is_build):
                 return False

@@ -28,7 +28,7 @@ class EngineImages:
 
     async def refresh(self, image: Mapping[str, Any]) -> Mapping[str, Any] | None:
         """Return a listed image with its current names, or None if it no longer exists."""
-        details = await inspect_image(self._client, image["Id"])
+        details = await self._inspect(image["Id"])
         if details is None:
             return None
         return {**image, **{field: details.get(field) for field in ("RepoTags", "RepoDigests")}}
@@ -41,10 +41,14 @@ class EngineImages:
         # Engines refuse to remove an image by ID if it has several names.
         if reply.status == 409 and len(names) > 1:
             for name in names:
-                details = await inspect_image(self._client, name)
+                details = await self._inspect(name)
                 if details is not None and details["Id"] == image["Id"]:
                     await self._client.request("DELETE", f"/images/{name}", query=query)
-        return await inspect_image(self._client, image["Id"]) is None
+        return await self._inspect(image["Id"]) is None
+
+    async def _inspect(self, reference: str) -> Mapping[str, Any] | None:
+        """An image that lacks some of its content still takes up space."""
+        return await inspect_image(self._client, reference, allow_incomplete=True)
 
     async def list_build_cache(self) -> list[CacheRecord]:
         # Engines before API 1.42 ignore the type, and also measure the volumes.
