@@ -155,12 +155,7 @@ def resolve_address(address: str, *, description: str, default_port: int = DEFAU
     if host in interfaces:
         return interfaces[host], port
     try:
-        return str(ipaddress.IPv4Address(host)), port
-    except ValueError:
-        pass
-    try:
-        results = socket.getaddrinfo(host, port, socket.AF_INET, socket.SOCK_STREAM)
-        return str(results[0][4][0]), port
+        resolved = str(socket.getaddrinfo(host, port, socket.AF_INET, socket.SOCK_STREAM)[0][4][0])
     except OSError as error:
         names = ", ".join(sorted(interfaces))
         raise InvalidArgument(
@@ -170,6 +165,24 @@ def resolve_address(address: str, *, description: str, default_port: int = DEFAU
             value=address,
             reason="unresolvable",
         ) from error
+    check_unicast(resolved, description=description)
+    return resolved, port
+
+
+def check_unicast(host: str, *, description: str) -> None:
+    """Raise InvalidArgument if `host` is an IP address that no other node can connect to."""
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return
+    if address.is_unspecified or address.is_multicast or host == "255.255.255.255":
+        raise InvalidArgument(
+            f"{description} must be a non-zero IP address or network interface: other nodes cannot connect "
+            f"to {host}",
+            code="invalid_address",
+            value=host,
+            reason="not_unicast",
+        )
 
 
 def check_tcp_ports_free(host: str, ports: Sequence[int]) -> None:

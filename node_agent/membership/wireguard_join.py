@@ -33,6 +33,7 @@ from data_plane.wireguard.keys import derive_public_key, generate_private_key
 from data_plane.wireguard.tunnel import SavedMeshState
 from node_agent.host.addresses import (
     check_udp_port_free,
+    check_unicast,
     read_interface_addresses,
     read_routed_networks,
     split_port,
@@ -153,6 +154,7 @@ def _parse_endpoint(text: str, port: int) -> tuple[str, ...]:
     if not text:
         return ()
     host, port = split_port(text, port)
+    check_unicast(host, description="advertise address")
     return (join_host_port(read_interface_addresses().get(host, host), port),)
 
 

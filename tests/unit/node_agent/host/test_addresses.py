@@ -82,3 +82,10 @@ fd00000100000000000000000a000101 05 40 00 82 sb-abcdefghijkl
 00000000000000000000000000000001 01 80 10 80       lo
 """
     assert read_ipv6_addresses(table) == ("2001:db8::7",)
+
+
+@pytest.mark.parametrize("address", ["0.0.0.0", "0.0.0.0:2377", "224.0.0.1", "255.255.255.255"])
+def test_addresses_that_no_node_can_connect_to_are_rejected(address):
+    for advertise, data_path in ((address, ""), ("192.0.2.1", address)):
+        with raises_code(InvalidArgument, "invalid_address", reason="not_unicast"):
+            resolve_node_addresses("", advertise, data_path)
