@@ -167,6 +167,7 @@ class SwarmBackend:
 
         A worker reports only its own membership and the manager addresses.
         """
+        await self._lifecycle.wait_settled()
         managers = [
             {"NodeID": node_id, "Addr": addr} for node_id, addr in sorted(self.remote_managers().items())
         ]
@@ -174,7 +175,7 @@ class SwarmBackend:
             "NodeID": self.node_id,
             "NodeAddr": self.node_addr,
             "LocalNodeState": self.state.value,
-            "ControlAvailable": self.is_manager and self.state is LocalState.ACTIVE,
+            "ControlAvailable": self.is_manager,
             "Error": self.error,
             "RemoteManagers": managers or None,
         }

@@ -50,6 +50,8 @@ ACTIVATION_TIMEOUT = 20.0
 
 API requests wait equally long for a daemon or manager that is starting.
 """
+SETTLE_PERIOD = 3.0
+"""Seconds after a start or a role change during which `docker info` waits for the node to become active."""
 _POLL_INTERVAL = 0.005
 
 NodeFactory = Callable[[Enrollment], SwarmNode]
@@ -74,6 +76,7 @@ class NodeLifecycle:
         self._build = build
         self._clean_up = clean_up
         self._clock = clock
+        self._started_at = 0.0
         self._retries = RetryTracker(clock, rng)
         self._enrollment: WatchedValue[Enrollment | None] = WatchedValue(None)
         """Current cluster membership, or None if the node is locked or not in a cluster.
@@ -116,6 +119,7 @@ class NodeLifecycle:
     # -- membership operations -------------------------------------------------------------------------------
     def start(self, enrollment: Enrollment) -> None:
         """Start running with this enrollment, which must already be persisted."""
+        self._started_at = self._clock.monotonic()
         self._enrollment.set(enrollment)
 
     async def stop(self) -> None:
@@ -152,6 +156,14 @@ class NodeLifecycle:
             async with self._clock.timeout(ACTIVATION_TIMEOUT):
                 while self._is_starting:
                     await self._clock.sleep(_POLL_INTERVAL)
+
+    async def wait_settled(self) -> None:
+        """Wait out the brief period in which the node is pending, or a manager looks like a worker."""
+        while self.enrollment is not None and not self.start_error:
+            is_settled = self.is_active and (self.is_manager or self.role is Role.WORKER)
+            if is_settled or self._clock.monotonic() - self._started_at >= SETTLE_PERIOD:
+                return
+            await self._clock.sleep(_POLL_INTERVAL)
 
     @property
     def _is_starting(self) -> bool:

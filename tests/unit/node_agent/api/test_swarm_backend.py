@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -26,6 +27,7 @@ def backend(**life: Any) -> SwarmBackend:
         "is_manager": False,
         "start_error": "",
         "status_error": "",
+        "wait_settled": AsyncMock(),
     }
     return SwarmBackend(cast("NodeLifecycle", SimpleNamespace(**{**usual, **life})), clock=ManualClock())
 
