@@ -182,7 +182,8 @@ class RequestRewriter:
         body = await request.json(dict[str, Any])
         validate_container_body(body)
         reference = body.get("Container") or ""
-        name = await self._fetch_container_name(reference)
+        details = await self._inspect_container(reference)
+        name = details.get("Name", "").lstrip("/")
         if not name and (named := await find_named_container(self._client, reference)):
             # The engine's DNS server knows only the task's name.
             config = body.get("EndpointConfig") or {}
@@ -196,6 +197,8 @@ class RequestRewriter:
         rewritten = {**body, "EndpointConfig": endpoint.settings_for(await self._client.get_versions())}
 
         async def finish_connect(reply: EngineResponse) -> ApiResponse:
+            if reply.ok and endpoint.network in (details.get("NetworkSettings", {}).get("Networks") or ()):
+                reply = await self._replace_endpoint(endpoint.network, rewritten)
             if not reply.ok:
                 await self._mapper.release_endpoints([endpoint])
                 return translate_engine_error(reply, self._mapper)
@@ -208,12 +211,20 @@ class RequestRewriter:
             path=path, body=msgspec.json.encode(rewritten), transform_response=finish_connect
         )
 
-    async def _fetch_container_name(self, container: str) -> str:
-        """Resolve a container name or ID to its name on the network, or to "" if the engine lacks it."""
+    async def _inspect_container(self, container: str) -> Json:
+        """Return the container's details, which are empty if the engine lacks it."""
         reply = await self._client.request("GET", f"/containers/{quote_path_segment(container)}/json")
-        if not reply.ok:
-            return ""
-        return str(reply.json()["Name"]).lstrip("/")
+        return dict(reply.json()) if reply.ok else {}
+
+    async def _replace_endpoint(self, bridge: str, body: Json) -> EngineResponse:
+        """Apply a stopped container's new settings, as swarm mode does. On a bridge, Docker ignores them."""
+        # An attachment is released without a grace period only once its container has been seen.
+        await self._mapper.refresh_attachments()
+        path = f"/networks/{quote_path_segment(bridge)}"
+        reply = await self._client.request(
+            "POST", f"{path}/disconnect", json={"Container": body["Container"]}
+        )
+        return await self._client.request("POST", f"{path}/connect", json=body) if reply.ok else reply
 
     async def disconnect(self, request: ApiRequest) -> Response:
         """Disconnect a container from a network. On a swarm network, its address is then released."""
