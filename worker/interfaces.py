@@ -237,6 +237,8 @@ class LogLine(Value, frozen=True, kw_only=True):
 
     The engine splits overlong lines into chunks, of which only the last ends with a newline.
     """
+    attributes: str = ""
+    """What the log driver adds to all of the container's lines, as URL-encoded `KEY=VALUE,...`."""
 
 
 # -- engines -------------------------------------------------------------------------------------------------

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import groupby
 from operator import itemgetter
+from urllib.parse import unquote_plus
 
 from cli.formatting.render import NO_TRUNC
 from cli.framework.command import Command
@@ -232,7 +233,7 @@ class PrefixFormatter:
                 attributes = [
                     f"{key}={value}" for key, value in sorted(details.items()) if key not in _PREFIX_KEYS
                 ]
-                prefix += f"{','.join(attributes)} "
+                prefix += f"{escape_control_chars(unquote_plus(','.join(attributes)))} "
             self._cache[context] = prefix.encode()
         return self._cache[context]
 

@@ -10,6 +10,7 @@ import os
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from pathlib import Path
+from urllib.parse import urlencode
 
 from msgspec.structs import replace
 
@@ -27,7 +28,7 @@ from engine.docker.health_checks import HEALTH_RESULT_DELAY, SYSTEMD_RUNTIME_DIR
 from engine.docker.image_mounts import emulate_image_mounts, needs_emulation, verify_emulated_mounts
 from engine.docker.images import DockerImages, inspect_image
 from engine.docker.log_limit import LogDriverSelector
-from engine.docker.logs import MultiplexedLogParser, TtyLogParser, build_log_query
+from engine.docker.logs import ATTRIBUTE_OPTIONS, MultiplexedLogParser, TtyLogParser, build_log_query
 from engine.docker.podman import adapt_body_for_podman, build_volume_requests, check_bind_sources
 from engine.docker.read_ahead import MIN_ROTATION_INTERVAL, estimate_rotation_interval, read_ahead
 from engine.docker.responses import EngineApiError
@@ -373,17 +374,32 @@ class DockerEngine:
 
         # Logs that rotate too fast are polled by the caller instead of followed.
         follow, max_stall = log_range.follow, None
+        driver = (details.get("HostConfig") or {}).get("LogConfig") or {}
         if follow:
-            driver = (details.get("HostConfig") or {}).get("LogConfig") or {}
             max_stall = estimate_rotation_interval(driver.get("Type") or "", driver.get("Config") or {})
         if max_stall is not None and max_stall <= MIN_ROTATION_INTERVAL:
             follow, max_stall = False, None
 
         query = build_log_query(replace(log_range, follow=follow))
         reader = self._read_log(f"/containers/{container_id}/logs", query, parser)
+        attributes = "" if ATTRIBUTE_OPTIONS.isdisjoint(driver.get("Config") or ()) else None
         async with aclosing(read_ahead(reader, max_stall=max_stall, clock=self._clock)) as batches:
             async for lines in batches:
-                yield lines
+                if attributes is None and lines:
+                    attributes = await self._fetch_log_attributes(container_id, type(parser)())
+                yield [replace(line, attributes=attributes) for line in lines] if attributes else lines
+
+    async def _fetch_log_attributes(
+        self, container_id: str, parser: MultiplexedLogParser | TtyLogParser
+    ) -> str:
+        """Read the attributes from one line, so that the engine evaluates options such as `env-regex`."""
+        if (await self._client.get_versions()).is_podman:
+            return ""
+        query = urlencode({**build_log_query(LogRange(tail=1)), "details": "1"})
+        reply = await self._client.request("GET", f"/containers/{container_id}/logs", query=query)
+        lines = [*parser.feed(reply.body), *parser.flush()] if reply.ok else []
+        attributes = lines[0].line.partition(b" ")[0].decode("ascii", "replace") if lines else ""
+        return attributes if "=" in attributes else ""
 
     async def tail_logs(self, container_id: str, count: int) -> AsyncGenerator[Sequence[LogLine], None]:
         """Implements `Engine.tail_logs`, reading the log files directly if they are local."""

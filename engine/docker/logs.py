@@ -13,6 +13,8 @@ from functools import lru_cache
 from cluster.api.assignment import LogRange
 from worker.interfaces import LogLine
 
+ATTRIBUTE_OPTIONS = frozenset({"env", "env-regex", "labels", "labels-regex", "tag"})
+"""The log options that add attributes to each line."""
 _HEADER_SIZE = 8
 _TIMESTAMP = re.compile(rb"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?(Z|[+-]\d\d:\d\d) ?")
 """RFC 3339 timestamp at the start of a line."""

@@ -356,6 +356,9 @@ class _Subscription:
                 search = await stack.enter_async_context(open_line_search(log_format.pattern, self._clock))
             try:
                 async for cursor, lines in log:
+                    if options.prefix and lines and lines[-1].attributes:
+                        # The IDs come last, so that no attribute can override them.
+                        encode.keywords["prefix"] = f"{lines[-1].attributes},{options.prefix}"
                     # A request log reports its gaps on stderr, and a search must not hide them.
                     matching = await _filter_lines(
                         assembler.add(lines), search, match_filter, keep_stderr=bool(options.requests_of)
