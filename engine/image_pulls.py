@@ -4,6 +4,7 @@ Concurrent pulls of an image are deduplicated, and local images remain usable wh
 """
 
 import asyncio
+import re
 from enum import Enum
 from typing import Protocol
 
@@ -12,6 +13,8 @@ from worker.interfaces import EngineError, EngineUnavailable, NoSuchImage
 
 REGISTRY_RESPONSE_TIMEOUT = 15.0
 """Seconds to wait for a registry's first response if the image is already present."""
+_ACCESS_DENIED = re.compile(r"unauthorized|access denied|authoriz\w+ failed|no basic auth", re.IGNORECASE)
+"""Engines report a registry's 401 only as text."""
 _REGISTRY_RETRY_DELAY = 60.0
 """Seconds to skip pulling a locally present image after its registry failed."""
 
@@ -91,7 +94,8 @@ class ImagePuller:
             raise
         except (EngineError, TimeoutError) as error:
             if not is_present:
-                raise NoSuchImage(f"No such image: {image}: {error}") from error
+                summary = "Registry denied access" if _ACCESS_DENIED.search(str(error)) else "No such image"
+                raise NoSuchImage(f"{summary}: {image}: {error}") from error
             self._failed_at[image] = self._clock.monotonic()
         else:
             self._failed_at.pop(image, None)

@@ -110,7 +110,7 @@ def test_without_credentials_it_is_rejected_and_says_why_until_it_is_given_some(
 ) -> None:
     with_config(manager, tmp_path, "service", "create", "--name", "app", *ON_W1, PRIVATE, "sleep", "1000")
     said = rejected(manager, "app")
-    assert f"No such image: {PRIVATE}" in said
+    assert f"Registry denied access: {PRIVATE}" in said
     assert "access denied" in said
     assert mentions(said, "w1")
     with_config(manager, home, "service", "update", "--with-registry-auth", "--detach", "--force", "app")

@@ -216,7 +216,7 @@ async def test_a_private_image_is_pulled_with_the_credentials_of_its_service(
     await asyncio.to_thread(rig.docker, "rmi", image)
     engine = DockerEngine(parse_engine_address(rig.address), clock=CLOCK)
     try:
-        with pytest.raises(NoSuchImage, match=f"No such image: {image}: .*access denied"):
+        with pytest.raises(NoSuchImage, match=f"Registry denied access: {image}: .*access denied"):
             await engine.pull(image, registry_auth="")
         with pytest.raises(NoSuchImage, match=r"(?i)unauthorized"):
             await engine.pull(image, registry_auth=credentials("wrong", registry))
