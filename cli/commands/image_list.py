@@ -16,6 +16,7 @@ from cli.framework.command import Command
 from cli.session import Session
 from client.all_nodes import query_all_nodes
 from client.connection.client import Json, encode_filters
+from client.errors import CliError
 from client.flags.key_values import FILTER, group_filters
 from client.flags.parser import SWITCH, Flag, ParsedArguments
 from client.util import humanize
@@ -45,6 +46,19 @@ def _ls(session: Session, parsed: ParsedArguments) -> None:
     )
     if flags.is_enabled("all"):
         query["all"] = True
+    if flags.is_enabled("tree"):
+        for name in ("all-nodes", "digests", "format", "no-trunc", "quiet"):
+            if name in flags:
+                raise CliError(f"--{name} is not supported with --tree")
+        tree = _iter_tree_rows(session.client.get("/images/json", {**query, "manifests": True}) or ())
+        print_objects(
+            session,
+            _TREE_COLUMNS,
+            [column.field for column in _TREE_COLUMNS],
+            tree,
+            flags.with_value("format", "table"),
+        )
+        return
     on_all_nodes = flags.is_enabled("all-nodes")
     if on_all_nodes:
         responses = query_all_nodes(session, "/images/json", query)
@@ -113,6 +127,22 @@ def iter_image_rows(image: Json, *, with_digests: bool) -> Iterator[ImageRow]:
                 yield ImageRow(image, repository, tag, digest)
 
 
+def _iter_tree_rows(images: Iterable[Json]) -> Iterator[tuple[str, str, int, int, bool]]:
+    """Yield each reference, followed by its platforms. Only the containerd image store reports those."""
+    for image in images:
+        manifests = image.get("Manifests") or ()
+        content = sum(manifest["Size"]["Content"] for manifest in manifests) if manifests else -1
+        variants = [manifest for manifest in manifests if manifest.get("ImageData")]
+        for row in iter_image_rows(image, with_digests=False):
+            name = row.repository if row.tag == NONE else f"{row.repository}:{row.tag}"
+            yield name, image["Id"], image.get("Size", 0), content, image.get("Containers", 0) > 0
+        for variant in variants:
+            data, size = variant["ImageData"], variant["Size"]
+            platform = "/".join(filter(None, map(data["Platform"].get, ("os", "architecture", "variant"))))
+            name = f"{'└─' if variant is variants[-1] else '├─'} {platform}"
+            yield name, variant["ID"], size["Total"], size["Content"], bool(data.get("Containers"))
+
+
 def _group_by_repository(names: Iterable[str] | None, separator: str) -> dict[str, list[str]]:
     """Group tags or digests by repository."""
     by_repository: dict[str, list[str]] = {}
@@ -149,6 +179,13 @@ COLUMNS = (
     Column("SharedSize", "SHARED SIZE", lambda row, _: _format_size(row.image.get("SharedSize", -1))),
     Column("UniqueSize", "UNIQUE SIZE", lambda row, _: _format_unique_size(row.image)),
 )
+_TREE_COLUMNS = (
+    Column("Image", "IMAGE", lambda row, _: row[0]),
+    Column("ID", "ID", lambda row, _: short_id(row[1])),
+    Column("DiskUsage", "DISK USAGE", lambda row, _: _format_size(row[2])),
+    Column("ContentSize", "CONTENT SIZE", lambda row, _: _format_size(row[3])),
+    Column("InUse", "IN USE", lambda row, _: "yes" if row[4] else ""),
+)
 
 
 def _format_count(count: int) -> str:
@@ -178,6 +215,7 @@ ls = Command(
         make_format_flag("imagesFormat"),
         NO_TRUNC,
         QUIET,
+        Flag("tree", SWITCH, "Show the platforms of each image"),
     ),
     aliases=("list",),
     complete="image",
