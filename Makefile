@@ -60,6 +60,7 @@ INTEGRATION := $(PY) -m pytest -q -n $(SIDE_BY_SIDE) --dist loadgroup --no-loads
 
 other-engines:  # that the tests want beside the installed one
 	@packaging/engines.sh 28 || echo "The tests of Docker 28 will be skipped."
+	@packaging/engines.sh cli-29 || echo "The test of Docker CLI 29 will be skipped."
 	@packaging/engines.sh podman || echo "The tests of Podman will be skipped."
 	@packaging/engines.sh nft-old nft-new || echo "The tests with other versions of nftables will be skipped."
 	@packaging/engines.sh rclone || echo "The tests of backups to S3 and REST servers will be skipped."

@@ -5,6 +5,7 @@ One node has Docker's own image store, the other containerd's. All tests run the
 ENGINE=28` or 28-containerd.
 """
 
+import json
 import os
 import shutil
 import tempfile
@@ -13,9 +14,20 @@ from pathlib import Path
 
 import pytest
 
+from cluster.aio.clock import SystemClock
+from cluster.api.image_gc import RetentionResponse
+from engine.docker.address import parse_engine_address
+from engine.docker.client import EngineClient
 from host_tools.purge.foreign_objects import find_foreign_objects
 from integration.conftest import IMAGE
+from node_agent.image_gc.collector import ImageCollector
+from node_agent.image_gc.engine_images import EngineImages
+from node_agent.image_gc.ledger import ImageLedger
+from node_agent.image_gc.plan import History, ImageRecord
+from testkit.api_client import send_request
+from testkit.assertions import mentions
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
+from testkit.commands import run
 from testkit.engine_choice import skip_without_dockerd
 from testkit.images import saved_image
 from testkit.netlab import Host, engine_skip_reason
@@ -24,6 +36,7 @@ from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
 PROGRAMS = REPOSITORY / ".engines" / "28" / "bin"
+CLI_29 = REPOSITORY / ".engines" / "cli-29" / "bin" / "docker"
 CONTAINERD_IMAGES = ("--engine-option", 'features={"containerd-snapshotter": true}')
 SERVES = ("sh", "-c", "echo $HOSTNAME begins; while true; do echo $HOSTNAME | nc -l -p 8000; done")
 
@@ -143,6 +156,87 @@ def test_a_task_gets_its_platforms_image_though_that_of_another_is_there(
     assert theirs.images == (), "what services pulled is nobody's"
 
 
+async def test_collection_removes_a_pinned_image_from_the_containerd_store(
+    swarm: Cluster, tmp_path: Path
+) -> None:
+    worker = swarm.daemons["w1"]
+    with serve_registry([worker.host], tmp_path) as address:
+        digest = push(worker.host, saved_image(tmp_path, "big", {"Env": ["BIG=1"]}), "big:1")
+        reference = f"{address}/big:1@{digest}"
+        assert send_request(worker, "POST", f"/images/create?fromImage={reference}").status == 200
+    assert mentions(worker.shoal("image", "ls", "--tree"), f"linux/{worker.get('/version')['Arch']}")
+    client = EngineClient(parse_engine_address(worker.engine_url))
+    engine = EngineImages(client)
+    ledger, before = ImageLedger(tmp_path / "ledger", engine.list_ids, SystemClock()), await engine.list_ids()
+    ledger.history = History(images={digest: ImageRecord(is_pulled=True, references=frozenset({reference}))})
+
+    async def need_nothing(_: object) -> RetentionResponse:
+        return RetentionResponse(is_enabled=True)
+
+    await ImageCollector(
+        engine,
+        ledger,
+        measure_disk=lambda: 0.9,
+        ask_manager=need_nothing,
+        get_task_images=tuple,
+        report_problem=print,
+        clock=SystemClock(),
+    ).collect()
+    assert before - await engine.list_ids() == {digest}
+    client.close()
+
+
+@pytest.mark.skipif(not CLI_29.exists(), reason="needs Docker CLI 29 (packaging/engines.sh cli-29)")
+def test_docker_cli_29_sets_swap_and_reads_logs_and_disk_usage(swarm: Cluster) -> None:
+    manager = swarm.daemons["m1"]
+
+    def docker(*arguments: str) -> str:
+        return run((str(CLI_29), "-H", manager.url, *arguments))
+
+    def read_swap() -> tuple[int, int]:
+        resources = json.loads(docker("service", "inspect", "swap"))[0]["Spec"]["TaskTemplate"]["Resources"]
+        return resources["SwapBytes"] >> 20, resources["MemorySwappiness"]
+
+    docker(
+        *("service", "create", "-d", "--no-resolve-image", "--name", "swap", "--stop-signal", "KILL"),
+        *("--limit-memory", "64m", "--memory-swap", "16m", "--memory-swappiness", "5"),
+        *("--log-driver", "json-file", "--log-opt", "env-regex=^TIER", "--env", "TIER=a b", IMAGE, *SERVES),
+    )
+    (task,) = manager.wait_running("swap", 1)
+    container = manager.get(f"/containers/{task['Status']['ContainerStatus']['ContainerID']}/json")
+    assert container["HostConfig"]["MemorySwap"] == (80 << 20 if manager.get("/info")["SwapLimit"] else -1)
+    for number, client in enumerate((docker, manager.docker, manager.shoal)):
+        logs = wait_until(lambda client=client: client("service", "logs", "--details", "swap"), what="a line")
+        assert "TIER=a b" in logs
+        client("service", "update", "-d", "--label-add", f"client={number}", "swap")
+        assert read_swap() == (16, 5)
+    assert manager.tasks("swap")[0]["ID"] == task["ID"]
+    docker("service", "update", "-d", "--replicas", "0", "--label-add", "io.shoal.memory-swap=32m", "swap")
+    assert read_swap() == (32, 5)
+    docker("service", "rollback", "-d", "swap")
+    assert read_swap() == (16, 5)
+    docker("service", "rm", "swap")
+    assert "Images 1 1" in docker("system", "df", "--format", "{{.Type}} {{.TotalCount}} {{.Active}}")
+    assert IMAGE in docker("system", "df", "--verbose")
+
+
+def test_connecting_a_created_container_again_replaces_its_attachment(swarm: Cluster) -> None:
+    manager = swarm.daemons["m1"]
+    manager.docker("create", "--name", "twice", "--hostname", "twice", "--network", "front", IMAGE, *SERVES)
+    manager.docker("network", "connect", "--alias", "again", "front", "twice")
+    manager.docker("start", "twice")
+    endpoint = manager.get("/containers/twice/json")["NetworkSettings"]["Networks"]["front"]
+    assert "again" in endpoint["Aliases"]
+    task = min(tasks(swarm))
+    wait_until(lambda: asked(manager, task, "again") == "twice", what="the alias leads to the container")
+
+    def resolve() -> list[str]:
+        return manager.docker("exec", task, "nslookup", "-type=a", "twice.").partition("Name:")[2].split()
+
+    wait_until(lambda: resolve()[1:] == ["Address:", endpoint["IPAddress"]], what="it has one address")
+    manager.docker("rm", "--force", "twice")
+
+
 @pytest.mark.soak
 def test_tasks_outlive_a_killed_engine_and_new_ones_start_on_the_next(swarm: Cluster) -> None:
     worker, before = swarm.daemons["w1"], tasks(swarm)
@@ -155,3 +249,22 @@ def test_tasks_outlive_a_killed_engine_and_new_ones_start_on_the_next(swarm: Clu
         "service", "update", "--detach", "--no-resolve-image", "--force", "--update-parallelism", "0", "web"
     )
     wait_until(lambda: not tasks(swarm) & before, what="new tasks on both nodes")
+
+
+@pytest.mark.soak
+def test_role_changes_show_no_intermediate_state(swarm: Cluster) -> None:
+    manager, worker, states = swarm.daemons["m1"], swarm.daemons["w1"], set()
+
+    def is_manager() -> bool:
+        info = worker.get("/info")["Swarm"]
+        states.add(info["LocalNodeState"])
+        return info["ControlAvailable"]
+
+    manager.shoal("node", "promote", "w1")
+    wait_until(is_manager, what="the node is a manager")
+    assert states == {"active"}
+    wait_until(lambda: manager.get("/info")["Swarm"]["Managers"] == 2, what="the node has joined Raft")
+    node = manager.get("/nodes/w1")
+    demotion = f"/nodes/w1/update?version={node['Version']['Index']}"
+    assert send_request(manager, "POST", demotion, {**node["Spec"], "Role": "worker"}).status == 200
+    assert send_request(manager, "DELETE", "/nodes/w1?force=1").status == 200

@@ -4,7 +4,7 @@
 # They come from Debian's suites, by the mirror that apt has here and with signatures checked. Does nothing the second time, except for `newest`.
 # And `rclone`, the tests' server for backups to S3 and REST: from conda-forge, as Debian's cannot serve S3.
 # And `sops`, for the guide to secret stores: from conda-forge.
-# And `buildx` and `compose`, the plugins of Docker's client: from conda-forge.
+# And `cli-29`, Docker's client, with its plugins `buildx` and `compose`: from conda-forge.
 # And `buildx-debian`, for builds by Compose, which rejects conda-forge's buildx because it reports no version.
 # And `nomad` and `traefik`, baselines for the benchmarks: from conda-forge.
 # And `haproxy-3`: from Debian 13.
@@ -168,6 +168,11 @@ for engine in "$@"; do
             [ -d ".engines/$engine" ] || from_conda_forge sops 'go-sops>=3.9'
             continue
             ;;
+        cli-29)
+            name="Docker CLI 29"
+            [ -d ".engines/$engine" ] || from_conda_forge docker 'docker-cli=29'
+            continue
+            ;;
         buildx)
             name=$engine
             [ -d ".engines/$engine" ] || from_conda_forge docker-buildx 'docker-buildx=0.34'
@@ -189,7 +194,7 @@ for engine in "$@"; do
             [ -d ".engines/$engine" ] || identity_provider
             continue
             ;;
-        *) fail "there are 20, 26, 28, 28-containerd, containerd, containerd-1.7, podman, newest, nft-old, nft-new, rclone, sops, buildx, buildx-debian, compose, haproxy-3, traefik, nomad and oidc-provider" ;;
+        *) fail "there are 20, 26, 28, 28-containerd, containerd, containerd-1.7, podman, newest, nft-old, nft-new, rclone, sops, cli-29, buildx, buildx-debian, compose, haproxy-3, traefik, nomad and oidc-provider" ;;
     esac
     [ "$engine" != newest ] && [ -d ".engines/$engine" ] || unpack
 done

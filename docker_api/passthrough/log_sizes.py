@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,9 +10,11 @@ from docker_api.http.messages import (
     ApiRequest,
     ApiResponse,
     EnginePassthrough,
+    Json,
     json_response,
     to_api_response,
 )
+from docker_api.passthrough.disk_usage import SUMMARY_VERSION, add_usage_summaries
 from engine.docker.client import EngineClient
 from engine.docker.responses import EngineResponse
 
@@ -26,22 +27,26 @@ _LOG_FILES = (
 
 
 async def handle_disk_usage(client: EngineClient, request: ApiRequest) -> EnginePassthrough:
-    """Proxy `system df` to the local engine, adding log sizes if requested."""
-    return EnginePassthrough(
-        path=DISK_USAGE_PATH,
-        transform_response=partial(_add_log_sizes, client) if request.query.get_bool("logs") else None,
-    )
+    """Proxy `system df` to the local engine, adding log sizes and summaries if requested."""
+    wants_logs = request.query.get_bool("logs")
+
+    async def extend(reply: EngineResponse) -> ApiResponse:
+        if not reply.ok:
+            return to_api_response(reply)
+        usage = reply.json()
+        if wants_logs and await client.is_local():
+            await _add_log_sizes(client, usage)
+        return json_response(add_usage_summaries(usage, request))
+
+    is_extended = wants_logs or request.version >= SUMMARY_VERSION
+    return EnginePassthrough(path=DISK_USAGE_PATH, transform_response=extend if is_extended else None)
 
 
-async def _add_log_sizes(client: EngineClient, reply: EngineResponse) -> ApiResponse:
-    if not reply.ok or not await client.is_local():
-        return to_api_response(reply)
-    usage = reply.json()
+async def _add_log_sizes(client: EngineClient, usage: Json) -> None:
     # Shoal's containerd API server already reports the sizes.
     containers = [container for container in usage.get("Containers") or () if "LogSize" not in container]
     if containers and (root := (await client.request("GET", "/info")).json().get("DockerRootDir")):
         await asyncio.to_thread(_measure_logs, Path(root), containers)
-    return json_response(usage)
 
 
 def _measure_logs(root: Path, containers: Sequence[dict[str, Any]]) -> None:

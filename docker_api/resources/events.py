@@ -30,7 +30,7 @@ from docker_api.resources.event_merge import (
     EventMerger,
 )
 from engine.docker.client import EngineClient
-from engine.docker.versions import MAX_API_VERSION, ApiVersion
+from engine.docker.versions import DEFAULT_API_VERSION, ApiVersion
 
 log = logging.getLogger("shoal.api")
 
@@ -72,7 +72,7 @@ class EventQuery(NamedTuple):
     filters: Filters
     since: int
     until: int | None
-    client_version: ApiVersion = MAX_API_VERSION
+    client_version: ApiVersion = DEFAULT_API_VERSION
     """Passed to the engine, which omits events that this version does not have."""
 
     @property

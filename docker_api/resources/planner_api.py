@@ -34,7 +34,7 @@ from docker_api.http.messages import (
 from docker_api.http.routing import Route, Router
 from docker_api.http.server import ERROR_STATUSES
 from engine.docker.client import EngineClient
-from engine.docker.versions import MAX_API_VERSION
+from engine.docker.versions import DEFAULT_API_VERSION
 
 if TYPE_CHECKING:
     import builtins
@@ -131,7 +131,7 @@ class ReadOnlyRoutes:
             path=path,
             query=Query(query),
             headers=Headers((headers or {}).items()),
-            version=MAX_API_VERSION,
+            version=DEFAULT_API_VERSION,
             peer=Peer(),
             body=_BufferedBody(body),
         )

@@ -9,6 +9,7 @@ import json
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -36,8 +37,14 @@ from docker_api.resources.interfaces import Swarm
 from docker_api.resources.lists import encode_list_response
 from docker_api.resources.random_names import generate_service_name
 from docker_api.resources.removal import remove_object
-from docker_api.resources.requests import decode_body, parse_version_param, resolve_object, sort_by_creation
+from docker_api.resources.requests import (
+    convert_json,
+    parse_version_param,
+    resolve_object,
+    sort_by_creation,
+)
 from docker_api.resources.shared_images import SharedImages
+from docker_api.resources.swap_fields import SWAP_FIELDS_VERSION, apply_swap_fields
 
 SCHEDULED_JOB_WARNING = (
     "this is a scheduled job: without --detach, the Docker CLI waits for its first run. Press Ctrl-C to "
@@ -109,13 +116,15 @@ class ServiceHandlers:
         derived from its ID. The response warns if tasks will have to wait for an address, or a job for its
         schedule.
         """
-        spec = await decode_body(request, ServiceSpec)
+        raw_spec = await request.json(dict[str, Any])
+        spec = convert_json(raw_spec, ServiceSpec)
         service_id = self._swarm.generate_id()
         # Only used for warnings, so a stale read is fine.
         snapshot = self._swarm.local_snapshot()
         warnings = [] if snapshot is None else [*iter_shortage_warnings(snapshot, spec)]
         auth = _parse_registry_auth(request)
         extensions = resolve_extensions(request.headers.get(EXTENSIONS_HEADER), spec) or Extensions()
+        extensions = apply_swap_fields(raw_spec, extensions)
         # The Shoal CLI sends the header. The Docker CLI can only set a label, and blocks until the first run.
         if extensions.schedule is not None and EXTENSIONS_HEADER not in request.headers:
             warnings.append(SCHEDULED_JOB_WARNING)
@@ -161,7 +170,8 @@ class ServiceHandlers:
         rollback_to = _parse_rollback_to(request)
         is_rollback = is_rollback or rollback_to != 0
 
-        spec = await decode_body(request, ServiceSpec)
+        raw_spec = await request.json(dict[str, Any])
+        spec = convert_json(raw_spec, ServiceSpec)
         snapshot = await self._swarm.read()
         service: Service = resolve_object(snapshot, Kind.SERVICE, request.params["id"])
         warnings = [*iter_shortage_warnings(snapshot, spec)]
@@ -170,6 +180,12 @@ class ServiceHandlers:
         extensions = resolve_extensions(header, spec, previous=service, replace_all=whole)  # None: unchanged
         # A rollback reuses the earlier spec's image, so skip image resolution.
         if not is_rollback:
+            clear_omitted = request.version >= SWAP_FIELDS_VERSION and not header
+            requested = extensions or service.extensions
+            with_swap = apply_swap_fields(
+                raw_spec, requested, service.extensions.run, clear_omitted=clear_omitted
+            )
+            extensions = extensions if with_swap == requested else with_swap
             # The Docker CLI sends credentials only with --with-registry-auth.
             images_auth = auth or service.registry_auth
             resolved = await self._images.resolve(

@@ -16,6 +16,7 @@ from cluster.api.reports import ContainerStatus
 from cluster.api.states import TaskState
 from docker_api.http.timestamps import format_rfc3339
 from docker_api.manager_facade import Snapshot, explain_blocked_start, get_role, is_canary
+from docker_api.resources.swap_fields import add_swap_fields
 from docker_api.resources.views import (
     Json,
     ipv6_cidr_for,
@@ -54,9 +55,7 @@ def task_to_json(task: Task, snapshot: Snapshot, *, shared_views: ViewProvider =
     view: Json = {
         **object_metadata(task),
         "Labels": {},
-        "Spec": shared_views(
-            (task.service_id, task.template_version), partial(task_spec_to_json, template.spec)
-        ),
+        "Spec": shared_views((task.service_id, task.template_version), partial(_template_to_json, template)),
         "ServiceID": task.service_id,
         "Status": _task_status(task, snapshot),
         "DesiredState": task.desired_state.api_name,
@@ -89,6 +88,10 @@ def task_to_json(task: Task, snapshot: Snapshot, *, shared_views: ViewProvider =
             for attachment in task.attachments
         ]
     return view
+
+
+def _template_to_json(template: Template) -> Json:
+    return add_swap_fields(task_spec_to_json(template.spec), template.run)
 
 
 def _addresses(attachment: Attachment, snapshot: Snapshot) -> list[str]:
@@ -172,9 +175,9 @@ def _task_status(task: Task, snapshot: Snapshot) -> Json:
     }
     if err := get_task_error(task, snapshot):
         view["Err"] = err
-    # `ContainerStatus` is present as soon as a node starts preparing the task.
-    if status.container is not None or status.state >= TaskState.PREPARING:
-        container = status.container or ContainerStatus()
+    # Clients wait for this field, and then use the container ID or the exit code.
+    container = status.container or ContainerStatus()
+    if container.container_id or status.state.is_terminal:
         view["ContainerStatus"] = {
             "ContainerID": container.container_id,
             "PID": container.pid,

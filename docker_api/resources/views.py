@@ -40,6 +40,7 @@ from docker_api.manager_facade import (
     list_equivalent_versions,
 )
 from docker_api.resources.run_views import run_summary_to_json
+from docker_api.resources.swap_fields import SWAP_FIELDS_VERSION, add_swap_fields
 from engine.docker.versions import ApiVersion
 
 Json = dict[str, Any]
@@ -140,6 +141,10 @@ def service_to_json(
     }
     if service.previous_spec is not None:
         result["PreviousSpec"] = service_spec_to_json(service.previous_spec, defaults=defaults)
+    if version >= SWAP_FIELDS_VERSION:
+        for key, options in (("Spec", service.extensions), ("PreviousSpec", service.previous_extensions)):
+            if key in result and options is not None:
+                add_swap_fields(result[key]["TaskTemplate"], options.run)
     if service.update_status is not None:
         code = get_update_code(service)
         if code == service.update_status.state and find_update_wait(snapshot, service):

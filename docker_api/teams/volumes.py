@@ -17,6 +17,7 @@ from cluster.api.states import Kind, NodeState
 from docker_api.http.messages import ApiRequest, ApiResponse, Json, Response, json_response
 from docker_api.http.routing import Route
 from docker_api.manager_facade import Snapshot, list_volumes
+from docker_api.passthrough.disk_usage import add_usage_summaries
 from docker_api.resources.node_resources import NodeResourceHandlers
 from docker_api.resources.requests import resolve_object
 from docker_api.resources.volumes import volume_to_json
@@ -84,12 +85,14 @@ class TeamVolumeHandlers:
             )
         return await self._remove(name, copies[0].node)
 
-    async def disk_usage(self, _: ApiRequest) -> ApiResponse:
+    async def disk_usage(self, request: ApiRequest) -> ApiResponse:
         """Return the disk usage of the user's volumes. Node-owned images and containers are omitted."""
         copies, _node_errors = await self._fetch_from_all_nodes(
             await self._swarm.read(), "/system/df", _VOLUME_USAGE_QUERY
         )
-        return json_response(_disk_usage_to_json(copy.volume for copy in copies))
+        return json_response(
+            add_usage_summaries(_disk_usage_to_json(copy.volume for copy in copies), request)
+        )
 
     async def _find_copies(self, snapshot: Snapshot, name: str) -> Sequence[_NodeVolume]:
         """Return a volume's copy on each node that has one. Raises NotFound, including for other teams'

@@ -1,7 +1,7 @@
 openapi: 3.1.0
 info:
   title: Shoal API
-  version: "1.51"  # of the API; `shoal version` shows the release
+  version: "1.52"  # of the API; `shoal version` shows the release
   license: {name: Apache-2.0, identifier: Apache-2.0}
   description: |
     Shoal's extensions to the Docker Engine API. Docker's own types are described as opaque objects.

@@ -24,8 +24,8 @@ from cluster.http.tls import TlsCodec
 from engine.docker.address import EngineAddress
 from engine.docker.responses import EngineDown, EngineResponse, StreamingResponse
 from engine.docker.versions import (
+    DEFAULT_API_VERSION,
     LIBPOD_PREFIX,
-    MAX_API_VERSION,
     ApiVersion,
     EngineVersions,
     is_podman_response,
@@ -82,7 +82,7 @@ class EngineClient:
         *,
         query: str = "",
         json: object = None,
-        client_version: ApiVersion = MAX_API_VERSION,
+        client_version: ApiVersion = DEFAULT_API_VERSION,
     ) -> EngineResponse:
         """Send a request and return the buffered response, regardless of status. Raises EngineDown."""
         async with self.open_request(
@@ -120,7 +120,7 @@ class EngineClient:
         query: Mapping[str, str] = {},
         json: object = None,
         headers: Iterable[HeaderField] = (),
-        client_version: ApiVersion = MAX_API_VERSION,
+        client_version: ApiVersion = DEFAULT_API_VERSION,
     ) -> AsyncGenerator[StreamingResponse, None]:
         """Send a request and yield the streaming response.
 
@@ -147,7 +147,7 @@ class EngineClient:
         query: str = "",
         json: object = None,
         headers: Iterable[HeaderField] = (),
-        client_version: ApiVersion = MAX_API_VERSION,
+        client_version: ApiVersion = DEFAULT_API_VERSION,
     ) -> AsyncGenerator[StreamingResponse, None]:
         """Send a request and yield the streaming response, regardless of status. Raises EngineDown.
 

@@ -32,7 +32,9 @@ class ApiVersion(NamedTuple):
         return cls(int(match[1]), int(match[2]))
 
 
-MAX_API_VERSION = ApiVersion(1, 51)
+MAX_API_VERSION = ApiVersion(1, 52)
+DEFAULT_API_VERSION = ApiVersion(1, 51)
+"""Applies to unversioned requests, and caps those to engines. Version 1.52 removes response fields."""
 MIN_API_VERSION = ApiVersion(1, 24)
 
 PODMAN_API_VERSION = ApiVersion(1, 41)
@@ -56,11 +58,11 @@ _parse = lru_cache(maxsize=64)(ApiVersion.parse)
 def split_version(path: str) -> tuple[ApiVersion, str]:
     """Split a request path into its API version and the remaining path.
 
-    An unversioned path gets the newest version. The result is not validated; see `check_version`.
+    An unversioned path gets the default version. The result is not validated; see `check_version`.
     """
     match = _VERSION_PREFIX.match(path)
     if match is None:
-        return MAX_API_VERSION, path
+        return DEFAULT_API_VERSION, path
     return _parse(match[1]), path[match.end() :]
 
 
@@ -116,7 +118,7 @@ class EngineVersions(NamedTuple):
 
         Newer versions are unsafe: for example, Docker 29 drops `status`, `id` and `from` from events.
         """
-        return min(self.max_api_version, PODMAN_API_VERSION if self.is_podman else MAX_API_VERSION)
+        return min(self.max_api_version, PODMAN_API_VERSION if self.is_podman else DEFAULT_API_VERSION)
 
     def clamp_version(self, client_version: ApiVersion) -> ApiVersion:
         """Return the supported API version closest to `client_version`."""

@@ -4,6 +4,8 @@ I/O.
 
 from collections.abc import Iterator, Mapping, Sequence
 
+import msgspec
+
 from cluster.api.specs import Mode, ServiceSpec, service_mode
 from host_tools.adoption.initial_state import DOCKER_DEFAULT_HEARTBEAT
 from host_tools.adoption.plan_entries import (
@@ -15,6 +17,9 @@ from host_tools.adoption.plan_entries import (
 )
 from manager.store.indexes import get_published_ports
 from worker.tasks.container_plan import ENGINE_SOCKETS
+
+_OPTION_FIELDS = {"TaskTemplate.Resources.SwapBytes", "TaskTemplate.Resources.MemorySwappiness"}
+"""Migrated as service options."""
 
 
 def check_client_addresses(context: PlanContext) -> Iterator[PlanEntry]:
@@ -144,6 +149,32 @@ def check_ignored_options(context: PlanContext) -> Iterator[PlanEntry]:
         yield PlanEntry(kind="service", names=tuple(services), text=message)
 
 
+def check_unknown_fields(context: PlanContext) -> Iterator[PlanEntry]:
+    """Report the service settings of a newer Docker, which the migration drops."""
+    by_field: dict[str, list[str]] = {}
+    for service in context.old.services:
+        name = service["Spec"]["Name"]
+        for path in set(_iter_unknown_fields(service["Spec"], context.specs.get(name))) - _OPTION_FIELDS:
+            by_field.setdefault(path, []).append(name)
+    for path, names in sorted(by_field.items()):
+        yield PlanEntry(
+            kind="service", names=tuple(names), text=f"{path} is not supported. New tasks run without it"
+        )
+
+
+def _iter_unknown_fields(raw: object, parsed: object, prefix: str = "") -> Iterator[str]:
+    if isinstance(raw, list) and isinstance(parsed, tuple):
+        for raw_item, item in zip(raw, parsed, strict=False):
+            yield from _iter_unknown_fields(raw_item, item, prefix)
+    elif isinstance(raw, dict) and isinstance(parsed, msgspec.Struct):
+        known = {field.encode_name.lower(): field.name for field in msgspec.structs.fields(parsed)}
+        for key, value in raw.items():
+            if key.lower() in known:
+                yield from _iter_unknown_fields(value, getattr(parsed, known[key.lower()]), f"{prefix}{key}.")
+            elif value:
+                yield f"{prefix}{key}"
+
+
 def check_certificates(context: PlanContext) -> Iterator[PlanEntry]:
     """Report the new join tokens and any dropped external CA.
 
@@ -205,6 +236,7 @@ def check_paused_updates(context: PlanContext) -> Iterator[PlanEntry]:
 
 
 RULES: Sequence[PlanRule] = (
+    check_unknown_fields,
     check_client_addresses,
     check_shared_aliases,
     check_ipv6,

@@ -14,6 +14,7 @@ from cluster.api.changes import Change, ChangeSet, Put, encode_entry
 from cluster.api.cluster_spec import ClusterSpec, DispatcherConfig, RaftSettings
 from cluster.api.commands import CreateConfig, CreateNetwork, CreateSecret, CreateService, UpdateService
 from cluster.api.errors import FailedPrecondition, Internal, ShoalError
+from cluster.api.extensions import Extensions
 from cluster.api.features import FEATURE_LEVEL
 from cluster.api.objects import Endpoint, JobStatus, Network, Node, NodeStatus, UpdateStatus, VirtualIP
 from cluster.api.reports import NodeDescription
@@ -34,6 +35,7 @@ from cluster.api.specs import (
 from cluster.api.states import NodeState, Role, UpdateState
 from docker_api.http.timestamps import parse_timestamp
 from docker_api.resources.requests import convert_json
+from docker_api.resources.swap_fields import apply_swap_fields
 from host_tools.adoption.old_swarm import Json, OldSwarm
 from host_tools.adoption.old_tasks import convert_task, is_task_desired, task_slot_key
 from manager.allocator.addresses import get_gateway
@@ -234,13 +236,17 @@ class _LogBuilder:
         service_id, spec = raw["ID"], self._convert_spec(raw["Spec"])
         auth = self._old.registry_auths.get(service_id, "")
         overrides = self._service_overrides(raw, spec)
+        extensions = apply_swap_fields(raw["Spec"], Extensions())
         created, updated = parse_docker_time(raw.get("CreatedAt")), parse_docker_time(raw.get("UpdatedAt"))
         previous_spec = raw.get("PreviousSpec")
         if previous_spec:
             snapshot, length = self.snapshot, len(self.entries)
             try:
                 creation = CreateService(
-                    id=service_id, spec=self._convert_spec(previous_spec), registry_auth=auth
+                    id=service_id,
+                    spec=self._convert_spec(previous_spec),
+                    extensions=apply_swap_fields(previous_spec, Extensions()),
+                    registry_auth=auth,
                 )
                 self.admit_and_add(creation, at=created, overrides=overrides)
                 update = UpdateService(
@@ -248,6 +254,7 @@ class _LogBuilder:
                     id=service_id,
                     version=self.snapshot.services[service_id].spec_version,
                     spec=spec,
+                    extensions=extensions,
                     registry_auth=auth,
                 )
                 self.admit_and_add(update, at=updated, overrides=overrides)
@@ -257,7 +264,9 @@ class _LogBuilder:
                 # target.
                 self._roll_back(snapshot, length)
         self.admit_and_add(
-            CreateService(id=service_id, spec=spec, registry_auth=auth), at=created, overrides=overrides
+            CreateService(id=service_id, spec=spec, extensions=extensions, registry_auth=auth),
+            at=created,
+            overrides=overrides,
         )
 
     def _convert_spec(self, raw: Json) -> ServiceSpec:

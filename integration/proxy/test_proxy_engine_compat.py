@@ -301,7 +301,7 @@ def test_a_container_that_mounts_the_engines_socket_gets_ours(api: Api, front: F
 def test_docker_py_works_in_our_newest_version(front: Front) -> None:
     client = docker_py.DockerClient(base_url=f"unix://{front.socket}", version="auto")
     try:
-        assert client.version()["ApiVersion"] == "1.51"
+        assert client.version()["ApiVersion"] == "1.52"
         assert client.ping()
         container = client.containers.run(
             "bb", ["sh", "-c", "read x; echo got $x; sleep 100"], detach=True, stdin_open=True

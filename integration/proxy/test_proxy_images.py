@@ -141,7 +141,7 @@ def test_system_commands_tell_of_both_worlds(each: Docker, direct: Docker) -> No
     assert each("system", "df", "-v")
     version = json.loads(each("version", "--format", "{{json .Server}}"))
     assert version["Version"] == direct("version", "--format", "{{.Server.Version}}")
-    assert version["ApiVersion"] == "1.51"
+    assert version["ApiVersion"] == "1.52"
     assert "Shoal" in [part["Name"] for part in version["Components"]]
     info = json.loads(each("info", "--format", "{{json .}}"))
     assert info["Swarm"]["LocalNodeState"] == "inactive"

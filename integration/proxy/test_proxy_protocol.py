@@ -100,7 +100,7 @@ async def test_requests_on_one_connection_are_answered_in_their_order(stage: Sta
     for number in range(3):
         status, head, body = await client.answer()
         assert (status, body) == (200, b'{"version":"1.30","body":{"a":1},"id":"%d"}\n' % number)
-        assert "api-version: 1.51" in head
+        assert "api-version: 1.52" in head
         assert "server: shoal/1 (linux)" in head
 
 
@@ -110,7 +110,7 @@ async def test_requests_on_one_connection_are_answered_in_their_order(stage: Sta
         (
             "GET /v1.99/info HTTP/1.1",
             400,
-            b"client version 1.99 is too new. Maximum supported API version is 1.51",
+            b"client version 1.99 is too new. Maximum supported API version is 1.52",
         ),
         (
             "GET /v1.12/info HTTP/1.1",

@@ -5,7 +5,7 @@ import pytest
 from cluster.api.errors import InvalidArgument
 from docker_api.http.messages import ApiRequest, ApiResponse, Query
 from docker_api.http.routing import Route, Router
-from engine.docker.versions import MAX_API_VERSION, ApiVersion, EngineVersions, check_version, split_version
+from engine.docker.versions import ApiVersion, EngineVersions, check_version, split_version
 from testkit.assertions import raises_code
 
 
@@ -62,15 +62,15 @@ def test_the_first_of_two_routes_wins() -> None:
 
 def test_a_path_may_name_a_version() -> None:
     assert split_version("/v1.41/info") == (ApiVersion(1, 41), "/info")
-    assert split_version("/info") == (MAX_API_VERSION, "/info")
-    assert split_version("/version") == (MAX_API_VERSION, "/version")
+    assert split_version("/info") == (ApiVersion(1, 51), "/info")
+    assert split_version("/version") == (ApiVersion(1, 51), "/version")
     assert split_version("/v1.24/services/v1.41/x") == (ApiVersion(1, 24), "/services/v1.41/x")
 
 
 @pytest.mark.parametrize(
     ("path", "words"),
     [
-        ("/v1.52/info", "client version 1.52 is too new. Maximum supported API version is 1.51"),
+        ("/v1.53/info", "client version 1.53 is too new. Maximum supported API version is 1.52"),
         (
             "/v1.9/info",
             "client version 1.9 is too old. Minimum supported API version is 1.24, please upgrade",

@@ -16,13 +16,13 @@ def test_version_is_the_engines_with_us_as_a_component() -> None:
     shown = version_view(engine, PRODUCT)
     assert (shown["Version"], shown["ApiVersion"], shown["MinAPIVersion"], shown["Os"]) == (
         "20.10.24",
-        "1.51",
+        "1.52",
         "1.24",
         "linux",
     )
     assert [part["Name"] for part in shown["Components"]] == ["Engine", "Shoal"]
     assert shown["Components"][1]["Details"] == {
-        "ApiVersion": "1.51",
+        "ApiVersion": "1.52",
         "MinAPIVersion": "1.24",
         "GitCommit": "abc",
     }

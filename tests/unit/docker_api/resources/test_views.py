@@ -142,14 +142,14 @@ def test_the_slots_of_jobs_count_from_zero() -> None:
     assert [one["JobIteration"] for one in shown] == [{"Index": 0}, {"Index": 0}]
 
 
-def test_a_task_has_a_container_status_from_when_a_node_has_it_in_hand() -> None:
+def test_task_without_a_container_has_no_container_status_until_it_ends() -> None:
     snapshot = holding(READY, service(ServiceMode(replicated=ReplicatedMode(replicas=2))))
     shown = {
         state: task_views.task_to_json(task(1, state), snapshot)["Status"].get("ContainerStatus")
         for state in TaskState
     }
     assert [state for state, status in shown.items() if status is None] == [
-        state for state in TaskState if state < TaskState.PREPARING
+        state for state in TaskState if not state.is_terminal
     ]
     assert shown[TaskState.REJECTED] == {"ContainerID": "", "PID": 0, "ExitCode": 0}
 

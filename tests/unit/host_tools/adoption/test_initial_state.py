@@ -262,3 +262,14 @@ def test_a_secret_whose_template_docker_cannot_render_stays_behind_unless_a_serv
     assert any(
         rejection.error.code == "reference_not_found" for rejection in begun(recorded(), {}).rejections
     )
+
+
+def test_swap_settings_become_options_without_a_restart() -> None:
+    raw = recorded()
+    service = next(one for one in raw["services"] if one["Spec"]["Name"] == "shop_web")
+    resources = {"Limits": {"MemoryBytes": 64 << 20}, "SwapBytes": 16 << 20, "MemorySwappiness": 0}
+    service["Spec"]["TaskTemplate"]["Resources"] = resources
+    snapshot = with_nodes(begun(raw).snapshot)
+    run = snapshot.services[service["ID"]].extensions.run
+    assert (run.memory_swap, run.memory_swappiness) == (16 << 20, 0)
+    assert left_to_do(snapshot) == []

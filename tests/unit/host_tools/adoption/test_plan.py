@@ -275,3 +275,11 @@ def test_the_page_in_the_docs_is_what_is_printed() -> None:
         format_plan(make_plan(OLD, WELL), 100)
         in (REPOSITORY / "docs" / "guides" / "migrate-from-swarm.md").read_text()
     )
+
+
+def test_plan_lists_the_fields_that_are_dropped() -> None:
+    name = OLD.services[0]["Spec"]["Name"]
+    old = altered(f"services/{name}/Spec/TaskTemplate/Resources", {"MemorySwappiness": 5, "HugePages": 2})
+    text = str(make_plan(old, WELL))
+    assert "TaskTemplate.Resources.HugePages" in text
+    assert "Resources.MemorySwappiness" not in text
