@@ -7,7 +7,7 @@ import re
 import subprocess
 import tomllib
 import zipfile
-from importlib.metadata import distribution
+from importlib.metadata import Distribution, distribution
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -214,6 +214,8 @@ def test_a_wheel_rebuilt_from_its_installed_files_is_identical(tmp_path, monkeyp
             assert base64.urlsafe_b64decode(digest[7:] + "=") == hashlib.sha256(archive.read(path)).digest()
         assert [name for name in archive.namelist() if name.startswith("cli/")] == ["cli/main.py"]
     monkeypatch.setattr(wheel, "_ROOT", tmp_path / "site-packages")
+    installed = Distribution.at(next(tmp_path.glob("site-packages/*.dist-info")))
+    monkeypatch.setattr(wheel, "distribution", lambda _: installed)
     assert wheel.build_wheel() == first
     (tmp_path / "site-packages/console/vendor/xterm.mjs").write_text("changed")
     assert wheel.compute_build_id() != first.build_id
