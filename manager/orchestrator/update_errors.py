@@ -18,7 +18,7 @@ from cluster.text.percentages import format_percentage, parse_percentage
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.drift import is_task_unreachable
 from manager.orchestrator.error_rate import Observation, find_regression, select_baseline
-from manager.orchestrator.policies import is_checking_errors
+from manager.orchestrator.policies import MIN_ERROR_MONITOR_PERIOD, is_checking_errors
 from manager.orchestrator.working_version import find_previous_version
 from manager.store.update_order import is_rolling_back
 from manager.web.routes import get_allocated_site
@@ -76,6 +76,13 @@ def explain_failure(service: Service, context: ReconcileContext) -> str:
         f"{service.extensions.update_max_error_rate}): {counts.errors} of the service's {counts.requests} "
         f"requests failed with 5xx{before}{f'; failing paths: {paths}' if paths else ''}"
     )
+
+
+def is_awaiting_requests(service: Service, context: ReconcileContext) -> bool:
+    """Return True if it is too early for a result. A resumed update may have no task left to monitor."""
+    elapsed = context.timestamp.wall - service.update_started_at
+    # The clock of an earlier leader may have been ahead.
+    return is_checking_errors(service) and abs(elapsed) < MIN_ERROR_MONITOR_PERIOD
 
 
 def finish_check(service: Service, context: ReconcileContext) -> ErrorCheck | None:

@@ -3,14 +3,16 @@
 from asyncio import sleep
 
 import pytest
+from msgspec.structs import replace
 
 from cluster.aio.supervise import background
-from cluster.api.commands import CreateNetwork
+from cluster.api.commands import CreateNetwork, ResumeUpdate
 from cluster.api.errors import InvalidArgument
 from cluster.api.specs import SECOND, NetworkSpec, UpdateConfig
-from cluster.api.traffic import NodeTraffic, RequestCounts
+from cluster.api.traffic import ErrorCheck, NodeTraffic, RequestCounts
 from cluster.api.web import Web, WebRoute
 from docker_api.resources.usage import service_load_to_json
+from manager.controlapi.service_warnings import warn_http_ingress
 from manager.diagnostics.checks.requests import check_requests
 from manager.load.load_history import UsagePoint
 from manager.web.traffic import TrafficHistory
@@ -224,3 +226,55 @@ async def test_chart_of_a_new_service_shows_when_errors_began(rig):
         36,
     )
     assert (chart["RequestsPerSecond"][-10], len(chart["Changes"])) == (None, 2)
+
+
+@pytest.mark.parametrize("case", [(3, {}, {}), (100, {}, {}), (3, CANARY, CANARY), (3, {}, CANARY)])
+@with_rig
+async def test_change_of_a_label_does_not_end_the_evaluation(rig, case):
+    seconds, options, later = case
+    await start(rig, app(**options))
+    async with visitors(rig):
+        await sleep(60)
+        await rig.deploy(app("bad", action="pause", **options))
+        await sleep(seconds)
+        await rig.deploy(app("bad", labels={"owner": "ann"}, **later))
+        await sleep(40)
+    assert (set(rig.serving("app")), rig.deployment.state) == ({"v1"}, "failed")
+
+
+@pytest.mark.parametrize("case", [("5%", "paused"), ("50%", "completed"), ("off", "completed")])
+@with_rig
+async def test_resumed_update_is_evaluated_again(rig, case):
+    limit, expected = case
+    await start(rig, app())
+    async with visitors(rig):
+        await sleep(60)
+        await rig.update(*app("bad", action="pause"))
+        await sleep(100)
+        await rig.update(*app("bad", action="pause", limit=limit))
+        await rig.execute(ResumeUpdate(request_id="resume", id=rig.get("app").id))
+        await sleep(30)
+    status = rig.get("app").update_status
+    assert status.state == expected
+    assert "not evaluated" not in status.message
+
+
+@with_rig
+async def test_rate_limit_warns_about_nodes_that_ignore_it(rig):
+    spec, options = app()
+    await start(rig, (spec, replace(options, web=replace(options.web, rate_limit="20/s"))))
+    assert not list(warn_http_ingress(rig.snapshot, rig.get("app")))
+    node = rig.snapshot.nodes["n2"]
+    await rig.put(node, description=replace(node.description, feature_level=13))
+    (warning,) = warn_http_ingress(rig.snapshot, rig.get("app"))
+    assert "n2" in warning
+
+
+@with_rig
+async def test_abandoned_update_leaves_no_baseline_for_later_ones(rig):
+    await start(rig, app())
+    async with visitors(rig):
+        for image in ("v1", "missing", "v1"):
+            await rig.deploy(app(image, action="pause"))
+            await sleep(30)
+    assert (rig.deployment.state, rig.get("app").error_check) == ("successful", ErrorCheck())
