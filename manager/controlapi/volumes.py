@@ -43,6 +43,8 @@ from manager.store.volumes import (
     format_node_name,
     get_pinned_volumes,
     get_pinned_volumes_with_sidecars,
+    get_slot_dump_volume,
+    get_slot_movable_volumes,
     get_slot_pinned_volumes,
     get_sticky_label,
     has_fixed_primary,
@@ -71,9 +73,23 @@ def collect_volume_warnings(
         )
     if not service.spec.task_template.container.mounts:
         return
+    yield from _warn_unused_backup_command(snapshot, service)
     yield from (shared.message for shared in find_shared_volumes(snapshot, service, before))
     existing_warnings = set() if before is None else set(_find_warnings(snapshot, before))
     yield from (warning for warning in _find_warnings(snapshot, service) if warning not in existing_warnings)
+
+
+def _warn_unused_backup_command(snapshot: Snapshot, service: Service) -> Iterator[str]:
+    """Repeated for every update, because the user is counting on the dumps."""
+    if not service.extensions.backup_cmd:
+        return
+    slot = (snapshot, build_task_template(service.spec, service.extensions), service.id, 1)
+    if get_slot_movable_volumes(*slot) and not get_slot_dump_volume(*slot):
+        yield (
+            f"backup-cmd has no effect on {service.spec.name}: its first volume is only a part of the "
+            "project's uploaded files, so backups copy files instead of taking a dump. Move the database to "
+            "a named volume, and list that volume first"
+        )
 
 
 def _find_warnings(snapshot: Snapshot, service: Service) -> Iterator[str]:

@@ -621,13 +621,17 @@ def with_current_template(snapshot: Snapshot, task: Task) -> Task:
 
 
 def get_dump_volume(snapshot: Snapshot, task: Task) -> str:
-    """Return the volume that the task's backup and restore commands apply to, or "". It is the first one.
+    return get_slot_dump_volume(snapshot, snapshot.template_of(task), task.service_id, task.slot)
+
+
+def get_slot_dump_volume(snapshot: Snapshot, template: Template, service_id: Id, slot: int) -> str:
+    """Return the volume that the slot's backup and restore commands apply to, or "". It is the first one.
 
     A dump cannot stand for a tree of project files that the task mounts only part of: the rest would have no
     backup, and a restore would empty it.
     """
-    mounts = snapshot.template_of(task).spec.container.mounts
-    for name in get_movable_volumes(snapshot, task):
+    mounts = template.spec.container.mounts
+    for name in get_slot_movable_volumes(snapshot, template, service_id, slot):
         own = [mount for mount in mounts if mount.source == name and DIRECTORY_LABEL in mount.labels]
         if not own or not all(mount.volume_options and mount.volume_options.subpath for mount in own):
             return name

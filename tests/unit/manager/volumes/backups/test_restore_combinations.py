@@ -24,6 +24,7 @@ from docker_api.resources.service_restores import ServiceRestoreHandlers
 from docker_api.resources.task_views import task_to_json
 from docker_api.teams.swarm import TeamSwarm
 from manager.controlapi.control import admit
+from manager.controlapi.volumes import collect_volume_warnings
 from manager.store.volumes import get_dump_volume
 from testkit.assertions import mentions, raises_code
 from tests.unit.manager.volumes.backups.test_service_restores import RestoreWorld
@@ -139,6 +140,14 @@ def test_dump_does_not_stand_for_other_project_files(source, subpath, read_only,
     first = Mount(type="volume", source=source, target="/a", read_only=read_only, volume_options=options)
     world = Shop(with_mounts(shop(), first, *shop().task_template.container.mounts))
     assert get_dump_volume(world.now, *world.running()) == expected
+    service = replace(world.now.services["s1"], extensions=WITH_DUMPS)
+    assert has_dump_warning(world, service) == (not expected)
+    reordered = with_mounts(shop(), *shop().task_template.container.mounts, first)
+    assert not has_dump_warning(world, replace(service, spec=reordered))
+
+
+def has_dump_warning(world, service):
+    return any("backup-cmd" in text for text in collect_volume_warnings(world.now, service, service))
 
 
 @pytest.mark.parametrize("polls_before_exit", [0, 1])
