@@ -73,6 +73,7 @@ MEMBERS: dict[str, Feature | None] = {
     **dict.fromkeys(("WebLogin accounts", "WebLogin teams"), CONSOLE_FORWARD_AUTH),
     **dict.fromkeys(("command-1 cleared_backup_options", "command-2 cleared_backup_options"), None),
     "WebRoute matches": None,  # the leader reads it from labels
+    "VolumeBackup is_lagging": None,  # only a service restore reads it, and that command is gated
     **dict.fromkeys(
         ("VolumeBackup freeze_duration", "VolumeBackup used", "VolumeBackup suspect_reason"), None
     ),
