@@ -55,8 +55,7 @@ class Injector:
                 self._signaled.add(machine.name)
                 os.kill(machine.daemon.pid, signal.SIGKILL if fault is Fault.KILL_DAEMON else signal.SIGTERM)
             elif fault is Fault.KILL_ENGINE and (pid := _find_engine(machine)):
-                machine.has_engine_crashed = True
-                os.kill(pid, signal.SIGKILL)
+                machine.kill_engine(pid)
         self.reconcile()
 
     def _draw_cuts(self, fault: Fault, nodes: Sequence[str], rng: Random) -> Sequence[tuple[str, str]]:

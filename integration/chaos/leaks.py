@@ -1,15 +1,18 @@
-"""Finds leaked containers, addresses, mounts and processes."""
+"""Finds leaked containers, addresses, mounts, namespaces and processes."""
 
+import fcntl
 import json
 import os
 import re
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, suppress
 from ipaddress import ip_address, ip_network
 from pathlib import Path
 from typing import Any
 
+from cluster.kernel.syscalls import pidfd_getfd, pidfd_open
 from integration.chaos import workloads
 from integration.chaos.machines import Machine, read_command_name
 from testkit.api_client import get
@@ -24,6 +27,8 @@ _PROCESS_LIMITS = {"sleep": 1, "dockerd": 1, "containerd": 1, "python": 3}
 """The machine's init process, the engine, and the daemon with its DNS server and fencing watchdog."""
 _UNSTARTED_CONTAINER = "runc:[2:INIT]"
 """The process of a container that was created, but has not executed its command."""
+_SIOCGSKNS = 0x894C
+"""Opens the network namespace of a socket."""
 _PROBE_SECONDS = 10
 """How long runc may take to start a readiness probe. On a busy machine, one is nearly always starting."""
 
@@ -50,6 +55,7 @@ def find_leaks(
             # If a container exits while the disk is full, dockerd lists it as running until it is removed.
             details = get(machine.daemon.engine_socket, f"/containers/{container['Id']}/json")
             container["State"] = details["State"]["Status"]
+            container["Sandbox"] = details["NetworkSettings"]["SandboxKey"]
         name, state = container["Names"][0], states.get(container["Labels"].get(TASK_LABEL), "gone")
         if state == "gone" or (state == "running") != (container["State"] == "running"):
             yield f"container {name} is {container['State']}, but its task is {state}"
@@ -73,11 +79,42 @@ def find_leaks(
             yield f"process {pid} ({name}) is in a container that is not running"
         elif not owners:
             names[name] += 1
-    shims = names.pop("containerd-shim", 0)
+    names.pop("containerd-shim", 0)
     yield from (f"{n} {name} processes" for name, n in names.items() if n > _PROCESS_LIMITS.get(name, 0))
     # If dockerd is killed while it starts a container, it loses track of its own resources until a reboot.
+    known = machine.abandoned | {container[key] for container in running for key in ("Id", "Sandbox")}
+    yield from (f"shim {shim[:12]} has no container" for shim in machine.list_shims() - known)
+    yield from (f"network namespace {path} has no container" for path in machine.list_sandboxes() - known)
+    yield from find_held_namespaces(machine, [container["Sandbox"] for container in running])
     if not machine.has_engine_crashed:
-        yield from _find_engine_leaks(machine, running, shims)
+        yield from _find_engine_leaks(machine, running)
+
+
+def find_held_namespaces(machine: Machine, sandboxes: Sequence[str]) -> Iterator[str]:
+    """Yield the unused network namespaces that Shoal keeps alive with a thread, a file or a socket."""
+    init = f"/proc/{machine.init_pid}"
+    in_use = {os.stat(f"{init}/ns/net").st_ino}
+    for path in sandboxes:
+        with suppress(OSError):
+            in_use.add(os.stat(f"{init}/root{path}").st_ino)
+    for pid in machine.list_processes():
+        if read_command_name(pid) == "python":
+            with suppress(OSError):  # it has exited
+                for inode in set(_iter_namespaces(pid)) - in_use:
+                    yield f"process {pid} holds network namespace {inode}, which has no container"
+
+
+def _iter_namespaces(pid: int) -> Iterator[int]:
+    process = Path(f"/proc/{pid}")
+    for link in (*process.glob("task/*/ns/net"), *process.glob("fd/*")):
+        with suppress(OSError), ExitStack() as stack:
+            if os.readlink(link).startswith("net:"):
+                yield link.stat().st_ino
+            elif link.is_socket():
+                stack.callback(os.close, pidfd := pidfd_open(pid))
+                stack.callback(os.close, socket := pidfd_getfd(pidfd, int(link.name)))
+                stack.callback(os.close, namespace := fcntl.ioctl(socket, _SIOCGSKNS))
+                yield os.fstat(namespace).st_ino
 
 
 def _read_age(pid: int) -> float:
@@ -85,14 +122,11 @@ def _read_age(pid: int) -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME) - started / os.sysconf("SC_CLK_TCK")
 
 
-def _find_engine_leaks(machine: Machine, running: Sequence[Mapping[str, Any]], shims: int) -> Iterator[str]:
-    mounts = machine.list_mounts()
-    counts = {
-        "shims": shims,
-        "root file systems": sum(mount.endswith("/merged") for mount in mounts),
-        "network namespaces": sum("/exec/netns/" in mount and "default" not in mount for mount in mounts),
-    }
-    yield from (f"{n} {kind} for {len(running)} containers" for kind, n in counts.items() if n > len(running))
+def _find_engine_leaks(machine: Machine, running: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    # The classic image store and containerd's name these mounts differently.
+    roots = sum(mount.endswith("/merged") or "/rootfs/overlayfs/" in mount for mount in machine.list_mounts())
+    if roots > len(running):
+        yield f"{roots} root file systems for {len(running)} containers"
     links = json.loads(machine.daemon.host.run("ip", "-j", "link", "show", "type", "veth"))
     attachments = sum(len(container["NetworkSettings"]["Networks"]) for container in running)
     if (count := sum(link["ifname"] != "eth0" for link in links)) > attachments:

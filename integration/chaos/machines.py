@@ -6,6 +6,7 @@ host's processes, discards its namespaces and empties the runtime directory. Onl
 """
 
 import os
+import re
 import shutil
 import signal
 from collections.abc import Sequence
@@ -42,6 +43,8 @@ class Machine:
         """The process that holds the mount namespace, or 0 while the machine is off."""
         self.has_engine_crashed = False
         """Whether dockerd was killed since the machine booted."""
+        self.abandoned: set[str] = set()
+        """The shims and network namespaces that existed whenever dockerd was killed."""
         self._lab, self._host_path = lab, host_path
         for directory in (disk, host_path, daemon.folder / "data"):
             directory.mkdir(parents=True, exist_ok=True)
@@ -94,6 +97,24 @@ class Machine:
         """Return the mount points under the daemon's directories."""
         lines = Path(f"/proc/{self.init_pid}/mountinfo").read_text().splitlines()
         return {point for line in lines if (point := line.split()[4]).startswith(f"{self.daemon.folder}/")}
+
+    def list_shims(self) -> set[str]:
+        """Return the container ID of each containerd shim."""
+        found = set()
+        for pid in self.list_processes():
+            if read_command_name(pid) == "containerd-shim":
+                with suppress(OSError):
+                    found.update(re.findall(r"\0-id\0(\w+)", Path(f"/proc/{pid}/cmdline").read_text()))
+        return found
+
+    def list_sandboxes(self) -> set[str]:
+        """Return the mount points of the containers' network namespaces."""
+        return {mount for mount in self.list_mounts() if re.search(r"/exec/netns/(?!default)", mount)}
+
+    def kill_engine(self, pid: int) -> None:
+        leftovers.terminate_all({pid}, by=(signal.SIGKILL,))
+        self.has_engine_crashed = True
+        self.abandoned |= self.list_shims() | self.list_sandboxes()
 
     def describe(self) -> str:
         """Return the machine's processes, mounts, interfaces and nftables rules."""
