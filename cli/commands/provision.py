@@ -663,7 +663,7 @@ def _resolve_address(host: RemoteHost, facts: HostFacts, flags: Flags, flag: str
     if not is_hostname(name):
         return name
     assigned = [address for address, interface in facts.interfaces.items() if interface == name]
-    return next(iter(assigned or host.run_step("resolve", name).get("address", ())), "")
+    return next(iter(assigned or host.run_step("resolve", name).get("address", [])), "")
 
 
 def _with_advertise_address(flags: Flags, address: str) -> Flags:
