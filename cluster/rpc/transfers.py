@@ -50,6 +50,7 @@ class Transfers:
         loop = asyncio.get_running_loop()
         limit = loop.time() + MAX_TRANSFER_SECONDS
         is_moving = self.is_sending if only_sending else self.is_active
+        timer: asyncio.TimerHandle
 
         def poll() -> None:
             nonlocal timer
