@@ -307,6 +307,8 @@ def answer(method: str, path: str) -> Any:
             "versions": VERSIONS,
             "runs": RUNS,
             "run": {"Run": 1},
+            "plan": {"Stack": "a", "Orphans": [EVIL]},
+            "deployments": {"Warnings": [EVIL]},
             "restore": {
                 "ID": "a",
                 "Volumes": [{"Name": EVIL, "Node": EVIL, "Backup": BACKUP}],
