@@ -1,5 +1,7 @@
 """Maps `SwapBytes` and `MemorySwappiness` in a task's resources (API 1.52) to service options. No I/O."""
 
+from typing import Any
+
 from msgspec.structs import replace
 
 from cluster.api.extensions import Extensions
@@ -46,7 +48,7 @@ def apply_swap_fields(
     return replace(extensions, run=None if run == RunOptions() else run)
 
 
-def add_swap_fields(task_spec: Json, run: RunOptions | None) -> Json:
+def add_swap_fields(task_spec: dict[str, Any], run: RunOptions | None) -> dict[str, Any]:
     """Add the options to a task spec's JSON, and return it."""
     if run is not None:
         for field, value in (("SwapBytes", run.memory_swap), ("MemorySwappiness", run.memory_swappiness)):
