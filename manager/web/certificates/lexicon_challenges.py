@@ -40,7 +40,7 @@ class DnsProviders:
 
 
 class LexiconProvider:
-    """Implements `DnsProvider`. Makes one change at a time, because some providers rewrite a whole zone."""
+    """Implements `DnsProvider`. Queues its changes, so that DNS failover waits for at most one of them."""
 
     def __init__(self, credentials: LexiconCredentials, clock: Clock) -> None:
         self.credentials, self.clock = credentials, clock

@@ -9,6 +9,7 @@ import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -19,6 +20,8 @@ from manager.web.dns_records.records import ProviderError, Record, RecordChange
 
 JOB_TIMEOUT = 120
 """In seconds."""
+_edit_locks = WeakValueDictionary[str, asyncio.Lock]()
+"""By zone. Shared by certificate orders and failover, because some providers rewrite the whole zone."""
 
 
 class Job(NamedTuple):
@@ -45,7 +48,8 @@ class LexiconZone:
         return (await self._run(self._job._replace(read=names))).records
 
     async def apply(self, changes: Sequence[RecordChange]) -> Mapping[str, str]:
-        return (await self._run(self._job._replace(changes=changes))).rejections
+        async with _edit_locks.setdefault(self._job.zone, asyncio.Lock()):
+            return (await self._run(self._job._replace(changes=changes))).rejections
 
     async def _run(self, job: Job) -> JobResult:
         try:

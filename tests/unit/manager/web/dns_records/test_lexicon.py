@@ -13,7 +13,7 @@ from cluster.api.dns_failover import parse_failover_settings
 from cluster.api.dns_providers import LEXICON_PROVIDERS, LexiconCredentials, parse_dns_credentials
 from manager.web.certificates.lexicon_challenges import LexiconProvider
 from manager.web.dns_records.lexicon_process import run_job
-from manager.web.dns_records.lexicon_zone import Job
+from manager.web.dns_records.lexicon_zone import Job, JobResult, LexiconZone
 from manager.web.dns_records.records import RecordChange
 
 ZONE, TOKEN = "example.org", {"auth_token": "hunter2"}
@@ -121,3 +121,18 @@ async def test_rate_limit_stops_the_requests_of_all_orders():
         zones = (ZONE, "example.com", "example.net")
         assert all(await asyncio.gather(*(provider.apply(zone, RecordChange(zone, "TXT")) for zone in zones)))
     assert len(received) == 1
+
+
+async def test_edits_of_one_zone_do_not_overlap():
+    steps = []
+
+    class RecordingZone(LexiconZone):
+        async def _run(self, job):
+            steps.append("start")
+            await asyncio.sleep(0)
+            steps.append("end")
+            return JobResult()
+
+    zones = [RecordingZone(LexiconCredentials("ovh", TOKEN), ZONE, SystemClock()) for _ in range(2)]
+    await asyncio.gather(*(zone.apply([]) for zone in zones))
+    assert steps == ["start", "end"] * 2
