@@ -7,12 +7,13 @@ FIRST ?= 0
 DURATION ?= 10m
 SIDE_BY_SIDE ?= 5
 ENGINE ?=
+NEWEST_ENGINE := 28-containerd
 SITE ?= build/docs
 PYTHONS ?= 3.13 3.14
 ON_ENGINE = $(if $(ENGINE),export PATH="$(CURDIR)/.engines/$(ENGINE)/bin:$$PATH" SHOAL_TEST_ENGINE=$(ENGINE);)
 unexport PYTHONDONTWRITEBYTECODE  # see conftest.py
 
-.PHONY: help setup engines other-engines lint format docs test js-tools beside-lint beside-fast test-fast test-newest test-pythons test-integration test-apps test-rollouts test-vm safety-lists sim chaos soak test-upgrade release-check demo console-demo console-picture console-pages bench clients deb dist clean
+.PHONY: help setup engines other-engines lint format docs test js-tools beside-lint beside-fast test-fast test-newest test-pythons test-integration test-newest-engine test-apps test-rollouts test-vm safety-lists sim chaos soak test-upgrade release-check demo console-demo console-picture console-pages bench clients deb dist clean
 
 help:  ## This list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 20
@@ -76,10 +77,15 @@ else
 	failed=$$?; $(PY) -m testkit.engine_report docs/reference/engines.md $(ENGINE) build/engine.xml; exit $$failed
 endif
 
+test-newest-engine:  ## The integration tests on the newest packaged Docker, with the containerd image store
+	@$(MAKE) --no-print-directory test-integration ENGINE=$(NEWEST_ENGINE)
+
+test-apps chaos: ENGINE := $(or $(ENGINE),$(NEWEST_ENGINE))
+
 test-apps: setup-apps  ## Real applications, and a comparison with Docker Compose (needs root); more sequences: APP_SEEDS=1-20
-	@packaging/engines.sh 28 compose buildx rclone sops
+	@packaging/engines.sh 28 $(ENGINE) compose buildx rclone sops
 	@$(PY) -m integration.apps.image_builder >/dev/null
-	APP_SEEDS=$(APP_SEEDS) $(PY) -m pytest -q integration/apps
+	$(ON_ENGINE) APP_SEEDS=$(APP_SEEDS) $(PY) -m pytest -q integration/apps
 
 test-rollouts: setup-test  ## Check every kind of rollout against an outside observer (needs root); some of them: CELLS="git and good"
 	@packaging/engines.sh 28 || echo "The installed Docker will be used."
@@ -126,13 +132,13 @@ chaos: setup-apps  ## Random operations and faults on a real cluster (needs root
 test-upgrade: setup-test  ## Upgrades from older versions, and rolling restarts under load (needs root)
 	$(PY) -m pytest -q integration/test_cluster_upgrade*.py
 
-RELEASE_CHECKS ?= test-apps test-rollouts chaos sim soak test-vm test-upgrade
+RELEASE_CHECKS ?= test-newest-engine test-apps test-rollouts chaos sim soak test-vm test-upgrade
 
 release-check:  ## All long tests, with a summary; continues after a failure (needs root, takes hours)
 	@failed=0; summary=; for target in $(RELEASE_CHECKS); do \
 		echo "== make $$target"; start=$$(date +%s); \
 		if $(MAKE) --no-print-directory $$target; then result=passed; else result=FAILED; failed=1; fi; \
-		summary="$$summary$$(printf '%-14s %s in %d min' $$target $$result $$((($$(date +%s) - start + 30) / 60)))\n"; \
+		summary="$$summary$$(printf '%-18s %s in %d min' $$target $$result $$((($$(date +%s) - start + 30) / 60)))\n"; \
 	done; printf "\n$$summary"; exit $$failed
 
 soak: setup-test setup-postgres  ## The long forms
