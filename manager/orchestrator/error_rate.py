@@ -15,6 +15,8 @@ from manager.web.traffic import MIN_ERRORS
 
 BASELINE_MARGIN, OBSERVED_MARGIN = 2.0, 3.0
 """In standard deviations."""
+MIN_SHARE = 0.1
+"""With a smaller share, the permitted increase would be within the normal variation of the rate."""
 _CHANGE_THRESHOLD = 9.0
 """The G statistic above which two periods have different rates. It corresponds to three deviations."""
 _BASELINE_PERIODS = (5.0, 15.0, 30.0, 60.0, 150.0, 300.0, inf)
@@ -63,7 +65,7 @@ def find_regression(
         if counts.errors - baseline.error_rate * counts.requests < MIN_ERRORS:
             continue
         share = sum(item.share * item.counts.requests for item in recent) / counts.requests
-        allowed = _wilson_bound(baseline, BASELINE_MARGIN) + share * limit
+        allowed = _wilson_bound(baseline, BASELINE_MARGIN) + max(share, MIN_SHARE) * limit
         if not baseline.errors:
             # The margin of a short or missing baseline would excuse any rate.
             allowed = min(allowed, limit)
