@@ -53,7 +53,7 @@ group = CommandGroup(
         "stats": LazyCommand(
             "cli.commands.service_stats",
             "stats",
-            "Show task resource usage and autoscaling status for services",
+            "Show resource usage, HTTP requests and autoscaling status for services",
         ),
         "update": LazyCommand("cli.commands.service_update", "update", "Update a service"),
         "why": LazyCommand("cli.commands.why", "service_why", "Explain why services are not running"),

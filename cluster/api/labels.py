@@ -17,6 +17,7 @@ from cluster.api.cluster_spec import (
     WEB_NODES_LABEL,
 )
 from cluster.api.deployments import PROTECT_REVISIONS_LABEL
+from cluster.api.dns_failover import DNS_ADOPT_LABEL, DNS_FAILOVER_LABEL, DNS_PROVIDER_LABEL
 from cluster.api.image_gc import IMAGE_GC_LABEL
 from cluster.api.image_updates import AUTO_UPDATE_AT
 from cluster.api.notifications import NOTIFY_LABEL
@@ -63,6 +64,9 @@ _CLUSTER_LABELS = frozenset(
         SNAPSHOT_DIR_LABEL,
         SNAPSHOT_KEEP_LABEL,
         SNAPSHOT_KEY_LABEL,
+        DNS_ADOPT_LABEL,
+        DNS_FAILOVER_LABEL,
+        DNS_PROVIDER_LABEL,
         *ACME_LABELS,
         *BACKUP_LABELS,
     }

@@ -3,6 +3,7 @@
 A new one is denied until then.
 """
 
+from types import SimpleNamespace
 from typing import Any, cast
 
 from cluster.api.objects import Cluster
@@ -34,7 +35,7 @@ def test_every_request_is_judged() -> None:
     offered = build_team_routes(
         SharedDependencies(
             nothing, nothing, nothing, nothing, SystemHandlers(nothing, nothing, nothing), *[nothing] * 3
-        ),
+        )._replace(events=SimpleNamespace(get_complete_since=None)),
         TeamSwarm(nothing, scope),
     )
     names = {(route.method, route.pattern) for route in offered}

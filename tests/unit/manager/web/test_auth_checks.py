@@ -230,7 +230,9 @@ def test_a_service_that_only_leads_people_elsewhere_is_known_to_nodes() -> None:
         middlewares__moved__redirectregex__regex="^https?://old.example.org/(.*)",
         middlewares__moved__redirectregex__replacement="https://wiki.example.org/${1}",
     )
-    assert held(done(swarm(), old)) == {"old.example.org/": "0>//wiki.example.org"}
+    snapshot = done(swarm(), old)
+    ((port,),) = (service.web.ports.values() for service in told(snapshot).services if service.web)
+    assert held(snapshot) == {"old.example.org/": f"{port}>//wiki.example.org"}
 
 
 def test_a_router_in_a_file_keeps_its_place() -> None:
