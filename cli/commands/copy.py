@@ -224,7 +224,8 @@ def _resolve_symlinks(client: Client, target: CopyLocation) -> tuple[CopyLocatio
             if error.status != 404 or is_container_missing or error.has_code("container_on_other_node"):
                 raise
             return target, None
-        if not path_stat.link_target:
+        # Podman reports every other path as its own target.
+        if path_stat.link_target in ("", target.path):
             return target, path_stat
         # A relative symlink is resolved against its parent directory.
         target = target._replace(path=os.path.join(os.path.dirname(target.path), path_stat.link_target))
