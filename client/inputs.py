@@ -20,7 +20,7 @@ is small, its bytes; or everything below a directory.
 MAX_ENTRY_BYTES = 1024 * 1024
 """Larger files are mounted in place instead of being embedded, so their contents are not an input."""
 MAX_TREE_BYTES = 100 * 1024 * 1024
-MAX_TREE_ENTRIES = 50_000
+MAX_TREE_ENTRIES = 250_000
 
 
 class UntrackedInput(Exception):
