@@ -38,7 +38,7 @@ LONGEST = (
 FIRST_IN_GROUP = ("test_heartbeat_timeout",)
 """Modules that need their group's cluster with its initial settings."""
 ON_INSTALLED_ENGINE = re.compile(
-    "cluster|planes|proxy|"
+    "cluster|planes|proxy|test_project_mounts|"
     "test_(adopt|cli|cluster_(cli|containerd|docker)|container|deb|docker|doctor|engine|network|worker)"
 )
 """Groups whose tests are about the engine or its tables.

@@ -16,6 +16,7 @@ from testkit.commands import run
 from testkit.netlab import run_parallel
 from testkit.podman import podman_skip_reason
 from testkit.remote_checkout import SERVICE, start_remote_cluster
+from testkit.restic_repository import make_repository
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.timeout(600)]
@@ -108,8 +109,9 @@ def test_data_survives_an_outer_mount_a_move_and_a_rollback(remote):
 
     # A mounted subdirectory that has become a link must not show the node's files.
     shoal.shell("app", f"rm -r /code/lib; ln -s {remote.home} /code/lib")
-    with fails_with("cannot access path"):
+    with fails_with("db", "lib") as failed:
         shoal("restart", "db")
+    assert "outside the volume" in failed.value.output or "escapes" in failed.value.output
     shoal("down", "-v", "--yes")
 
 
@@ -201,3 +203,34 @@ def test_project_of_the_first_release_keeps_its_data_and_containers(archive, tmp
         new.define(ON_WORKER, app=[f"{remote.home}/ann/posts:/m/1"])
         new("up", "-d", "--yes")
         assert new.shell("app", "ls /m/1") == "1"
+
+
+@pytest.mark.soak
+def test_restored_cluster_has_the_files_and_takes_edits(archive, tmp_path):
+    with start_remote_cluster("pmback", archive) as remote:
+        shoal, recovery = remote.checkout("ann/shop"), str(tmp_path / "recovery")
+        shoal.write(
+            {"conf/ours": "o1", "conf/theirs": "t1", "conf/install": "i", "app.ini": "a1", "site/a": "s"}
+        )
+        shoal.define(app=["./conf:/conf", "./app.ini:/app.ini", "./site:/site:ro"])
+        shoal("up", "-d")
+        shoal.shell("app", "rm /conf/install; printf t2 >/conf/theirs")
+        make_repository(tmp_path / "repository", "night")
+        (tmp_path / "keys").write_text("RESTIC_PASSWORD=night\n")
+        flags = ("--recovery-file", recovery, "--credentials", str(tmp_path / "keys"))
+        remote.manager.shoal("cluster", "backup", "enable", str(tmp_path / "repository"), *flags)
+
+        new = remote.cluster.add("new").start()
+        new.shoal("cluster", "restore", recovery, "--advertise-addr", new.address)
+        shoal = remote.checkout("ann/shop", connection=("-H", new.url))
+        shoal.write({"conf/ours": "o2", "app.ini": "a2"})
+        shoal("up", "-d")
+        assert shoal.shell("app", "cat /conf/* /app.ini /site/a") == "o2t2a2s"
+
+        # A restarted daemon still releases the subpaths that it emulates.
+        node_disk.keep_namespace(remote.cluster.folder / "disks", new.name, new.engine_pid)
+        new.stop()
+        new.start()
+        wait_until(lambda: shoal("ps", "-q"), what="the manager is back")
+        shoal("down", "-v", "--yes")
+        assert "shop_" not in new.docker("volume", "ls", "-q")
