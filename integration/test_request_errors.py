@@ -13,10 +13,12 @@ from textwrap import dedent
 import pytest
 
 from integration.conftest import IMAGE
+from integration.rollouts.rig import Browser
 from integration.test_remediations import everything_printed
 from testkit.assertions import fails_with
 from testkit.cluster_rig import REPOSITORY, Cluster
 from testkit.commands import run
+from testkit.console_rig import console
 from testkit.netlab import engine_skip_reason, run_parallel, terminate_process
 from testkit.traffic import Traffic
 from testkit.waits import scale_for_load, wait_until
@@ -184,7 +186,7 @@ def test_bad_release_is_rolled_back_and_stays_on_record(manager, tmp_path):
 
 @pytest.mark.soak
 @pytest.mark.usefixtures("tidy")
-def test_errors_reach_the_status_and_prometheus(manager, tmp_path):
+def test_errors_reach_the_status_the_console_and_prometheus(manager, tmp_path):
     def has_alerts():
         with suppress(RuntimeError):
             alerts = manager.host.run("curl", "-fsm5", "http://127.0.0.1:9090/api/v1/alerts")
@@ -192,9 +194,10 @@ def test_errors_reach_the_status_and_prometheus(manager, tmp_path):
                 word in alerts for word in ("high_error_rate", "ShoalHighErrorRate", "ShoalReplicasMissing")
             )
 
-    create(manager, "blog")
-    create(manager, "unplaced", "--detach", "--constraint=node.labels.missing==true")
     with ExitStack() as stack:
+        browser = Browser(stack.enter_context(console(manager)), stack)
+        create(manager, "blog", "--label=com.docker.stack.namespace=site")
+        create(manager, "unplaced", "--detach", "--constraint=node.labels.missing==true")
         traffic = stack.enter_context(visitors(manager, "blog"))
         prometheus = manager.host.start(
             *("prometheus", f"--config.file={write_prometheus_files(tmp_path, manager.socket)}"),
@@ -204,6 +207,8 @@ def test_errors_reach_the_status_and_prometheus(manager, tmp_path):
         stack.callback(terminate_process, prometheus)
         manager.shoal("service", "update", "--env-add=ERRORS=33", "--env-add=VERSION=bad", "blog")
         wait_until(has_alerts, what="Prometheus has the alerts", every=2)
+        for path in ("/services", "/stacks", "/stacks/site"):
+            assert not browser.read(path, ".badge:has-text('returning errors')")[0].is_green
         (problem,) = manager.problems("high_error_rate")
         manager.shoal(*problem["Cure"]["Command"].split()[1:])
         wait_for_version(traffic, "v0")

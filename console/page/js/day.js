@@ -142,14 +142,7 @@ export function createDay({ api, path, nameOf, tops = () => ({}) }) {
   const said = element("p", { class: "soft", "aria-live": "polite" });
   const hours = element("div", { class: "hours", "aria-hidden": "true" });
   const title = element("h2");
-  const whole = element(
-    "section",
-    { class: "card day", hidden: true },
-    title,
-    rows,
-    hours,
-    said,
-  );
+  const whole = element("section", { class: "card day", hidden: true }, title, rows, hours, said);
   let answer;
   let chosen;
 
@@ -181,12 +174,7 @@ export function createDay({ api, path, nameOf, tops = () => ({}) }) {
         return element(
           "div",
           { class: of === "ErrorRate" && highest > 0 && "errors" },
-          element(
-            "span",
-            {},
-            element("b", {}, name),
-            element("span", { class: "soft" }, latest + most),
-          ),
+          element("span", {}, element("b", {}, name), element("span", { class: "soft" }, latest + most)),
           drawn(
             "svg",
             { viewBox: `0 0 ${steps} ${HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true" },

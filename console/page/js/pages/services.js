@@ -1,6 +1,7 @@
 // The table of all services, with a search over all their properties.
 
 import { element } from "../dom.js";
+import { createStatus } from "../map/status.js";
 import { tilesOf } from "../map/tiles.js";
 import { mayChange } from "../rights.js";
 import { imageOf } from "../service/differences.js";
@@ -57,9 +58,9 @@ const COLUMNS = [
 ];
 
 /** Return the content of a row, with the text for the search. Pure. */
-export function rowOf(service, tiles, tasks, now) {
+export function rowOf(service, tiles, tasks, now, status) {
   const { Spec: spec, Endpoint: { Ports: ports = [] } = {} } = service;
-  const standing = standingOf(service, tiles, tasks);
+  const standing = standingOf(service, tiles, tasks, status);
   const stack = spec.Labels?.[STACK] ?? "";
   const published = [
     ...new Set(ports.filter((port) => port.PublishedPort).map((port) => port.PublishedPort)),
@@ -118,13 +119,17 @@ export function show(root, context) {
     const tiles = Map.groupBy(tilesOf(now), (tile) => tile.service);
     const tasks = Map.groupBy(now.tasks.values(), (task) => task.service);
     const rows = [...now.services.values()].map((service) =>
-      rowOf(service, tiles.get(service.ID) ?? [], tasks.get(service.ID) ?? [], now.heard),
+      rowOf(service, tiles.get(service.ID) ?? [], tasks.get(service.ID) ?? [], now.heard, status.now),
     );
     page.update(sortRows(rows, (row) => row.name));
   }
 
+  const status = createStatus(context, () => draw(model.now));
   const end = model.listen(paced(draw));
   draw(model.now);
   if (matchMedia("(min-width: 701px)").matches) page.search.focus();
-  return end;
+  return () => {
+    end();
+    status.end();
+  };
 }

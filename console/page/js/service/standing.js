@@ -5,6 +5,7 @@ import { clock, ofMany, series } from "../words.js";
 /** The states, the worst first, by which a table of services is sorted and filtered. */
 export const STANDINGS = {
   failed: "failed",
+  errors: "returning errors",
   waits: "pending",
   unheard: "unknown",
   paused: "update paused",
@@ -21,6 +22,7 @@ export const STANDINGS = {
 /** The color of each state's badge. */
 export const TONES = {
   failed: "danger",
+  errors: "danger",
   waits: "warning",
   unheard: "warning",
   paused: "warning",
@@ -52,9 +54,9 @@ export const asideOf = ({ state, many }) => `${many || ""} ${ofMany(many || 1, S
 
 /**
  * Return {state, many, text, serve, wanted}. `many`: the number of tasks in this state, if it is one of
- * tasks. `tiles`: the service's own (map/tiles.js), as are `tasks`.
+ * tasks. `tiles`: the service's own (map/tiles.js), as are `tasks`. `status`: from map/status.js.
  */
-export function standingOf(service, tiles, tasks = []) {
+export function standingOf(service, tiles, tasks = [], status = undefined) {
   const mode = service.Spec.Mode ?? {};
   const present = tiles.filter((tile) => tile.state !== "stops");
   const of = (state) => tiles.filter((tile) => tile.state === state).length;
@@ -67,7 +69,11 @@ export function standingOf(service, tiles, tasks = []) {
     .filter(of)
     .map((state) => `${of(state)} ${VERBS[state][of(state) === 1 ? 0 : 1]}`);
   const first = !wanted ? (mode.Global ? "No eligible nodes" : "Scaled to 0") : `Running ${serve}/${wanted}`;
-  const state = stateOf(service, of, serve, wanted);
+  const taskState = stateOf(service, of, serve, wanted);
+  const hasErrors = status?.Troubles?.some(
+    ({ Code, IDs }) => Code === "high_error_rate" && IDs.includes(service.ID),
+  );
+  const state = taskState === "serves" && hasErrors ? "errors" : taskState;
   return {
     state,
     many: VERBS[state] ? of(state) : 0,

@@ -1,6 +1,7 @@
 // The table of all stacks, with the state of their services and of their current deployment.
 
 import { element } from "../dom.js";
+import { createStatus } from "../map/status.js";
 import { tilesOf } from "../map/tiles.js";
 import { createAsking } from "../nodes/asking.js";
 import { mayChange } from "../rights.js";
@@ -88,11 +89,12 @@ export const stackBadge = (state) =>
  * Return a row for each stack that has services or syncs from a repository. Pure.
  * @param {any} now The model.
  * @param {ApiStack[]} listed
+ * @param {any} [status] The cluster status.
  * @returns {Row[]}
  */
-export function buildRows(now, listed) {
+export function buildRows(now, listed, status) {
   const byName = new Map(listed.map((stack) => [stack.Name, stack]));
-  const running = new Map(stacksOf(now, tilesOf(now)).map((stack) => [stack.name, stack]));
+  const running = new Map(stacksOf(now, tilesOf(now), status).map((stack) => [stack.name, stack]));
   const synced = listed.filter((stack) => stack.Repository).map((stack) => stack.Name);
   return [...new Set([...running.keys(), ...synced])].map((name) => {
     const { Repository: repository, Deployment: deployment } = byName.get(name) ?? {};
@@ -150,9 +152,10 @@ export function showStackList(root, context) {
   let listed = [];
 
   function render() {
-    if (model.now.heard) page.update(sortRows(buildRows(model.now, listed), (row) => row.name));
+    if (model.now.heard) page.update(sortRows(buildRows(model.now, listed, status.now), (row) => row.name));
   }
 
+  const status = createStatus(context, render);
   const stopListening = model.listen(paced(render));
   const polling = createAsking(
     () => api.get("/shoal/stacks"),
@@ -167,5 +170,6 @@ export function showStackList(root, context) {
   return () => {
     stopListening();
     polling.end();
+    status.end();
   };
 }

@@ -4,6 +4,7 @@ import { path } from "../api.js";
 import { BACK, offerBack } from "../back.js";
 import { deeds } from "../deeds.js";
 import { element } from "../dom.js";
+import { createStatus } from "../map/status.js";
 import { tilesOf } from "../map/tiles.js";
 import { isAdmin, mayDeployStack } from "../rights.js";
 import { renew } from "../service/rows.js";
@@ -17,7 +18,7 @@ import { LABEL, othersOf, stacksOf } from "./stacks.js";
 
 /** True if a service has failed, or has tasks of which too few are ready. A job in progress is neither. */
 const isDegraded = ({ standing: { state, serve, wanted }, tiles }) =>
-  state === "failed" || (state !== "runs" && tiles.length > 0 && serve < wanted);
+  state === "failed" || state === "errors" || (state !== "runs" && tiles.length > 0 && serve < wanted);
 
 export function showStack(root, { model, api, go, parameters: { name } }) {
   const stands = element("p", { class: "stands soft" });
@@ -52,7 +53,7 @@ export function showStack(root, { model, api, go, parameters: { name } }) {
 
   function draw(now) {
     if (!now.heard) return;
-    const stack = stacksOf(now, tilesOf(now)).find((one) => one.name === name);
+    const stack = stacksOf(now, tilesOf(now), problems.now).find((one) => one.name === name);
     const parts = othersOf(now, name);
     const known = Boolean(stack || parts.length || follows);
     was ||= known;
@@ -84,7 +85,9 @@ export function showStack(root, { model, api, go, parameters: { name } }) {
     renew(others, parts, () => parts.length > 0 && card("Resources", drawResources(parts)));
   }
 
+  const problems = createStatus({ api, model }, () => draw(model.now));
   const ends = [
+    problems.end,
     model.listen(draw),
     revisions.end,
     showRepository(repository, api, name, model, (has) => {

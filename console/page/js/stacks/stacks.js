@@ -20,14 +20,14 @@ export const betterName = (name) =>
  * Return [{name, state, text, services}]. A service is {id, name, standing, tiles}, with its name in the
  * stack.
  */
-export function stacksOf(now, tiles) {
+export function stacksOf(now, tiles, status) {
   const byService = Map.groupBy(tiles, (tile) => tile.service);
   const tasks = Map.groupBy(now.tasks.values(), (task) => task.service);
   const row = (service) => ({
     id: service.ID,
     name: service.Spec.Name,
     tiles: byService.get(service.ID) ?? [],
-    standing: standingOf(service, byService.get(service.ID) ?? [], tasks.get(service.ID) ?? []),
+    standing: standingOf(service, byService.get(service.ID) ?? [], tasks.get(service.ID) ?? [], status),
   });
   const found = Map.groupBy(
     [...now.services.values()].filter((service) => service.Spec.Labels?.[LABEL]),
@@ -46,6 +46,7 @@ function stackOf(name, rows) {
 
 const VERBS = {
   failed: ["is failing", "are failing"],
+  errors: ["has HTTP errors", "have HTTP errors"],
   waits: ["is pending", "are pending"],
   unheard: ["is in an unknown state", "are in an unknown state"],
   paused: ["has a paused update", "have a paused update"],
