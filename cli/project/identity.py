@@ -93,18 +93,29 @@ def _is_same_source(first: str, second: str) -> bool:
     """Return True if the paths are the same directory, or the same location in two clones of a repository."""
     if os.path.samefile(first, second):
         return True
-    source = _read_git_source(first)
-    return bool(source) and source == _read_git_source(second)
+    return not _read_git_sources(first).isdisjoint(_read_git_sources(second))
 
 
-def _read_git_source(directory: str) -> tuple[bytes, ...]:
-    """Return the Git remote URL and the directory's path in the repository, or () if unavailable."""
+def _read_git_sources(directory: str) -> set[tuple[str, str]]:
+    """Return (repository, path in it) for the directory's own Git repository and for its origin."""
+    repository = _read_git(directory, "rev-parse", "--git-common-dir")
+    if not repository:
+        return set()
+    locations = (os.path.join(directory, repository), _read_git(directory, "config", "remote.origin.url"))
+    prefix = _read_git(directory, "rev-parse", "--show-prefix")
+    return {
+        (os.path.realpath(location).removesuffix("/.git") if os.path.isabs(location) else location, prefix)
+        for location in locations
+        if location
+    }
+
+
+def _read_git(directory: str, *args: str) -> str:
+    """Return the output of a Git command, or an empty string if it fails."""
     try:
-        return tuple(
-            subprocess.run(
-                ("git", "-C", directory, *args), capture_output=True, check=True, stdin=subprocess.DEVNULL
-            ).stdout
-            for args in (("config", "remote.origin.url"), ("rev-parse", "--show-prefix"))
+        result = subprocess.run(
+            ("git", "-C", directory, *args), capture_output=True, check=True, stdin=subprocess.DEVNULL
         )
     except (OSError, subprocess.CalledProcessError):
-        return ()
+        return ""
+    return os.fsdecode(result.stdout).rstrip("\n")

@@ -47,5 +47,11 @@ def test_another_directory_on_this_host_is_another_project_unless_it_is_a_link_o
     assert [is_other(name) for name in ("blog", "current", "wiki")] == [False, False, True]
     for name in ("blog", "wiki"):
         subprocess.run(("git", "init", "-q", tmp_path / name), check=True)
+    git = ("git", "-C", tmp_path / "blog", "-c", "user.name=ann", "-c", "user.email=ann@example.org")
+    for command in ("commit --allow-empty -m first", "clone . ../clone", "worktree add ../tree"):
+        subprocess.run((*git, *command.split()), check=True)
+    (tmp_path / "clone/docs").mkdir()
+    assert [is_other(name) for name in ("clone", "tree", "clone/docs", "wiki")] == [False, False, True, True]
+    for name in ("blog", "wiki"):
         subprocess.run(("git", "-C", tmp_path / name, "remote", "add", "origin", "../upstream"), check=True)
     assert not is_other("wiki")
