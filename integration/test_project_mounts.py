@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import subprocess
 from functools import partial
 
 import pytest
@@ -67,7 +68,10 @@ def test_files_are_shared_and_updated_from_two_checkouts(remote):
     assert bob.shell("app", "cat /conf/b /init.sql /db/row") == "b2i2r1"
     assert bob.shell("web", "cat /a /new/n") == "a2n1"
 
-    bob.write({"site/index": "s2"})
+    bob.shell("app", "printf i3 >/init.sql")
+    bob.write({"site/index": "s2", "init.sql": "i4"})
+    assert "exec -T SERVICE tee PATH" in bob("up", "--dry-run")
+    subprocess.run(bob.command("exec", "-T", "app", "tee", "/init.sql"), input=b"i4", check=True)
     bob("cp", f"{bob.directory}/conf/b", "app:/conf/b")
     assert "conflict" not in bob("up", "-d")
     assert bob.shell("site", "cat /site/* /up.ini /empty") == "s2t1u1"

@@ -141,7 +141,8 @@ def describe_omissions(transfers: Sequence[Transfer]) -> Iterator[str]:
 def _describe_conflicts(paths: Sequence[str]) -> str:
     return (
         f"conflict in {format_paths(paths)}: the cluster keeps its version, which a container may have "
-        "changed. To resolve it, copy either version over the other with `shoal project cp`"
+        "changed. To resolve it, copy either version over the other with `shoal project cp`. To overwrite "
+        "a single-file mount, run `shoal project exec -T SERVICE tee PATH <FILE >/dev/null`"
     )
 
 
