@@ -45,7 +45,7 @@ def left(manager: Daemon) -> list[str]:
 
 
 def test_a_refused_stack_leaves_nothing_behind(manager: Daemon, refusals: Refusals) -> None:
-    (said,) = refusals("s" * 31, f"services: {{{'w' * 40}: {{image: {IMAGE}}}}}")
+    (said,) = refusals("s" * 31, f"services: {{{'w' * 200}: {{image: {IMAGE}}}}}")
     assert "name must be 63 characters or fewer" in said
     (said,) = refusals(
         "shop",

@@ -89,6 +89,7 @@ class Sshd:
             *("unshare", "--mount", "sh", "-ec", _BOOT, "sh"),
             *(str(self.home), str(daemon.socket.parent), str(client.key)),
             *(f"-o{option}" for option in (f"Port={port}", f"SetEnv=PATH={path}", *options)),
+            "-oClientAliveInterval=60",  # or sessions would outlive the lab forever
             log=self._log,
         )
         wait_until(lambda: "listening" in self._log.read_text(), what="sshd listens")
