@@ -212,6 +212,6 @@ def test_service_starts_after_the_node_that_built_its_image_is_lost(cluster, man
         (task,) = manager.wait_running("app", 1)
         assert "BUILT_ON=w1" in other.engine("exec", task["Status"]["ContainerStatus"]["ContainerID"], "env")
     finally:
-        builder.start()
+        builder.start("--metrics-addr", "0.0.0.0:9323")
         manager.shoal("node", "update", "--availability", "active", "w1")
         wait_until(lambda: manager.get("/nodes/w1")["Status"]["State"] == "ready", what="w1 is back")
