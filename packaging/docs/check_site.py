@@ -21,7 +21,8 @@ FIRST_RESULTS = {
     "ingress": "guides/https.html",
     "sidecar": "reference/service-options.html",
     "split-brain": "guides/disaster-recovery.html",
-    "failover": "guides/replicate-volumes.html",
+    "volume failover": "guides/replicate-volumes.html",
+    "dns failover": "guides/dns.html",
 }
 REMOTE_RESOURCE = re.compile(r'(?:<link [^>]*href|<\w+ [^>]*src)="((?:https?:)?//[^"]+)')
 
