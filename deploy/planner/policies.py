@@ -80,19 +80,25 @@ def get_restart_triggers(request: ServiceRequest) -> list[str]:
 def keep_empty_arguments(
     manifest: Manifest, stored_file: Mapping[str, Json], existing: ExistingStack
 ) -> Manifest:
-    """Keep the empty argument that Shoal 1.0 deployed for `command: []`, until the file is edited.
+    """Keep the deployed form of `command: []` until the file is edited. Shoal 1.0 sends one empty argument.
 
-    Otherwise, an unchanged project would restart after an upgrade.
+    Otherwise, an unchanged project would restart when a client of another version deploys it.
     """
     if not manifest.file.is_project or manifest.file.text != stored_file.get("Text"):
         return manifest
 
     def keep(request: ServiceRequest) -> ServiceRequest:
         deployed = existing.services.get(request.name)
-        if deployed is None or deployed["Spec"]["TaskTemplate"]["ContainerSpec"].get("Args") != [""]:
+        if deployed is None:
+            return request
+        old, new = (
+            tuple(spec["TaskTemplate"]["ContainerSpec"].get("Args") or ())
+            for spec in (deployed["Spec"], request.body)
+        )
+        if {old, new} != {(), ("",)}:
             return request
         body = copy_body(request)
-        body["TaskTemplate"]["ContainerSpec"].setdefault("Args", [""])
+        body["TaskTemplate"]["ContainerSpec"]["Args"] = list(old)
         return replace(request, body=body)
 
     services = tuple(map(keep, manifest.objects.services))

@@ -30,6 +30,8 @@ async def test_empty_argument_of_an_earlier_version_stays_until_the_file_changes
         assert (await rig.plan(edited)).has_changes
         await rig.apply(edited)
         assert rig.service("web").spec.task_template.container.args == ()
+        from_old_client = with_file(project_manifest(text.replace("[]", "['']")), text=edited.file.text)
+        assert not (await rig.plan(from_old_client)).has_changes
 
 
 async def test_dotted_name_is_gated_and_available_to_team_members(tmp_path):
