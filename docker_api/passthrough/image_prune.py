@@ -7,7 +7,7 @@ server uses the `keep` parameter instead, which Docker and Podman ignore.
 
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager
-from urllib.parse import urlencode
+from urllib.parse import quote, urlencode
 
 from cluster.api.errors import Unavailable
 from cluster.api.images import directory_image_tag, image_digest
@@ -33,10 +33,20 @@ async def prune_images(client: EngineClient, request: ApiRequest, keep: Collecti
     # Unused image mount volumes would prevent directory images from being pruned.
     await remove_unused_mount_volumes(client)
     names = {image if directory_image_tag(image) else image_digest(image) or image for image in images}
-    async with _pin_images(client, sorted(names - {""})):
+    names.discard("")
+    for name in sorted(names):
+        names.update(await _list_competing_tags(client, name))
+    async with _pin_images(client, sorted(names)):
         return to_api_response(
             await client.request("POST", IMAGE_PRUNE_PATH, query=build_prune_query(request, keep))
         )
+
+
+async def _list_competing_tags(client: EngineClient, image: str) -> Sequence[str]:
+    """Return an image's tags if it has several. The containerd store prunes those that no container names."""
+    reply = await client.request("GET", f"/images/{quote(image, safe='/:@')}/json")
+    tags = (reply.json().get("RepoTags") or ()) if reply.ok else ()
+    return tags if len(tags) > 1 else ()
 
 
 @asynccontextmanager
