@@ -1,4 +1,4 @@
-"""Keeps a second copy of each image that exists only on nodes, so that it survives the loss of a node."""
+"""Keeps a spare copy of each image that exists only on nodes, so that it survives the loss of a node."""
 
 import asyncio
 import logging
@@ -26,7 +26,7 @@ from manager.streams.image_sources import (
 log = logging.getLogger(__name__)
 
 SETTLE_DELAY = 2.0
-"""Seconds between a change and the next pass. A deployment's tasks often make the second copy themselves."""
+"""Seconds between a change and the next pass. A deployment's tasks often make the spare copy themselves."""
 VERIFY_INTERVAL = 600.0
 """Seconds until copies are counted again. A prune on a node leaves no trace in the store."""
 FIRST_RETRY_DELAY, MAX_RETRY_DELAY = 10.0, 3600.0

@@ -65,7 +65,7 @@ def check_lost_images(snapshot: Snapshot, lost_images: Collection[str]) -> Itera
 
 
 def list_images_at_risk(snapshot: Snapshot) -> frozenset[str]:
-    """Return the shared images that could have a second copy, except those whose tasks prove that they do."""
+    """Return the shared images that could have a spare copy, except those whose tasks prove that they do."""
     available = set(list_image_sharing_nodes(snapshot))
     holders: dict[str, set[Id]] = {}
     for service in snapshot.services.values() if len(available) >= MIN_COPIES else ():
@@ -93,7 +93,9 @@ def check_single_copies(snapshot: Snapshot, single_copies: Mapping[str, Id]) -> 
             ids=tuple(sorted(services)),
             title=f"Only node {node} has the image or files of {format_name_list(names)}",
             reason=f"if {node} fails, the tasks cannot start on another node",
-            context="the leader is making a second copy, and logs the cause if that fails",
+            context="images are replicated after the cluster is activated"
+            if snapshot.is_inactive
+            else "replication is pending; if this persists, check the leader's log",
             is_note=True,
             details={"node": node},
         )
