@@ -64,7 +64,9 @@ def test_ssh_port_is_left_free_until_the_server_moves(tmp_path_factory, archive,
         # The server moves to a published port, and to one that only its command line names.
         config.write_text("Port 2022\n")
         sshd = start_sshd(2200, "-p2200")
-        create("other", "2200:22")
+        create("other", "2200:22", "2100:22")
+        # A periodic repair can release port 22 earlier. Only the new port shows that the node saw the server.
+        expect(2100, b"task")
         expect(22, b"task")
         terminate_process(sshd)
         node.stop()
