@@ -1,20 +1,27 @@
 #!/bin/sh
-# Unpack other engines beside the installed one, into .engines/: packaging/engines.sh 20 26 28 28-containerd containerd containerd-1.7 podman newest
-# In the same way it brings other versions of nftables: nft-old, the oldest that Shoal works with, and nft-new, the newest.
-# They come from Debian's suites, by the mirror that apt has here and with signatures checked. Does nothing the second time, except for `newest`.
-# And `rclone`, the tests' server for backups to S3 and REST: from conda-forge, as Debian's cannot serve S3.
-# And `sops`, for the guide to secret stores: from conda-forge.
-# And `cli-29`, Docker's client, with its plugins `buildx` and `compose`: from conda-forge.
-# And `buildx-debian`, for builds by Compose, which rejects conda-forge's buildx because it reports no version.
-# And `nomad` and `traefik`, baselines for the benchmarks: from conda-forge.
-# And `haproxy-3`: from Debian 13.
-# And `oidc-provider`, a company's identity provider: from npm.
+# Unpack container engines and test tools into .engines/, without changing the installed ones.
+#
+#     packaging/engines.sh NAME...    skips names that are already unpacked, except for `newest`
+#
+# From Debian, through the host's apt mirror and with signature checks:
+#     20, 26, 28, 28-containerd, newest    Docker
+#     containerd, containerd-1.7, podman   other engines
+#     nft-old, nft-new                     the oldest supported and the newest nftables
+#     haproxy-3                            HAProxy of Debian 13
+#     buildx-debian                        for Compose, which rejects conda-forge's buildx because it reports no version
+# From conda-forge:
+#     cli-29, buildx, compose              the Docker CLI and its plugins
+#     rclone                               an S3 and REST server for backup tests; Debian's cannot serve S3
+#     sops                                 for the guide to secret stores
+#     nomad, traefik                       benchmark baselines
+# From npm:
+#     oidc-provider                        an identity provider for SSO tests
 set -eu
 cd "$(dirname "$0")/.."
 keyring=/usr/share/keyrings/debian-archive-keyring.gpg
 
 fail() {
-    echo "$name cannot be had here: $1" >&2
+    echo "engines.sh: cannot install $name: $1" >&2
     exit 1
 }
 
@@ -27,7 +34,7 @@ apt_in() {
 }
 
 unpack() {
-    command -v apt-get >/dev/null || fail "it comes from Debian's packages, and there is no apt"
+    command -v apt-get >/dev/null || fail "apt-get is not installed"
     [ -f "$keyring" ] || fail "$keyring is missing (apt-get install debian-archive-keyring)"
     release=$(. /etc/os-release && echo "${VERSION_CODENAME:-}")
     mirror=$(apt-get --print-uris update | sed -n "s#^'\(.*\)/dists/$release/InRelease' .*#\1#p" | head -n 1)
@@ -85,7 +92,7 @@ containerd_of() {
 
 # A single program from conda-forge: from_conda_forge PROGRAM PACKAGE
 from_conda_forge() {
-    command -v micromamba >/dev/null || fail "it comes from conda-forge, and there is no micromamba"
+    command -v micromamba >/dev/null || fail "micromamba is not installed"
     echo "Installing $name from conda-forge"
     new=$PWD/.engines/$engine.new
     rm -rf "$new"
@@ -110,7 +117,7 @@ identity_provider() {
     new=$PWD/.engines/oidc-provider.new
     rm -rf "$new"
     mkdir -p "$new"
-    command -v npm >/dev/null || fail "it comes from npm, which is not installed"
+    command -v npm >/dev/null || fail "npm is not installed"
     echo "Installing oidc-provider from npm"
     npm install --prefix "$new" --no-audit --no-fund --ignore-scripts oidc-provider@9.13.3 > "$new/log" 2>&1 || fail "$(tail -n 3 "$new/log")"
     mv "$new" .engines/oidc-provider
@@ -194,7 +201,7 @@ for engine in "$@"; do
             [ -d ".engines/$engine" ] || identity_provider
             continue
             ;;
-        *) fail "there are 20, 26, 28, 28-containerd, containerd, containerd-1.7, podman, newest, nft-old, nft-new, rclone, sops, cli-29, buildx, buildx-debian, compose, haproxy-3, traefik, nomad and oidc-provider" ;;
+        *) name=$engine; fail "unknown name. Use 20, 26, 28, 28-containerd, containerd, containerd-1.7, podman, newest, nft-old, nft-new, rclone, sops, cli-29, buildx, buildx-debian, compose, haproxy-3, traefik, nomad or oidc-provider" ;;
     esac
     [ "$engine" != newest ] && [ -d ".engines/$engine" ] || unpack
 done

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Install Shoal on this host: a venv of its own in /opt/shoal (or PREFIX), shoal and shoald in /usr/local/bin, the systemd units.
-# Run it again to upgrade: it goes where it went before.
+# Install Shoal on this host: a venv in /opt/shoal (or PREFIX), shoal and shoald in /usr/local/bin, and the systemd units.
+# Run it again to upgrade the existing installation in place.
 #
 #     packaging/install.sh          from this checkout
 #     packaging/install.sh WHEEL    from a wheel. BUILD_ID, if set, is recorded once the installation is complete
@@ -20,30 +20,30 @@ if [ $# != 0 ]; then
     wheel=$(realpath -- "$1")
 fi
 cd "$(dirname "$0")/.."
-[ "$(id -u)" = 0 ] || fail "needs root"
+[ "$(id -u)" = 0 ] || fail "must run as root"
 
 before=$(readlink /usr/local/bin/shoald || true)
 before=${before%/bin/shoald}
 prefix=${PREFIX:-${before:-/opt/shoal}}
 prefix=${prefix%/}
 case $prefix in
-    /*[!A-Za-z0-9/._+@,\ -]*) fail "PREFIX=$prefix has characters that a systemd unit cannot take: use letters, digits and ._+@,-" ;;
-    /usr | /usr/local) fail "$prefix is not Shoal's alone: give it a folder of its own, such as PREFIX=$prefix/shoal" ;;
+    /*[!A-Za-z0-9/._+@,\ -]*) fail "PREFIX=$prefix contains characters that are not supported in a systemd unit: use only letters, digits and ._+@,-" ;;
+    /usr | /usr/local) fail "$prefix is shared with other software: use a dedicated directory, such as PREFIX=$prefix/shoal" ;;
     /*) ;;
-    *) fail "PREFIX=$prefix is not an absolute path of a folder" ;;
+    *) fail "PREFIX=$prefix is invalid: use the absolute path of a dedicated directory" ;;
 esac
 holds=$(ls -A "$prefix" 2>/dev/null || true)
 # From Python 3.13 on, a venv has a file for git, which earlier versions of purge.sh left there.
 if [ "$holds" = .gitignore ] && grep -q '^# Created by venv' "$prefix/.gitignore"; then holds=""; fi
 if [ -n "$holds" ] && [ ! -e "$prefix/pyvenv.cfg" ]; then
-    fail "$prefix holds other things: give Shoal a folder of its own, such as PREFIX=$prefix/shoal"
+    fail "$prefix exists and is not an empty directory: use a dedicated directory, such as PREFIX=$prefix/shoal"
 fi
 
 install_files() {
     . packaging/python.sh
     python=$(find_python python3 python3.14 python3.13 python3.12 python3.11) || fail "$python"
     program_of() { "$1" -c 'import os, sys; print(os.path.realpath(sys.executable))'; }
-    # none yet, its Python went with an upgrade of the system, another one is asked for, or the first attempt was cut off
+    # Create the venv if it is missing or incomplete, if a system upgrade removed its Python, or if PYTHON selects another.
     if ! "$prefix/bin/python" -m pip --version >/dev/null 2>&1 || [ -e "$prefix/lib/incomplete" ] ||
         { [ -n "${PYTHON:-}" ] && [ "$(program_of "$prefix/bin/python")" != "$(program_of "$python")" ]; }; then
         rm -rf "$prefix/bin" "$prefix/lib" "$prefix/lib64"
@@ -58,12 +58,12 @@ install_files() {
         # pip skips a wheel whose version is installed, although the build may differ.
         [ -e "$prefix/lib/incomplete" ] || pip_install --force-reinstall --no-deps "$wheel"
     else
-        "$prefix/bin/python" packaging/vendor.py console/vendor # here, so that a copy of this folder has it for the next host
-        rm -rf build # of another version: pip would take its files for newer ones
+        "$prefix/bin/python" packaging/vendor.py console/vendor # in the checkout, so that copies for other hosts include it
+        rm -rf build # pip would reuse stale files from another version
         pip_install .
     fi
     "$prefix/bin/python" -P -c 'import node_agent.daemon, cli.main, data_plane.dns.__main__' ||
-        fail "the daemon does not load on $python: see the error above. Set PYTHON to another interpreter"
+        fail "cannot import the daemon with $python: see the error above. Set PYTHON to another interpreter"
     # The previous version could not be restored after a migration.
     [ -z "${STATE_FORMAT:-}" ] ||
         [ "$STATE_FORMAT" = "$("$prefix/bin/python" -P -c 'from node_agent.state.directory import FORMAT_VERSION as v; print(v)')" ] ||
@@ -82,8 +82,8 @@ install_units() {
 
     start="shoald &"
     if [ -d /etc/systemd/system ]; then
-        getent group docker >/dev/null || groupadd --system docker # who may use the socket; the engine's package makes it too
-        program=$(printf %s "$prefix" | sed 's/ /\\\\x20/g') # as a unit and sed write a space
+        getent group docker >/dev/null || groupadd --system docker # owns the API socket
+        program=$(printf %s "$prefix" | sed 's/ /\\\\x20/g') # escape spaces for systemd and sed
         page=$(printf %s "$prefix" | sed 's/ /%%20/g')
         for unit in shoald.service shoald.socket; do
             sed -e "s|file:///opt/shoal|file://$page|g" -e "s|=/opt/shoal|=$program|" "packaging/$unit" >"/etc/systemd/system/$unit"
@@ -109,5 +109,5 @@ if [ -n "${BUILD_ID:-}" ]; then
     echo "$BUILD_ID" >"$prefix/lib/shoal-build-id"
 fi
 [ -z "$part" ] || exit 0
-[ -z "$before" ] || [ "$before" = "$prefix" ] || echo "The installation in $before is not used any more."
+[ -z "$before" ] || [ "$before" = "$prefix" ] || echo "The previous installation in $before is no longer used."
 echo "Installed in $prefix. Start the daemon with: $start"

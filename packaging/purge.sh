@@ -1,17 +1,17 @@
 #!/bin/sh
-# Take Shoal off this host: `shoald purge` (asks first; --yes does not), then what install.sh put there.
+# Uninstall Shoal: run `shoald purge`, which prompts unless --yes is passed, and remove the files of install.sh.
 set -eu
 fail() { echo "purge.sh: $*" >&2; exit 1; }
-[ "$(id -u)" = 0 ] || fail "needs root"
+[ "$(id -u)" = 0 ] || fail "must run as root"
 
 prefix=$(readlink /usr/local/bin/shoald || true)
 prefix=${PREFIX:-${prefix%/bin/shoald}}
 prefix=${prefix:-/opt/shoal}
-[ "$prefix" = / ] || prefix=${prefix%/} # as the links have it
-[ -x "$prefix/bin/shoald" ] || fail "there is no $prefix/bin/shoald: say where it is, as in PREFIX=/opt/shoal packaging/purge.sh"
+[ "$prefix" = / ] || prefix=${prefix%/} # to match the link targets
+[ -x "$prefix/bin/shoald" ] || fail "$prefix/bin/shoald not found: set PREFIX to the installation directory"
 "$prefix/bin/shoald" purge "$@"
 for word in "$@"; do
-    case $word in --help | -h | -[!-]*h*) exit ;; esac # then it has only said what it would do
+    case $word in --help | -h | -[!-]*h*) exit ;; esac # only the help was printed
 done
 
 for name in shoal shoald; do
@@ -30,7 +30,7 @@ done
 case $prefix in
     / | /usr | /usr/local) "$prefix/bin/python" -I -m pip uninstall --yes --quiet shoal ;;
     *)
-        # What a venv consists of: whatever else somebody put there is theirs.
+        # Remove only what install.sh created.
         (
             cd "$prefix"
             rm -rf bin include lib lib64 pyvenv.cfg share/doc share/man share/purge.sh
@@ -40,5 +40,5 @@ case $prefix in
         ;;
 esac
 for left in "$prefix" /etc/shoal; do
-    [ ! -e "$left" ] || [ "$prefix" = / ] || echo "$left stays: what is in it is not Shoal's own."
+    [ ! -e "$left" ] || [ "$prefix" = / ] || echo "Kept $left, which may contain your own files."
 done
