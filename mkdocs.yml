@@ -44,6 +44,7 @@ nav:
       - Set up:
           - guides/install.md
           - guides/upgrade.md
+          - guides/upgrade-notes.md
           - guides/reboot.md
           - guides/multi-site.md
           - guides/migrate-from-swarm.md
@@ -74,6 +75,8 @@ nav:
   - Reference:
       - reference/cli.md
       - reference/service-options.md
+      - reference/stateful-services.md
+      - reference/http-ingress.md
       - reference/api.md
       - reference/daemon.md
       - reference/metrics.md
