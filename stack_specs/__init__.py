@@ -10,6 +10,6 @@ modules:
   merge               merges multiple files into one stack
   convert             builds the API requests
 
-`written` does the reverse for running services. Each stage raises `FieldError` with a key path, which is
+`export` does the reverse for running services. Each stage raises `FieldError` with a key path, which is
 converted to a `StackError` with the file, line and remediation.
 """
