@@ -12,7 +12,7 @@ from typing import Any
 
 from client.connection.client import Client, get_or_none
 from client.tasks import PROGRESS_STATES
-from cluster.api.exit_reasons import PROCESS_EXITED, UNHEALTHY, WAITING_FOR_SERVICE
+from cluster.api.exit_reasons import PROCESS_EXITED, UNHEALTHY, WAITING_FOR_SERVICE, format_task_error
 from cluster.api.progress import STABILITY_PERIOD_AFTER_FAILURE, ProgressCode, ProgressState
 from cluster.text.humanize import format_count
 from deploy.progress import Progress, Replica, Target, WaitOptions
@@ -116,7 +116,10 @@ def assess_service(
 
 def _fail(row: Progress, code: str, message: str, task: Task | None = None) -> Progress:
     return row._replace(
-        state=ProgressState.FAILED, code=code, message=message, task_id=(task or {}).get("ID", "")
+        state=ProgressState.FAILED,
+        code=code,
+        message=format_task_error(message),
+        task_id=(task or {}).get("ID", ""),
     )
 
 
@@ -189,7 +192,7 @@ def _summarize(row: Progress, tasks: Sequence[Task]) -> Progress:
             message += f" (skipped on {format_count(row.skipped, 'node')})"
         return row._replace(state=ProgressState.HEALTHY, message=message)
     texts = [*filter(None, map(_get_error, pending)), *map(_get_state, pending)]
-    message = texts[0] if texts else f"{healthy} out of {row.desired} tasks"
+    message = format_task_error(texts[0]) if texts else f"{healthy} out of {row.desired} tasks"
     is_unready = not row.is_job and any(_get_state(task) == "running" for task in pending)
     return row._replace(
         state=ProgressState.WAITING if message.startswith(WAITING_FOR_SERVICE) else ProgressState.PROGRESSING,

@@ -71,7 +71,7 @@ def test_a_task_that_dies_while_its_engine_hangs_runs_elsewhere_before_the_engin
         os.kill(process, signal.SIGKILL)
         wait_until(lambda: EXIT_CODE_UNKNOWN_ERROR in ends(manager, "held"), what="its end is told")
         assert place_of(cluster, manager, "held") is not before
-        assert EXIT_CODE_UNKNOWN_ERROR in manager.shoal("service", "why", "held")
+        assert "exit code is unknown" in manager.shoal("service", "why", "held")
     wait_until(lambda: "non-zero exit (137)" in ends(manager, "held"), what="the exit code is taken up")
     manager.docker("service", "rm", "held")
 

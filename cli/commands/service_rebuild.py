@@ -17,6 +17,7 @@ from client.connection.client import Json, encode_filters, escape_path_segment
 from client.errors import ConvergenceError, UsageError
 from client.flags.parser import SWITCH, Flag, ParsedArguments
 from client.flags.service import DETACH
+from cluster.api.exit_reasons import format_task_error
 from cluster.text.escape import escape_control_chars
 from cluster.text.humanize import join_names
 
@@ -110,7 +111,7 @@ def wait_for_replica(
             display.clear()
             return
         state = "running, not ready yet" if status["State"] == "running" else status["State"]
-        text = ": ".join(filter(None, (f"{name}.{slot}", state, status.get("Err"))))
+        text = ": ".join(filter(None, (f"{name}.{slot}", state, format_task_error(status.get("Err") or ""))))
         display.show(text, text)
         sleep(POLL_INTERVAL)
 

@@ -15,7 +15,7 @@ from cli.formatting.text_width import truncate_to_width
 from client.tasks import PROGRESS_STATES
 from client.util.humanize import format_time_in_zone
 from client.util.redraw import format_redraw
-from cluster.api.exit_reasons import PROMOTION_COUNTDOWN
+from cluster.api.exit_reasons import PROMOTION_COUNTDOWN, format_task_error
 from cluster.api.progress import MAX_LISTED_REPLICAS, ProgressCode
 from cluster.text.escape import escape_control_chars
 from cluster.text.humanize import format_count
@@ -126,7 +126,7 @@ def _build_bar(row: Progress, replica: Replica, position: int) -> ProgressBar:
         label = replica.node_id[:12]
     # The error of a completed task may be left over from an earlier failure.
     if replica.error and not (row.is_job and replica.state == "complete"):
-        error = " ".join(replica.error.split())
+        error = " ".join(format_task_error(replica.error).split())
         return ProgressBar(label, error if len(error) <= 75 else error[:74] + "…")
     steps = len(PROGRESS_STATES) - (not row.is_job)
     if replica.state in PROGRESS_STATES:

@@ -28,6 +28,7 @@ from client.flags.parser import SWITCH, Flag, Flags
 from client.tasks import NameCache
 from client.util import humanize
 from client.util.names import natural_sort_key, short_id
+from cluster.api.exit_reasons import format_task_error
 from cluster.text.humanize import format_count
 from stack_specs.images import without_digest
 
@@ -149,7 +150,7 @@ def build_task_row(
     """Build a task's table row. `hostnames` are its HTTP ingress routes."""
     status = task.get("Status") or {}
     image = ((task.get("Spec") or {}).get("ContainerSpec") or {}).get("Image") or ""
-    error = status.get("Err") or ""
+    error = format_task_error(status.get("Err") or "")
     if not no_trunc:
         image, error = without_digest(image), truncate(error, 30)
     current_state = format_task_state(status.get("State"))

@@ -32,3 +32,9 @@ IMAGE_COPY_HINT = "; to copy it from another node, run: "
 """Separator between a missing-image error and the suggested command."""
 PROMOTION_COUNTDOWN = ", promoted in "
 """Separator between the status of a canary update and the time left until promotion."""
+
+
+def format_task_error(text: str) -> str:
+    """Reword the protocol strings in `text` for display. Never store the result as a task's error."""
+    text = text.replace(PROCESS_EXITED, "task: process exited")
+    return text.replace(MAIN_TASK_EXITED, "task: the main task of this sidecar exited")

@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.api.constraints import matches_constraints
-from cluster.api.exit_reasons import PROCESS_EXITED
+from cluster.api.exit_reasons import PROCESS_EXITED, format_task_error
 from cluster.api.ids import Id
 from cluster.api.objects import Service, Task
 from cluster.api.progress import STABILITY_PERIOD_AFTER_FAILURE, ProgressCode, ProgressState
@@ -169,7 +169,13 @@ def get_service_progress(
 
 
 def _fail(progress: ServiceProgress, code: str, message: str, task_id: Id = "") -> ServiceProgress:
-    return replace(progress, state=ProgressState.FAILED, code=str(code), message=message, task_id=task_id)
+    return replace(
+        progress,
+        state=ProgressState.FAILED,
+        code=str(code),
+        message=format_task_error(message),
+        task_id=task_id,
+    )
 
 
 def _is_idle_job(snapshot: Snapshot, service: Service, since: int) -> bool:
@@ -447,7 +453,9 @@ def _describe_pending(
     for task in pending:
         if task.status.err:
             code = ProgressCode.NO_ELIGIBLE_NODE if is_task_unschedulable(task) else ""
-            return replace(progress, code=str(code), message=task.status.err, task_id=task.id)
+            return replace(
+                progress, code=str(code), message=format_task_error(task.status.err), task_id=task.id
+            )
     message = pending[0].state.api_name if pending else f"{progress.healthy} out of {progress.desired} tasks"
     if pending and pending[0].state is TaskState.RUNNING:
         message = "running, not ready yet"

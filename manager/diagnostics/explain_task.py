@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from shlex import quote
 from typing import NamedTuple
 
+from cluster.api.exit_reasons import format_task_error
 from cluster.api.objects import Node, Task, Volume
 from cluster.api.port_mismatch import format_port_list
 from cluster.api.specs import SECOND, Mode, Mount
@@ -79,7 +80,7 @@ def summarize_task_state(snapshot: Snapshot, task: Task) -> str:
     """
     if task.status.err:
         # The error from the node or scheduler is the most specific reason.
-        return omit_unusable_hint(snapshot, task, task.status.err)
+        return omit_unusable_hint(snapshot, task, format_task_error(task.status.err))
     if not task.state.is_terminal:
         node = snapshot.nodes.get(task.node_id)
         name = format_node_name(snapshot, task.node_id)
@@ -211,7 +212,7 @@ def _describe_progress(snapshot: Snapshot, task: Task, node: Node | None) -> Ite
     elif not task.status.ready:
         yield (
             f"running{_format_node_suffix(node)}, but not ready for traffic: "
-            f"{task.status.err or 'its readiness check has not passed yet'}"
+            f"{format_task_error(task.status.err) or 'its readiness check has not passed yet'}"
         )
     elif not is_task_node_down(snapshot, task):
         yield f"running{_format_node_suffix(node)}"
@@ -392,7 +393,7 @@ def _get_mounts(snapshot: Snapshot, task: Task) -> Sequence[Mount]:
 def describe_task_exit(snapshot: Snapshot, task: Task) -> str:
     """Describe a task's terminal state, including its exit code and error."""
     text = task.state.api_name
-    details = omit_unusable_hint(snapshot, task, task.status.err) or task.status.message
+    details = omit_unusable_hint(snapshot, task, format_task_error(task.status.err)) or task.status.message
     container = task.status.container
     if container is not None and container.exit_code:
         text += f" with exit code {container.exit_code}"

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from cluster.api.constraints import Constraint
 from cluster.api.deployments import DeploymentSource
-from cluster.api.exit_reasons import OUT_OF_MEMORY
+from cluster.api.exit_reasons import OUT_OF_MEMORY, format_task_error
 from cluster.api.ids import Id
 from cluster.api.images import strip_digest
 from cluster.api.objects import Network, Service, Task, UpdateStatus
@@ -333,7 +333,7 @@ def _not_ready_problem(snapshot: Snapshot, service: Service, tasks: Sequence[Tas
         service,
         "not-ready",
         title,
-        last.status.err,
+        format_task_error(last.status.err),
         remediation=_suggest_inspection(service, last),
         **_describe_affected_tasks(snapshot, service, tasks),
     )
@@ -773,7 +773,7 @@ def _describe_last_failure(
     return (
         describe_task_exit(snapshot, last)
         if last.state in _FAILED_STATES
-        else last.status.files_error or last.status.err
+        else last.status.files_error or format_task_error(last.status.err)
     )
 
 

@@ -30,7 +30,8 @@ def explained(state: str, *reasons: str, nodes: tuple[dict[str, Any], ...] = ())
         (
             explained(
                 "failed",
-                "failed: starting container failed: failed to create shim task: OCI runtime create failed: "
+                "failed: starting container failed: failed to create task for container: "
+                "failed to create shim task: OCI runtime create failed: "
                 'runc create failed: unable to start container process: exec: "serve": not found: unknown',
             ),
             'cannot start: exec: "serve": not found',

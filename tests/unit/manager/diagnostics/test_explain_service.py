@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.api.changes import Change, Put, TaskChange
-from cluster.api.exit_reasons import IMAGE_COPY_HINT
+from cluster.api.exit_reasons import IMAGE_COPY_HINT, PROCESS_EXITED
 from cluster.api.extensions import Dependency, Extensions
 from cluster.api.objects import Network, Node, NodeStatus, Service, Task, UpdateStatus
 from cluster.api.reports import ContainerStatus, EngineDescription, NodeDescription, TaskStatus
@@ -569,3 +569,9 @@ def test_an_update_that_starts_first_tells_what_only_the_old_task_could_make_roo
     )  # has the port too: the old one's end would change nothing
     (reason,) = of_service(elsewhere, elsewhere.services["s1"]).reasons
     assert reason == "update: in progress"
+
+
+def test_process_exit_is_reworded_for_display():
+    snapshot = task(after(node("n1"), service()), "t1", TaskState.RUNNING, err=PROCESS_EXITED, node_id="n1")
+    assert explain_task.summarize_task_state(snapshot, snapshot.tasks["t1"]) == "task: process exited"
+    assert PROCESS_EXITED not in str(of_service(snapshot, snapshot.services["s1"]))
