@@ -123,6 +123,14 @@ def test_an_installed_haproxy_keeps_its_service(tmp_path, readme_command):
     assert "systemctl" not in (tmp_path / "apt.log").read_text()
 
 
+def test_a_manually_installed_haproxy_keeps_its_service(tmp_path, readme_command):
+    units = "/etc/systemd/system"
+    add_unit = f"/bin/mount -t tmpfs none /etc/systemd && /bin/mkdir {units} && : >{units}/haproxy.service"
+    result, _ = run_on_host(tmp_path, f"{add_unit} && {readme_command}")
+    assert result.returncode == 0, result.stderr
+    assert "systemctl" not in (tmp_path / "apt.log").read_text()
+
+
 def test_the_installation_waits_for_the_lock_on_the_package_lists(tmp_path):
     hold_lock = f"""
 import fcntl, subprocess

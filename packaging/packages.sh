@@ -55,7 +55,8 @@ install() {
     # shellcheck disable=SC2086
     run_when_unlocked apt-get -qq install -y --no-remove --no-install-recommends $missing ||
         fail "cannot install$missing: see apt's message above. No package was removed"
-    # Shoal runs its own HAProxy process. A package that was already installed keeps its service.
+    # Shoal runs its own HAProxy process. An HAProxy that was already installed, even manually, keeps its service.
+    [ ! -e /etc/systemd/system/haproxy.service ] || return 0
     case "$missing " in *" haproxy "*) systemctl disable --now haproxy >/dev/null 2>&1 || true ;; esac
 }
 
