@@ -7,13 +7,14 @@ The latter cover servers that are started in other ways, and are saved to surviv
 import logging
 import os
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 
 import msgspec
 
 from cluster.api.reports import SSH_PROGRAMS
 from cluster.system.fsync import fsync_paths
-from data_plane.kernel.connections import iter_tcp_listeners
+from data_plane.kernel.connections import BoundSocket, iter_tcp_listeners
 from data_plane.plan.published_ports import SshListener
 from data_plane.ssh_config import is_installed, read_service_listeners, read_socket_listeners
 
@@ -25,7 +26,7 @@ def find_ssh_listeners(last_seen_file: Path, root: Path = Path("/")) -> frozense
     last_seen: set[SshListener] = set()
     with suppress(OSError, msgspec.DecodeError):
         last_seen = msgspec.json.decode(last_seen_file.read_bytes(), type=set[SshListener])
-    known = _find_running_listeners() | read_socket_listeners(root)
+    known = {*_select_ssh_listeners(frozenset(iter_tcp_listeners())), *read_socket_listeners(root)}
     if not known and any(is_installed(root, program) for program in SSH_PROGRAMS):
         known = last_seen
     if known != last_seen:
@@ -39,8 +40,12 @@ def find_ssh_listeners(last_seen_file: Path, root: Path = Path("/")) -> frozense
     return frozenset(known | read_service_listeners(root, is_port_known=bool(known)))
 
 
-def _find_running_listeners() -> set[SshListener]:
-    """Return the listening sockets of the SSH servers in this network namespace."""
+@lru_cache(maxsize=1)
+def _select_ssh_listeners(listeners: frozenset[tuple[int, BoundSocket]]) -> frozenset[SshListener]:
+    """Return the listening sockets that belong to an SSH server in this network namespace.
+
+    This examines every process, so the result is reused until a listening socket is opened or closed.
+    """
     namespace = os.readlink("/proc/thread-self/ns/net")
     descriptors = set[str]()
     for pid in filter(str.isdecimal, os.listdir("/proc")):
@@ -49,13 +54,11 @@ def _find_running_listeners() -> set[SshListener]:
                 for descriptor in os.listdir(f"/proc/{pid}/fd"):
                     with suppress(OSError):
                         descriptors.add(os.readlink(f"/proc/{pid}/fd/{descriptor}"))
-    if not descriptors:
-        return set()
-    return {
+    return frozenset(
         ("" if bound.address in ("0.0.0.0", "::") else bound.address, port)
-        for port, bound in iter_tcp_listeners()
+        for port, bound in listeners
         if f"socket:[{bound.inode}]" in descriptors
-    }
+    )
 
 
 def _is_ssh_server(pid: str) -> bool:

@@ -4,7 +4,9 @@ Interface names are limited to 15 characters: a 3-character prefix plus the firs
 ID. Rules match the prefix with a wildcard.
 """
 
-from ipaddress import IPv4Address, IPv4Network
+from functools import lru_cache
+from ipaddress import IPv4Network
+from socket import AF_INET, inet_pton
 
 from cluster.api.ids import Id
 
@@ -68,9 +70,10 @@ def engine_network_name_for(network_id: Id) -> str:
 
 def derive_mac(address: str) -> str:
     """Derive a MAC address from an IPv4 address, so that MAC addresses need not be distributed."""
-    return "02:42:" + ":".join(f"{byte:02x}" for byte in IPv4Address(address).packed)
+    return "02:42:" + inet_pton(AF_INET, address).hex(":")
 
 
+@lru_cache(maxsize=4096)  # Each endpoint update needs the address of every node and backend.
 def routing_mesh_address(subnet: str, number: int) -> str:
     """Return a node's routing mesh address: the subnet's network address plus the node number."""
     return str(IPv4Network(subnet, strict=False).network_address + number)

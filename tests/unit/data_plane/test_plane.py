@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from cluster.aio.clock import ManualClock
+from cluster.aio.supervise import background
 from cluster.api.assignment import AssignedAttachment, AssignedTask
 from cluster.api.endpoint import DataKey, EndpointUpdate, OverlayNetwork, Peer
 from cluster.api.ids import Id
@@ -256,3 +257,29 @@ async def test_a_container_that_joins_by_itself_is_told_where_names_are(plane: D
     assert set(plane.state.tasks) == {"g1"}
     await plane.set_attachments({})
     assert not plane.state.tasks
+
+
+@pytest.mark.parametrize(
+    ("nodes", "result", "seconds"),
+    [
+        (20, ReconcileResult(complete=True), 10),
+        (100, ReconcileResult(complete=True), 50),
+        (1000, ReconcileResult(complete=True), 60),
+        (100, ReconcileResult(complete=False), 10),
+        (100, ReconcileResult(complete=True, task_errors={"t1": "no table"}), 10),
+    ],
+)
+async def test_only_healthy_nodes_of_large_clusters_repair_less_often(tmp_path, nodes, result, seconds):
+    clock, datapath, repaired_after = ManualClock(now=0), FakeDatapath(), []
+    datapath.result = result
+
+    class RecordingPlane(DataPlane):
+        async def repair(self):
+            repaired_after.append(clock.monotonic())
+
+    peers = tuple(msgspec.structs.replace(ME, node_id=f"node{n}", number=n) for n in range(1, nodes + 1))
+    plane = RecordingPlane(datapath, node_id="node1", runtime=tmp_path, engine=MemoryNetworks(), clock=clock)
+    async with plane, background(plane.run):
+        await plane.update(msgspec.structs.replace(UPDATE, peers=peers))
+        await clock.advance(2 * seconds)
+    assert repaired_after == [0, seconds, 2 * seconds]
