@@ -8,16 +8,15 @@ separate row.
 import re
 import subprocess
 import sys
-from collections import Counter
 from itertools import takewhile
 from pathlib import Path
 from xml.etree import ElementTree
 
 SETTINGS = {"": "", "containerd": " with containerd's image store"}
-TABLE_HEADER = "| engine | tests passed | failed | skipped |\n|---|---|---|---|\n"
+TABLE_HEADER = "| Engine | Tests passed | Failed | Skipped | Shoal commit |\n|---|---|---|---|---|\n"
 
 
-def format_row(engine: str, *results: str) -> str:
+def format_row(engine: str, *results: str, commit: str) -> str:
     """Return the Markdown table row for an engine.
 
     `engine` is its name and version. `results` are the contents of pytest --junitxml reports from one or more
@@ -31,16 +30,11 @@ def format_row(engine: str, *results: str) -> str:
             if case.find("failure") is not None or case.find("error") is not None
         }
     )
-    skipped = Counter(
-        element.get("message", "").replace("|", "/")
-        for case in cases
-        if (element := case.find("skipped")) is not None
-    )
+    skipped = sum(case.find("skipped") is not None for case in cases)
     passed = sum(
         all(case.find(outcome) is None for outcome in ("failure", "error", "skipped")) for case in cases
     )
-    skip_summary = "; ".join(f"{count}: {reason}" for reason, count in sorted(skipped.items()))
-    return f"| {engine} | {passed} | {', '.join(failed) or 'none'} | {skip_summary or 'none'} |\n"
+    return f"| {engine} | {passed} | {', '.join(failed) or 'none'} | {skipped or 'none'} | `{commit}` |\n"
 
 
 def upsert_row(page: str, new_row: str) -> str:
@@ -84,11 +78,9 @@ def parse_engine_version(output: str) -> str:
 def main() -> None:
     """Update the page. Command-line arguments: PAGE ENGINE JUNIT_XML..."""
     page, *results = map(Path, (sys.argv[1], *sys.argv[3:]))
-    page.write_text(
-        upsert_row(
-            page.read_text(), format_row(_detect_engine(sys.argv[2]), *(run.read_text() for run in results))
-        )
-    )
+    commit = subprocess.check_output(("git", "rev-parse", "--short=7", "HEAD"), text=True).strip()
+    row = format_row(_detect_engine(sys.argv[2]), *(run.read_text() for run in results), commit=commit)
+    page.write_text(upsert_row(page.read_text(), row))
 
 
 if __name__ == "__main__":

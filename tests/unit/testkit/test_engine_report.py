@@ -10,11 +10,10 @@ RESULTS = """<testsuites><testsuite>
 </testsuite></testsuites>"""
 
 
-def test_a_row_names_what_failed_and_why_others_were_skipped() -> None:
-    assert format_row("Docker 28.5.2", RESULTS) == "| Docker 28.5.2 | 1 | `test_b` | 2: needs a/b |\n"
+def test_row_names_failures_and_counts_skipped_tests() -> None:
     one = "<testsuite><testcase name='test_a'/></testsuite>"
-    assert format_row("Docker 28.5.2", one) == "| Docker 28.5.2 | 1 | none | none |\n"
-    assert format_row("Docker 28.5.2", one, RESULTS) == "| Docker 28.5.2 | 2 | `test_b` | 2: needs a/b |\n"
+    assert format_row("Docker 28", one, commit="abc") == "| Docker 28 | 1 | none | none | `abc` |\n"
+    assert format_row("Docker 28", one, RESULTS, commit="abc") == "| Docker 28 | 2 | `test_b` | 2 | `abc` |\n"
 
 
 def test_a_row_takes_the_place_of_the_release_that_it_is_about() -> None:
