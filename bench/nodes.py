@@ -5,6 +5,9 @@
 Three nodes are managers. One service runs three tasks per node on one overlay network. The cluster is measured
 while idle at both sizes, and then goes through a rolling update, the loss of its leader's daemon, and the loss
 of a tenth of its nodes. A worker's usage includes its helper processes, but not its engine or containers.
+
+All nodes share one machine, so the managers get CPU priority. While the cluster grows or updates, every node
+has work at the same time, and the heartbeat period is `BUSY_HEARTBEAT`.
 """
 
 import argparse
@@ -14,6 +17,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from bench.processor_time import BenchmarkCgroup, temporary_cgroup
@@ -28,10 +32,20 @@ from testkit.waits import wait_until
 MANAGERS, TASKS_PER_NODE, PORT = 3, 3, 8080
 MAX_NODES = 150
 """The lab has one /24, which also holds the client."""
-BATCH_SIZE = 4
+BATCH_SIZE = 10
+BUSY_HEARTBEAT = 15
+MANAGER_NICENESS = -20
 TIMEOUT = 1800.0
 IMAGE = "localhost/web"
 _ELECTION, _NODE_DOWN = r"became leader", r"node .* is down"
+
+
+def _prioritize(pid: int) -> None:
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        with suppress(ProcessLookupError):
+            os.setpriority(os.PRIO_PROCESS, int(thread.name), MANAGER_NICENESS)
+    with suppress(FileNotFoundError):  # Some kernels divide CPU time among sessions first.
+        Path(f"/proc/{pid}/autogroup").write_text(str(MANAGER_NICENESS))
 
 
 class Run:
@@ -40,34 +54,45 @@ class Run:
         self.archive = busybox_archive(cluster.folder)
         self.manager = cluster.bring_up(managers=MANAGERS, workers=0, archive=self.archive, image=IMAGE)
         self.managers, self.workers = [*cluster.daemons.values()], list[Daemon]()
-        self.manager.set_heartbeat(heartbeat)
-        self.manager.shoal("network", "create", "--driver", "overlay", "app")
+        self.heartbeat, self.replicas = heartbeat, 0
+        for pid in (os.getpid(), *(manager.pid for manager in self.managers)):
+            _prioritize(pid)
+        self.manager.shoal("network", "create", "--driver", "overlay", "--subnet", "10.64.0.0/22", "app")
         self.manager.shoal(
             *("service", "create", "--name", "web", "--detach", "--replicas", "0", "--no-resolve-image"),
             *("--network", "app", "--publish", f"{PORT}:80", "--stop-signal", "SIGKILL"),
             *(IMAGE, "httpd", "-f", "-h", "/etc"),
         )
 
-    @property
-    def replicas(self) -> int:
-        return TASKS_PER_NODE * len(self.cluster.daemons)
+    @contextmanager
+    def _busy(self) -> Iterator[None]:
+        self.manager.set_heartbeat(f"{BUSY_HEARTBEAT}s")
+        yield
+        time.sleep(BUSY_HEARTBEAT)  # The nodes are still applying the last changes.
+        self.manager.set_heartbeat(self.heartbeat)
+        time.sleep(1.2 * BUSY_HEARTBEAT)  # Each node learns the period from its next heartbeat.
 
     def grow(self, nodes: int) -> None:
-        """Add nodes and their tasks in batches, so that starting them does not starve the heartbeats."""
-        while missing := min(BATCH_SIZE, nodes - len(self.cluster.daemons)):
-            batch = [self.cluster.add(f"w{len(self.workers) + number + 1}") for number in range(missing)]
-            run_parallel(self._start_worker, batch)
-            self.workers += batch
-            self.manager.shoal("service", "scale", "--detach", f"web={self.replicas}")
-            self.wait_for_tasks()
-            print(f"{len(self.cluster.daemons)} nodes, load {os.getloadavg()[0]:.1f}", flush=True)
+        """Add nodes, and then their tasks, in batches."""
+        with self._busy():
+            while missing := min(BATCH_SIZE, nodes - len(self.cluster.daemons)):
+                batch = [self.cluster.add(f"w{len(self.workers) + number + 1}") for number in range(missing)]
+                run_parallel(self._start_worker, batch)
+                run_parallel(lambda worker: self.cluster.join(worker, self.manager, "worker"), batch)
+                self.workers += batch
+                print(f"{time.strftime('%X')} {len(self.cluster.daemons)} nodes", flush=True)
+            while self.replicas < TASKS_PER_NODE * nodes:
+                self.replicas = min(self.replicas + TASKS_PER_NODE * BATCH_SIZE, TASKS_PER_NODE * nodes)
+                self.manager.shoal("service", "scale", "--detach", f"web={self.replicas}")
+                self.wait_for_tasks()
+                print(f"{time.strftime('%X')} {self.replicas} tasks", flush=True)
 
     def _start_worker(self, worker: Daemon) -> None:
+        os.setpriority(os.PRIO_PROCESS, 0, 0)  # The worker inherits the priority of this thread.
         worker.start(wait=False)
         self.worker_cgroup.add_processes([worker.pid])
         worker.wait_ready()
         worker.import_image(IMAGE, self.archive, "ENV PATH=/bin")
-        self.cluster.join(worker, self.manager, "worker")
 
     def wait_for_tasks(self, excluded_nodes: frozenset[str] = frozenset()) -> None:
         wait_until(
@@ -85,7 +110,6 @@ class Run:
 
     def measure_worker(self, seconds: float) -> tuple[float, float]:
         """Return the average idle worker's percentage of a core, and its memory in MiB."""
-        time.sleep(min(seconds, 10))  # the work of joining would inflate the baseline
         before = self.worker_cgroup.read_cpu_seconds()
         time.sleep(seconds)
         cpu = 100 * (self.worker_cgroup.read_cpu_seconds() - before) / seconds
@@ -103,13 +127,22 @@ class Run:
 
     def update(self) -> Iterator[Measurement]:
         addresses = [self.manager.address, self.workers[0].address, self.workers[-1].address]
-        flags = ("--force", "--quiet", "--update-parallelism", str(max(2, self.replicas // 30)))
+        flags = ("--force", "--quiet", "--update-parallelism", str(max(2, self.replicas // 10)))
         start = time.monotonic()
-        with Traffic(
-            self.cluster.client(), addresses, port=PORT, target="/hostname", keep_alive_clients=0, pause=0.1
-        ) as traffic:
+        with (
+            self._busy(),
+            Traffic(
+                self.cluster.client(),
+                addresses,
+                port=PORT,
+                target="/hostname",
+                keep_alive_clients=0,
+                pause=0.1,
+            ) as traffic,
+        ):
             self.manager.shoal("service", "update", *flags, "web", timeout=TIMEOUT)
-        yield Measurement("nodes.update", "s", [time.monotonic() - start])
+            duration = time.monotonic() - start
+        yield Measurement("nodes.update", "s", [duration])
         yield Measurement("nodes.update_requests", "", [len(traffic.samples)])
         yield Measurement("nodes.update_failed_requests", "", [len(traffic.failures)], target="0")
 
@@ -127,6 +160,7 @@ class Run:
         wait_until(write, what="a write succeeds", every=0.01)
         yield Measurement("nodes.writes_resume", "s", [time.monotonic() - start], target="<= 1")
         leader.start()
+        _prioritize(leader.pid)
         time.sleep(15)  # a node that failed to reconnect loses its tasks only after a grace period
         yield Measurement("nodes.failover_restarts", "", [len(before - self._list_containers())], target="0")
 
@@ -179,7 +213,9 @@ def main() -> None:
                 run.kill_leader(),
                 run.lose_nodes(),
             ):
-                results.extend(phase)
+                for result in phase:
+                    results.append(result)
+                    print(time.strftime("%X"), result.metric, *result.ours, *result.peer, flush=True)
     finally:
         shutil.rmtree(directory, ignore_errors=True)
         print_results("nodes", results)
