@@ -85,8 +85,8 @@ class AllocationContext:
 
     @property
     def last_offsets(self) -> dict[Id, int]:
-        """Last allocated offset per network, where the next pass resumes."""
-        last_offsets = dict(self._last_offsets)
+        """Last allocated offset per existing network, where the next pass resumes."""
+        last_offsets = {key: offset for key, offset in self._last_offsets.items() if key in self.now.networks}
         for network_id, pool in self._pools.items():
             last_offsets[network_id] = pool.last_allocated_offset
         return last_offsets

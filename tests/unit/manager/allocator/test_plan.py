@@ -459,3 +459,8 @@ def test_an_address_that_a_service_cannot_have_is_named(address: str) -> None:
     before = equipped(after(cluster(), network(subnet="172.20.0.0/24"), service("a", "net1")))
     snapshot = equipped(after(at(address), snapshot=before))
     assert_wording("allocation", f"fixed address {address}", snapshot.services["dns"].pending_reason)
+
+
+def test_offsets_of_removed_networks_are_dropped() -> None:
+    snapshot = after(cluster(), network("net1"))
+    assert plan(snapshot, [], last_offsets={"net1": 7, "removed": 3}).last_offsets == {"net1": 7}
