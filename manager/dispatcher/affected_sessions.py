@@ -26,7 +26,7 @@ class AffectedObjects(Struct, frozen=True, kw_only=True, gc=False):
     tasks: dict[Id, set[Id]]
     """Changed tasks, by current or previous node."""
     services: frozenset[Id]
-    """Services whose endpoint must be rebuilt in full."""
+    """Services whose endpoint must be rebuilt in full, or evicted."""
     backends: dict[Id, set[Id]]
     """Tasks whose backend entry changed, by service."""
     dependencies: frozenset[Id]
@@ -55,6 +55,8 @@ def find_affected_objects(previous: Snapshot, snapshot: Snapshot, changes: Chang
         if not _is_status_only_change(old, new):
             # Check both versions: the task may have just been assigned or deleted.
             _add_by_node(tasks, [task for task in (old, new) if task is not None])
+        if new is None and old is not None and is_service_gone(snapshot, old.service_id):
+            services.add(old.service_id)
         for task in _find_changed_backends(previous, snapshot, old, new):
             backends.setdefault(task.service_id, set()).add(task.id)
     for service_id in changes.services:
@@ -70,11 +72,8 @@ def find_affected_objects(previous: Snapshot, snapshot: Snapshot, changes: Chang
                 backends.setdefault(task.service_id, set()).add(task.id)
     if changes.secrets:
         # Services reference auth secrets by name. A created or removed secret exists in only one snapshot.
-        secret_names = set()
-        for secret_id in changes.secrets:
-            for secret in (previous.secrets.get(secret_id), snapshot.secrets.get(secret_id)):
-                if secret is not None:
-                    secret_names.add(secret.spec.name)
+        secrets = (state.secrets.get(key) for key in changes.secrets for state in (previous, snapshot))
+        secret_names = {secret.spec.name for secret in secrets if secret is not None}
         services.update(_find_services_using_auth_secrets(snapshot, secret_names))
 
     has_hostname = any(
@@ -109,6 +108,11 @@ def find_affected_objects(previous: Snapshot, snapshot: Snapshot, changes: Chang
         | _attached_nodes(snapshot, changes.networks),
         removed_nodes=frozenset(node_id for node_id in changes.nodes if node_id not in snapshot.nodes),
     )
+
+
+def is_service_gone(snapshot: Snapshot, service_id: Id) -> bool:
+    """Return True if the service was removed and has no tasks left."""
+    return service_id not in snapshot.services and not snapshot.tasks_of(service_id)
 
 
 def _find_changed_backends(

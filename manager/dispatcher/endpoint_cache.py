@@ -25,7 +25,7 @@ from cluster.api.endpoint import (
 from cluster.api.ids import Id
 from cluster.api.web import WebProxyConfig
 from manager.dispatcher import web
-from manager.dispatcher.affected_sessions import AffectedObjects
+from manager.dispatcher.affected_sessions import AffectedObjects, is_service_gone
 from manager.dispatcher.assign import to_overlay_network
 from manager.dispatcher.chunks import split_endpoint_update
 from manager.dispatcher.peers import DataPlaneSettings, data_plane_settings, list_peers
@@ -110,16 +110,13 @@ class EndpointCache:
             if _is_equivalent(endpoint, previous):
                 continue
             self._services[service_id] = endpoint
-            del self._scopes[service_id]
             # Include the previous scope, so that nodes that no longer need the endpoint remove it.
-            scope = self.get_scope(service_id)
+            scope = self._scopes[service_id] = _endpoint_scope(endpoint)
             if scope is None or previous_scope is None:
                 changed_scopes[service_id] = None
             else:
                 changed_scopes[service_id] = scope | previous_scope
-            if endpoint is None:
-                for table in (self._services, self._scopes, self._backend_deltas):
-                    table.pop(service_id, None)
+        self._evict_gone(snapshot, affected.services)
 
         if snapshot.indexes.ingress_ports is not self.snapshot.indexes.ingress_ports:
             self._published_services = _find_published_services(snapshot)
@@ -138,9 +135,18 @@ class EndpointCache:
         self.snapshot = snapshot
         return UpdateScope(changed_scopes, affected.all_nodes or self.ingress_config is not previous_ingress)
 
+    def _evict_gone(self, snapshot: Snapshot, service_ids: Iterable[Id]) -> None:
+        """No later change affects a service that is gone, so the getters must not cache it again."""
+        for service_id in service_ids:
+            if is_service_gone(snapshot, service_id):
+                for table in (self._services, self._scopes, self._backend_deltas):
+                    table.pop(service_id, None)
+
     def get_endpoint(self, service_id: Id) -> ServiceEndpoint | None:
         """Return the service's endpoint, or None if the service was removed and has no tasks left."""
         if service_id not in self._services:
+            if is_service_gone(self.snapshot, service_id):
+                return None
             self._services[service_id] = build_service_endpoint(self.snapshot, service_id)
         return self._services[service_id]
 
@@ -150,6 +156,8 @@ class EndpointCache:
         Returns None if all nodes need the service because it publishes a port.
         """
         if service_id not in self._scopes:
+            if is_service_gone(self.snapshot, service_id):
+                return EMPTY_SCOPE
             self._scopes[service_id] = _endpoint_scope(self.get_endpoint(service_id))
         return self._scopes[service_id]
 

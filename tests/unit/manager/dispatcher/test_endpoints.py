@@ -445,3 +445,22 @@ def test_a_rotation_is_told_at_once_and_nothing_else_with_it() -> None:
         )[1]
         is None
     )
+
+
+@pytest.mark.parametrize("is_attached", [True, False])
+@pytest.mark.parametrize("state", [TaskState.RUNNING, TaskState.SHUTDOWN])
+def test_removed_service_leaves_nothing_in_the_cache(is_attached: bool, state: TaskState) -> None:
+    network = "net1" if is_attached else None
+    snapshot = apply_changes(BASE, service("s1", network), task("t1", "s1", "n1", network))
+    node = Told(snapshot)
+    for change in (
+        Remove(kind=Kind.SERVICE, id="s1"),
+        TaskChange(id="t1", status=TaskStatus(state=state)),
+        Remove(kind=Kind.TASK, id="t1"),
+    ):
+        snapshot = apply_changes(snapshot, change)
+        node.hears(snapshot)
+    # A session that lags behind still asks for the service.
+    assert node.views.get_endpoint("s1") is None
+    assert not node.views.is_in_scope("s1", {})
+    assert not [name for name, table in vars(node.views).items() if isinstance(table, dict) and "s1" in table]
