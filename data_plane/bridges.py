@@ -5,12 +5,12 @@ is registered before its bridge is created, so the concurrent removal of another
 """
 
 import asyncio
-from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from ipaddress import IPv4Network
 from typing import Protocol
+from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
@@ -74,9 +74,13 @@ class BridgeManager:
         self._engine = engine
         self._host = host
         self._networks: dict[str, BridgeNetwork] = {}
-        self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._locks = WeakValueDictionary[str, asyncio.Lock]()
         self._removed = WatchedValue("")
         self._is_host_shutting_down = False
+
+    def _get_lock(self, name: str) -> asyncio.Lock:
+        """Return the network's lock, which exists only while it is held or awaited."""
+        return self._locks.setdefault(name, asyncio.Lock())
 
     def begin_host_shutdown(self) -> None:
         """Stop removing networks, because the engine is about to shut down.
@@ -127,7 +131,7 @@ class BridgeManager:
 
     async def restore(self, missing: BridgeNetwork) -> bool:
         """Recreate a deleted bridge interface. Return False if its network was removed as well."""
-        async with self._locks[missing.name]:
+        async with self._get_lock(missing.name):
             if missing.name not in self._networks:
                 return False
             await self._host.ensure_bridge(missing)
@@ -150,7 +154,7 @@ class BridgeManager:
             ipv6_subnet=network.ipv6_subnet,
             ipv6_gateway=network.ipv6_gateway,
         )
-        async with self._locks[desired.name]:
+        async with self._get_lock(desired.name):
             if desired.name in self._networks:
                 return
             await self._release_subnet(desired.subnet, is_used)
@@ -180,7 +184,7 @@ class BridgeManager:
             # Tasks of different services share this bridge and must not reach each other over it.
             isolated=True,
         )
-        async with self._locks[GATEWAY_BRIDGE]:
+        async with self._get_lock(GATEWAY_BRIDGE):
             if GATEWAY_BRIDGE not in self._networks:
                 await self._create(desired, display_name=GATEWAY_BRIDGE)
 
@@ -262,7 +266,7 @@ class BridgeManager:
         `key` is a network ID or the gateway bridge's name.
         """
         name = GATEWAY_BRIDGE if key == GATEWAY_BRIDGE else engine_network_name_for(key)
-        async with self._locks[name]:
+        async with self._get_lock(name):
             # Recheck under the lock: a task may have been added while we waited.
             if self._is_host_shutting_down or is_still_used() or not await self._engine.remove_network(name):
                 return False

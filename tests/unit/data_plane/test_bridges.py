@@ -209,3 +209,10 @@ async def test_interfaces_come_and_go_with_their_networks_also_where_the_engine_
     assert host.has_committed == ["sb-net100000000", "shoal_gw"]
     await held.remove_unused(NET.network_id, is_still_used=lambda: False)
     assert host.has_committed == ["shoal_gw"]
+
+
+async def test_removed_network_leaves_no_lock() -> None:
+    manager = bridges(MemoryNetworks())
+    await manager.ensure(NET, 1450, always_used)
+    assert await manager.remove_unused(NET.network_id, is_still_used=lambda: False)
+    assert not manager._locks
