@@ -156,7 +156,7 @@ class LogFileStore:
             for file in self._list_files(service_id):
                 age = now - file.mtime
                 if 0 < limits.seconds < age or 0 < file.max_age < age:
-                    file.path.unlink(missing_ok=True)
+                    self._remove(file)
                 else:
                     files.append(file)
             excess = sum(file.size for file in files) + needed_bytes - limits.size
@@ -172,8 +172,13 @@ class LogFileStore:
                 excess = sum(file.size for file in files) + needed_bytes - limits.size
             for file in files:
                 if excess > 0:
-                    file.path.unlink(missing_ok=True)
+                    self._remove(file)
                     excess -= file.size
+
+    def _remove(self, file: LogFileInfo) -> None:
+        file.path.unlink(missing_ok=True)
+        if self._active_files.get(file.service_id) == file.path:
+            del self._active_files[file.service_id]
 
     def _list_files(self, service_filter: str = "") -> Sequence[LogFileInfo]:
         """List log files, oldest first, optionally for one service only."""

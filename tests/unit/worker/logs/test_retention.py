@@ -217,3 +217,13 @@ async def test_a_failure_to_retain_the_log_does_not_block_the_removal(tmp_path: 
         await daemon.complete(assigned("t1"))
         await daemon.complete(settle=5)
         assert stage.engine.container_of("t1") is None
+
+
+def test_pruned_services_are_forgotten(tmp_path: Path) -> None:
+    files = LogFileStore(tmp_path)
+    for number in range(10):
+        origin = LogOrigin("t1", f"s{number}", "web")
+        files.write(block(origin), [(1, 5, b"a\n")], LogLimits(size=20_000), now=6 + number)
+    assert set(files._active_files.values()) == set(tmp_path.iterdir())
+    files.prune(LIMITS, now=float("inf"))
+    assert not files._active_files
