@@ -105,13 +105,16 @@ class TaskRunner:
         self.is_unhealthy_ignored = False
         """True if an unhealthy status was ignored due to a freeze, so the next result must be polled."""
         self._last_notified_state = MainState.PENDING
-        self._wakeups = WatchedValue(0)
+        self._wakeups = wakeups = WatchedValue(0)
         self._inspect_cache: tuple[int, ContainerState | None] | None = None
         """The last inspect result, with the wakeup revision at which it was fetched."""
         self._is_starting = False
         """True while a start request is in progress."""
         self._backoff = Backoff(first=0.2, cap=5.0, rng=context.rng)
-        self._exit_watcher = ExitWatcher(context.engine, context.clock, record.process, wake=self.wake)
+        # Passing `self.wake` would create a reference cycle, which a large manager never collects.
+        self._exit_watcher = ExitWatcher(
+            context.engine, context.clock, record.process, wake=lambda: wakeups.set(wakeups.value + 1)
+        )
         self._recreate_attempts = 0
         """Consecutive external removals of the container, image or network before the task ran."""
 

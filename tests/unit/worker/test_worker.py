@@ -1,8 +1,10 @@
 """What a node does with its tasks, on fakes: run, end, restart, lose its engine, forget."""
 
 import asyncio
+import gc
 import os
 import shutil
+import weakref
 from pathlib import Path
 
 import pytest
@@ -648,3 +650,17 @@ async def test_leaving_before_the_engine_answered_takes_down_what_an_earlier_dae
         await stage.clock.advance(10)
         assert leaving.done()
     assert await stage.engine.list({}) == []
+
+
+async def test_removed_task_is_freed_without_garbage_collection(stage: Stage) -> None:
+    """A manager with a large store skips full collections, so a reference cycle would stay forever."""
+    async with stage.daemon() as daemon:
+        await daemon.complete(assigned("t1"))
+        runner = weakref.ref(daemon.worker._runners["t1"])
+        gc.disable()
+        try:
+            await daemon.complete()
+            await stage.clock.advance(60)
+            assert runner() is None
+        finally:
+            gc.enable()
