@@ -1,7 +1,7 @@
-"""`make demo`: five machines on this one, a swarm, a stack, and two murders. Exit 0 only if every claim held.
+"""`make demo`: deploys a stack on a local five-node cluster, then kills a worker and the leader.
 
-Each machine is a network namespace with a daemon of its own, which starts an engine of its own; a sixth one
-plays the outside world and sends requests all the while. Everything is gone afterwards.
+Each node is a network namespace with its own daemon and engine. A client in a sixth namespace sends requests
+throughout. The demo removes everything that it creates, and exits with 0 only if all checks pass.
 """
 
 import shutil
@@ -36,14 +36,14 @@ OUTSIDE = "10.99.0.106"
 
 
 class Story:
-    """What is told, and which claims held."""
+    """Prints the demo's progress and records the results of its checks."""
 
     def __init__(self) -> None:
         self.console = Console(highlight=False)
         self.claims: list[tuple[str, str, bool]] = []
         self.begun = time.monotonic()
         self.excused: list[tuple[float, float]] = []
-        """When a machine was dying: from, to."""
+        """Start and end time of each failover."""
 
     def excuse(self, begun: float, ended: float) -> None:
         self.excused.append((begun, ended))
@@ -67,7 +67,7 @@ class Story:
 
     def claim(self, what: str, shown: str, *, held: bool) -> None:
         self.claims.append((what, shown, held))
-        mark = "[green]held[/]" if held else "[red]did not hold[/]"
+        mark = "[green]PASS[/]" if held else "[red]FAIL[/]"
         self.console.print(f"  {mark}  {what}: [bold]{shown}")
 
     def run(self, command: str, output: str) -> None:
@@ -107,7 +107,7 @@ def main() -> int:
             tell(story, cluster, folder)
     except (CommandFailed, TimeoutError, RuntimeError) as failed:
         story.console.print(f"[red]The demo failed: {failed}")
-        story.claim("the story was told to its end", str(failed).splitlines()[0][:120], held=False)
+        story.claim("The demo completes", str(failed).splitlines()[0][:120], held=False)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
     end(story)
@@ -131,19 +131,19 @@ def tell(story: Story, cluster: Cluster, folder: Path) -> None:
 
 def five_machines(story: Story, cluster: Cluster, folder: Path) -> Daemon:
     story.chapter(
-        "Five machines",
-        "Three managers and two workers: a namespace, a shoald and an engine each. Nothing is shared but "
-        "the wire.",
+        "Create a cluster",
+        "Three managers and two workers run on this host. Each has its own network namespace, daemon and "
+        "container engine.",
     )
-    with story.step("an image from busybox, since there is no registry"):
+    with story.step("Building a web server image from BusyBox"):
         archive = busybox_archive(folder, {"demo-web": REPOSITORY / "integration" / "demo_web.sh"})
-    with story.step("five daemons, five engines"):
+    with story.step("Starting five nodes"):
         daemons = [cluster.add(name).start(wait=False) for name in ("m1", "m2", "m3", "w1", "w2")]
         for daemon in daemons:
             daemon.wait_ready()
             daemon.import_image(IMAGE, archive, "ENV PATH=/bin")
     first = daemons[0]
-    with story.step("swarm init on m1, swarm join on the others"):
+    with story.step("Running `swarm init` on m1 and `swarm join` on the other nodes"):
         first.shoal("swarm", "init", "--advertise-addr", first.address)
         for daemon in daemons[1:]:
             cluster.join(daemon, first, "manager" if daemon.name.startswith("m") else "worker")
@@ -159,7 +159,7 @@ def five_machines(story: Story, cluster: Cluster, folder: Path) -> Daemon:
                 )
                 == 3
             ),
-            what="three managers agree",
+            what="three managers are reachable",
         )
     story.run("shoal node ls", nodes(first))
     return first
@@ -173,17 +173,17 @@ def nodes(asked: Daemon) -> str:
 
 def deploy(story: Story, first: Daemon) -> None:
     story.chapter(
-        "A stack",
-        f"{STACK.relative_to(REPOSITORY)}: a web service of {REPLICAS} replicas on port {PORT}, a secret, "
-        "an overlay network.",
+        "Deploy a stack",
+        f"{STACK.relative_to(REPOSITORY)} defines a web service with {REPLICAS} replicas on port {PORT}, "
+        "a secret and an overlay network.",
     )
     first.shoal("secret", "create", "greeting", "-", stdin=SECRET.encode())
     begun = time.monotonic()
-    with story.step("shoal stack deploy -c demo.yml demo"):
+    with story.step("Running `shoal stack deploy -c demo.yml demo`"):
         first.shoal("stack", "deploy", "-c", str(STACK), "demo")
         first.wait_running("demo_web", REPLICAS)
     story.claim(
-        "the stack runs",
+        "The stack is running",
         f"{REPLICAS} of {REPLICAS} replicas after {time.monotonic() - begun:.1f} s",
         held=True,
     )
@@ -195,39 +195,41 @@ def deploy(story: Story, first: Daemon) -> None:
 
 def spread(story: Story, cluster: Cluster, load: Traffic) -> None:
     story.chapter(
-        "Requests",
-        "The outside world asks every machine in turn on port 8080, also those that run no replica. New "
-        "connection each time.",
+        "Send external traffic",
+        f"A client outside the cluster sends requests to port {PORT} of each node in turn, with a new "
+        "connection for each request.",
     )
-    with story.step("a thousand requests"):
+    with story.step("Sending 1,000 requests"):
         wait_until(lambda: len(load.answered) >= 1000, what="1,000 requests are answered")
     served = load.answered
     answers = [who(sample.body) for sample in served]
     entered = {sample.via for sample in served}
     tasks = Counter(answer.task for answer in answers)
-    table = Table("replica", "machine", "requests", "", box=None, header_style="bold")
+    table = Table("REPLICA", "NODE", "REQUESTS", "", box=None, header_style="bold")
     nodes = {answer.task: answer.node for answer in answers}
     most = max(tasks.values())
     for task, count in sorted(tasks.items()):
         table.add_row(task.rsplit(".", 1)[0], nodes[task], str(count), "█" * round(30 * count / most))
     story.console.print(table)
-    story.claim("every replica serves", f"{len(tasks)} of {REPLICAS}", held=len(tasks) == REPLICAS)
+    story.claim("All replicas get requests", f"{len(tasks)} of {REPLICAS}", held=len(tasks) == REPLICAS)
     story.claim(
-        "every machine answers",
+        "All nodes serve the port",
         f"{len(entered)} of {len(cluster.daemons)}",
         held=len(entered) == len(cluster.daemons),
     )
     clients = {answer.client for answer in answers}
-    story.claim("the client's own address arrives", ", ".join(sorted(clients)), held=clients == {OUTSIDE})
+    story.claim("The client IP is preserved", ", ".join(sorted(clients)), held=clients == {OUTSIDE})
+    missing = {answer.task for answer in answers if answer.secret != SECRET}
     story.claim(
-        "the secret is there", "in all of them", held=all(answer.secret == SECRET for answer in answers)
+        "The secret is mounted", f"{len(tasks) - len(missing)} of {REPLICAS} replicas", held=not missing
     )
 
 
 def inside(story: Story, cluster: Cluster, first: Daemon) -> None:
     story.chapter(
-        "Inside",
-        "A client in the same network asks for `web` by name: one virtual address, every replica behind it.",
+        "Send internal traffic",
+        "A container on the overlay network connects to `web` by name. The name resolves to a virtual IP "
+        "(VIP), which balances connections across the replicas.",
     )
     (task,) = first.wait_running("demo_client", 1)
     node = next(one for one in first.get("/nodes") if one["ID"] == task["NodeID"])
@@ -245,19 +247,21 @@ def inside(story: Story, cluster: Cluster, first: Daemon) -> None:
     seen = Counter(line.split()[0] for line in lines)
     name = home.docker("exec", container, "nslookup", "web").split()
     story.console.print(
-        f"  web is {name[-1]}; 60 requests reached {len(seen)} replicas: "
+        f"  web resolves to {name[-1]}. Requests per replica: "
         f"{', '.join(str(count) for count in seen.values())}"
     )
     story.claim(
-        "the virtual address spreads",
-        f"{len(seen)} of {REPLICAS} replicas, {len(lines)} of 60 answered",
+        "The VIP balances requests",
+        f"{len(seen)} of {REPLICAS} replicas, {len(lines)} of 60 requests",
         held=len(seen) == REPLICAS and len(lines) == 60,
     )
 
 
 def lose_a_worker(story: Story, cluster: Cluster, load: Traffic) -> None:
     story.chapter(
-        "A worker dies", "w2 loses its power: daemon killed with -9, its cable pulled. Requests go on."
+        "Kill a worker",
+        "The daemon on w2 is killed and its network is disconnected. The client keeps sending requests to "
+        "the other nodes.",
     )
     alive = cluster.daemons["m1"]
     victim = cluster.daemons["w2"]
@@ -265,15 +269,15 @@ def lose_a_worker(story: Story, cluster: Cluster, load: Traffic) -> None:
     begun = time.monotonic()
     victim.kill()
     cluster.lab.unplug("w2")
-    with story.step("until the swarm says that it is down"):
+    with story.step("Waiting for w2 to be marked down"):
         wait_until(lambda: node_state(alive, "w2") == "down", what="w2 is down")
     down = time.monotonic() - begun
-    with story.step(f"until {REPLICAS} replicas run on the other machines"):
+    with story.step(f"Waiting for {REPLICAS} replicas on the remaining nodes"):
         wait_until(lambda: len(elsewhere(alive, "w2")) == REPLICAS, what="all replicas run elsewhere")
     recovered = time.monotonic() - begun
     story.claim(
-        "its tasks run elsewhere",
-        f"noticed after {down:.1f} s, {REPLICAS} of {REPLICAS} again after {recovered:.1f} s",
+        "Lost tasks are replaced",
+        f"detected in {down:.1f} s, running in {recovered:.1f} s",
         held=recovered <= 15,
     )
     story.excuse(begun, begun + recovered)
@@ -299,27 +303,31 @@ def lose_the_leader(story: Story, cluster: Cluster, load: Traffic) -> None:
         daemon for name, daemon in cluster.daemons.items() if name.startswith("m") and daemon is not leader
     ]
     story.chapter(
-        "The leader dies", f"{leader.name} leads. kill -9. The containers on it go on; so do the requests."
+        "Kill the leader",
+        f"The daemon on the leader, {leader.name}, is killed and later restarted. Its containers keep serving "
+        "requests.",
     )
     before = {task["ID"] for task in survivors[0].tasks("demo_web")}
     there = leader.running()
     begun = time.monotonic()
     leader.kill()
-    with story.step("until a write through a survivor is acknowledged"):
+    with story.step("Waiting for another manager to accept a write"):
         wrote = wait_until(
             lambda: survivors[0].docker("config", "create", "after-the-leader", "-", stdin=b"x", timeout=20),
-            what="a write",
+            what="a write succeeds",
         )
     took = time.monotonic() - begun
     new = cluster.leader(survivors)
     story.claim(
-        "another manager leads", f"{new.name}, first write after {took:.2f} s", held=bool(wrote) and took <= 5
+        "A new leader is elected",
+        f"{new.name}, first write after {took:.2f} s",
+        held=bool(wrote) and took <= 5,
     )
     after = {task["ID"] for task in new.tasks("demo_web")}
     untouched = leader.running() == there
     story.claim(
-        "no container noticed",
-        f"{len(before & after)} of {REPLICAS} tasks are the same",
+        "No container is restarted",
+        f"{len(before & after)} of {REPLICAS} tasks unchanged",
         held=before == after and untouched,
     )
     leader.start()
@@ -330,28 +338,28 @@ def lose_the_leader(story: Story, cluster: Cluster, load: Traffic) -> None:
 
 
 def settle(story: Story, load: Traffic) -> None:
-    """Some seconds of peace: nothing may fail any more; and nothing may have failed but while a machine was
-    dying.
-    """
+    """Check that requests failed only during a failover."""
     peace = time.monotonic()
     time.sleep(3)
     failures = load.failures
+    story.chapter(
+        "Check the traffic",
+        f"{len(load.answered):,} requests succeeded and {len(failures)} failed. Requests that are routed to "
+        "a failed node can be lost until the failure is detected.",
+    )
     late = [one for one in failures if one.at >= peace]  # one from before may wait for its answer until now
-    story.claim("afterwards nothing fails", f"{len(late)} failures in 3 s", held=not late)
+    story.claim("No errors after recovery", f"{len(late)} failed requests in 3 s", held=not late)
     unexcused = [
         one
         for one in failures
         if not any(begun - REQUEST_TIMEOUT <= one.at <= ended for begun, ended in story.excused)
     ]
-    shown = (
-        f"{len(load.answered):,} requests served; {len(failures)} failed, {len(unexcused)} of them while "
-        "no machine was dying"
-    )
-    story.claim("nothing fails without a reason", shown, held=not unexcused)
+    shown = f"{len(failures) - len(unexcused)} during failover, {len(unexcused)} at other times"
+    story.claim("No errors outside failover", shown, held=not unexcused)
 
 
 def end(story: Story) -> None:
-    table = Table(box=None, show_header=False, padding=(0, 2))
+    table = Table(box=None, show_header=False, padding=(0, 1))
     for what, shown, held in story.claims:
         table.add_row("[green]✓[/]" if held else "[red]✗[/]", what, f"[bold]{shown}")
     seconds = time.monotonic() - story.begun

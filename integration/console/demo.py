@@ -53,7 +53,7 @@ def main() -> int:
     folder = Path(tempfile.mkdtemp(prefix="shoal-console-demo-"))
     try:
         with Cluster("show", folder, network="10.96.0") as cluster:
-            sys.stdout.write("Five machines, each with a daemon and an engine: about half a minute.\n")
+            sys.stdout.write("Starting five nodes. This takes about 30 seconds.\n")
             sys.stdout.flush()
             archive = busybox_archive(folder, {"demo-web": REPOSITORY / "integration" / "demo_web.sh"})
             first = cluster.bring_up(managers=3, workers=2, archive=archive, image=f"{IMAGE}:latest")

@@ -1,20 +1,20 @@
-# The stack of `make demo`: six copies of a small web server behind one address, and a client inside their network.
+# The stack of `make demo`: six replicas of a small web server, and a client on the same network.
 #
 #   echo "the fish swim at dawn" | shoal secret create greeting -
 #   shoal stack deploy --compose-file demo.yml demo
 #   curl http://ANY-NODE:8080/
 #
-# Every key here is Docker's; `docker stack deploy` takes the same file.
+# The file uses only Docker's keys, so `docker stack deploy` also accepts it.
 
 services:
-  web: # in the swarm: demo_web; for its neighbours in the network: web
-    image: shoal/demo:latest # made by the demo from busybox, no registry needed
-    command: ["/bin/demo-web"] # answers on port 8000 and says who it is
+  web: # the service is named demo_web, and resolves as `web` on its network
+    image: shoal/demo:latest # built by the demo from BusyBox
+    command: ["/bin/demo-web"] # listens on port 8000 and responds with its task name
     environment:
       TASK: "{{.Task.Name}}" # filled in for each replica when it starts
       NODE: "{{.Node.Hostname}}"
     ports:
-      - "8080:8000" # every node answers on 8080, whether or not it runs a replica
+      - "8080:8000" # every node serves port 8080, whether or not it runs a replica
     networks:
       - front
     secrets:
@@ -35,13 +35,13 @@ services:
         max_replicas_per_node: 3 # so that no node ends up with all of them
       update_config:
         parallelism: 2
-        order: start-first # a new replica is healthy before an old one goes
+        order: start-first # a new replica is healthy before an old one stops
         failure_action: rollback
       restart_policy:
         condition: any
         delay: 1s
 
-  client: # finds the others by name: nslookup web, wget http://web:8000/
+  client: # reaches the web service by name: nslookup web, wget http://web:8000/
     image: shoal/demo:latest
     command: ["busybox", "tail", "-f", "/dev/null"]
     networks:
@@ -53,8 +53,8 @@ networks:
 
 secrets:
   greeting:
-    external: true # made beforehand, by the first line above
+    external: true # created by the first command above
 
 configs:
   page:
-    file: ./demo.html # made from this file when the stack is deployed
+    file: ./demo.html # created from this file when the stack is deployed
