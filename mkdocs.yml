@@ -33,6 +33,7 @@ nav:
   - Get started:
       - index.md
       - tutorial.md
+      - swarm.md
   - Concepts:
       - concepts/architecture.md
       - concepts/services.md
