@@ -5,7 +5,7 @@ Connection draining waits for the count to reach zero.
 
 import struct
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from ipaddress import IPv4Address
 from pathlib import Path
 from socket import AF_INET, AF_INET6, IPPROTO_TCP
@@ -20,6 +20,7 @@ _STATE_BITS = {_ESTABLISHED: 1 << 1, _LISTEN: 1 << 10}
 _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY = 4, 20
 _DIAG_REQUEST = struct.Struct("=BB2xI48x")
 _DIAG_RESPONSE = struct.Struct("!BB2xH2x16s16s")
+_DIAG_INODE = struct.Struct("=68xI")
 _IPV4_MAPPED_PREFIX = "0000000000000000FFFF0000"
 """Prefix of an IPv4-mapped address in /proc/net/tcp6."""
 _LOOPBACK_PREFIXES = ("127.", "0.0.0.1")
@@ -103,6 +104,21 @@ def list_bound_sockets(protocol: str, port: int) -> list[BoundSocket]:
 
 def iter_tcp_listeners() -> Iterator[tuple[int, BoundSocket]]:
     """Yield the listening TCP sockets in the current thread's network namespace, with their ports."""
+    try:
+        messages = _dump_tcp_sockets(_STATE_BITS[_LISTEN])
+    except OSError:
+        yield from iter_proc_listeners()
+        return
+    for message in messages:
+        family, _, port, local, _ = _DIAG_RESPONSE.unpack_from(message)
+        v6 = family == AF_INET6
+        words = struct.unpack_from("<4I" if v6 else "<I", local)
+        address = _format_bound_address("".join(f"{word:08X}" for word in words), v6=v6)
+        yield port, BoundSocket(address=address, inode=_DIAG_INODE.unpack_from(message)[0])
+
+
+def iter_proc_listeners() -> Iterator[tuple[int, BoundSocket]]:
+    """Like `iter_tcp_listeners`, without sock_diag. The kernel scans its whole connection hash table."""
     for name in ("tcp", "tcp6"):
         with suppress(FileNotFoundError), (Path("/proc/thread-self/net") / name).open() as table:
             next(table)
@@ -144,19 +160,19 @@ def list_tcp_sockets(pid: int, *, listeners_only: bool = False) -> list[TcpSocke
     if not listeners_only:
         states |= _STATE_BITS[_ESTABLISHED]
     try:
-        netlink = Netlink(_NETLINK_SOCK_DIAG, namespace=get_netns_path(pid))
+        messages = _dump_tcp_sockets(states, get_netns_path(pid))
     except OSError:
         return _read_proc_sockets(pid)
-    try:
-        messages = [
+    return [parse_diag_message(message) for message in messages]
+
+
+def _dump_tcp_sockets(states: int, namespace: str | Path | None = None) -> list[bytes]:
+    """Raises OSError if the namespace cannot be entered, or the kernel was built without inet_diag."""
+    with closing(Netlink(_NETLINK_SOCK_DIAG, namespace=namespace)) as netlink:
+        return [
             *netlink.dump(_SOCK_DIAG_BY_FAMILY, _DIAG_REQUEST.pack(AF_INET, IPPROTO_TCP, states)),
             *netlink.dump(_SOCK_DIAG_BY_FAMILY, _DIAG_REQUEST.pack(AF_INET6, IPPROTO_TCP, states)),
         ]
-    except OSError:  # The kernel was built without inet_diag.
-        return _read_proc_sockets(pid)
-    finally:
-        netlink.close()
-    return [parse_diag_message(message) for message in messages]
 
 
 def parse_diag_message(message: bytes) -> TcpSocket:

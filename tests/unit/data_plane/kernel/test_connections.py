@@ -6,8 +6,11 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from data_plane.kernel.connections import (
+    BoundSocket,
     TcpSocket,
     count_inbound_connections,
+    iter_proc_listeners,
+    iter_tcp_listeners,
     list_tcp_sockets,
     parse_bound_sockets,
     parse_tcp_table,
@@ -88,3 +91,11 @@ def test_the_kernel_tells_by_netlink_what_it_prints() -> None:
         ]
         assert ours(list_tcp_sockets(os.getpid())) == ours(printed)
         assert ports <= summarize_listeners(list_tcp_sockets(os.getpid(), listeners_only=True)).ports
+
+
+def test_listener_has_its_address_and_inode_in_both_sources() -> None:
+    with socket.create_server(("127.0.0.2", 0)) as server:
+        bound = BoundSocket(address="127.0.0.2", inode=os.fstat(server.fileno()).st_ino)
+        for source in (iter_tcp_listeners, iter_proc_listeners):
+            # A listing can skip an entry while another process closes a socket.
+            assert any((server.getsockname()[1], bound) in source() for _ in range(5))
