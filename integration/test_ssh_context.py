@@ -33,7 +33,8 @@ def lab(archive):
         first.start().import_image("localhost/lab", archive, "ENV PATH=/bin")
         first.enter_by_api("init", AdvertiseAddr=first.address)
         first.set_heartbeat("30s")
-        echo = ("localhost/lab", "sh", "-c", "echo started; exec nc -ll -p 7 -e cat")
+        # The number of -l flags is the listen backlog, which must hold 50 simultaneous connections.
+        echo = ("localhost/lab", "sh", "-c", f"echo started; exec nc -{'l' * 64} -p 7 -e cat")
         first.shoal("service", "create", "-d", "--name=echo", "--no-resolve-image", *echo)
         first.wait_running("echo", 1)
         yield cluster, cluster.client()
@@ -170,12 +171,17 @@ def test_context_fails_over_to_a_manager_of_its_own_cluster(site):
     run_parallel(lambda daemon: daemon.start(), others)
     cluster.join(others[0], first, "manager")
     cluster.join(others[1], first, "worker")
+    wait_until(lambda: "Reachable" in first.shoal("node", "ls"), what="m2 has joined Raft")
     servers = [site.serve(name=name) for name in cluster.daemons]
     site.laptop.configure("ServerAliveInterval 2", "ConnectTimeout 4")
     site.use(servers[0])
     shoal("node", "promote", "m3")
     assert json.loads(shoal("context", "inspect"))[0]["Managers"] == [server.url for server in servers]
-    wait_until(lambda: first.shoal("node", "ls").count("Reachable") == 2, what="three managers vote")
+    wait_until(lambda: first.shoal("node", "ls").count("Reachable") == 2, what="m3 has joined Raft")
+    # A new member votes once it has caught up. A later write shows that this change is committed.
+    for daemon in others:
+        wait_until(lambda daemon=daemon: daemon.shoal("node", "ls"), what=f"{daemon.name} has caught up")
+    first.set_heartbeat("31s")
 
     with running(site, "service", "logs", "-f", "echo") as logs:
         assert "started" in logs.stdout.readline()

@@ -179,6 +179,8 @@ def test_cleaning_all_nodes_spares_images_of_services_and_the_loss_of_one_is_tol
         "lab.invalid/job",
         *FOREVER,
     )
+    # A prune protects only the images that a node has when it begins.
+    spare = wait_until(lambda: find_spare(cluster, image), what="a worker has a copy")
     for name in ("lab.invalid/job", "lab.invalid/other"):
         build(manager, BASE, name)  # so the earlier ones have no name
     said = manager.shoal("image", "prune", "--force", "--all-nodes").splitlines()
@@ -188,7 +190,6 @@ def test_cleaning_all_nodes_spares_images_of_services_and_the_loss_of_one_is_tol
         "what kept it is gone"
     )
 
-    spare = wait_until(lambda: find_spare(cluster, image), what="a worker has a copy")
     for node in (manager, spare):
         node.engine("rmi", "--force", image)
     wait_until(  # there is no warning while a busy node has not answered

@@ -77,7 +77,7 @@ def prometheus(cluster, tmp_path):
 def test_prometheus_and_the_request_log_agree_with_the_client(cluster, manager, get, prometheus):
     # Nodes apply changes in order, so the second hostname tells when the first is served.
     manager.shoal("service", "create", "--name", "counted", "--web", "counted.test=80", *APP)
-    manager.wait_running("counted", 1)
+    wait_until(lambda: manager.tasks("counted")[0]["Shoal"]["Ready"], what="the task is ready")
     manager.shoal("service", "create", "--name", "marker", "--web", "marker.test=80", *APP)
     wait_until(lambda: statuses(get("marker.test", "/")) == ["200"] * 3, what="all nodes serve the hostnames")
     seen = []
