@@ -66,7 +66,7 @@ def measure_at_rest(world: World) -> Mapping[str, Usage]:
     while time.monotonic() < deadline:
         time.sleep(1)
         for name, daemon in daemons.items():
-            samples[name].append(_measure(daemon))
+            samples[name].append(measure_daemon(daemon))
     user.require("service", "scale", "--detach", *(f"{name}={count}" for name, count in replicas.items()))
     for name in workloads.REPLICAS:  # or a rollback would return to zero replicas
         user.require(
@@ -109,7 +109,7 @@ def _replace_leader(world: World) -> Sequence[str]:
     return [f"{leader} is the leader"]
 
 
-def _measure(daemon: Daemon) -> Usage:
+def measure_daemon(daemon: Daemon) -> Usage:
     report = get_report_path(daemon.pid)
     report.unlink(missing_ok=True)
     os.kill(daemon.pid, signal.SIGUSR1)

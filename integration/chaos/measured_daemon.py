@@ -6,6 +6,7 @@ like a leak until it is full, which takes hours, so the largest ones get a lower
 
 import ctypes
 import os
+import re
 import signal
 import sys
 import tempfile
@@ -45,6 +46,7 @@ def _lower_capacities() -> None:
 
 
 def _clear_bounded_caches() -> None:
+    re.purge()
     lru_type = type(lru_cache(int))
     for module in list(sys.modules.values()):
         for value in list(getattr(module, "__dict__", {}).values()):
