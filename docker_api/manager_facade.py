@@ -141,6 +141,7 @@ from manager.store.service_backups import (
     find_other_users,
     list_placed_volumes,
 )
+from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import AuditRecord, Changes, Snapshot
 from manager.store.stack_compression import decompress_services
 from manager.store.stateful_volumes import describe_unrelated_volume
@@ -221,6 +222,7 @@ __all__ = [
     "ScryptCost",
     "ServiceBackups",
     "ServiceExplanation",
+    "ServiceKey",
     "ServiceProgress",
     "ServiceSelector",
     "Snapshot",

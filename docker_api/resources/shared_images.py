@@ -26,7 +26,7 @@ from cluster.api.specs import Placement, Platform, ServiceSpec
 from cluster.api.states import Kind
 from docker_api.http.messages import ApiRequest, ApiResponse, Response, StreamingResponse, json_response
 from docker_api.http.routing import Route
-from docker_api.manager_facade import CheckImages, ImageLocation, Snapshot
+from docker_api.manager_facade import CheckImages, ImageLocation, ServiceKey, Snapshot
 from docker_api.resources.interfaces import AdminSwarm
 from docker_api.resources.requests import resolve_object
 from engine.docker.client import EngineClient
@@ -292,13 +292,11 @@ def _find_registry_pin(
     """Return a service that is pinned to a registry digest of this tag: `preferred`, or the last updated."""
     if snapshot is None or image_digest(image):
         return None
-    name = normalize_image_name(image)
     pinned = [
         service
-        for service in snapshot.services.values()
-        if image_digest(reference := service.spec.task_template.container.image)
+        for service in snapshot.find_services(ServiceKey.PINNED_IMAGE, normalize_image_name(image))
+        if image_digest(service.spec.task_template.container.image)
         and service.extensions.image_from not in _NODE_SOURCES
-        and normalize_image_name(reference) == name
     ]
     if preferred in pinned:
         return preferred

@@ -26,9 +26,9 @@ from manager.store.apply import apply_change_set
 from manager.store.backup_policies import (
     find_policy_services,
     get_backup_policy,
-    has_backup_options,
     with_service_settings,
 )
+from manager.store.service_keys import has_backup_options
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import service_mounts_volume
 

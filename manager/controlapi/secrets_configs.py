@@ -186,11 +186,8 @@ def _check_not_in_revisions(snapshot: Snapshot, kind: Kind, file: Secret | Confi
 
 def _find_secret_consumers(snapshot: Snapshot, kind: Kind, name: str) -> Iterator[SecretConsumer]:
     """Yield the cluster, service and stack options that reference this secret."""
-    return (
-        consumer
-        for consumer in iter_secret_consumers(snapshot)
-        if kind is Kind.SECRET and consumer.secret == name
-    )
+    if kind is Kind.SECRET:
+        yield from iter_secret_consumers(snapshot, name)
 
 
 def _is_middleware_config(snapshot: Snapshot, kind: Kind, name: str) -> bool:

@@ -23,6 +23,7 @@ from cluster.text.humanize import format_count
 from manager.allocator.context import list_swarm_attachments
 from manager.orchestrator.identity import list_candidate_nodes
 from manager.store.indexes import get_published_ports
+from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 
 MAX_STATEFUL_REPLICAS = 1000
@@ -211,10 +212,13 @@ def check_name_conflicts(snapshot: Snapshot, service: Service, before: Service |
         if names == existing.get(network_id) or network_id not in snapshot.networks:
             continue
         conflicts = [(name, service) for name in names.generated & names.chosen]
-        for other in snapshot.users_of(Kind.NETWORK, network_id).values():
-            if other.id == service.id or not (names.generated or _generates_names(other)):
-                continue
-            if (theirs := _collect_names(other).get(network_id)) is not None:
+        others = (
+            snapshot.users_of(Kind.NETWORK, network_id).values()
+            if names.generated
+            else snapshot.find_services(ServiceKey.GENERATED_NAMES, network_id)
+        )
+        for other in others:
+            if other.id != service.id and (theirs := _collect_names(other).get(network_id)) is not None:
                 shared = (
                     names.generated & (theirs.generated | theirs.chosen) | names.chosen & theirs.generated
                 )
@@ -236,10 +240,6 @@ def _is_stack_local(name: str, *services: Service) -> bool:
     """Return True for a short name in different stacks. DNS gives each stack's tasks their own service."""
     stacks = {service.spec.labels.get(STACK_LABEL, "").lower() for service in services} - {""}
     return len(stacks) == len(services) and not any(name.startswith(f"{stack}_") for stack in stacks)
-
-
-def _generates_names(service: Service) -> bool:
-    return service.extensions.stateful or service.extensions.primary is not None
 
 
 def _collect_names(service: Service) -> Mapping[Id, _Names]:

@@ -18,6 +18,7 @@ from manager.dispatcher.service_endpoints import task_to_backend
 from manager.dispatcher.shared_addresses import find_address_sharers
 from manager.store.peers import build_peer
 from manager.store.secret_versions import get_hot_reload_option
+from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Changes, Snapshot
 from manager.web.routes import get_allocated_routes
 
@@ -173,10 +174,10 @@ def _to_backend(snapshot: Snapshot, task: Task | None) -> Backend | None:
 
 def _find_services_using_auth_secrets(snapshot: Snapshot, secret_names: set[str]) -> Iterator[Id]:
     """Yield the services whose HTTP ingress uses one of the named secrets for basic auth."""
-    for service in snapshot.services.values():
-        web = service.extensions.web
-        if web is not None and web.auth in secret_names:
-            yield service.id
+    for name in secret_names:
+        for service in snapshot.find_services(ServiceKey.WEB_SECRET, name):
+            if service.extensions.web is not None and service.extensions.web.auth == name:
+                yield service.id
 
 
 def _assignment_fields(service: Service | None) -> object:

@@ -19,6 +19,7 @@ from cluster.api.web import (
 from manager.secrets.secret_consumers import get_usable_secret_data
 from manager.secrets.web_secrets import get_allowed_auth_digests, parse_basic_auth, parse_certificate_bundle
 from manager.store import peers
+from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.web import routes as web_routes
 from manager.web.certificates import challenges
@@ -48,7 +49,7 @@ def build_web_site(snapshot: Snapshot, service: Service) -> WebSite | None:
 def build_ingress_config(snapshot: Snapshot) -> WebProxyConfig | None:
     """Return the settings shared by all proxies, or None if no service or console has a hostname."""
     routes_by_service = {}
-    for service in snapshot.services.values():
+    for service in snapshot.find_services(ServiceKey.WEB):
         routes = web_routes.get_allocated_routes(service)
         if routes:
             routes_by_service[service.id] = routes

@@ -8,6 +8,7 @@ from cluster.api.contracts import LoadHistory, TrafficRequest
 from cluster.api.errors import ShoalError
 from cluster.rpc.pool import ConnectionPool
 from manager.load.collector import SYNC_TIMEOUT
+from manager.store.service_keys import ServiceKey
 from manager.store.store import Store
 from manager.web.routes import get_allocated_routes
 from manager.web.traffic import SAMPLE_SECONDS, TrafficHistory
@@ -22,7 +23,7 @@ async def follow_traffic(
     while True:
         await clock.sleep(align_interval(clock.monotonic(), SAMPLE_SECONDS))
         address = get_leader()
-        if not address or not any(map(get_allocated_routes, store.snapshot.services.values())):
+        if not address or not any(map(get_allocated_routes, store.snapshot.find_services(ServiceKey.WEB))):
             continue
         try:
             while True:

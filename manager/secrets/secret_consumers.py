@@ -33,6 +33,7 @@ from cluster.api.web import Web
 from cluster.formats.age import parse_identities
 from manager.secrets.web_secrets import parse_basic_auth, parse_certificate_bundle
 from manager.store.secret_history import get_version_data
+from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import DataKey, Snapshot
 
 SecretParser = Callable[[bytes], object]
@@ -52,11 +53,18 @@ class SecretConsumer(NamedTuple):
     """ID of the object on which the option is set."""
 
 
-def iter_secret_consumers(snapshot: Snapshot) -> Iterator[SecretConsumer]:
-    """Yield every option in the cluster that references a secret."""
+def iter_secret_consumers(snapshot: Snapshot, name: str | None = None) -> Iterator[SecretConsumer]:
+    """Yield every option in the cluster that references the named secret, by default any secret."""
+    if name is None:
+        return _iter_consumers(snapshot, snapshot.find_services(ServiceKey.WEB))
+    consumers = _iter_consumers(snapshot, snapshot.find_services(ServiceKey.WEB_SECRET, name))
+    return (consumer for consumer in consumers if consumer.secret == name)
+
+
+def _iter_consumers(snapshot: Snapshot, services: Iterable[Service]) -> Iterator[SecretConsumer]:
     if snapshot.cluster is not None:
         yield from iter_cluster_consumers(snapshot.cluster.spec.labels, snapshot.cluster.id)
-    for service in sorted(snapshot.services.values(), key=lambda service: service.spec.name):
+    for service in sorted(services, key=lambda service: service.spec.name):
         yield from iter_service_consumers(service)
     for stack in sorted(snapshot.stacks.values(), key=lambda stack: stack.id):
         yield from iter_stack_consumers(stack)

@@ -8,6 +8,7 @@ deployment, a rollback or the removal of a service never ends a schedule or shor
 from cluster.api.objects import Service
 from cluster.api.volume_backups import merge_retention
 from cluster.api.volumes import BackupPolicy
+from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import service_mounts_volume
 
@@ -43,13 +44,8 @@ def with_service_settings(snapshot: Snapshot, name: str, policy: BackupPolicy) -
 
 def find_policy_services(snapshot: Snapshot, name: str) -> list[Service]:
     """Return the services that mount the volume and have backup options, in order of precedence."""
-    services = sorted(filter(has_backup_options, snapshot.services.values()), key=lambda service: service.id)
+    services = sorted(snapshot.find_services(ServiceKey.BACKUP_OPTIONS), key=lambda service: service.id)
     return [service for service in services if service_mounts_volume(snapshot, service, name)]
-
-
-def has_backup_options(service: Service) -> bool:
-    options = service.extensions
-    return bool(options.backup_schedule or options.backup_keep or options.backup_cmd or options.restore_cmd)
 
 
 def get_backup_command(snapshot: Snapshot, service: Service, name: str) -> tuple[str, ...]:

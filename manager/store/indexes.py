@@ -16,6 +16,7 @@ from cluster.api.objects import Config, Network, Secret, Service, Task, Template
 from cluster.api.sidecars import parse_main_service
 from cluster.api.specs import STACK_LABEL, PortConfig, ServiceSpec
 from cluster.api.states import Kind, TaskState
+from manager.store.service_keys import ServiceKey, iter_service_keys
 from manager.store.tables import ClaimsDraft, CountsDraft, GroupsDraft, Map, TableDraft
 from manager.store.usage import Usage, UsageDraft, counts_as_replica, holds_resources
 
@@ -71,6 +72,9 @@ class Indexes(Struct, frozen=True, kw_only=True, gc=False):
     stack_revisions: Map[str, tuple[Id, ...]] = Map()
     mount_users: Map[str, Map[Id, bool]] = Map()
     """Mount source, as written in the spec -> services that mount it."""
+    previous_users: Map[Reference, Map[Id, bool]] = Map()
+    """Like `users`, for the spec that a rollback would restore."""
+    service_keys: Map[tuple[ServiceKey, str], Map[Id, bool]] = Map()
 
 
 def fold_name(name: str) -> str:
@@ -124,6 +128,8 @@ class IndexDraft:
         "_mount_users",
         "_names",
         "_on_network",
+        "_previous_users",
+        "_service_keys",
         "_stack_revisions",
         "_stack_services",
         "_template_uses",
@@ -149,6 +155,8 @@ class IndexDraft:
         self._stack_services = GroupsDraft(base.stack_services)
         self._stack_revisions = ClaimsDraft(base.stack_revisions)
         self._mount_users = GroupsDraft(base.mount_users)
+        self._previous_users = GroupsDraft(base.previous_users)
+        self._service_keys = GroupsDraft(base.service_keys)
 
     # -- queries for `apply` ---------------------------------------------------------------------------------
     def lookup_name(self, kind: Kind, name: str) -> Id | None:
@@ -314,6 +322,8 @@ class IndexDraft:
         self._update_virtual_ips(service.id, old, new)
         _update_groups(self._stack_services, service.id, _stack_names(old), _stack_names(new))
         _update_groups(self._mount_users, service.id, _mount_sources(old), _mount_sources(new))
+        _update_groups(self._previous_users, service.id, _previous_references(old), _previous_references(new))
+        _update_groups(self._service_keys, service.id, _service_keys(old), _service_keys(new))
 
     def _update_virtual_ips(self, service_id: Id, old: Service | None, new: Service | None) -> None:
         removed_networks, added_networks = _diff_sets(_vip_networks(old), _vip_networks(new))
@@ -371,6 +381,8 @@ class IndexDraft:
             stack_services=self._stack_services.finish(),
             stack_revisions=self._stack_revisions.finish(),
             mount_users=self._mount_users.finish(),
+            previous_users=self._previous_users.finish(),
+            service_keys=self._service_keys.finish(),
         )
 
 
@@ -408,6 +420,15 @@ def _volume_owner_keys(volume: Volume | None) -> frozenset[tuple[str, int]]:
 
 def _service_references(service: Service | None) -> frozenset[Reference]:
     return frozenset() if service is None else get_spec_references(service.spec)
+
+
+def _previous_references(service: Service | None) -> frozenset[Reference]:
+    spec = None if service is None else service.previous_spec
+    return frozenset() if spec is None else get_spec_references(spec)
+
+
+def _service_keys(service: Service | None) -> frozenset[tuple[ServiceKey, str]]:
+    return frozenset(() if service is None else iter_service_keys(service))
 
 
 def _stack_names(service: Service | None) -> frozenset[str]:

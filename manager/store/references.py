@@ -47,16 +47,8 @@ def _find_port_conflicts(snapshot: Snapshot, service_id: Id, port: PortConfig) -
 
 def find_rollback_users(snapshot: Snapshot, kind: Kind, object_id: Id) -> list[str]:
     """Return the names of the services that would need the object if their current update rolled back."""
-    names = []
-    for service in snapshot.services.values():
-        previous = service.previous_spec
-        if (
-            previous is not None
-            and (kind, object_id) in get_spec_references(previous)
-            and may_roll_back(snapshot, service)
-        ):
-            names.append(service.spec.name)
-    return sorted(names)
+    users = (snapshot.services[key] for key in snapshot.indexes.previous_users.get((kind, object_id), ()))
+    return sorted(service.spec.name for service in users if may_roll_back(snapshot, service))
 
 
 def may_roll_back(snapshot: Snapshot, service: Service) -> bool:

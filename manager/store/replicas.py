@@ -213,7 +213,8 @@ def adopt_hostnames(snapshot: Snapshot) -> Sequence[Put]:
     if snapshot.feature_level < REPLICA_IDENTITY.level or not snapshot.stacks:
         return ()
     changes = []
-    for service in snapshot.services.values():
+    projects = (stack.id for stack in snapshot.stacks.values() if stack.spec.is_project)
+    for service in (service for name in projects for service in snapshot.services_of_stack(name).values()):
         template = snapshot.templates.get((service.id, service.template_version))
         if template is None or not get_project_id(snapshot, template):
             continue

@@ -13,6 +13,7 @@ from cluster.api.extensions import Extensions
 from cluster.api.objects import Service
 from cluster.api.states import Kind
 from cluster.api.web import WebLogin, WebRoute, WebSite, find_forward_auth_port, is_subpath
+from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.web.routes import (
     get_allocated_routes,
@@ -61,7 +62,7 @@ def find_unready_auth_services(snapshot: Snapshot, service: Service) -> Iterator
 def requires_cluster_account(snapshot: Snapshot, host: str) -> bool:
     """Return True if the hostname is protected by forward auth with cluster accounts."""
     names = (host, f"*.{host.partition('.')[2]}")
-    for service in snapshot.services.values():
+    for service in _find_host_services(snapshot, names):
         for route in get_allocated_routes(service):
             auth_config = None if route.rules is None else route.rules.login
             if route.host in names and auth_config is not None and auth_config.accounts:
@@ -84,7 +85,9 @@ def _check_auth_endpoint(snapshot: Snapshot, auth_config: WebLogin) -> str:
         return _check_cluster_auth(snapshot, auth_config)
     if not auth_config.port:
         host_services = [
-            service for service in snapshot.services.values() if _has_host(service, auth_config.service)
+            service
+            for service in snapshot.find_services(ServiceKey.HOSTNAME, auth_config.service)
+            if _has_host(service, auth_config.service)
         ]
         auth_port = find_forward_auth_port(auth_config, filter(None, map(_get_public_site, host_services)))
         if auth_port:
@@ -121,6 +124,11 @@ def _check_cluster_auth(snapshot: Snapshot, auth_config: WebLogin) -> str:
             f"{auth_config.teams[0]}`"
         )
     return ""
+
+
+def _find_host_services(snapshot: Snapshot, hosts: tuple[str, ...]) -> Iterator[Service]:
+    for host in hosts:
+        yield from snapshot.find_services(ServiceKey.HOSTNAME, host)
 
 
 def _has_host(service: Service, host: str) -> bool:
@@ -192,7 +200,7 @@ def _find_public_fallback(snapshot: Snapshot, service: Service, route: WebRoute)
     """Return the name of the service that would serve the route after its removal, if that one is public."""
     hosts = (route.host, f"*.{route.host.partition('.')[2]}")
     longest, name = -1, None
-    for other in snapshot.services.values():
+    for other in _find_host_services(snapshot, hosts):
         for candidate in get_allocated_routes(other):
             is_match = candidate.host in hosts and is_subpath(route.path, candidate.path)
             if other.id != service.id and is_match and len(candidate.path) > longest:

@@ -10,7 +10,7 @@ them free.
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from urllib.parse import unquote
 
 from msgspec.structs import replace
@@ -30,6 +30,7 @@ from cluster.api.web import (
     WebSite,
     parse_console_hostname,
 )
+from manager.store.service_keys import TRAEFIK_IMAGE_NAME, ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.web.traefik.labels import (
     EMPTY_TRANSLATION,
@@ -44,9 +45,6 @@ from manager.web.traefik.labels import (
 )
 from manager.web.traefik.middlewares import TraefikFile, parse_traefik_file, split_comma_list
 from manager.web.traefik.rules import MatchScope
-
-TRAEFIK_IMAGE_NAME = "traefik"
-"""Last path component of the Traefik image name."""
 
 OUTDATED_NODE_REASON = "an older version of Shoal is installed"
 """Reason reported for a node that predates HTTP ingress."""
@@ -63,9 +61,12 @@ RouteKey = tuple[str, str]
 # -- Traefik labels ------------------------------------------------------------------------------------------
 def should_use_traefik_labels(snapshot: Snapshot) -> bool:
     """Return True if Traefik labels are enabled and no cluster-wide Traefik service is running."""
-    return _is_traefik_compat_enabled(snapshot) and not any(
-        map(is_cluster_wide_traefik, snapshot.services.values())
-    )
+    return _is_traefik_compat_enabled(snapshot) and not find_traefik_proxies(snapshot)
+
+
+def find_traefik_proxies(snapshot: Snapshot) -> list[Service]:
+    """Return the cluster-wide Traefik services."""
+    return [*filter(is_cluster_wide_traefik, snapshot.find_services(ServiceKey.TRAEFIK_IMAGE))]
 
 
 def _is_traefik_compat_enabled(snapshot: Snapshot) -> bool:
@@ -139,10 +140,15 @@ class _TraefikInputs:
     Holds the whole service table, compared by identity, because one router can affect every service.
     """
 
-    def __init__(self, services: Mapping[Id, Service], files: tuple[bytes, ...], *, has_teams: bool) -> None:
-        self.services = services
+    def __init__(self, snapshot: Snapshot, files: tuple[bytes, ...], *, has_teams: bool) -> None:
+        self.services = snapshot.services
+        self.labeled_services = snapshot.find_services(ServiceKey.TRAEFIK_LABELS)
         self.files = files
         self.has_teams = has_teams
+
+    @cached_property
+    def service_names(self) -> Collection[str]:
+        return {service.spec.name for service in self.services.values()}
 
     def __hash__(self) -> int:
         return id(self.services)
@@ -166,18 +172,17 @@ def _collect_traefik_inputs(snapshot: Snapshot) -> _TraefikInputs:
             files.append(config.spec.data)
     teams = None if snapshot.cluster is None else snapshot.cluster.teams
     has_teams = teams is not None and not teams.only_administrators
-    return _TraefikInputs(snapshot.services, tuple(files), has_teams=has_teams)
+    return _TraefikInputs(snapshot, tuple(files), has_teams=has_teams)
 
 
 @lru_cache(maxsize=2)
 def _compute_traefik_routes(inputs: _TraefikInputs) -> Mapping[Id, TraefikTranslation]:
-    names = {service.spec.name for service in inputs.services.values()}
     results = {}
     for service_id, result in translate_services(*_collect_traefik_labels(inputs)).items():
         if service_id == _FILE_PROVIDER_ID:
             continue
         service = inputs.services[service_id]
-        results[service_id] = _qualify_auth_services(result, service, names, has_teams=inputs.has_teams)
+        results[service_id] = _qualify_auth_services(result, service, inputs)
     return results
 
 
@@ -190,7 +195,7 @@ def _collect_traefik_labels(inputs: _TraefikInputs) -> tuple[Mapping[Id, Labels]
     """Return the labels and available middlewares of each service that uses Traefik labels, oldest first."""
     labeled_services = [
         service
-        for service in inputs.services.values()
+        for service in inputs.labeled_services
         if service.extensions.web is None and has_traefik_routers(service.spec.labels)
     ]
     labels, middlewares = {}, {}
@@ -238,18 +243,15 @@ def _index_middlewares(inputs: _TraefikInputs) -> tuple[Mapping[str, Middlewares
     for file in _parse_traefik_files(inputs):
         in_files |= {name: dict(options) for name, options in file.middlewares.items()}
     groups: dict[str, list[Labels]] = {}
-    for service in inputs.services.values():
+    for service in inputs.labeled_services:
         groups.setdefault(_get_middleware_group(service, inputs), []).append(service.spec.labels)
     return {group: {**collect_middlewares(labels), **in_files} for group, labels in groups.items()}, in_files
 
 
 def _qualify_auth_services(
-    result: TraefikTranslation, service: Service, names: Collection[str], *, has_teams: bool
+    result: TraefikTranslation, service: Service, inputs: _TraefikInputs
 ) -> TraefikTranslation:
-    """Return `result` with forward auth service names fully qualified.
-
-    `names` holds the names of all services.
-    """
+    """Return `result` with forward auth service names fully qualified."""
     if result.web is None:
         return result
     routes = []
@@ -259,7 +261,9 @@ def _qualify_auth_services(
         if rules is None or rules.login is None or not rules.login.port:
             routes.append(route)
             continue
-        full_name = _qualify_service_name(rules.login.service, service, names, has_teams=has_teams)
+        full_name = _qualify_service_name(
+            rules.login.service, service, inputs.service_names, has_teams=inputs.has_teams
+        )
         login = replace(rules.login, service=full_name)
         routes.append(replace(route, rules=replace(rules, login=login)))
     return result._replace(web=replace(result.web, routes=tuple(routes)))
@@ -306,8 +310,7 @@ def find_blocked_routes(snapshot: Snapshot, service: Service) -> Iterator[WebRou
     if service.extensions.web is None or web is None:
         return
     blocked = [route for route in web.routes if not route.has_target]
-    route_owners = get_route_owners(snapshot) if blocked else {}  # scans all services
-    yield from (route for route in blocked if route_key(route) not in route_owners)
+    yield from (route for route in blocked if find_route_owner(snapshot, route) is None)
 
 
 def _make_rule_applier(web: Web) -> Callable[[WebRoute], WebRoute]:
@@ -393,9 +396,17 @@ def get_route_owners(snapshot: Snapshot) -> dict[RouteKey, Id]:
     """Map each route key to the ID of the service that owns it."""
     return {
         route_key(route): service.id
-        for service in snapshot.services.values()
+        for service in snapshot.find_services(ServiceKey.WEB)
         for route in get_allocated_routes(service)
     }
+
+
+def find_route_owner(snapshot: Snapshot, route: WebRoute) -> Service | None:
+    """Return the service to which the route's hostname and path are allocated."""
+    for service in snapshot.find_services(ServiceKey.HOSTNAME, route.host):
+        if route_key(route) in map(route_key, get_allocated_routes(service)):
+            return service
+    return None
 
 
 def find_route_conflicts(snapshot: Snapshot, service: Service) -> Iterator[tuple[WebRoute, Service]]:
@@ -406,11 +417,8 @@ def find_route_conflicts(snapshot: Snapshot, service: Service) -> Iterator[tuple
     unallocated = [
         route for route in web.routes if route.has_target and route not in get_allocated_routes(service)
     ]
-    if not unallocated:
-        return
-    route_owners = get_route_owners(snapshot)  # scans all services
     for route in unallocated:
-        owner = snapshot.services.get(route_owners.get(route_key(route), ""))
+        owner = find_route_owner(snapshot, route)
         if owner is not None and owner.id != service.id:
             yield route, owner
 

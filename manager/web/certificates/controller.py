@@ -36,6 +36,7 @@ from manager.loops.commit import commit_with_retry
 from manager.loops.leader_loop import Proposal
 from manager.secrets.secret_consumers import get_usable_secret_data
 from manager.store.proposer import Proposer
+from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from manager.web.certificates.acme import (
@@ -270,7 +271,7 @@ class CertificateController:
     async def _run_preflight(self, snapshot: Snapshot, name: str, account: AcmeAccount) -> None:
         """Verify over HTTP that the name reaches this cluster, as the CA will. Raises ValidationBlocked."""
         versions = [self._account_version]
-        for service in snapshot.services.values():
+        for service in snapshot.find_services(ServiceKey.HOSTNAME, name):
             if any(route.host == name for route in get_allocated_routes(service)):
                 versions.append(service.version)
         # Every node's proxy needs the hostname and the account thumbprint before validation.

@@ -20,6 +20,7 @@ from cluster.api.certificates import (
 )
 from cluster.api.objects import Certificate, Service
 from cluster.api.specs import SECOND
+from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.web.certificates.acme import RenewalWindow
 from manager.web.routes import get_allocated_site, get_console_hostname
@@ -68,7 +69,7 @@ def find_managed_names(snapshot: Snapshot) -> dict[str, tuple[str, ...]]:
     console = get_console_hostname(snapshot)
     services_by_host: dict[str, tuple[str, ...]] = {console: ()} if console else {}
     user_certified_hosts = set[str]()
-    for service in snapshot.services.values():
+    for service in snapshot.find_services(ServiceKey.WEB):
         hosts = _get_https_hosts(service)
         if service.extensions.web is not None and service.extensions.web.cert:
             user_certified_hosts |= hosts

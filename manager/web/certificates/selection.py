@@ -18,6 +18,7 @@ from manager.secrets.web_secrets import (
     parse_certificate_bundle,
     parse_certificate_validity,
 )
+from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.web.certificates.messages import format_date
 from manager.web.routes import get_allocated_site, iter_claimed_routes
@@ -135,20 +136,16 @@ def warn_certificate_faults(
 
 def _find_affected_services(after: Snapshot, changes: Iterable[Change]) -> Iterator[Id]:
     """Yield the IDs of the services whose certificate the changes may affect."""
-    secrets = set[str]()
     for change in changes:
         match change:
             case Put(object=Service(id=service_id)):
                 yield service_id
             case Put(object=Secret(spec=spec)):
-                secrets.add(spec.name)
+                for service in after.find_services(ServiceKey.WEB_SECRET, spec.name):
+                    if service.extensions.web is not None and service.extensions.web.cert == spec.name:
+                        yield service.id
             case _:
                 pass
-    if not secrets:
-        return
-    for service in after.services.values():
-        if service.extensions.web is not None and service.extensions.web.cert in secrets:
-            yield service.id
 
 
 def _list_service_faults(snapshot: Snapshot, service_id: Id, at: int) -> list[tuple[HostCertificate, str]]:

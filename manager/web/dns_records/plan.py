@@ -27,6 +27,7 @@ from cluster.api.objects import Node
 from cluster.api.specs import SECOND
 from cluster.api.wireguard import is_private_address
 from cluster.text.escape import escape_control_chars
+from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.web.dns_records import nodes
 from manager.web.dns_records.records import ADDRESS_TYPES, ALIAS_TYPES, Record, RecordChange
@@ -76,7 +77,7 @@ def store_dns_state(snapshot: Snapshot, state: DnsState, adopted: Set[str] = fro
 # -- hostnames -----------------------------------------------------------------------------------------------
 def list_served_hostnames(snapshot: Snapshot) -> list[Hostname]:
     trusted = {get_console_hostname(snapshot): True}
-    for service in snapshot.services.values():
+    for service in snapshot.find_services(ServiceKey.WEB):
         for route in get_allocated_routes(service):
             trusted[route.host] = trusted.get(route.host, False) or not service.confined
     # A wildcard's prefix can exceed the length limit of DNS.

@@ -28,9 +28,11 @@ from cluster.api.specs import (
     TaskSpec,
 )
 from cluster.api.states import Kind, TaskState
+from cluster.api.web import Web, WebRoute
 from manager.store.apply import apply_change_set
 from manager.store.frames import SnapshotRestorer, encode
 from manager.store.indexes import Indexes, address_offset, get_spec_references, slot_of
+from manager.store.service_keys import iter_service_keys
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from manager.store.tables import Map
 from manager.store.templates import build_task_template
@@ -62,7 +64,7 @@ def some_spec(rng: Random, name: str) -> ServiceSpec:
         labels=rng.choice(({}, {STACK_LABEL: "shop"}, {STACK_LABEL: "blog"})),
         task_template=TaskSpec(
             container_spec=ContainerSpec(
-                image="i",
+                image=rng.choice(("i", "traefik", "i:1@sha256:0")),
                 mounts=tuple(Mount(source=name) for name in rng.sample("abc", rng.randrange(3))),
                 secrets=tuple(SecretReference(secret_id=one) for one in secrets),
             ),
@@ -87,9 +89,11 @@ def some_service(rng: Random, snapshot: Snapshot) -> Change:
         previous_spec=None if present is None else present.spec,
         endpoint=rng.choice((None, endpoint)),
         extensions=Extensions(
+            web=rng.choice((None, Web(routes=(WebRoute(host=rng.choice("ab"), port=80),), auth="x1"))),
+            network_ip=rng.choice(({}, {"net1": "10.0.1.9"})),
             depends_on=tuple(
                 Dependency(service=one) for one in rng.sample(("s1", "S2", "s9"), rng.randrange(3))
-            )
+            ),
         ),
     )
     return Put(object=service, base=0 if present is None else present.version)
@@ -222,6 +226,15 @@ def rebuilt(snapshot: Snapshot) -> Indexes:
             (mount.source, service.id)
             for service in snapshot.services.values()
             for mount in service.spec.task_template.container.mounts
+        ),
+        previous_users=grouped(
+            (reference, service.id)
+            for service in snapshot.services.values()
+            if service.previous_spec is not None
+            for reference in get_spec_references(service.previous_spec)
+        ),
+        service_keys=grouped(
+            (key, service.id) for service in snapshot.services.values() for key in iter_service_keys(service)
         ),
         template_uses=counted((task.service_id, task.template_version) for task in tasks),
         dependents=claimed(

@@ -1,0 +1,64 @@
+"""Keys by which `Snapshot.find_services` looks up services, so that a write does not read all of them. Pure.
+
+A key only selects candidates. The rule that decides among them stays with the caller, so a key must cover
+every service that the rule can match.
+"""
+
+from collections.abc import Iterator
+from enum import StrEnum, auto
+
+from cluster.api.image_gc import normalize_image_name
+from cluster.api.objects import Service
+
+TRAEFIK_IMAGE_NAME = "traefik"
+"""Last path component of the Traefik image name."""
+
+
+class ServiceKey(StrEnum):
+    WEB = auto()
+    """Has HTTP ingress options or allocated routes."""
+    HOSTNAME = auto()
+    """By each hostname in those options and routes."""
+    WEB_SECRET = auto()
+    """By the name of each secret in its HTTP ingress options."""
+    TRAEFIK_LABELS = auto()
+    """Has a label for Traefik."""
+    TRAEFIK_IMAGE = auto()
+    """May run Traefik."""
+    STATIC_ADDRESS = auto()
+    """By each network on which it requests an address: the name or ID, whichever the user specified."""
+    GENERATED_NAMES = auto()
+    """By the ID of each network on which its replicas or roles have DNS names."""
+    PINNED_IMAGE = auto()
+    """By the normalized name of its image, if it also has a digest."""
+    BACKUP_OPTIONS = auto()
+    """Sets a part of the backup policy of its volumes."""
+
+
+def has_backup_options(service: Service) -> bool:
+    options = service.extensions
+    return bool(options.backup_schedule or options.backup_keep or options.backup_cmd or options.restore_cmd)
+
+
+def iter_service_keys(service: Service) -> Iterator[tuple[ServiceKey, str]]:
+    """Yield the service's keys, each with its value or ""."""
+    options, template = service.extensions, service.spec.task_template
+    image = template.container.image
+    for web in (options.web, None if service.endpoint is None else service.endpoint.web):
+        if web is not None:
+            yield ServiceKey.WEB, ""
+            yield from ((ServiceKey.HOSTNAME, route.host) for route in web.routes)
+    if options.web is not None:
+        yield from ((ServiceKey.WEB_SECRET, name) for name in (options.web.auth, options.web.cert) if name)
+    if any(label.lower().startswith("traefik.") for label in service.spec.labels):
+        yield ServiceKey.TRAEFIK_LABELS, ""
+    if TRAEFIK_IMAGE_NAME in image:
+        yield ServiceKey.TRAEFIK_IMAGE, ""
+    for reference in options.network_ip:
+        yield ServiceKey.STATIC_ADDRESS, reference
+    if options.stateful or options.primary is not None:
+        yield from ((ServiceKey.GENERATED_NAMES, network.target) for network in template.networks)
+    if "@" in image:
+        yield ServiceKey.PINNED_IMAGE, normalize_image_name(image)
+    if has_backup_options(service):
+        yield ServiceKey.BACKUP_OPTIONS, ""
