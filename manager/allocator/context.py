@@ -9,9 +9,11 @@ from functools import cached_property
 from cluster.api.ids import Id
 from cluster.api.objects import Network, Service
 from cluster.api.specs import PREDEFINED_NETWORKS, NetworkAttachmentConfig, TaskSpec
+from cluster.api.web import WebRoute
 from manager.allocator.addresses import AddressPool
 from manager.allocator.ports import PortAllocator
 from manager.allocator.subnets import parse_ipv4_network
+from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.web import routes
 
@@ -26,6 +28,7 @@ class AllocationContext:
         self._pools: dict[Id, AddressPool] = {}
         self._networks: dict[Id, Network] = {}
         self._services: dict[Id, Service] = {}
+        self._claimed_routes: dict[routes.RouteKey, Id] = {}
 
     # -- objects, including updates from this pass -----------------------------------------------------------
     def get_network(self, network_id: Id) -> Network | None:
@@ -45,19 +48,11 @@ class AllocationContext:
         """Hostname reserved for the console."""
         return routes.get_console_hostname(self.now)
 
-    @cached_property
-    def route_owners(self) -> dict[routes.RouteKey, Id]:
-        """Owning service ID by hostname and path."""
-        return routes.get_route_owners(self.now)
-
-    @cached_property
-    def _static_addresses(self) -> dict[str, list[str]]:
-        """Static addresses requested by services, keyed by network name or ID as specified."""
-        addresses: dict[str, list[str]] = {}
-        for service in self.now.services.values():
-            for network, address in service.extensions.network_ip.items():
-                addresses.setdefault(network, []).append(address)
-        return addresses
+    def claim_route(self, route: WebRoute, service_id: Id) -> bool:
+        """Return True if the route belongs to the service. Claims a free one for the rest of the pass."""
+        if (owner := routes.find_route_owner(self.now, route)) is not None:
+            return owner.id == service_id
+        return self._claimed_routes.setdefault(routes.route_key(route), service_id) == service_id
 
     def get_pool(self, network_id: Id) -> AddressPool | None:
         """Return the network's pool, or None if the network is unknown or has no subnet yet."""
@@ -76,8 +71,9 @@ class AllocationContext:
             self.now.addresses(network_id),
             last_offset=self._last_offsets.get(network_id, 0),
             static_addresses=[
-                *self._static_addresses.get(network_id, ()),
-                *self._static_addresses.get(network.spec.name, ()),
+                service.extensions.network_ip[reference]
+                for reference in (network_id, network.spec.name)
+                for service in self.now.find_services(ServiceKey.STATIC_ADDRESS, reference)
             ],
         )
         self._pools[network_id] = pool

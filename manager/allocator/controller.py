@@ -9,6 +9,7 @@ from cluster.api.ids import Id
 from cluster.api.states import Kind, TaskState
 from manager.allocator.plan import AllocationKey, list_allocation_keys, plan
 from manager.loops.leader_loop import NEVER, Proposal, StoreDelta, WorkQueue
+from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Changes, Snapshot
 from manager.web.routes import get_protected_scopes, get_traefik_routes
 from manager.web.traefik.labels import TraefikTranslation
@@ -69,9 +70,7 @@ class Allocator:
                     self.enqueue([(Kind.SERVICE, service_id)])
         previous_scopes, self._protected_scopes = self._protected_scopes, get_protected_scopes(snapshot)
         if previous_scopes != self._protected_scopes:
-            web_service_ids = (
-                service.id for service in snapshot.services.values() if service.extensions.web is not None
-            )
+            web_service_ids = (service.id for service in snapshot.find_services(ServiceKey.WEB))
             self._enqueue_ids(Kind.SERVICE, web_service_ids)
 
     def resync(self, snapshot: Snapshot) -> None:

@@ -392,15 +392,6 @@ def group_failed_ingress_nodes(snapshot: Snapshot) -> dict[str, list[Node]]:
     return by_reason
 
 
-def get_route_owners(snapshot: Snapshot) -> dict[RouteKey, Id]:
-    """Map each route key to the ID of the service that owns it."""
-    return {
-        route_key(route): service.id
-        for service in snapshot.find_services(ServiceKey.WEB)
-        for route in get_allocated_routes(service)
-    }
-
-
 def find_route_owner(snapshot: Snapshot, route: WebRoute) -> Service | None:
     """Return the service to which the route's hostname and path are allocated."""
     for service in snapshot.find_services(ServiceKey.HOSTNAME, route.host):

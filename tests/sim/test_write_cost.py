@@ -46,8 +46,6 @@ ALLOWED_SCANS = {
     "ReplicationController.run",
     # Placing or moving a volume looks for every task that has mounted it.
     "VolumeUsers.__init__",
-    "AllocationContext._static_addresses",
-    "AllocationContext.route_owners",
 }
 HOSTNAME_SCANS = {"build_ingress_config", "find_managed_names", "list_served_hostnames"}
 """These functions list all hostnames, so they read every service that has one."""
