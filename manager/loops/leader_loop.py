@@ -37,7 +37,8 @@ THROTTLE_THRESHOLD, MIN_THROTTLE_DELAY, MAX_THROTTLE_DELAY = 8, 0.005, 0.02
 """Throttling for bursts of irrelevant changes, such as a client creating 1,000 services per second.
 
 After THROTTLE_THRESHOLD consecutive wakeups that come within MIN_THROTTLE_DELAY seconds and produce no
-changes, the loop sleeps between passes. The sleep grows up to MAX_THROTTLE_DELAY.
+changes, the loop sleeps between passes. The sleep grows up to MAX_THROTTLE_DELAY. While no task changes, and
+so no rollout is held up, wakeups within MAX_THROTTLE_DELAY count too: a replicated write can take that long.
 """
 
 NEVER = float("inf")
@@ -210,12 +211,13 @@ class LeaderLoop(Generic[K]):
 
     async def _wait_for_work(self) -> None:
         """Block until a watched table changes or a deadline passes."""
-        started_at = self._clock.monotonic()
+        started_at, tasks = self._clock.monotonic(), self._store.snapshot.tasks
         deadline = min(self._next_resync, self._controller.next_deadline)
         with suppress(TimeoutError):
             async with self._clock.timeout(deadline - started_at):
                 await self._store.latest.wait_until(self._has_relevant_change)
-        woke_early = self._clock.monotonic() - started_at < MIN_THROTTLE_DELAY
+        window = MAX_THROTTLE_DELAY if self._store.snapshot.tasks is tasks else MIN_THROTTLE_DELAY
+        woke_early = self._clock.monotonic() - started_at < window
         self._spurious_wakeups = self._spurious_wakeups + 1 if woke_early else 0
         if self._spurious_wakeups >= THROTTLE_THRESHOLD:
             await self._clock.sleep(

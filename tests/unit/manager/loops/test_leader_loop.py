@@ -229,3 +229,13 @@ async def test_a_stage_is_asked_when_something_is_due() -> None:
         before = len(leader.stage.rounds)
         await leader.clock.advance(1)
         assert leader.stage.rounds[before:] == [["a"]]
+
+
+async def test_writes_at_the_pace_of_replication_are_throttled() -> None:
+    leader, writes = Leader(), 100
+    async with background(leader.loop.run):
+        for name in map(str, range(writes)):
+            await leader.proposer.propose([Put(object=Secret(id=name, spec=SecretSpec(name=name)))])
+            await leader.clock.advance(0)
+            await leader.clock.advance(1.5 * MIN_THROTTLE_DELAY)
+    assert leader.stage.looks < 0.6 * writes
