@@ -124,7 +124,8 @@ class ServiceHandlers:
         warnings = [] if snapshot is None else [*iter_shortage_warnings(snapshot, spec)]
         auth = _parse_registry_auth(request)
         extensions = resolve_extensions(request.headers.get(EXTENSIONS_HEADER), spec) or Extensions()
-        extensions = apply_swap_fields(raw_spec, extensions)
+        if spec.task_template.resources is not None:
+            extensions = apply_swap_fields(raw_spec, extensions)
         # The Shoal CLI sends the header. The Docker CLI can only set a label, and blocks until the first run.
         if extensions.schedule is not None and EXTENSIONS_HEADER not in request.headers:
             warnings.append(SCHEDULED_JOB_WARNING)

@@ -207,6 +207,8 @@ def check_name_conflicts(snapshot: Snapshot, service: Service, before: Service |
 
     This applies in both directions, so the service that has a name first keeps it.
     """
+    if not service.spec.task_template.networks:
+        return
     existing = {} if before is None else _collect_names(before)
     for network_id, names in _collect_names(service).items():
         if names == existing.get(network_id) or network_id not in snapshot.networks:

@@ -319,7 +319,8 @@ class IndexDraft:
         _update_claims(
             self._host_ports, service.id, get_port_claims(old, "host"), get_port_claims(new, "host")
         )
-        self._update_virtual_ips(service.id, old, new)
+        if (old and old.endpoint) or (new and new.endpoint):
+            self._update_virtual_ips(service.id, old, new)
         _update_groups(self._stack_services, service.id, _stack_names(old), _stack_names(new))
         _update_groups(self._mount_users, service.id, _mount_sources(old), _mount_sources(new))
         _update_groups(self._previous_users, service.id, _previous_references(old), _previous_references(new))
@@ -394,6 +395,8 @@ def _diff_sets(old: frozenset[K], new: frozenset[K]) -> tuple[frozenset[K], froz
 
 def _update_claims(claims: ClaimsDraft[K], owner: Id, old: frozenset[K], new: frozenset[K]) -> None:
     """Replace an owner's old claims with its new ones."""
+    if old == new:
+        return
     removed, added = _diff_sets(old, new)
     for key in removed:
         claims.remove(key, owner)
@@ -405,6 +408,8 @@ def _update_groups(
     groups: GroupsDraft[K, Id, bool], member: Id, old: frozenset[K], new: frozenset[K]
 ) -> None:
     """Move a member between groups. Applies only the delta, because any write allocates a new map."""
+    if old == new:
+        return
     removed, added = _diff_sets(old, new)
     for key in removed:
         groups.discard(key, member)

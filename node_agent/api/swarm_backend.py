@@ -60,6 +60,8 @@ from node_agent.state.quarantine import list_quarantined_logs
 
 UNLOCK_TIMEOUT = 5.0
 """Seconds to wait for an unlocked manager to become active, or for an autolock change to be applied."""
+_SNAPSHOT_DEBOUNCE_DELAY = 0.1
+"""Seconds between the checks of `wait_for_local_snapshot`, which would otherwise follow every write."""
 
 
 class SwarmBackend:
@@ -297,6 +299,7 @@ class SwarmBackend:
                 if node.manager is not None:
                     watched.append(node.manager.store.latest)
             await wait_any_change(*((value, value.revision) for value in watched))
+            await self._clock.sleep(_SNAPSHOT_DEBOUNCE_DELAY)
 
     def raft_status(self) -> RaftStatus | None:
         return self._lifecycle.require_manager().raft_status() if self.is_manager else None

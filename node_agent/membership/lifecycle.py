@@ -265,6 +265,9 @@ class NodeLifecycle:
         `previous` excludes a manager that has stopped but may still be registered. Raises Unavailable with
         Docker's message if no other manager starts in time.
         """
+        # Every API request passes here, and almost none needs the timer.
+        if self.is_manager and (manager := self.require_manager()) is not previous:
+            return manager
         with suppress(TimeoutError):
             async with self._clock.timeout(ACTIVATION_TIMEOUT):
                 while self.role is Role.MANAGER and not self.start_error:

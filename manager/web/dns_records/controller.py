@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from cluster.aio.clock import Clock
 from cluster.aio.stall_detector import StallDetector
 from cluster.aio.supervise import background
+from cluster.api.dns_failover import DNS_FAILOVER_LABEL
 from cluster.api.dns_key import DnsKey
 from cluster.api.dns_providers import DnsCredentials, parse_dns_credentials
 from cluster.api.errors import Unavailable
@@ -166,7 +167,8 @@ class DnsFailoverController:
 
 
 def _is_enabled(snapshot: Snapshot) -> bool:
-    return bool(plan.get_failover_settings(snapshot).zones)
+    # Called for every store change, so parse the settings only if there are any.
+    return DNS_FAILOVER_LABEL in snapshot.settings and bool(plan.get_failover_settings(snapshot).zones)
 
 
 def _read_credentials(snapshot: Snapshot) -> DnsCredentials | str:
