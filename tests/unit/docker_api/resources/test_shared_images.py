@@ -21,6 +21,7 @@ from docker_api.http.messages import Query, StreamingResponse
 from docker_api.manager_facade import ImageLocation
 from docker_api.resources.shared_images import SharedImages
 from testkit.assertions import raises_code
+from testkit.snapshots import snapshot_with
 
 OURS, THEIRS, REMOTE = f"sha256:{'1' * 64}", f"sha256:{'2' * 64}", f"sha256:{'3' * 64}"
 
@@ -202,9 +203,9 @@ async def test_nodes_that_could_not_run_an_image_do_not_get_it_and_are_told() ->
 
 async def test_digest_of_a_visible_service_is_reused_only_in_an_outage() -> None:
     world = World()
-    world.now.services = {"a": Service(id="a", spec=spec(f"web:1@{REMOTE}"))}
+    pinned = snapshot_with(Service(id="a", spec=spec(f"web:1@{REMOTE}")))
 
-    async def resolve(status, image="web:1", visible=world.now, **options):
+    async def resolve(status, image="web:1", visible=pinned, **options):
         async def query(*_):
             return status
 
@@ -216,7 +217,7 @@ async def test_digest_of_a_visible_service_is_reused_only_in_an_outage() -> None
     assert await resolve(500) == await resolve(429, "docker.io/library/web:1") == f"web:1@{REMOTE}"
     assert {await resolve(status) for status in (200, 401, 404)} == {"web:1"}
     assert await resolve(500, "web:2") == "web:2"
-    assert await resolve(500, visible=World().now) == "web:1"
+    assert await resolve(500, visible=snapshot_with()) == "web:1"
     assert await resolve(500, current_service=Service(id="b", spec=spec("web:1"))) == "web:1"
     world.have = (found("w1", OURS),)
     assert await resolve(500) == "web:1"
