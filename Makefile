@@ -13,7 +13,7 @@ PYTHONS ?= 3.13 3.14
 ON_ENGINE = $(if $(ENGINE),export PATH="$(CURDIR)/.engines/$(ENGINE)/bin:$$PATH" SHOAL_TEST_ENGINE=$(ENGINE);)
 unexport PYTHONDONTWRITEBYTECODE  # see conftest.py
 
-.PHONY: help setup engines other-engines lint format docs test js-tools beside-lint beside-fast test-fast test-newest test-pythons test-integration test-newest-engine test-apps test-rollouts test-vm safety-lists sim chaos soak test-upgrade release-check demo console-demo console-picture console-pages bench clients deb dist clean
+.PHONY: help setup engines other-engines lint format docs test js-tools beside-lint beside-fast test-fast test-newest test-pythons test-integration test-newest-engine test-apps test-guides test-rollouts test-vm safety-lists sim chaos soak test-upgrade release-check demo console-demo console-picture console-pages bench clients deb dist clean
 
 help:  ## List the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 20
@@ -84,9 +84,13 @@ test-newest-engine:  ## Run the integration tests on the newest packaged Docker,
 test-apps chaos: ENGINE := $(or $(ENGINE),$(NEWEST_ENGINE))
 
 test-apps: setup-apps  ## Test real applications, and compare with Docker Compose (root) [APP_SEEDS=1-20]
-	@packaging/engines.sh 28 $(ENGINE) compose buildx rclone sops
+	@packaging/engines.sh 28 $(ENGINE) compose buildx rclone
 	@$(PY) -m integration.apps.image_builder >/dev/null
 	$(ON_ENGINE) APP_SEEDS=$(APP_SEEDS) $(PY) -m pytest -q integration/apps
+
+test-guides: setup-test setup-apps setup-postgres  ## Follow the guides in sequence on one cluster (root)
+	@packaging/engines.sh rclone sops
+	$(PY) -m pytest -vx integration/guides
 
 test-rollouts: setup-test  ## Check every kind of rollout against an outside observer (root) [CELLS="git and good"]
 	@packaging/engines.sh 28 || echo "The installed Docker will be used."
@@ -133,7 +137,7 @@ chaos: setup-apps  ## Run random operations and faults (root) [SEED=n] [DURATION
 test-upgrade: setup-test  ## Test upgrades from older versions, and rolling restarts under load (root)
 	$(PY) -m pytest -q integration/test_cluster_upgrade*.py
 
-RELEASE_CHECKS ?= test-newest-engine test-apps test-rollouts chaos sim soak test-vm test-upgrade
+RELEASE_CHECKS ?= test-newest-engine test-apps test-guides test-rollouts chaos sim soak test-vm test-upgrade
 
 release-check:  ## Run all long test suites, even if one fails, and print a summary (root, takes hours)
 	@failed=0; summary=; for target in $(RELEASE_CHECKS); do \

@@ -23,7 +23,7 @@ from testkit.images import busybox_archive
 from testkit.netlab import engine_skip_reason
 from testkit.plane_rig import Machines, machines
 
-collect_ignore = ["apps"]  # only `make test-apps` names that directory
+collect_ignore = ["apps", "guides"]  # only `make test-apps` and `make test-guides` name these
 IMAGE = "shoal-lab"
 LONGEST = (
     "console", "cluster", "planes", "faults", "extensions", "proxy", "test_cluster_recovery", "test_gitops",

@@ -58,6 +58,9 @@ class Cloud:
         elements = "".join(f"; add element bridge cloud closed {{ {port} }}" for port in ports)
         self._run_nft(f"flush set bridge cloud closed{elements}")
 
+    def open_port(self, port: int) -> None:
+        self._run_nft(f"insert rule bridge cloud servers tcp dport {port} accept")
+
     def _run_nft(self, script: str) -> None:
         with self.lab.on_the_wire():
             run(("nft", "-f", "-"), stdin=script.encode())
@@ -94,9 +97,10 @@ class Cloud:
             )
         server.run(f"DEBIAN_FRONTEND=noninteractive dpkg --no-triggers -i /opt/wheels/{package}/*.deb")
 
-    def destroy_servers(self) -> None:
-        while self.servers:
-            name, server = self.servers.popitem()
+    def destroy_servers(self, *names: str) -> None:
+        """Destroy the named servers, or all of them."""
+        for name in names or list(self.servers):
+            server = self.servers.pop(name)
             try:
                 (self.directory / f"{name}.log").write_text(server.run("cat /var/log/shoal*.log || true"))
             finally:

@@ -1,59 +1,60 @@
-"""Runs the code blocks of a guide as a reader would, on a computer that is not a node."""
+"""Extracts the code blocks of the pages in docs/guides.
 
-import os
+A test names a block by an excerpt of its code, so the text around it can change freely.
+"""
+
+import ast
 import re
-import subprocess
-import sys
 import textwrap
 from collections.abc import Mapping
 from pathlib import Path
+from typing import NamedTuple
 
-from testkit.cluster_rig import REPOSITORY
-from testkit.netlab import Host
+PAGES = Path(__file__).parents[1] / "docs" / "guides"
+_FENCE = re.compile(r"^ *```(\w*)[^\n]*\n(.*?)^ *```$", re.DOTALL | re.MULTILINE)
+_PROMPT = re.compile(r"^[$#] ((?:.*\\\n)*.*\n)", re.MULTILINE)
+_DATA_LANGUAGES = {"yaml", "json", "text", "ini", "toml", "dockerfile"}
 
-_BLOCK = re.compile(r"([^\n]*)\n\n *```(\w+)\n(.*?)```", re.DOTALL)
+
+class Block(NamedTuple):
+    page: str
+    code: str
+    """For a console transcript, only its commands."""
+    is_shell: bool
 
 
-class Guide:
-    """Saves the page's files in `directory`. On exit, fails if one of its shell blocks was not run."""
+def parse_blocks(page: str, text: str) -> list[Block]:
+    blocks = []
+    for language, body in _FENCE.findall(text):
+        code = textwrap.dedent(body)
+        if language == "console":
+            code = "".join(_PROMPT.findall(code))
+        blocks.append(Block(page, code, bool(code) and language not in _DATA_LANGUAGES))
+    return blocks
 
-    def __init__(self, name: str, host: Host, directory: Path, substitutions: Mapping[str, str]) -> None:
-        self._host, self.directory = host, directory
-        text = (REPOSITORY / "docs" / "guides" / name).read_text()
-        for placeholder, value in substitutions.items():
-            text = text.replace(placeholder, value)
-        blocks = _BLOCK.findall(text)
-        assert len(blocks) == text.count("```") / 2
-        self._scripts = [textwrap.dedent(block) for _, language, block in blocks if language == "sh"]
-        self._unused = set(self._scripts)
-        for introduction, _, block in blocks:
-            if match := re.fullmatch(r"Save this file as `(.+)`:", introduction):
-                (directory / match[1]).write_text(block)
 
-    def __enter__(self) -> "Guide":
-        return self
+def find_block(page: str, excerpt: str) -> Block:
+    """Return the block that equals the excerpt, or else the only one that contains it."""
+    blocks = {block for block in parse_blocks(page, (PAGES / page).read_text()) if excerpt in block.code}
+    blocks = {block for block in blocks if block.code.strip() == excerpt} or blocks
+    assert len(blocks) == 1, f"{len(blocks)} blocks of {page} contain {excerpt!r}"
+    return blocks.pop()
 
-    def __exit__(self, error_type: object, *_: object) -> None:
-        assert error_type or not self._unused, f"these blocks were not run: {self._unused}"
 
-    def run(self, excerpt: str, *, status: int = 0, **variables: str) -> str:
-        """Run the only block that contains `excerpt`."""
-        (script,) = (script for script in self._scripts if excerpt in script)
-        self._unused.discard(script)
-        return self.shell(script, status=status, **variables)
+def substitute(code: str, values: Mapping[str, str]) -> str:
+    """Replace placeholders, but not inside longer words."""
+    for placeholder, value in values.items():
+        code = value.join(re.split(rf"(?<![\w-]){re.escape(placeholder)}(?![\w-])", code))
+    return code
 
-    def shell(self, script: str, *, status: int = 0, **variables: str) -> str:
-        """Return a script's standard output, or its errors if it is expected to fail."""
-        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-        result = subprocess.run(
-            self._host.command("sh", "-ec", script),
-            env={"PATH": path, "HOME": str(self.directory), **variables},
-            cwd=self.directory,
-            input="",
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-        print(f"$ {script.strip()}\n{result.stdout}{result.stderr}", flush=True)
-        assert result.returncode == status, result.stderr
-        return result.stderr if status else result.stdout
+
+def find_cited_blocks(test: Path) -> set[Block]:
+    """Return the blocks of all calls in a test module that start with two literals: a page and an excerpt."""
+    blocks = set()
+    for node in ast.walk(ast.parse(test.read_text())):
+        match node:
+            case ast.Call(args=[ast.Constant(str(page)), ast.Constant(str(excerpt)), *_]) if page.endswith(
+                ".md"
+            ):
+                blocks.add(find_block(page, excerpt))
+    return blocks

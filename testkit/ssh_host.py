@@ -5,6 +5,8 @@ writes reaches the machine. It has no route out, so pip reads a directory of whe
 that runs the installed unit's `ExecStart` and waits for the daemon's readiness notification.
 """
 
+import os
+import signal
 import subprocess
 from pathlib import Path
 
@@ -80,6 +82,20 @@ hostname "$name"; echo "127.0.0.1 $name" >>/etc/hosts
 for user in {SUDO_USER} {PASSWORD_USER}; do useradd --create-home --password '*' $user; done
 usermod --password '*' root
 printf '{SUDO_USER} ALL=(ALL) NOPASSWD: ALL\\n{PASSWORD_USER} ALL=(ALL) ALL\\n' >/etc/sudoers.d/test
+"""
+_REBOOT = """\
+set -e
+test -e /etc/ssh/test_key # only a test server has this file
+hostname "$1"
+mount -t proc none /proc
+findmnt -rno TARGET | grep ^/var/lib/shoal/ | sort -r | xargs -r umount -l
+umount -l /run; mount -t tmpfs -o mode=755 none /run
+mkdir -p /run/systemd/system /run/sshd
+cat /proc/sys/kernel/random/uuid >/run/boot_id; mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
+nft flush ruleset
+for link in $(ip -br link | sed 's/[@ ].*//' | grep -vx -e lo -e eth0); do ip link delete $link || true; done
+"""
+_INIT = """\
 # This shell is PID 1, and reaps orphans while it waits.
 /usr/sbin/sshd -De -f /dev/null -h /etc/ssh/test_key -o AuthorizedKeysFile=/etc/ssh/test_key.pub -o PidFile=none &
 trap exit TERM
@@ -96,9 +112,13 @@ class SshHost:
             (directory / subdirectory).mkdir(parents=True)
         (directory / "systemctl").write_text(_SYSTEMCTL)
         self.log = directory / "sshd.log"
-        self._process = host.start(
-            *("unshare", "--mount", "--uts", "--pid", "--fork", "--kill-child"),
-            *("sh", "-c", _BOOT, "sh", str(directory), name, str(wheels), str(key)),
+        self._boot(("unshare", "--mount"), _BOOT, str(directory), name, str(wheels), str(key))
+
+    def _boot(self, unshare: tuple[str, ...], script: str, *arguments: str) -> None:
+        self.log.write_text("")
+        self._process = self.host.start(
+            *(*unshare, "--uts", "--pid", "--fork", "--kill-child"),
+            *("sh", "-c", script + _INIT, "sh", *arguments),
             log=self.log,
             env={"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"},
         )
@@ -108,11 +128,14 @@ class SshHost:
         assert self._process.poll() is None, self.log.read_text()
         return "listening" in self.log.read_text()
 
+    def _find_init(self) -> str:
+        (init,) = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children").read_text().split()
+        return init
+
     def run(self, script: str, stdin: bytes = b"") -> str:
         """Run a script as root on the server's console, and return its output."""
-        (init,) = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children").read_text().split()
         result = subprocess.run(
-            ("nsenter", "--target", init, "--all", "sh", "-ec", script),
+            ("nsenter", "--target", self._find_init(), "--all", "sh", "-ec", script),
             input=stdin,
             capture_output=True,
             env={"PATH": "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"},
@@ -120,6 +143,18 @@ class SshHost:
         )
         assert result.returncode == 0, result.stderr.decode()
         return result.stdout.decode().strip()
+
+    def reboot(self) -> None:
+        """Shut down, and boot with the same files but new processes, interfaces, firewall, /run and boot ID."""
+        name, namespace = self.run("hostname"), Path(f"/proc/{self._find_init()}/ns/mnt")
+        self.run("pid=$(cat /run/unit.pid); kill -s PWR $pid; while [ -e /proc/$pid ]; do sleep 0.2; done")
+        with namespace.open() as mounts:  # keeps the root file system
+            os.kill(int(self._find_init()), signal.SIGKILL)
+            self._process.wait()  # until all processes of the server have ended
+            self._boot(
+                ("nsenter", f"--mount=/proc/{os.getpid()}/fd/{mounts.fileno()}", "unshare"), _REBOOT, name
+            )
+        self.run("systemctl start shoald")
 
     def power_off(self) -> None:
         """Kill PID 1, which ends all other processes and releases the mounts."""

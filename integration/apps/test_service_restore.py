@@ -3,6 +3,7 @@
 The tests of one example run in order on one deployment. Select an example with `-k`, for example `-k redis`.
 """
 
+import os
 import shutil
 import subprocess
 import tempfile
@@ -14,8 +15,9 @@ import pytest
 from integration.apps.examples import ETCD, POSTGRES, REDIS, REDIS_CLI, REPLICAS, Database
 from integration.apps.rig import SHOAL, start_rig
 from testkit.assertions import fails_with, mentions
+from testkit.commands import run
 from testkit.engine_choice import skip_without_dockerd
-from testkit.guides import Guide
+from testkit.guides import find_block, substitute
 from testkit.restic_repository import make_repository
 from testkit.waits import wait_until
 
@@ -41,7 +43,7 @@ class GuidedDatabase(Database):
     def connect(self, client, variables):
         self.client, self.variables = client, variables
 
-    def follow(self, excerpt, *, page="highly-available-database.md", at="0s", **substitutions):
+    def follow(self, page, excerpt, *, at="0s", **substitutions):
         """Run a block of the guide for this example, and answer its prompt."""
         substitutions |= {
             "postgres_db": self.service,
@@ -49,7 +51,11 @@ class GuidedDatabase(Database):
             "service restore": "service restore --yes",
             "yesterday 14:00": str(at),
         }
-        return Guide(page, self.client, self.directory, substitutions).run(excerpt, **self.variables)
+        script = f"cd\n{substitute(find_block(page, excerpt).code, substitutions)}"
+        variables = {"PATH": f"{Path(SHOAL).parent}:{os.environ['PATH']}", "HOME": str(self.directory)}
+        return run(
+            self.client.command("sh", "-ec", script), stdin=b"", timeout=900, env=variables | self.variables
+        )
 
     def change(self, script):
         wait_until(lambda: self.exec(1, script), what="the database accepts a write", seconds=30, every=1)
@@ -113,7 +119,7 @@ def deployed(request, rig, client_variables, tmp_path_factory):
     try:
         if database.example is POSTGRES:
             database.write_override()
-            database.follow("secret create db-password")
+            database.follow("highly-available-database.md", "secret create db-password")
         else:
             database.create_secrets()
             database.up()
@@ -132,7 +138,7 @@ def database(deployed):
 
 
 def test_deleted_data_is_restored_and_the_restore_is_undone(database):
-    database.follow("shoal volume backup")
+    database.follow("highly-available-database.md", "shoal volume backup")
     database.write("w-last")
     database.check_keys("w-saved", "w-last")
     database.manager.shoal("volume", "backup", f"{database.name}_data.2")
@@ -140,9 +146,9 @@ def test_deleted_data_is_restored_and_the_restore_is_undone(database):
     database.replace_data("w-newer")
     database.manager.shoal("volume", "backup", f"{database.name}_data")
 
-    assert "Source replica: 2" in database.follow("--at", at=before_damage)
+    assert "Source replica: 2" in database.follow("highly-available-database.md", "--at", at=before_damage)
     database.check_restored("w-saved", "w-last")
-    database.follow("--undo")
+    database.follow("highly-available-database.md", "--undo")
     database.check_restored("w-newer")
 
 
@@ -160,7 +166,7 @@ def test_restore_survives_the_client_and_the_leader(database):
     assert leader.get(path)["Error"] == ""
     database.wait_healthy()
     database.check_restored("w-saved")
-    database.follow("--undo")
+    database.follow("highly-available-database.md", "--undo")
     database.check_restored("w-newer")
 
 
@@ -168,11 +174,14 @@ def test_backup_with_old_passwords_is_restored_together_with_the_coordinator(dat
     """As in the restore of a cluster, etcd or the Sentinels come back too, from a later moment."""
     if database.example is ETCD:
         pytest.skip("etcd has neither")
-    database.follow("shoal volume backup")
+    database.follow("highly-available-database.md", "shoal volume backup")
     database.replace_data("w-newer")
     database.manager.shoal("volume", "backup", f"{database.services[1]}.2")
     before = database.exec(1, "cat /run/secrets/*").split()
-    database.follow("change_password" if database.example is POSTGRES else "redis-password.txt")
+    if database.example is POSTGRES:
+        database.follow("highly-available-database.md", "change_password")
+    else:
+        database.follow("highly-available-database.md", "redis-password.txt")
     database.wait_healthy()
     assert set(before).isdisjoint(database.exec(1, "cat /run/secrets/*").split())
     database.check_restored("w-newer")
@@ -188,18 +197,18 @@ def test_backup_with_old_passwords_is_restored_together_with_the_coordinator(dat
 def test_dump_is_loaded_into_the_primary(database):
     if database.example is not POSTGRES:
         pytest.skip("the manual has no dump commands for this example")
-    endings = {
-        "' db\n": "' postgres_db\n",
-        '" db\n': ' && bash /usr/local/bin/start-patroni set-passwords" postgres_db\n',
+    changes = {
+        "-d postgres": "-d postgres && bash /usr/local/bin/start-patroni set-passwords",
+        "shop_db": "postgres_db",
     }
-    database.follow("pg_dumpall", page="back-up-volumes.md", **endings)
-    assert mentions(database.follow("shoal volume backup"), "output")
+    database.follow("back-up-volumes.md", "pg_dumpall", **changes)
+    assert mentions(database.follow("highly-available-database.md", "shoal volume backup"), "output")
     database.replace_data("w-newer")
     with fails_with("service restore postgres_db"):
         database.manager.shoal("volume", "restore", "--force", "postgres_data")
-    database.follow("--at")
+    database.follow("highly-available-database.md", "--at")
     database.check_restored("w-saved")
-    database.follow("--undo")
+    database.follow("highly-available-database.md", "--undo")
     database.check_restored("w-newer")
 
     database.manager.shoal("service", "update", "--restore-cmd", "cat >/dev/null; exit 3", database.service)
@@ -218,9 +227,9 @@ def test_empty_replicas_wait_for_the_only_one_with_data_and_are_scaled_down(data
     database.manager.shoal("volume", "restore", "--force", "--node", "m2", "postgres_data.3")
     for name in POSTGRES.secrets:
         database.manager.shoal("secret", "rm", name)
-    database.follow("secret create db-password")
+    database.follow("highly-available-database.md", "secret create db-password")
     database.check_restored("w-saved")
 
-    database.follow("take-over")
+    database.follow("highly-available-database.md", "take-over")
     database.write("w-scaled")
     assert database.get_tasks().keys() == {1, 2}

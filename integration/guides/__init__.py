@@ -1,0 +1,1 @@
+"""The guides, followed in sequence on one cluster. `make test-guides` runs these tests."""

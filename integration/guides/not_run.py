@@ -1,0 +1,60 @@
+"""The shell blocks of docs/guides that no test extracts: the page, an excerpt of each block, and the reason.
+
+A test that a reason names covers the feature with commands of its own, so it can't find a mistake in the page.
+"""
+
+NOT_RUN = (
+    # These need something that the lab doesn't have.
+    ("https.md", ["acme-staging", "--acme-eab"], "Needs a public CA"),
+    ("https.md", ["--name authelia"], "Needs Authelia's image, and omits its settings"),
+    ("https.md", ["--traefik-labels"], "Needs a Traefik deployment; see extensions/test_http_ingress.py"),
+    ("https.md", ["--web-address", "--web-trusted-proxies"], "Needs a load balancer"),
+    ("dns.md", ["io.shoal.web-address"], "Needs a node behind NAT; see test_dns_failover.py"),
+    ("image-updates.md", ["aws ecr"], "Needs an AWS account"),
+    (
+        "install.md",
+        ["pipx install"],
+        "The laptop gets the same wheel with pip, to omit the Linux dependencies",
+    ),
+    ("install.md", ["apt install ./", "systemctl enable"], "Needs systemd; see stock_host.py"),
+    ("upgrade.md", ["packaging/install.sh", "poweroff"], "Needs systemd; see stock_host.py"),
+    ("troubleshooting.md", ["local-kv.db"], "Needs a damaged Docker under systemd"),
+    (
+        "migrate-from-swarm.md",
+        ["packaging/install.sh", "adopt plan", "adopt save", "adopt run", "adopt finish"],
+        "Needs a Docker Swarm cluster; see test_adopt_migration.py",
+    ),
+    (
+        "multi-site.md",
+        ["firewall-cmd", "swarm init", "swarm join", "--relay"],
+        "Needs another cluster, with firewalld and NAT; see test_multi_site.py",
+    ),
+    # These are not scripts.
+    (
+        "disaster-recovery.md",
+        ["force-new-cluster", "shoald quarantine", "--autolock", "ca --rotate"],
+        "A synopsis with optional arguments; see test_cluster_recovery.py and test_remediations.py",
+    ),
+    # These repair a failure that the sequence doesn't cause.
+    (
+        "disaster-recovery.md",
+        ["swarm join --token", "rejoin --token"],
+        "Needs a node that the cluster no longer recognizes; see test_cluster_recovery.py",
+    ),
+    ("highly-available-database.md", ["service rebuild"], "Needs a lost node; see apps/test_stateful.py"),
+    (
+        "replicate-volumes.md",
+        ["set-primary", "--failover-after"],
+        "Needs a lost node; see faults/test_volume_failover.py and test_failover.py",
+    ),
+    ("reboot.md", ["--resume"], "Needs a halted reboot; see test_node_reboot.py"),
+    ("upgrade.md", ["--cancel"], "Needs a halted upgrade; see test_cluster_upgrade_command.py"),
+    # These could run, but are left out to keep the sequence short.
+    ("console.md", ["shoal console", "ssh -t -L", "--listen"], "Changes nothing in the cluster"),
+    ("gitops.md", ["--git-credential", "--webhook"], "Another way to get a commit; see test_gitops.py"),
+    ("highly-available-database.md", ["member remove"], "Needs a fourth replica; see apps/test_stateful.py"),
+    ("install.md", ["make deb", "make dist", "signed-by"], "Builds and publishes packages; see test_deb.py"),
+    ("install.md", ["docker context", "docker-socket"], "Configures Docker's CLI; see test_docker_socket.py"),
+    ("teams.md", ["docker context"], "Configures Docker's CLI; see test_ssh_context.py"),
+    ("teams.md", ["--oidc-provider", "group:developers"], "Needs an identity provider; see test_oidc.py"),
+)
