@@ -45,7 +45,7 @@ HOME = Path("usr/lib/shoal")
 """Installation prefix. Laid out as a venv, because the daemon starts helper processes with its own
 interpreter.
 """
-PROGRAMS = {"shoal": "cli.main", "shoald": "node_agent.main"}
+PROGRAMS = {"shoal": "run_client", "shoald": "run_daemon"}
 NEEDRESTART_CONFIG = "etc/needrestart/conf.d/shoal.conf"
 COMPLETIONS = {
     "bash": "usr/share/bash-completion/completions/shoal",
@@ -128,10 +128,10 @@ def _stage_files(root: Path, release: Release, arch: str, wheel: Path) -> None:
     (bin_dir / "python").symlink_to(f"/usr/bin/{python}")
     (root / HOME / "pyvenv.cfg").write_text("home = /usr/bin\ninclude-system-site-packages = false\n")
     (root / "usr/bin").mkdir()
-    for name, module in PROGRAMS.items():
+    for name, function in PROGRAMS.items():
         _write(
             bin_dir / name,
-            f"#!/{HOME}/bin/python\nimport sys\n\nfrom {module} import main\n\nsys.exit(main())\n",
+            f"#!/{HOME}/bin/python\nimport sys\n\nfrom shoal_launcher import {function}\n\nsys.exit({function}())\n",
             mode=0o755,
         )
         (root / "usr/bin" / name).symlink_to(f"../lib/shoal/bin/{name}")
@@ -170,7 +170,8 @@ def _write_control_files(root: Path, release: str, arch: str) -> None:
     _write(control / "control", Template((HERE / "control").read_text()).substitute(fields))
     _write(control / "md5sums", run("md5sum", *(str(path.relative_to(root)) for path in files), cwd=root))
     _write(control / "conffiles", f"/{NEEDRESTART_CONFIG}\n")
-    for script in ("postinst", "prerm", "postrm"):
+    _write(control / "triggers", "interest-noawait shoal-new-haproxy\n")  # see postinst
+    for script in ("preinst", "postinst", "prerm", "postrm"):
         _write(control / script, (HERE / script).read_text(), mode=0o755)
     for path in root.rglob("*"):
         if path.is_dir():
