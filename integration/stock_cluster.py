@@ -2,7 +2,8 @@
 
 The laptop is a network namespace. It types the README's commands, and reaches the virtual machines only over
 their common switch. The addresses count as public, so the cluster uses the kernel's WireGuard. The first host
-has Docker and ufw, and the second has no engine. They download everything else as a user's hosts would.
+has Docker, and cloud-init is about to enable ufw on it. The second has no engine. They download everything else
+as a user's hosts would.
 """
 
 import http.client
@@ -20,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from integration.stock_steps import RUNNING, claim, run_on_debian, step
+from integration.stock_steps import RUNNING, check_haproxy_service, claim, run_on_debian, step
 from testkit.images import busybox_archive
 from testkit.laptop import Laptop, install_client
 from testkit.netlab import Lab, run_parallel
@@ -28,18 +29,37 @@ from testkit.pebble import Pebble, pebble
 from testkit.stock_debian import StockDebian
 from testkit.waits import wait_until
 
-NODES = {"one": "203.0.113.1", "two": "203.0.113.2"}
-LAPTOP = "203.0.113.9"
+NODES = {"one": "198.51.100.1", "two": "198.51.100.2"}
+LAPTOP = "198.51.100.9"
 HOSTNAME = "app.example.org"
 REQUEST_TIMEOUT = 30.0
 REQUEST_INTERVAL = 0.5
 MAX_TRAFFIC_SECONDS = 7200
 REMOVE_ENGINE = """\
-set -e
-DEBIAN_FRONTEND=noninteractive apt-get purge -y '?installed ?name(^docker)' containerd runc </dev/null
+apt-get purge -y '?installed ?name(^docker)' containerd runc
 rm -rf /etc/docker /var/lib/docker
 ! command -v dockerd && ! command -v containerd
 """
+INSTALL_CLOUD_INIT = """\
+apt-get update
+apt-get install -y --no-install-recommends cloud-init
+cat >/etc/cloud/cloud.cfg.d/99-test.cfg <<'END'
+datasource_list: [NoCloud]
+network: {config: disabled}
+cloud_init_modules: []
+cloud_config_modules: []
+cloud_final_modules: [scripts_user]
+END
+mkdir -p /var/lib/cloud/seed/nocloud
+cd /var/lib/cloud/seed/nocloud
+echo 'instance-id: one' >meta-data
+cat >user-data <<'END'
+#!/bin/sh
+until pgrep -f 'cloud-init status --wait'; do sleep 2; done
+ufw allow 22/tcp && ufw --force enable
+END
+"""
+"""cloud-init reads only local files, and enables the firewall only after something has begun to wait for it."""
 DOCKERFILE = """\
 FROM scratch
 ADD root.tar /
@@ -138,19 +158,18 @@ def create_site(suite: str, directory: Path) -> Iterator[Site]:
                 (directory / name).mkdir()
                 hosts[name] = StockDebian(suite, directory / name)
                 stack.callback(hosts[name].kill)
-                hosts[name].connect(lab, name, f"{address}/24")
+                hosts[name].connect(lab, name, f"{address}/28")
+        with step("install cloud-init on one host, and remove the engine from the other"):
+            hosts["one"].prepare(INSTALL_CLOUD_INIT)
+            hosts["two"].prepare(REMOVE_ENGINE)
         with step("install the client"):
             venv, _ = install_client(directory)
-            shoal = Laptop(lab.host("laptop", f"{LAPTOP}/24"), directory, venv, hosts["one"].key)
+            shoal = Laptop(lab.host("laptop", f"{LAPTOP}/28"), directory, venv, hosts["one"].key)
         ca = stack.enter_context(pebble(shoal.host, (), directory / "ca"))
         ca.point(HOSTNAME, NODES["one"])
         with step("boot"):
-            run_parallel(StockDebian.boot, hosts.values())
-        with step("enable ufw on one host, and remove the engine from the other"):
-            hosts["one"].run("ufw allow 22/tcp && ufw --force enable")
-            hosts["two"].run(REMOVE_ENGINE)
-            hosts["two"].power_off()  # discards the engine's bridge and firewall rules
-            hosts["two"].boot()
+            run_parallel(StockDebian.power_on, hosts.values())
+            hosts["two"].wait_for_boot()
         for name, host in hosts.items():
             host.run(f"echo {NODES['one']} {HOSTNAME} >>/etc/hosts")
             shoal.trust(NODES[name], host_key=host.run("cat /etc/ssh/ssh_host_ed25519_key.pub") + "\n")
@@ -164,8 +183,12 @@ def create_site(suite: str, directory: Path) -> Iterator[Site]:
 
 def create_cluster(site: Site) -> None:
     acme = ("--acme-email", "me@example.org", "--acme-server", site.ca.url, "--acme-root", str(site.ca.root))
-    site.shoal("cluster", "create", f"root@{NODES['one']}", "--open-firewall", *acme)
+    output = site.shoal("cluster", "create", f"root@{NODES['one']}", "--open-firewall", *acme)
     site.shoal("swarm", "update", "--dispatcher-heartbeat", "10s")  # for an emulated CPU
+    claim("the command waited for cloud-init", held="Waiting for cloud-init" in output)
+    site.hosts["one"].wait_for_boot()
+    rules = site.hosts["one"].run("ufw status")
+    claim("the firewall that cloud-init enabled allows WireGuard", held="51820/udp" in rules, shown=rules)
 
 
 def deploy(site: Site) -> None:
@@ -188,8 +211,8 @@ def add_node(site: Site) -> None:
         claim("the mesh uses the kernel", held=node["Shoal"]["WireGuard"]["Driver"] == "kernel")
     live_restore = site.hosts["two"].run("docker info --format '{{.LiveRestoreEnabled}}'")
     claim("Docker was installed with live-restore", held=live_restore == "true")
-    for state in site.collect("systemctl is-active haproxy; systemctl is-enabled haproxy; true").values():
-        claim("Debian's HAProxy service is off", held=state.split() == ["inactive", "disabled"], shown=state)
+    for host in site.hosts.values():
+        check_haproxy_service(host, "inactive", "disabled")
     wait_for_https(site, "two")
     site.shoal("service", "rebalance", "app_web")
     wait_for_balance(site)

@@ -20,7 +20,7 @@ from integration.stock_speeds import (
     remove_second_node,
     speeds,
 )
-from integration.stock_steps import RUNNING, claim, run_on_debian, step
+from integration.stock_steps import RUNNING, check_haproxy_service, claim, run_on_debian, step
 from testkit.cluster_rig import REPOSITORY
 from testkit.commands import run
 from testkit.images import busybox_archive
@@ -35,8 +35,8 @@ SETTINGS = '{"live-restore": true}'
 """Of the engine, as `shoal doctor` advises: the case in which only Shoal ends tasks when the host stops.
 """
 WEB = """
-docker import --change 'ENV PATH=/bin' /root/image.tar stock >/dev/null
-shoal service create --quiet --no-resolve-image --name web --replicas 2 --publish 8080:80 stock \
+docker import --change 'ENV PATH=/bin' /root/image.tar localhost/stock >/dev/null
+shoal service create --quiet --no-resolve-image --name web --replicas 2 --publish 8080:80 localhost/stock \
     sh -c 'mkdir -p /www && echo served >/www/index.html && exec httpd -f -h /www'
 """
 STACK = """
@@ -47,7 +47,7 @@ echo level=info >settings
 cat >stack.yml <<'END'
 services:
   store:
-    image: stock
+    image: localhost/stock
     command: sleep 100000
     secrets: [key]
     configs: [settings]
@@ -70,7 +70,7 @@ until shoal node ls | grep Ready; do sleep 1; done
 DATABASE = """
 mkdir -p /srv/db
 shoal service create --quiet --no-resolve-image --name db --mount type=bind,src=/srv/db,dst=/data \
-    --stop-signal SIGUSR1 --stop-grace-period 60s stock \
+    --stop-signal SIGUSR1 --stop-grace-period 60s localhost/stock \
     sh -c 'trap "sleep 3; echo saved >>/data/log; exit 0" USR1; echo started >>/data/log; while :; do sleep 0.2; done'
 """
 FIREWALL = """
@@ -82,7 +82,7 @@ shoal service ls
 """
 PACKAGE = """
 set -e
-apt-get install -y --no-install-recommends /root/shoal.deb
+DEBIAN_FRONTEND=noninteractive apt-get install -y /root/shoal.deb </dev/null
 systemctl is-enabled shoald.service shoald.socket
 systemctl restart shoald
 shoal info
@@ -91,6 +91,18 @@ rm -r /opt/shoal
 systemctl restart shoald
 shoal info
 readlink -f "$(command -v shoald)"
+"""
+OWN_HAPROXY = """
+set -e
+systemctl enable --now haproxy
+/var/lib/dpkg/info/shoal.preinst install
+/var/lib/dpkg/info/shoal.postinst triggered shoal-new-haproxy
+"""
+"""Repeats only the package's HAProxy steps, because a whole installation takes an emulated CPU minutes."""
+NEW_OPENSSL = """
+set -e
+file=$(ls /usr/lib/*/libssl.so.3); cp "$file" "$file.new"; mv "$file.new" "$file"
+needrestart -l -r a </dev/null 2>&1
 """
 LEFT = """
 nft list tables | grep -i shoal
@@ -139,16 +151,12 @@ def install(debian: StockDebian, scratch: Path) -> None:
         run(("cp", str(next(scratch.glob("*.deb"))), str(root / "root/shoal.deb")))
         (root / "etc/docker").mkdir(exist_ok=True)
         (root / "etc/docker/daemon.json").write_text(SETTINGS)
-        names = (
-            root / "run/systemd/resolve/stub-resolv.conf"
-        )  # a link in /etc leads there; the folder is empty again after the boot
-        names.parent.mkdir(parents=True, exist_ok=True)
-        names.write_text(Path("/etc/resolv.conf").read_text())
         run(
             ("git", "-C", str(REPOSITORY), "archive", "--prefix=old/", "-o", f"{scratch}/old.tar", OLD_COMMIT)
         )
         run(("tar", "-C", str(root / "root"), "-xf", f"{scratch}/old.tar"))
-        run(("chroot", str(root), "/root/old/packaging/install.sh"), timeout=1800)
+    debian.prepare("apt-get update; apt-get install -y --no-install-recommends needrestart")
+    debian.prepare("/root/old/packaging/install.sh")
 
 
 def served(debian: StockDebian) -> bool:
@@ -221,6 +229,14 @@ def upgrade(debian: StockDebian) -> None:
     debian.run("shoal stack rm --detach=false shop")
 
 
+def check_needrestart(debian: StockDebian) -> None:
+    show_pid = "systemctl show --value -p MainPID shoald"
+    pid = debian.run(show_pid)
+    report = debian.run(NEW_OPENSSL)
+    claim("the restart is deferred", held="shoald.service" in report.partition("deferred")[2], shown=report)
+    claim("the same daemon runs", held=debian.run(show_pid) == pid)
+
+
 def live(debian: StockDebian) -> None:
     """The steps, each on what the one before left."""
     with step("boot"):
@@ -281,6 +297,12 @@ def live(debian: StockDebian) -> None:
     with step("the Debian package takes over from install.sh"):
         program = debian.run(PACKAGE, timeout=3600).splitlines()[-1]
         claim("the package's program is the one", held=program == "/usr/lib/shoal/bin/shoald", shown=program)
+        check_haproxy_service(debian, "inactive", "disabled")
+    with step("the package keeps an HAProxy service that the host already had"):
+        debian.run(OWN_HAPROXY)
+        check_haproxy_service(debian, "active", "enabled")
+    with step("needrestart skips the daemon after an OpenSSL update"):
+        check_needrestart(debian)
     with step("`poweroff`"):
         debian.power_off()
 

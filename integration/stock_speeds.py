@@ -123,7 +123,7 @@ def speeds(debian: StockDebian, *ways: str) -> Mapping[str, float]:
 
 def _tasks(debian: StockDebian, networks: list[str]) -> list[dict[str, Any]]:
     """Start a task on each node that serves zeros on these networks. That of the second node comes last."""
-    container = {"Image": "stock", "Command": ["sh", "-c", _SERVE]}
+    container = {"Image": "localhost/stock", "Command": ["sh", "-c", _SERVE]}
     service = {
         "Name": "speed",
         "Labels": {"io.shoal.image-from": "nodes"},

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from testkit.commands import CommandFailed
-from testkit.stock_debian import SUITES, vm_skip_reason
+from testkit.stock_debian import SUITES, StockDebian, vm_skip_reason
 
 RUNNING = "docker ps --no-trunc --quiet --filter label=com.docker.swarm.task.id | sort"
 
@@ -27,6 +27,11 @@ def step(text: str) -> Iterator[None]:
 def claim(what: str, *, held: bool, shown: str = "") -> None:
     if not held:
         raise AssertionError(f"expected that {what}{f': {shown}' if shown else ''}")
+
+
+def check_haproxy_service(host: StockDebian, *expected: str) -> None:
+    state = host.run("systemctl is-active haproxy; systemctl is-enabled haproxy; true")
+    claim(f"haproxy.service is {' and '.join(expected)}", held=tuple(state.split()) == expected, shown=state)
 
 
 def run_on_debian(run_steps: Callable[[str, Path], None]) -> int:

@@ -36,15 +36,16 @@ _PACKAGES = (
     "docker.io nftables libnftables1 iproute2 conntrack python3-venv curl"  # same as packaging/packages.sh
 )
 _EMULATED_CPU = ("-cpu", "qemu64,+rdrand", "-smp", "1")
-_KERNEL_OPTIONS = "root=/dev/vda rw console=ttyS0 net.ifnames=0 clearcpuid=cx16"
+"""Newer instructions are slow to emulate, and a second CPU mostly waits for locks on a busy host."""
+_KERNEL_OPTIONS = "root=/dev/vda rw console=ttyS0 net.ifnames=0 mitigations=off norandmaps clearcpuid=cx16"
 """QEMU 7.2 corrupts the flags when it emulates cmpxchg16b (cx16), which occasionally crashes the kernel.
 
-The CPU must keep the instruction, because HAProxy requires it.
+The CPU must keep the instruction, because HAProxy requires it. Without address randomization, QEMU can reuse the
+code that it translated for an earlier process.
 """
-"""Newer instructions are slow to emulate, and a second CPU mostly waits for locks on a busy host."""
 _HOST_ADDRESS = "127.0.0.1"
 _BOOT_TIMEOUT = 900.0
-_KERNEL_OUTPUT_TIMEOUT = 20.0
+_KVM_OUTPUT_TIMEOUT = 20.0
 """Seconds to wait for the first kernel message. Under some nested virtualization, KVM never produces it."""
 
 
@@ -101,6 +102,7 @@ def _configure_rootfs(root: Path, public_key: str) -> None:
     (root / "etc/hostname").write_text("stock\n")
     (root / "etc/systemd/network/20-wan.network").write_text("[Match]\nName=eth0\n[Network]\nDHCP=yes\n")
     run(("systemctl", f"--root={root}", "enable", "systemd-networkd", "systemd-resolved"))
+    (root / "etc/systemd/timesyncd.conf").write_text("[Time]\nFallbackNTP=\n")  # QEMU provides the time
     (root / "var/log/journal").mkdir(exist_ok=True)
     for file in ("etc/ssl/certs/ca-certificates.crt", "etc/pip.conf"):
         if (Path("/") / file).exists():
@@ -143,6 +145,21 @@ class StockDebian:
         finally:
             run(("umount", "--recursive", str(root)))
 
+    def prepare(self, script: str) -> None:
+        """Run a shell script in a chroot, at this machine's speed. The VM must be powered off."""
+        with self.files() as root:
+            # /etc/resolv.conf links to this file, which the boot hides.
+            resolv_conf = root / "run/systemd/resolve/stub-resolv.conf"
+            resolv_conf.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy("/etc/resolv.conf", resolv_conf)
+            policy = root / "usr/sbin/policy-rc.d"  # keeps packages from starting and stopping services
+            policy.write_text("#!/bin/sh\nexit 101\n")
+            policy.chmod(0o755)
+            environment = {"PATH": "/usr/sbin:/usr/bin", "HOME": "/root", "DEBIAN_FRONTEND": "noninteractive"}
+            chroot = ("unshare", "--pid", "--kill-child", f"--root={root}", "--mount-proc")
+            run((*chroot, "sh", "-ec", script), stdin=b"", timeout=3600, env=environment)
+            policy.unlink()
+
     def connect(self, lab: Lab, hostname: str, address: str) -> None:
         """Add a second interface, on the lab's switch, before the boot. `address` is in CIDR notation."""
         self._tap = lab.open_tap(hostname)
@@ -157,6 +174,11 @@ class StockDebian:
 
         Raises CommandFailed if a unit failed.
         """
+        self.power_on()
+        self.wait_for_boot()
+
+    def power_on(self) -> None:
+        """Start the VM and wait until it accepts commands."""
         for accelerator in [self.accelerator] if self.accelerator else ["kvm", "tcg"]:
             self.accelerator = accelerator
             self._process = self._start()
@@ -164,7 +186,9 @@ class StockDebian:
                 break
             self.kill()
         else:
-            raise TimeoutError(f"its kernel says nothing: {self._console.read_text(errors='replace')[-500:]}")
+            raise TimeoutError(
+                f"the kernel did not start: {self._console.read_text(errors='replace')[-500:]}"
+            )
         wait_until(
             lambda: self.run("echo here"), what="the machine takes commands", seconds=_BOOT_TIMEOUT, every=1
         )
@@ -175,6 +199,8 @@ class StockDebian:
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
         )
+
+    def wait_for_boot(self) -> None:
         self.run(
             "systemctl is-system-running --wait || { systemctl --failed; exit 1; }", timeout=_BOOT_TIMEOUT
         )
@@ -210,12 +236,8 @@ class StockDebian:
         )
 
     def _wait_for_kernel_output(self) -> bool:
-        start = time.monotonic()
-        while (
-            self._process is not None
-            and self._process.poll() is None
-            and time.monotonic() - start < _KERNEL_OUTPUT_TIMEOUT
-        ):
+        deadline = time.monotonic() + (_KVM_OUTPUT_TIMEOUT if self.accelerator == "kvm" else _BOOT_TIMEOUT)
+        while self._process is not None and self._process.poll() is None and time.monotonic() < deadline:
             if self._console.exists() and "Linux version" in self._console.read_text(errors="replace"):
                 return True
             time.sleep(0.2)
