@@ -131,7 +131,8 @@ def _stage_files(root: Path, release: Release, arch: str, wheel: Path) -> None:
     for name, function in PROGRAMS.items():
         _write(
             bin_dir / name,
-            f"#!/{HOME}/bin/python\nimport sys\n\nfrom shoal_launcher import {function}\n\nsys.exit({function}())\n",
+            f"#!/{HOME}/bin/python\nimport sys\n\n"
+            f"from shoal_launcher import {function}\n\nsys.exit({function}())\n",
             mode=0o755,
         )
         (root / "usr/bin" / name).symlink_to(f"../lib/shoal/bin/{name}")
