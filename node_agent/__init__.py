@@ -22,4 +22,7 @@ import sys
 
 # Elsewhere, pip installs the `shoald` command without its dependencies.
 if sys.platform != "linux":
-    sys.exit("shoald runs only on Linux. Run it on a node, or set one up with `shoal cluster create HOST`")
+    sys.exit(
+        "shoald runs only on Linux. Log in to a node and run this command there, or set one up with "
+        "`shoal cluster create HOST`"
+    )

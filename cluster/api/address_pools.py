@@ -42,9 +42,10 @@ def find_hidden_network(subnet: str, private_networks: Iterable[IPv4Network]) ->
 
 def format_renumbering_advice(host_networks: Iterable[str]) -> str:
     return (
-        f"run `shoal swarm update --default-addr-pool {choose_default_pool(host_networks)}`, which moves the "
-        "ingress network. Then recreate the other affected networks without a fixed subnet: for a project, "
-        "run `shoal down` and `shoal up`"
+        "recreate the affected networks without a fixed subnet: for a project, run `shoal down` and "
+        "`shoal up`. If Shoal chose the subnet, first run "
+        f"`shoal swarm update --default-addr-pool {choose_default_pool(host_networks)}`, which moves the "
+        "ingress network"
     )
 
 

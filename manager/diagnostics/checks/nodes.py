@@ -166,8 +166,9 @@ def _check_connectivity(snapshot: Snapshot, nodes: Sequence[Node]) -> Iterator[P
         remediation = Remediation(
             code="add_relay",
             text=(
-                "Add a relay that both nodes can reach: a manager with a public address, or a trusted "
-                "worker with a public address (a relay can see their packets)"
+                f"Allow {port}/udp in the host firewalls and the hosting provider's firewall. If both nodes "
+                "are behind NAT, add a relay that they can reach: a manager with a public address, or a "
+                "trusted worker with a public address (a relay can see their packets)"
             ),
             command="shoal node update --relay NODE",
         )
@@ -256,6 +257,8 @@ def _down_problem(snapshot: Snapshot, nodes: Sequence[Node]) -> Problem:
     quorum_at_risk = any(node.member is not None for node in nodes) and not _has_spare_manager(snapshot)
     if quorum_at_risk:
         context.append("one more manager failure will cause a loss of quorum")
+    if snapshot.cluster is not None and snapshot.cluster.wireguard:
+        context.append(f"if the host is running, check that no firewall blocks {WIREGUARD_PORT}/udp")
 
     # Order matters: restarting does not help a node that distrusts the CA, and a node with the only copy of a
     # volume must not be removed.

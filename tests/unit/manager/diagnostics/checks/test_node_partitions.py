@@ -76,6 +76,7 @@ def test_in_a_tunnel_they_need_a_relay() -> None:
     [trouble] = status(world.now, at=world.at.wall).problems
     assert trouble.remediation is not None
     assert trouble.remediation.command == "shoal node update --relay NODE"
+    assert "51820/udp" in trouble.remediation.text
 
 
 def test_a_host_that_left_by_itself_is_no_problem() -> None:
