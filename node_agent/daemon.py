@@ -91,6 +91,7 @@ from node_agent.api.metrics_endpoint import MetricsEndpoint, NotFoundUpstream
 from node_agent.api.network_mapper import SwarmNetworkMapper
 from node_agent.api.sockets import DaemonSockets, open_sockets
 from node_agent.api.swarm_backend import SwarmBackend
+from node_agent.api.team_listener import list_wireguard_hosts
 from node_agent.config import Config, get_insecure_api_warnings, parse_host
 from node_agent.dependencies import NodeDependencies
 from node_agent.docker_socket.controller import DockerSocketController
@@ -424,7 +425,11 @@ def _build_api_loops(
     renew_certificates = partial(
         sockets.teams.maintain_certificate,
         swarm.local_snapshot,
-        lambda: (config.hostname, swarm.node_addr),
+        lambda: (
+            config.hostname,
+            swarm.node_addr,
+            *list_wireguard_hosts(swarm.local_snapshot(), swarm.node_id),
+        ),
         clock,
         machine.generate_serial,
     )

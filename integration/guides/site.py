@@ -39,7 +39,6 @@ PLACEHOLDERS = {
     "postgres:17": f"{REGISTRY}/{read_tagged_name('postgres')}",
     "IMAGE": f"{REGISTRY}/hello:1.0.0",
     "nginx": f"{REGISTRY}/hello:1.0.0",
-    "m1.example.org": "203.0.113.1",
     "https://s3.example.org": f"http://{PROVIDER}:9000",
     "PASSWORD=...": "PASSWORD=night",
     "KEY_ID=...": "KEY_ID=ann",

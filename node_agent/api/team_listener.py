@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from cluster.aio.clock import Clock
 from cluster.api.specs import SECOND
+from cluster.api.wireguard import parse_endpoint_host
 from cluster.rpc.tls import load_identity
 from docker_api.http.listeners import ApiListener, bind_tcp, bind_unix
 from manager.access.teams.scope import get_teams
@@ -29,6 +30,15 @@ _NO_CHECK_TIME = ssl.VerifyFlags(0x200000)
 A handshake failure would not tell users that their certificate has expired. Instead, the handshake succeeds
 and `docker_api.teams.identity` rejects the request with a clear error.
 """
+
+
+def list_wireguard_hosts(snapshot: Snapshot | None, node_id: str) -> list[str]:
+    """Return a node's addresses outside the mesh. Clients can't reach the one that it advertises."""
+    node = None if snapshot is None else snapshot.nodes.get(node_id)
+    if node is None or (status := node.description.wireguard) is None:
+        return []
+    hosts = map(parse_endpoint_host, (*status.endpoints, *status.private_endpoints))
+    return [host for host in hosts if host.isascii()]  # a certificate can't contain other names
 
 
 class TeamSockets:
@@ -56,13 +66,15 @@ class TeamSockets:
         clock: Clock,
         generate_serial: Callable[[], int],
     ) -> None:
-        """Reload the CA when it changes, and renew this manager's server certificate. Never returns."""
-        loaded_ca, renew_at = "", 0.0
+        """Renew the server certificate when it is due, or when the CA or a name changes. Never returns."""
+        loaded: tuple[str, ...] = ()
+        renew_at = 0.0
         while True:
             snapshot = get_snapshot()
             teams = get_teams(None if snapshot is None else snapshot.cluster)
-            if teams.certificate and (teams.certificate != loaded_ca or clock.monotonic() >= renew_at):
-                names = (socket.gethostname(), "localhost", "127.0.0.1", *get_hostnames(), *self.names)
+            names = (socket.gethostname(), "localhost", "127.0.0.1", *get_hostnames(), *self.names)
+            wanted = (teams.certificate, *names)
+            if teams.certificate and (wanted != loaded or clock.monotonic() >= renew_at):
                 identity = issue_server_certificate(
                     get_user_ca(teams),
                     names,
@@ -73,6 +85,6 @@ class TeamSockets:
                 load_identity(self.tls, identity)
                 self.tls.load_verify_locations(cadata=teams.certificate)
                 self.tls.verify_mode = ssl.CERT_OPTIONAL  # clients may use a token instead
-                loaded_ca, renew_at = teams.certificate, clock.monotonic() + RENEW_AFTER
+                loaded, renew_at = wanted, clock.monotonic() + RENEW_AFTER
                 log.info("team API listening on %s", ", ".join(self.names))
             await clock.sleep(POLL_INTERVAL)
