@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.aio.clock import Clock, align_interval
+from cluster.aio.steps import Steps, run_with_pauses
 from cluster.api.assignment import NodeUsage
 from cluster.api.contracts import (
     Caller,
@@ -180,7 +181,7 @@ class LoadCollector:
         await self._update_forecasts()
         while True:
             await self._clock.sleep(align_interval(self._clock.monotonic(), SAMPLE_INTERVAL))
-            self._sample_usage()
+            await run_with_pauses(self._sample_usage())
             bucket = self._now() // BUCKET_SECONDS
             if needs_sync:  # one interval later, so the leader has closed the previous bucket
                 await self._sync_from_peers()
@@ -193,7 +194,7 @@ class LoadCollector:
     def _now(self) -> int:
         return self._clock.wall() // 1_000_000_000
 
-    def _sample_usage(self) -> None:
+    def _sample_usage(self) -> Steps[None]:
         """Add a sample to the current bucket, if this manager is the leader."""
         usages = self._get_usages()
         snapshot = self._store.snapshot
@@ -211,10 +212,11 @@ class LoadCollector:
         failures = (
             {} if self._previous_snapshot is None else count_new_failures(self._previous_snapshot, snapshot)
         )
+        loads = yield from self._sampler.sample(snapshot, usages)
         self._current_bucket = self._current_bucket or UsageAccumulator(bucket_start)
-        self._current_bucket.add(self._sampler.sample(snapshot, usages), failures)
+        self._current_bucket.add(loads, failures)
         self._previous_snapshot = snapshot
-        self._sample_utilization(snapshot, usages)
+        yield from self._sample_utilization(snapshot, usages)
 
     def _close_bucket(self) -> None:
         """Move the current bucket into the usage history."""
@@ -223,14 +225,16 @@ class LoadCollector:
             self._usage_history.add([bucket], now=self._now())
         self._current_bucket = None
 
-    def _sample_utilization(self, snapshot: Snapshot, usages: Mapping[Id, NodeUsage]) -> None:
+    def _sample_utilization(self, snapshot: Snapshot, usages: Mapping[Id, NodeUsage]) -> Steps[None]:
         """Add a utilization sample to the hourly bucket, closing the previous one if its hour has ended."""
         hour = self._now() // SECONDS_PER_HOUR * SECONDS_PER_HOUR
         if self._current_peaks is not None and self._current_peaks.start != hour:
             self._close_hour()
         if self._sample_count % UTILIZATION_SAMPLE_STRIDE == 0:
             self._current_peaks = self._current_peaks or PeakAccumulator(hour)
-            self._current_peaks.add(compute_utilization(snapshot, usages))
+            for node_id, usage in usages.items():
+                self._current_peaks.add(compute_utilization(snapshot, {node_id: usage}))
+                yield len(usage.tasks)
         self._sample_count += 1
 
     def _close_hour(self) -> None:

@@ -20,6 +20,7 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster.aio.steps import Steps, iter_batches
 from cluster.api.assignment import NodeUsage
 from cluster.api.contracts import UsageBucket
 from cluster.api.ids import Id
@@ -74,21 +75,23 @@ class UsageSampler:
     def __init__(self) -> None:
         self._task_owners: dict[Id, tuple[Id, Id]] = {}
 
-    def sample(self, snapshot: Snapshot, usages: Mapping[Id, NodeUsage]) -> dict[Id, UsageSample]:
+    def sample(self, snapshot: Snapshot, usages: Mapping[Id, NodeUsage]) -> Steps[dict[Id, UsageSample]]:
         """Return a sample for each node and service, and for the cluster, keyed by ID.
 
         `usages` holds the nodes' recent reports.
         """
         loads = {id_: UsageSample(sample_count=0) for id_ in (*snapshot.nodes, *snapshot.services)}
         # Rebuilding the cache evicts tasks that are no longer running.
-        task_owners = self._task_owners = {
-            task_id: self._task_owners.get(task_id) or _get_task_owners(snapshot, task_id)
-            for task_id in snapshot.tasks_by_state(TaskState.RUNNING)
-        }
-        for owners in task_owners.values():
-            for id_ in owners:
-                if id_ in loads:
-                    loads[id_].tasks += 1
+        task_owners: dict[Id, tuple[Id, Id]] = {}
+        for batch in iter_batches(snapshot.tasks_by_state(TaskState.RUNNING)):
+            for task_id in batch:
+                owners = self._task_owners.get(task_id) or _get_task_owners(snapshot, task_id)
+                task_owners[task_id] = owners
+                for id_ in owners:
+                    if id_ in loads:
+                        loads[id_].tasks += 1
+            yield len(batch)
+        self._task_owners = task_owners
         for node_id, usage in usages.items():
             if node_id in loads:
                 # Reports lag behind the store, and may come from removed nodes.
@@ -101,6 +104,7 @@ class UsageSampler:
                 service = loads.get(task_owners.get(load.task_id, _UNKNOWN_OWNERS)[0])
                 if service is not None and load.connections is not None:
                     service.connections = (service.connections or 0) + load.connections
+            yield len(usage.tasks)
         for service_id in snapshot.services:
             if not loads[service_id].tasks:
                 loads[service_id].sample_count = 1  # no tasks means zero usage, not missing data

@@ -1,12 +1,13 @@
 """Single-pass scan of all tasks that finds and classifies unhealthy slots. No I/O."""
 
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from itertools import pairwise
 
 from msgspec import Struct
 
+from cluster.aio.steps import Steps, iter_batches
 from cluster.api.ids import Id
-from cluster.api.objects import Task
+from cluster.api.objects import Service, Task
 from cluster.api.port_mismatch import PortMismatch
 from cluster.api.specs import SECOND, Mode, replica_count, service_mode
 from cluster.api.states import NodeState, TaskState
@@ -60,40 +61,56 @@ class SlotScan(Struct, kw_only=True):
     services: dict[Id, TaskIssues] = {}
     port_mismatches: dict[Id, Task] = {}
     """One running task with a port mismatch per affected service."""
+    unavailable_services: tuple[str, ...] = ()
+    """Names of the services that should be running but have no ready task, even briefly."""
 
 
-def scan_slots(snapshot: Snapshot, now: int) -> SlotScan:
+def scan_slots(snapshot: Snapshot, now: int) -> Steps[SlotScan]:
     down_node_ids = {node.id for node in snapshot.nodes.values() if node.status.state is NodeState.DOWN}
-    ready_tasks, suspect_slots = 0, set[Slot]()
+    ready_tasks = 0
+    suspect_slots: dict[Id, set[Slot]] = {}
     mismatches: dict[Id, Task] = {}
     running, shutdown = TaskState.RUNNING, TaskState.SHUTDOWN
-    for task in snapshot.tasks.values():
-        status = task.status
-        mismatch = status.port_mismatch
-        is_refusing = mismatch is not None and (status.ready or mismatch.is_misconfigured)
-        if is_refusing and task.is_desired and task.node_id not in down_node_ids:
-            mismatches[task.service_id] = min(task, mismatches.get(task.service_id, task), key=_rank_mismatch)
-        # Fast path: nearly all tasks in a healthy cluster are running and ready.
-        if status.state is running and status.ready:
-            ready_tasks += task.node_id not in down_node_ids
-            if not task.quick_failures and not status.warning and not status.new_volumes:
-                continue
-        if status.state in _FAILED_STATES or (task.desired_state < shutdown and not status.state.is_terminal):
-            suspect_slots.add(slot_of(task))
+    for batch in iter_batches(snapshot.tasks.values()):
+        for task in batch:
+            status = task.status
+            mismatch = status.port_mismatch
+            is_refusing = mismatch is not None and (status.ready or mismatch.is_misconfigured)
+            if is_refusing and task.is_desired and task.node_id not in down_node_ids:
+                worst = mismatches.get(task.service_id, task)
+                mismatches[task.service_id] = min(task, worst, key=_rank_mismatch)
+            # Fast path: nearly all tasks in a healthy cluster are running and ready.
+            if status.state is running and status.ready:
+                ready_tasks += task.node_id not in down_node_ids
+                if not task.quick_failures and not status.warning and not status.new_volumes:
+                    continue
+            is_live = task.desired_state < shutdown and not status.state.is_terminal
+            if is_live or status.state in _FAILED_STATES:
+                suspect_slots.setdefault(task.service_id, set()).add(slot_of(task))
+        yield len(batch)
 
     services: dict[Id, TaskIssues] = {}
-    for slot in sorted(suspect_slots):
-        service = snapshot.services.get(slot[0])
-        if service is not None:
+    unavailable = []
+    for service in snapshot.services.values():
+        for slot in sorted(suspect_slots.pop(service.id, ())):
             # Ignore failures from earlier job iterations.
             iteration = service.job_iteration
             tasks = [task for task in snapshot.tasks_of_slot(*slot) if task.job_iteration == iteration]
             _classify_slot(snapshot, tasks, services.setdefault(service.id, TaskIssues()), now)
+            yield len(tasks)
+        if _is_unavailable(snapshot, service, down_node_ids):
+            unavailable.append(service.spec.name)
+        yield 1
     for issues in services.values():
         # Sum failures across slots: many tasks failing once is as significant as one task failing repeatedly.
         if sum(max(1, successor.quick_failures) for _, successor in issues.retrying) >= CRASH_LOOP_THRESHOLD:
             issues.failing += issues.retrying
-    return SlotScan(ready_tasks=ready_tasks, services=services, port_mismatches=mismatches)
+    return SlotScan(
+        ready_tasks=ready_tasks,
+        services=services,
+        port_mismatches=mismatches,
+        unavailable_services=tuple(sorted(unavailable)),
+    )
 
 
 def _rank_mismatch(task: Task) -> tuple[object, ...]:
@@ -102,23 +119,17 @@ def _rank_mismatch(task: Task) -> tuple[object, ...]:
     return not mismatch.is_misconfigured, not mismatch.all_closed, creation_order(task)
 
 
-def list_unavailable_services(snapshot: Snapshot) -> list[str]:
-    """Return the names of the services that should be running but have no ready task, even briefly."""
-    down_node_ids = {node.id for node in snapshot.nodes.values() if node.status.state is NodeState.DOWN}
-    names = []
-    for service in snapshot.services.values():
-        mode, tasks = service_mode(service.spec), snapshot.tasks_of(service.id).values()
-        if mode not in (Mode.REPLICATED, Mode.GLOBAL) or any(
-            task.is_ready and task.is_desired and task.node_id not in down_node_ids for task in tasks
-        ):
-            continue
-        should_run = any(task.is_desired and task.state is not TaskState.COMPLETE for task in tasks)
-        if mode is Mode.REPLICATED and not should_run and replica_count(service.spec):
-            # A task that exited with 0 and is not restarted has done its work.
-            should_run = not tasks or max(tasks, key=creation_order).state is not TaskState.COMPLETE
-        if should_run:
-            names.append(service.spec.name)
-    return sorted(names)
+def _is_unavailable(snapshot: Snapshot, service: Service, down_node_ids: Set[Id]) -> bool:
+    mode, tasks = service_mode(service.spec), snapshot.tasks_of(service.id).values()
+    if mode not in (Mode.REPLICATED, Mode.GLOBAL) or any(
+        task.is_ready and task.is_desired and task.node_id not in down_node_ids for task in tasks
+    ):
+        return False
+    should_run = any(task.is_desired and task.state is not TaskState.COMPLETE for task in tasks)
+    if mode is Mode.REPLICATED and not should_run and replica_count(service.spec):
+        # A task that exited with 0 and is not restarted has done its work.
+        return not tasks or max(tasks, key=creation_order).state is not TaskState.COMPLETE
+    return should_run
 
 
 def _classify_slot(snapshot: Snapshot, tasks: Sequence[Task], issues: TaskIssues, now: int) -> None:

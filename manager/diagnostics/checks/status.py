@@ -9,6 +9,7 @@ from itertools import chain
 
 from msgspec import Struct
 
+from cluster.aio.steps import run_at_once
 from cluster.api.contracts import AutoscaleReport
 from cluster.api.ids import Id
 from manager.diagnostics.checks.autoscaling import check_autoscaling
@@ -36,7 +37,7 @@ from manager.diagnostics.checks.requests import check_requests
 from manager.diagnostics.checks.roles import check_roles
 from manager.diagnostics.checks.secrets import check_secrets
 from manager.diagnostics.checks.services import check_networks, check_services
-from manager.diagnostics.checks.slot_scan import list_unavailable_services, scan_slots
+from manager.diagnostics.checks.slot_scan import SlotScan, scan_slots
 from manager.diagnostics.checks.start_order import annotate_blocked_services
 from manager.diagnostics.checks.subnets import check_subnets
 from manager.diagnostics.checks.task_ports import check_task_ports
@@ -73,17 +74,19 @@ def build_cluster_status(
     forecasts: Sequence[Forecast] = (),
     traffic: TrafficHistory | None = None,
     full_snapshot: Snapshot | None = None,
+    scan: SlotScan | None = None,
 ) -> ClusterStatus:
     """Run all health checks against the snapshot.
 
     `at` is the current wall-clock time in nanoseconds. `full_snapshot` is the full cluster state, if
-    `snapshot` is limited to a user's scope.
+    `snapshot` is limited to a user's scope. A caller that must not block passes the result of
+    `scan_slots` as `scan`.
 
     The other arguments are not in the store: `scaling` holds the leader's autoscaling reports, `lost_images`
     the images that no node has, `single_copies` those that one node has,
     `traffic` the recent requests, and `forecasts` the predicted disk and memory exhaustion.
     """
-    scan = scan_slots(snapshot, at)
+    scan = scan or run_at_once(scan_slots(snapshot, at))
     task_problems = chain(
         check_services(snapshot, scan, at),
         check_autoscaling(snapshot, scan, scaling),
@@ -134,5 +137,5 @@ def build_cluster_status(
         nodes=sum(not node.has_left for node in snapshot.nodes.values()),
         services=sum(service.hook_run is None for service in snapshot.services.values()),
         ready_tasks=scan.ready_tasks,
-        unavailable_services=tuple(list_unavailable_services(snapshot)),
+        unavailable_services=scan.unavailable_services,
     )

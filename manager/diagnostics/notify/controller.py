@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from cluster.aio.backoff import Backoff
 from cluster.aio.clock import Clock, align_interval
 from cluster.aio.stall_detector import StallDetector
+from cluster.aio.steps import run_with_pauses
 from cluster.api.changes import Put
 from cluster.api.contracts import AutoscaleReport
 from cluster.api.errors import ShoalError
@@ -39,6 +40,7 @@ from cluster.api.notifications import (
 from manager.access.teams.scope import filter_snapshot, get_team_scope, get_teams
 from manager.diagnostics.checks.problem import Problem
 from manager.diagnostics.checks.receivers import get_alert_state, list_receivers, resolve_receiver_address
+from manager.diagnostics.checks.slot_scan import scan_slots
 from manager.diagnostics.checks.status import ClusterStatus, build_cluster_status
 from manager.diagnostics.checks.team_problems import build_team_status
 from manager.diagnostics.notify.delivery import DeliveryError, NotificationSender
@@ -180,7 +182,7 @@ class Notifier:
         )
         # "" is the cluster-wide scope. Include teams without receivers, to clear their leftover state.
         teams = sorted({"", *snapshot.cluster.team_notifications, *(receiver.team for receiver in receivers)})
-        planned = {team: self._plan_team_state(snapshot, team, receivers, results) for team in teams}
+        planned = {team: await self._plan_team_state(snapshot, team, receivers, results) for team in teams}
         states = {team: state for team, state in planned.items() if state is not None}
         cluster_state = states.get("")
         team_states = {team: state for team, state in states.items() if team}
@@ -204,7 +206,7 @@ class Notifier:
             key: reason for key, reason in self._errors.items() if results.errors.get(key) != reason
         }
 
-    def _plan_team_state(
+    async def _plan_team_state(
         self, snapshot: Snapshot, team: str, receivers: Sequence[Receiver], results: Observations
     ) -> NotificationState | None:
         """Return the next notification state for a team, or for the cluster if `team` is empty."""
@@ -218,7 +220,7 @@ class Notifier:
         problems: Sequence[Problem] = ()
         visible_snapshot = snapshot
         if team_receivers:
-            visible_snapshot, overview = self._compute_status(snapshot, team, wall_time)
+            visible_snapshot, overview = await self._compute_status(snapshot, team, wall_time)
             problems = overview.problems
             # An older leader without forecast support would immediately report them as resolved.
             if snapshot.feature_level >= FORECASTS.level:
@@ -240,15 +242,17 @@ class Notifier:
             generate_id=self._generate_id,
         )
 
-    def _compute_status(
+    async def _compute_status(
         self, snapshot: Snapshot, team_name: str, wall_time: int
     ) -> tuple[Snapshot, ClusterStatus]:
         """Return the snapshot and status as visible to a team, omitting other teams' object names."""
         team = get_teams(snapshot.cluster).get_team(team_name)
         if team is None:
+            scan = await run_with_pauses(scan_slots(snapshot, wall_time))
             overview = build_cluster_status(
                 snapshot,
                 at=wall_time,
+                scan=scan,
                 scaling=self._scaling(),
                 lost_images=self._lost_images,
                 forecasts=self._forecasts(),

@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.aio.clock import ManualClock
+from cluster.aio.steps import run_at_once
 from cluster.aio.supervise import background
 from cluster.api.assignment import DiskUsage, NodeUsage, TaskLoad, TaskUsage
 from cluster.api.changes import Put
@@ -61,7 +62,7 @@ def swarm() -> Snapshot:
 
 
 def look(snapshot: Snapshot, usages: Mapping[Id, NodeUsage]) -> dict[Id, UsageSample]:
-    return UsageSampler().sample(snapshot, usages)
+    return run_at_once(UsageSampler().sample(snapshot, usages))
 
 
 USED = NodeUsage(
