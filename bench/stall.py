@@ -3,9 +3,10 @@
     python -m bench.stall [--tasks 100000] [--rounds 3]
 
 Covers three phases: creating and scheduling tasks while taking snapshots, a new member installing a snapshot,
-and leader startup. Uses the real Raft driver, store, leader controllers and LMDB with fsync; workers never
-report. The new member shares the event loop with the snapshot sender, so that phase includes both. A stall as
-long as the 600 ms election timeout would cause a loss of leadership. Prints a histogram and writes
+and leader startup. Uses the real Raft driver, store, task controllers and LMDB with fsync; workers never
+report. The new member shares the event loop with the snapshot sender, so that phase includes both. A fourth
+phase reelects a complete manager whose tasks are running, and lasts until it has sampled usage and resynced.
+A stall as long as the 600 ms election timeout would cause a loss of leadership. Prints a histogram and writes
 bench/results/stall.json.
 """
 
@@ -20,18 +21,20 @@ from random import Random
 from typing import Any
 
 import uvloop
+from msgspec.structs import replace
 
 from bench.report import Measurement, publish_results
 from cluster.aio.clock import SystemClock
 from cluster.aio.supervise import background
-from cluster.api.changes import Change, Put
+from cluster.api.changes import Change, Put, TaskChange
 from cluster.api.cluster_spec import ClusterSpec, DispatcherConfig
 from cluster.api.objects import Cluster, Service
+from cluster.api.reports import TaskStatus
 from cluster.api.specs import ContainerSpec, ReplicatedMode, ServiceMode, ServiceSpec, TaskSpec
 from cluster.api.states import TaskState
 from manager.allocator.controller import Allocator
 from manager.dispatcher.dispatcher import LeaderDispatcher
-from manager.loops.leader_loop import Controller, LeaderLoop
+from manager.loops.leader_loop import RESYNC_INTERVAL, Controller, LeaderLoop
 from manager.orchestrator.controller import Orchestrator
 from manager.raft.bootstrap import bootstrap
 from manager.raft.config import RaftConfig
@@ -44,7 +47,8 @@ from manager.scheduler.controller import Scheduler
 from manager.store.store import Store
 from node_agent.process.system import tune_gc
 from testkit.memory_raft import MemoryNetwork
-from testkit.virtual_nodes import generate_id, ready_node_changes
+from testkit.scale_rig import StandaloneLeader
+from testkit.virtual_nodes import generate_id, propose_in_batches, ready_node_changes
 
 NODES, SERVICES = 1_000, 100
 ELECTION_TIMEOUT_MS = 600
@@ -179,6 +183,33 @@ async def measure(directory: Path, tasks: int) -> dict[str, list[float]]:
     return stalls_by_phase
 
 
+async def measure_reelection(directory: Path, tasks: int) -> dict[str, list[float]]:
+    """Return the stall durations in ms of a new leader with all of its loops. See `measure`."""
+    stalls_by_phase: dict[str, list[float]] = {}
+    leader = StandaloneLeader(directory)
+    store, proposer = leader.store, leader.proposer
+    tune_gc()
+    async with leader.leading():
+        await asyncio.sleep(1)  # the leader's first passes may write the cluster
+        cluster = store.snapshot.cluster
+        assert cluster is not None
+        spec = replace(cluster.spec, dispatcher=DispatcherConfig(heartbeat_period=HOUR))
+        await proposer.propose([Put(object=replace(cluster, spec=spec), base=cluster.version)])
+        await propose_in_batches(proposer, ready_node_changes(generate_id() for _ in range(NODES)))
+        await proposer.propose(build_services(tasks))
+        await store.latest.wait_until(lambda state: len(state.tasks_by_state(TaskState.ASSIGNED)) == tasks)
+        running = TaskStatus(state=TaskState.RUNNING, ready=True)
+        reports = (TaskChange(id=task_id, status=running) for task_id in store.snapshot.tasks)
+        await propose_in_batches(proposer, reports, batch=500)
+        await asyncio.sleep(2)  # let the controllers finish with the reports
+        term = leader.raft.leadership.value.term
+        async with record_stalls("a complete leader starts", stalls_by_phase):
+            leader.raft.step_down(reason="benchmark")
+            await leader.raft.leadership.wait_until(lambda new: new.is_established and new.term > term)
+            await asyncio.sleep(RESYNC_INTERVAL + 5)
+    return stalls_by_phase
+
+
 def summarize_stalls(rounds: list[dict[str, list[float]]]) -> list[Measurement]:
     """Print a stall histogram across all rounds, and return each round's worst stall per phase."""
     print(
@@ -214,7 +245,8 @@ def main() -> None:
     rounds = []
     for _ in range(args.rounds):
         with tempfile.TemporaryDirectory(prefix="shoal-bench-stall-", dir="/var/tmp") as directory:
-            rounds.append(uvloop.run(measure(Path(directory), args.tasks)))
+            stalls = uvloop.run(measure(Path(directory), args.tasks))
+            rounds.append(stalls | uvloop.run(measure_reelection(Path(directory), args.tasks)))
     publish_results("stall", summarize_stalls(rounds))
 
 

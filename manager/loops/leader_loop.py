@@ -98,9 +98,9 @@ class Controller(Protocol[K]):
 
     @property
     def next_deadline(self) -> float:
-        """Monotonic time at which `dequeue` returns keys even without a store change.
+        """Monotonic time at which the controller needs a pass even without a store change.
 
-        Dequeuing those keys must advance the deadline.
+        That pass must advance the deadline, or do part of the work that is due.
         """
         ...
 

@@ -4,12 +4,15 @@ Driven by manager/loops/leader_loop.py. The stateless reconciliation logic is in
 """
 
 import heapq
+from collections import deque
 from collections.abc import Iterable, Sequence
+from itertools import chain
 
 from cluster.aio.clock import Clock
+from cluster.aio.steps import Steps, iter_batches
 from cluster.api.ids import Id, IdGenerator
 from manager.loops.leader_loop import NEVER, Proposal, StoreDelta, WorkQueue
-from manager.orchestrator.context import FeasibilityCheck, HeartbeatCheck, ReconcileKey
+from manager.orchestrator.context import MAX_VISITS_PER_PASS, FeasibilityCheck, HeartbeatCheck, ReconcileKey
 from manager.orchestrator.drift import is_node_schedulable
 from manager.orchestrator.plan import find_affected_keys, list_service_keys, plan
 from manager.orchestrator.volatile_state import ClockReading, VolatileState
@@ -41,6 +44,8 @@ class Orchestrator:
         self._generate_id = generate_id
         self._find_infeasible_nodes = find_infeasible_nodes
         self._volatile = VolatileState(leader_since=clock.monotonic(), traffic=traffic)
+        self._backlog: deque[Steps[None]] = deque()
+        """Unfinished updates of the volatile state, oldest first. Planning waits for them."""
         self._queue = WorkQueue[ReconcileKey]()
         self._timers: list[tuple[float, int, ReconcileKey]] = []
         """Min-heap of (deadline, sequence number, key). The sequence number keeps ties in FIFO order."""
@@ -54,11 +59,25 @@ class Orchestrator:
     def on_change(self, snapshot: Snapshot, delta: StoreDelta | None) -> None:
         """Update the volatile state and enqueue the affected services and slots.
 
-        After a leader change, `delta` is None and all objects are observed.
+        After a leader change, `delta` is None and all objects are observed, which can take several passes.
         """
         timestamp = self._read_clocks()
+        self._backlog.append(self._observe(snapshot, delta, timestamp))
+        self._advance_backlog()
         if delta is None:
-            self._volatile.observe_tasks(snapshot, snapshot.tasks, timestamp)
+            return
+        keys = find_affected_keys(snapshot, delta.before, delta.changes)
+        self._debounce_removals(
+            [key for key in keys if key in delta.before.services and key not in snapshot.services], timestamp
+        )
+        self.enqueue(key for key in keys if key not in self._removed)
+
+    def _observe(self, snapshot: Snapshot, delta: StoreDelta | None, timestamp: ClockReading) -> Steps[None]:
+        if delta is None:
+            # Grouped by service, because each batch counts the ready tasks of its updating services.
+            for batch in iter_batches(chain.from_iterable(snapshot.indexes.by_service.values())):
+                self._volatile.observe_tasks(snapshot, batch, timestamp)
+                yield len(batch)
             # Nodes may have joined just before the election.
             self._volatile.record_node_joined(snapshot)
             self._volatile.observe_services(snapshot, snapshot.services, timestamp)
@@ -68,11 +87,14 @@ class Orchestrator:
             self._volatile.record_node_joined(snapshot)
         self._volatile.observe_services(snapshot, delta.changes.services, timestamp)
 
-        keys = find_affected_keys(snapshot, delta.before, delta.changes)
-        self._debounce_removals(
-            [key for key in keys if key in delta.before.services and key not in snapshot.services], timestamp
-        )
-        self.enqueue(key for key in keys if key not in self._removed)
+    def _advance_backlog(self) -> None:
+        visited = 0
+        while self._backlog:
+            for count in self._backlog[0]:
+                visited += count
+                if visited >= MAX_VISITS_PER_PASS:
+                    return
+            self._backlog.popleft()
 
     def _debounce_removals(self, removed: Sequence[ReconcileKey], timestamp: ClockReading) -> None:
         """Briefly defer the cleanup of removed services, in case the rest of a stack follows."""
@@ -91,6 +113,8 @@ class Orchestrator:
         self._queue.add(keys)
 
     def dequeue(self, limit: int) -> list[ReconcileKey]:
+        if self._backlog:
+            return []
         self._enqueue_expired()
         return self._queue.pop_batch(limit)
 
@@ -113,6 +137,8 @@ class Orchestrator:
 
     @property
     def next_deadline(self) -> float:
+        if self._backlog:
+            return self._clock.monotonic()
         return min(self._removal_deadline, self._timers[0][0] if self._timers else NEVER)
 
     def _set_timer(self, deadline: float, key: ReconcileKey) -> None:

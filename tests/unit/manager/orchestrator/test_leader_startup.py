@@ -1,0 +1,31 @@
+"""A new leader observes a large store over several passes, and plans only once it has seen every task."""
+
+from cluster.aio.clock import ManualClock
+from cluster.api.changes import Put
+from cluster.api.objects import Task
+from manager.loops.leader_loop import NEVER, StoreDelta
+from manager.orchestrator.context import MAX_VISITS_PER_PASS
+from manager.orchestrator.controller import Orchestrator
+from tests.unit.manager.orchestrator.conftest import World, web
+
+
+def test_planning_waits_for_all_tasks_and_keeps_later_changes() -> None:
+    world, clock, slots = World(), ManualClock(), range(1, MAX_VISITS_PER_PASS + 2)
+    world.create(web(replicas=len(slots)))
+    version = world.now.services["s1"].template_version
+    world.do(
+        *(Put(object=Task(id=f"t{n}", service_id="s1", template_version=version, slot=n)) for n in slots)
+    )
+    orchestrator, before = Orchestrator(clock, lambda: "new"), world.now
+
+    orchestrator.on_change(before, None)
+    orchestrator.resync(before)
+    assert orchestrator.dequeue(10) == []
+    assert orchestrator.next_deadline <= clock.monotonic()
+
+    world.create(web(name="other"), "s2")
+    changes = world.now.changes_since(before)
+    assert changes is not None
+    orchestrator.on_change(world.now, StoreDelta(before, changes))
+    assert orchestrator.dequeue(10) == ["s1", "s2"]
+    assert orchestrator.next_deadline == NEVER
