@@ -15,6 +15,11 @@ STACK_OBJECT_KINDS = ("service", "secret", "config", "network")
 """Object kinds in a stack, in removal order."""
 
 
+def get_poll_interval(waited: float) -> float:
+    """Return the seconds until the next check on stopping tasks, so that polling adds little to any wait."""
+    return min(max(0.025, waited / 20), 0.2)
+
+
 def list_stack_objects(session: ClientContext, path: str, stack: str, **query: object) -> list[Json]:
     """List the services, secrets, configs, networks or tasks labeled with the stack's namespace."""
     return session.client.list(path, {"label": [f"{NAMESPACE_LABEL}={stack}"]}, **query)
@@ -78,16 +83,16 @@ def retry_while_in_use(
 
     A stack's networks are removed right after its services, whose tasks take a few seconds to stop.
     """
-    deadline = clock() + timeout
+    started_at = clock()
     while True:
         try:
             action()
         except ApiError as error:
-            if not is_in_use(error) or clock() >= deadline:
+            if not is_in_use(error) or clock() - started_at >= timeout:
                 raise
         else:
             return
-        sleep(0.2)
+        sleep(get_poll_interval(clock() - started_at))
 
 
 def _object_name(kind: str, item: Json) -> str:

@@ -26,9 +26,7 @@ from deploy.project.deployed import (
     ProjectTask,
     fetch_project_tasks,
 )
-
-_POLL_INTERVAL = 0.2
-
+from deploy.removal import get_poll_interval
 
 # Specs
 
@@ -179,7 +177,8 @@ def wait_for_tasks_to_exit(
     """
     waiting = {str(task.task["ID"]): task for task in tasks if task.state not in TERMINAL_STATES}
     exited: dict[str, Json] = {}
-    deadline = None if timeout is None else clock() + timeout
+    started_at = clock()
+    deadline = None if timeout is None else started_at + timeout
     while waiting:
         current_tasks = {task["ID"]: task for task in session.client.list("/tasks", {"id": list(waiting)})}
         down_nodes = {
@@ -199,7 +198,7 @@ def wait_for_tasks_to_exit(
             # Kill once, then wait indefinitely.
             deadline = None
         if waiting:
-            sleep(_POLL_INTERVAL)
+            sleep(get_poll_interval(clock() - started_at))
     return exited
 
 

@@ -34,14 +34,19 @@ from deploy.project.files.sources import Checkout, format_project_path
 from deploy.project.files.state import format_volume_name
 from deploy.project.lifecycle import plan_stop_order, stop_services, wait_for_tasks_to_exit
 from deploy.project.mount_sources import collect_mount_sources
-from deploy.removal import remove_objects, remove_stack, remove_stack_file, retry_while_in_use
+from deploy.removal import (
+    get_poll_interval,
+    remove_objects,
+    remove_stack,
+    remove_stack_file,
+    retry_while_in_use,
+)
 from stack_specs.names import NAMESPACE_LABEL
 
 _COMPOSE_PROJECT_LABEL = "com.docker.compose.project"
 _ANONYMOUS_VOLUME_PREFIX = re.compile(r"(?P<service>[^.]+)\.(\d+|[a-z0-9]{25})_")
 """Matches the prefix of `anonymous_volume_name`: the service name, then a slot number or node ID."""
 _CONTAINER_REMOVAL_TIMEOUT = 15.0
-_POLL_INTERVAL = 0.2
 
 
 class NodeVolume(NamedTuple):
@@ -313,10 +318,10 @@ def wait_for_container_removal(
         f"com.docker.swarm.service.name={project}_{service}" if service else f"{NAMESPACE_LABEL}={project}"
     )
     query = {"all": True, **encode_filters({"label": [label]})}
-    deadline = clock() + _CONTAINER_REMOVAL_TIMEOUT
+    started_at = clock()
     is_known = True
     for node_id in nodes:
-        while clock() < deadline:
+        while clock() - started_at < _CONTAINER_REMOVAL_TIMEOUT:
             try:
                 containers = session.client.get(f"/shoal/nodes/{node_id}/containers/json", query)
             except CliError:
@@ -324,7 +329,7 @@ def wait_for_container_removal(
                 break
             if not containers:
                 break
-            sleep(_POLL_INTERVAL)
+            sleep(get_poll_interval(clock() - started_at))
     return is_known
 
 

@@ -19,7 +19,7 @@ from manager.orchestrator.volatile_state import ClockReading, VolatileState
 from manager.store.snapshot import Snapshot
 from manager.web.traffic import TrafficHistory
 
-REMOVAL_DEBOUNCE, MAX_REMOVAL_DELAY = 0.1, 0.5
+REMOVAL_DEBOUNCE, MAX_REMOVAL_DELAY = 0.025, 0.5
 """Seconds to defer stopping the tasks of removed services, measured from the last and the first removal.
 
 Clients remove a stack's services sequentially. Stopping tasks in the meantime would slow down the remaining

@@ -49,13 +49,13 @@ def test_a_network_is_removed_when_its_last_tasks_are_gone() -> None:
     assert network.left == 0
 
 
-@pytest.mark.parametrize(("user_kind", "tried"), [("service", 1), ("task", 151)])
-def test_other_refusals_and_endless_ones_are_told(user_kind: str, tried: int) -> None:
+@pytest.mark.parametrize(("user_kind", "waited"), [("service", 0), ("task", 30)])
+def test_other_refusals_and_endless_ones_are_told(user_kind: str, waited: int) -> None:
     network = Refuses(1000, user_kind)
     with pytest.raises(ApiError) as caught:
         retry_while_in_use(network, clock=network.clock, sleep=network.pause)
     assert caught.value.has_code("in_use", user_kind=user_kind)
-    assert 1000 - network.left == pytest.approx(tried, abs=1)
+    assert network.clock() == pytest.approx(waited, rel=0.01)
 
 
 class Daemon:

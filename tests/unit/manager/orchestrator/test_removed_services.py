@@ -13,7 +13,7 @@ from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from testkit.memory_proposer import MemoryProposer
 
-SERVICES = 8
+SERVICES = 25
 
 
 class Stage:
@@ -61,4 +61,4 @@ async def test_services_that_are_removed_together_end_in_one_round() -> None:
 
 async def test_who_goes_on_removing_does_not_keep_the_first_ones_for_ever() -> None:
     rounds = await Stage().remove_all(pause=REMOVAL_DEBOUNCE * 0.9)
-    assert rounds == [7, 1], "the seventh was removed after 0.54 s"
+    assert rounds == [24, 1], "the 24th was removed after 0.52 s"
