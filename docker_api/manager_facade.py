@@ -77,6 +77,7 @@ from manager.deployments.progress import ServiceProgress, get_service_progress
 from manager.diagnostics.checks.autoscaling import is_at_max_replicas
 from manager.diagnostics.checks.console import check_invitation_link
 from manager.diagnostics.checks.problem import Problem, Remediation, RemediationAction
+from manager.diagnostics.checks.slot_scan import SlotScan, scan_slots
 from manager.diagnostics.checks.status import ClusterStatus, build_cluster_status
 from manager.diagnostics.checks.team_problems import build_team_status
 from manager.diagnostics.checks.user_certificates import find_expiring_user_certificates
@@ -225,6 +226,7 @@ __all__ = [
     "ServiceKey",
     "ServiceProgress",
     "ServiceSelector",
+    "SlotScan",
     "Snapshot",
     "StackSelector",
     "TaskExplanation",
@@ -372,6 +374,7 @@ __all__ = [
     "require_revision",
     "requires_cluster_account",
     "resolve_oidc_user",
+    "scan_slots",
     "select_port_targets",
     "should_record_login",
     "snapshot_frames",

@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.aio.clock import Clock
+from cluster.aio.steps import run_with_pauses
 from cluster.api.contracts import AutoscaleReport, NodeUsageReport
 from cluster.api.errors import LeaderTimeout, ManagerDiskUnwritable, NoLeader
 from cluster.api.ids import Id
@@ -27,6 +28,7 @@ from docker_api.manager_facade import (
     Problem,
     Remediation,
     RemediationAction,
+    SlotScan,
     Snapshot,
     TrafficHistory,
     build_cluster_status,
@@ -34,6 +36,7 @@ from docker_api.manager_facade import (
     get_pinned_volumes,
     is_at_max_replicas,
     is_volume_blocked,
+    scan_slots,
 )
 from docker_api.resources import views
 from docker_api.resources.cluster_backups import backup_summary_to_json
@@ -96,9 +99,11 @@ class StatusHandlers:
             title = "This manager has dropped out of the swarm, which continues without it"
             return _no_leader_status(no_leader_problem(str(error), code=error.code, title=title))
         forecasts = await self._swarm.manager().fetch_forecasts()
+        at = self._clock.wall()
         response = build_status_json(
             snapshot,
-            at=self._clock.wall(),
+            at=at,
+            scan=await run_with_pauses(scan_slots(snapshot, at)),
             scaling=scaling,
             lost_images=lost_images,
             single_copies=single_copies,
@@ -147,6 +152,7 @@ def build_status_json(
     snapshot: Snapshot,
     *,
     at: int,
+    scan: SlotScan | None = None,
     scaling: Sequence[AutoscaleReport] = (),
     lost_images: Collection[str] = (),
     single_copies: Mapping[str, Id] | None = None,
@@ -159,6 +165,7 @@ def build_status_json(
     summary = build_cluster_status(
         snapshot,
         at=at,
+        scan=scan,
         scaling=scaling,
         lost_images=lost_images,
         single_copies=single_copies,
