@@ -13,7 +13,7 @@ LOADED_ON_DEMAND = {
     "email": {"aiosmtplib", "email.message"},
     "metrics": {"prometheus_client"},
     "encrypted snapshots": {"pyrage"},
-    "slow parts of the standard library": {"importlib.metadata", "importlib.resources", "tomllib"},
+    "slow parts of the standard library": {"difflib", "importlib.metadata", "importlib.resources", "tomllib"},
 }
 
 
