@@ -51,7 +51,7 @@ from manager.store.volumes import get_pinned_volumes_with_sidecars, is_awaiting_
 MAX_CHANGES_PER_PASS = 500
 """About 20 ms of work, including apply. Remaining work is deferred to the next pass."""
 
-MAX_VISITS_PER_PASS = 5_000
+MAX_VISITS_PER_PASS = 1_000
 """Tasks visited per pass, changed or not. Only checked between keys, so larger services are not starved."""
 
 Slots = Mapping[Slot, tuple[Task, ...]]

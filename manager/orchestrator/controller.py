@@ -12,7 +12,7 @@ from cluster.aio.clock import Clock
 from cluster.aio.steps import Steps, iter_batches
 from cluster.api.ids import Id, IdGenerator
 from manager.loops.leader_loop import NEVER, Proposal, StoreDelta, WorkQueue
-from manager.orchestrator.context import MAX_VISITS_PER_PASS, FeasibilityCheck, HeartbeatCheck, ReconcileKey
+from manager.orchestrator.context import FeasibilityCheck, HeartbeatCheck, ReconcileKey
 from manager.orchestrator.drift import is_node_schedulable
 from manager.orchestrator.plan import find_affected_keys, list_service_keys, plan
 from manager.orchestrator.volatile_state import ClockReading, VolatileState
@@ -25,6 +25,9 @@ REMOVAL_DEBOUNCE, MAX_REMOVAL_DELAY = 0.025, 0.5
 Clients remove a stack's services sequentially. Stopping tasks in the meantime would slow down the remaining
 removals.
 """
+
+MAX_OBSERVED_PER_PASS = 5_000
+"""Tasks that a new leader observes per pass, which takes about 30 ms."""
 
 
 class Orchestrator:
@@ -74,6 +77,7 @@ class Orchestrator:
 
     def _observe(self, snapshot: Snapshot, delta: StoreDelta | None, timestamp: ClockReading) -> Steps[None]:
         if delta is None:
+            self._volatile.prune_tasks(snapshot)
             # Grouped by service, because each batch counts the ready tasks of its updating services.
             for batch in iter_batches(chain.from_iterable(snapshot.indexes.by_service.values())):
                 self._volatile.observe_tasks(snapshot, batch, timestamp)
@@ -92,7 +96,7 @@ class Orchestrator:
         while self._backlog:
             for count in self._backlog[0]:
                 visited += count
-                if visited >= MAX_VISITS_PER_PASS:
+                if visited >= MAX_OBSERVED_PER_PASS:
                     return
             self._backlog.popleft()
 

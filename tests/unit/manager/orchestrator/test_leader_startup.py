@@ -4,13 +4,13 @@ from cluster.aio.clock import ManualClock
 from cluster.api.changes import Put
 from cluster.api.objects import Task
 from manager.loops.leader_loop import NEVER, StoreDelta
-from manager.orchestrator.context import MAX_VISITS_PER_PASS
-from manager.orchestrator.controller import Orchestrator
+from manager.orchestrator.controller import MAX_OBSERVED_PER_PASS, Orchestrator
+from manager.store.snapshot import EMPTY_SNAPSHOT
 from tests.unit.manager.orchestrator.conftest import World, web
 
 
 def test_planning_waits_for_all_tasks_and_keeps_later_changes() -> None:
-    world, clock, slots = World(), ManualClock(), range(1, MAX_VISITS_PER_PASS + 2)
+    world, clock, slots = World(), ManualClock(), range(1, MAX_OBSERVED_PER_PASS + 2)
     world.create(web(replicas=len(slots)))
     version = world.now.services["s1"].template_version
     world.do(
@@ -29,3 +29,15 @@ def test_planning_waits_for_all_tasks_and_keeps_later_changes() -> None:
     orchestrator.on_change(world.now, StoreDelta(before, changes))
     assert orchestrator.dequeue(10) == ["s1", "s2"]
     assert orchestrator.next_deadline == NEVER
+
+
+def test_deleted_tasks_are_forgotten() -> None:
+    world = World()
+    world.create(web(replicas=2))
+    world.settle()
+    observed, missed = world.now.tasks.values()
+    world.volatile.observe_tasks(EMPTY_SNAPSHOT, [observed.id], world.at)
+    assert world.volatile.get_running_since(observed) is None
+    assert world.volatile.get_running_since(missed) is not None
+    world.volatile.prune_tasks(EMPTY_SNAPSHOT)
+    assert world.volatile.get_running_since(missed) is None
