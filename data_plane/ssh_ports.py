@@ -21,8 +21,15 @@ from data_plane.ssh_config import is_installed, read_service_listeners, read_soc
 log = logging.getLogger(__name__)
 
 
-def find_ssh_listeners(last_seen_file: Path, root: Path = Path("/")) -> frozenset[SshListener]:
-    """Return the SSH server's addresses and ports, and record those that are in use now. Blocking."""
+def find_ssh_listeners(
+    last_seen_file: Path, root: Path = Path("/"), *, use_cache: bool = False
+) -> frozenset[SshListener]:
+    """Return the SSH server's addresses and ports, and record those that are in use now. Blocking.
+
+    With `use_cache`, a socket that systemd has since passed to the server can be missed.
+    """
+    if not use_cache:
+        _select_ssh_listeners.cache_clear()
     last_seen: set[SshListener] = set()
     with suppress(OSError, msgspec.DecodeError):
         last_seen = msgspec.json.decode(last_seen_file.read_bytes(), type=set[SshListener])
