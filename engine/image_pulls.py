@@ -13,7 +13,9 @@ from worker.interfaces import EngineError, EngineUnavailable, NoSuchImage
 
 REGISTRY_RESPONSE_TIMEOUT = 15.0
 """Seconds to wait for a registry's first response if the image is already present."""
-_ACCESS_DENIED = re.compile(r"unauthorized|access denied|authoriz\w+ failed|no basic auth", re.IGNORECASE)
+_ACCESS_DENIED = re.compile(
+    r"unauthorized|access denied|authoriz\w+ failed|no basic auth|authentication required", re.IGNORECASE
+)
 """Engines report a registry's 401 only as text."""
 _REGISTRY_RETRY_DELAY = 60.0
 """Seconds to skip pulling a locally present image after its registry failed."""

@@ -126,7 +126,9 @@ def test_wrong_credentials_are_said_to_be_wrong(manager: Daemon, home: Path) -> 
         client.services.create(PRIVATE, ["sleep", "1000"], name="app", constraints=["node.hostname==w1"])
     finally:
         client.close()
-    assert "unauthorized" in rejected(manager, "app").lower()  # containerd writes it with a capital
+    reason = rejected(manager, "app").lower()
+    assert "registry denied access" in reason
+    assert "unauthorized" in reason or "incorrect username or password" in reason
 
 
 def test_docker_py_sends_the_credentials_it_logged_in_with(manager: Daemon, home: Path) -> None:

@@ -218,7 +218,7 @@ async def test_a_private_image_is_pulled_with_the_credentials_of_its_service(
     try:
         with pytest.raises(NoSuchImage, match=f"Registry denied access: {image}: .*access denied"):
             await engine.pull(image, registry_auth="")
-        with pytest.raises(NoSuchImage, match=r"(?i)unauthorized"):
+        with pytest.raises(NoSuchImage, match=r"(?i)registry denied access.*(unauthorized|incorrect user)"):
             await engine.pull(image, registry_auth=credentials("wrong", registry))
         await engine.pull(image, registry_auth=credentials(PASSWORD, registry))
         await engine.pull(
