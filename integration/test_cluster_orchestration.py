@@ -190,8 +190,9 @@ def test_a_task_that_is_not_ready_runs_on_out_of_traffic(manager: Daemon) -> Non
             )
         return False
 
-    assert "readiness: exit code 1" in wait_until(
-        lambda: manager.get(f"/tasks/{task['ID']}")["Status"].get("Err", ""), what="the reason"
+    wait_until(  # On a loaded machine, the first probe can time out.
+        lambda: "readiness: exit code 1" in manager.get(f"/tasks/{task['ID']}")["Status"].get("Err", ""),
+        what="the reason",
     )
     assert mentions(manager.shoal("service", "why", "gate"), "running", "not ready", "readiness: exit code 1")
     assert not named()

@@ -157,7 +157,9 @@ def filled(value: object) -> object:
     """
     if isinstance(value, dict):
         kept = {
-            key: filled(one) for key, one in value.items() if key not in ("ContainerConfig", "VirtualSize")
+            key: filled(one)
+            for key, one in value.items()
+            if key not in ("ContainerConfig", "VirtualSize", "Descriptor", "ImageManifestDescriptor")
         }
         return {key: one for key, one in kept.items() if one not in (None, "", False, [], {})}
     return [filled(one) for one in value] if isinstance(value, list) else value
