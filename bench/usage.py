@@ -20,6 +20,7 @@ from pathlib import Path
 
 from bench.report import Measurement, publish_results, wait_for_idle_cpu
 from cluster.aio.clock import SystemClock
+from cluster.aio.steps import run_at_once
 from cluster.api.assignment import NodeUsage, TaskUsage
 from cluster.api.changes import ChangeSet, Put
 from cluster.api.ids import Id
@@ -144,10 +145,10 @@ def measure_history(rounds: int) -> tuple[float, list[float]]:
         list[float](),
         UsageAccumulator(0),
     )
-    measured.add(aggregator.sample(snapshot, usages), {})
+    measured.add(run_at_once(aggregator.sample(snapshot, usages)), {})
     for _ in range(rounds):
         before = time.process_time()
-        measured.add(aggregator.sample(snapshot, usages), {})
+        measured.add(run_at_once(aggregator.sample(snapshot, usages)), {})
         leader_percentages.append(100 * (time.process_time() - before) / SAMPLE_INTERVAL)
     tracemalloc.start()
     history, initial_memory = BucketHistory(), tracemalloc.get_traced_memory()[0]
