@@ -1,5 +1,6 @@
 """Redirects the stdout and stderr of this process, its libraries and its children to the log."""
 
+import faulthandler
 import fcntl
 import logging
 import os
@@ -33,6 +34,8 @@ def capture_output() -> Iterator[TextIO]:
         return
     # Never closed: logging uses it until the process exits.
     real_stderr = open(os.dup(2), "w", buffering=1, encoding="utf-8", errors="backslashreplace")  # noqa: SIM115
+    # After a crash in native code, no thread is left to read the pipe.
+    faulthandler.enable(real_stderr)
     read_fd, write_fd = os.pipe()
     with suppress(OSError):  # the per-user pipe buffer limit was reached
         fcntl.fcntl(write_fd, fcntl.F_SETPIPE_SZ, _PIPE_SIZE)
