@@ -104,6 +104,8 @@ class Run:
             seconds=TIMEOUT,
             every=0.5,
         )
+        for worker in () if excluded_nodes else self.workers:
+            assert worker.is_up, f"{worker.name} exited:\n{worker.log.read_text()}"
 
     def count_events(self, pattern: str) -> int:
         return sum(len(re.findall(pattern, manager.log.read_text())) for manager in self.managers)
