@@ -1,5 +1,6 @@
 """Every loop of a leader marks its rounds, so that one that hangs is noticed."""
 
+from contextlib import suppress
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -7,6 +8,7 @@ from msgspec.structs import replace
 from cluster.aio.supervise import background
 from cluster.api.changes import Put
 from cluster.api.cluster_backups import ClusterRestore
+from cluster.api.errors import StaleSnapshot
 from cluster.api.volumes import VolumeBackup
 from manager.leader.leader import LeaderState
 from testkit.scale_rig import StandaloneLeader
@@ -37,8 +39,13 @@ async def test_restored_cluster_starts_outward_facing_loops_only_when_activated(
         return manager._leader_watch.get_leader_state()
 
     async def set_restore(restore: ClusterRestore | None) -> None:
-        cluster = manager.store.snapshot.cluster
-        await manager._proposer.propose([Put(object=replace(cluster, restore=restore), base=cluster.version)])
+        async def propose():
+            cluster = manager.store.snapshot.cluster
+            change = Put(object=replace(cluster, restore=restore), base=cluster.version)
+            with suppress(StaleSnapshot):  # A new leader also writes the cluster object.
+                return await manager._proposer.propose([change])
+
+        await eventually(propose, what="the change is committed")
 
     async with background(manager.run):
         term = await eventually(get_term, what="the manager leads")
