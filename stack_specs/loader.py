@@ -43,9 +43,10 @@ def load(
     working_dir: str,
     interpolate_variables: bool = True,
 ) -> Stack:
-    """Load stack files, merging later files into earlier ones. ¶ `read` returns a file's content, or standard
-    input for "-". `working_dir` is the absolute path of the first file's directory and the base for relative
-    paths. `interpolate_variables=False` skips interpolation.
+    """Load stack files, merging later files into earlier ones.
+
+    `read` returns a file's content, or standard input for "-". `working_dir` is the absolute path of the
+    first file's directory and the base for relative paths. `interpolate_variables=False` skips interpolation.
     """
     if not paths:
         raise StackError(

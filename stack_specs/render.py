@@ -27,8 +27,9 @@ class RawTemplate(str):
 
 
 def render_stack(stack: Stack, *, interpolate_variables: bool = True) -> str:
-    """Render a stack as YAML. `interpolate_variables` must match the value passed to `load`. ¶ Schema keys
-    follow the model's field order. Other mappings are sorted by key.
+    """Render a stack as YAML. `interpolate_variables` must match the value passed to `load`.
+
+    Schema keys follow the model's field order. Other mappings are sorted by key.
     """
     services = sorted(stack.services, key=lambda service: service.name)
     tree: dict[str, object] = {

@@ -159,8 +159,9 @@ class ManagedTable:
         return TableChange.REPLACED if exists else TableChange.CREATED
 
     def _commit(self, *texts: str, full_table: Table | None = None) -> None:
-        """Commit each nft script as a separate transaction. ¶ For a full load, pass `full_table`, whose
-        anchor tables are then created in the first transaction.
+        """Commit each nft script as a separate transaction.
+
+        For a full load, pass `full_table`, whose anchor tables are then created in the first transaction.
         """
         before = self.ruleset.read_generation()
         anchors = ""

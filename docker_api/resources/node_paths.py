@@ -17,9 +17,10 @@ HOST_PATHS_ENDPOINT = "/shoal/paths"
 async def fetch_host_paths(
     engine: EngineClient, paths: Sequence[str], *, is_local: bool, mtime_paths: Collection[str] = ()
 ) -> Mapping[str, HostPathInfo]:
-    """Fetch metadata for host paths on a node. Raises ShoalError on failure. ¶ With `is_local`, the paths are
-    read directly, because the local engine does not serve this endpoint. `mtime_paths` lists the paths whose
-    modification time is needed.
+    """Fetch metadata for host paths on a node. Raises ShoalError on failure.
+
+    With `is_local`, the paths are read directly, because the local engine does not serve this endpoint.
+    `mtime_paths` lists the paths whose modification time is needed.
     """
     if not paths:
         return {}

@@ -15,8 +15,9 @@ _NOUNS = (
 
 
 def generate_service_name(service_id: Id, *, is_name_taken: bool = False) -> str:
-    """Derive a name deterministically from a service ID. ¶ If the short name is already in use
-    (`is_name_taken`), append a suffix from the ID.
+    """Derive a name deterministically from a service ID.
+
+    If the short name is already in use (`is_name_taken`), append a suffix from the ID.
     """
     number = 0
     for digit in service_id:

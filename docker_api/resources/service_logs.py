@@ -62,8 +62,9 @@ class LogHandlers:
         )
 
     async def service_logs(self, request: ApiRequest) -> StreamingResponse:
-        """Stream the logs of a service or, as a Shoal extension, of a stack. ¶ With the `kept` query
-        parameter, the retained logs of removed tasks are included.
+        """Stream the logs of a service or, as a Shoal extension, of a stack.
+
+        With the `kept` query parameter, the retained logs of removed tasks are included.
         """
         snapshot = await self._swarm.read()
         name = request.params["id"]

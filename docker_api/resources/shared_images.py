@@ -73,8 +73,10 @@ class SharedImages:
         visible: Snapshot | None = None,
     ) -> ResolvedImageSpec:
         """Resolve a service's image, and pin it to an image ID if it is copied from other nodes instead of a
-        registry. ¶ In that case, raises NotFound if no node has the image, or Conflict if the nodes have
-        different versions.
+        registry.
+
+        In that case, raises NotFound if no node has the image, or Conflict if the nodes have different
+        versions.
 
         During a registry outage, a tag resolves to the digest that a service in `visible` has for it.
         """

@@ -248,8 +248,9 @@ def _service_differences(before: Service, after: Service) -> Mapping[str, str] |
 
 
 def _visible_fields(service: Service) -> tuple[object, ...]:
-    """Return the service fields whose changes are visible to users. ¶ Managers assign some of them
-    asynchronously, such as ports and hostnames.
+    """Return the service fields whose changes are visible to users.
+
+    Managers assign some of them asynchronously, such as ports and hostnames.
     """
     return service.spec, service.extensions, service.pending_reason, service.endpoint
 

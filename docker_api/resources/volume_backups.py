@@ -73,8 +73,9 @@ class VolumeBackupHandlers:
         )
 
     async def list(self, request: ApiRequest) -> ApiResponse:
-        """List the backups of `volume`, or of all volumes, newest first. ¶ With `former=1`, the retained
-        pre-restore files follow.
+        """List the backups of `volume`, or of all volumes, newest first.
+
+        With `former=1`, the retained pre-restore files follow.
         """
         name = request.query.get("volume", "")
         backups = [*await self._list_backups(name)]
@@ -89,9 +90,10 @@ class VolumeBackupHandlers:
         return json_response([backup_entry_to_json(snapshot, backup) for backup in backups])
 
     async def start_backup(self, request: ApiRequest) -> ApiResponse:
-        """Start a backup in the background and return its ID, or the ID of the backup in progress. ¶ With
-        `trust=1`, no backup is started. Instead, the latest backup, which was flagged as suspect, is marked
-        as good.
+        """Start a backup in the background and return its ID, or the ID of the backup in progress.
+
+        With `trust=1`, no backup is started. Instead, the latest backup, which was flagged as suspect, is
+        marked as good.
         """
         request_id, name, trust = (
             self._swarm.generate_id(),

@@ -112,11 +112,13 @@ def force_recovery(
     from_quarantine: bool = False,
     preflight: PreflightCheck = lambda *_: None,
 ) -> tuple[NodeMetadata, Identity]:
-    """Make this node the cluster's only manager, and return its new metadata and identity. ¶ `now` is the
-    wall-clock time in nanoseconds. `new_ca` generates a new root CA whose key is stored in the cluster.
-    `from_quarantine` marks a log restored from quarantine. `overrules` corresponds to `--overrule`: in a
-    split-brain, the other side's managers always step down (see `Recovery`). ¶ Raises SwarmLocked,
-    StorageCorrupted, or FailedPrecondition if the directory holds no manager state.
+    """Make this node the cluster's only manager, and return its new metadata and identity.
+
+    `now` is the wall-clock time in nanoseconds. `new_ca` generates a new root CA whose key is stored in the
+    cluster. `from_quarantine` marks a log restored from quarantine. `overrules` corresponds to `--overrule`:
+    in a split-brain, the other side's managers always step down (see `Recovery`).
+
+    Raises SwarmLocked, StorageCorrupted, or FailedPrecondition if the directory holds no manager state.
     """
     loaded = state.load()
     if loaded is None:

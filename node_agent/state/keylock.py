@@ -65,8 +65,9 @@ def validate_lock(content: bytes) -> None:
 
 
 def encrypt(secret: bytes, key: bytes, name: str, *, random_bytes: bytes) -> bytes:
-    """Encrypt a secret with AES-GCM. `random_bytes` supplies 28 fresh bytes for the salt and nonce. ¶ The
-    file `name` is authenticated as associated data, so encrypted files cannot be swapped.
+    """Encrypt a secret with AES-GCM. `random_bytes` supplies 28 fresh bytes for the salt and nonce.
+
+    The file `name` is authenticated as associated data, so encrypted files cannot be swapped.
     """
     salt, nonce = random_bytes[:_SALT_SIZE], random_bytes[_SALT_SIZE : _SALT_SIZE + _NONCE_SIZE]
     return _MAGIC + salt + nonce + AESGCM(_derive_key(key, salt)).encrypt(nonce, secret, name.encode())
