@@ -6,7 +6,6 @@ one returns, it measures the largest working size. `shoal doctor` runs the same 
 """
 
 import asyncio
-import select
 import socket
 from collections.abc import Callable, Collection, Mapping
 from contextlib import closing, suppress
@@ -16,6 +15,7 @@ from threading import get_native_id
 from cluster.aio.clock import Clock, SystemClock
 from cluster.api.ids import Id
 from cluster.kernel.netlink import Netlink
+from cluster.kernel.polling import wait_readable
 from cluster.kernel.rtnetlink import list_links
 from data_plane.peer_monitor import build_echo_request, is_echo_reply
 from data_plane.plan.desired import VXLAN_OVERHEAD
@@ -57,7 +57,7 @@ def collect_replies(
 ) -> None:
     """Add the replies that arrive before the deadline to `replied`, even if a busy host reads them late."""
     while pings - replied:
-        if not select.select([sock], [], [], max(0.0, deadline - SystemClock().monotonic()))[0]:
+        if not wait_readable(sock.fileno(), deadline - SystemClock().monotonic()):
             return
         packet, (address, _) = sock.recvfrom(1 << 16)
         if is_echo_reply(packet, identifier):

@@ -15,13 +15,12 @@ from cluster.aio.clock import Clock
 from cluster.api.errors import FailedPrecondition, NotSupported, Unavailable
 from cluster.api.ids import Id
 from cluster.http.connection import AsyncConnection
-from cluster.kernel.netns import enter_netns, get_netns_path, read_netns_inode
+from cluster.kernel.netns import CURRENT_NETNS, enter_netns, get_netns_path, read_netns_inode
 from worker.interfaces import ContainerState, Engine
 
 CONNECT_TIMEOUT = 3.0
 """Seconds. Shorter than the time for which the manager waits for this node."""
 _LOOPBACK_ADDRESSES = ("127.0.0.1", "::1")
-_CURRENT_NETNS = "/proc/thread-self/ns/net"
 
 
 class TaskPortDialer:
@@ -58,7 +57,7 @@ class TaskPortDialer:
             host_namespaces = _read_host_namespaces()
             if process is not None:
                 with suppress(PermissionError, FileNotFoundError), enter_netns(get_netns_path(process.pid)):
-                    if read_netns_inode(_CURRENT_NETNS) in host_namespaces:
+                    if read_netns_inode(CURRENT_NETNS) in host_namespaces:
                         raise FailedPrecondition(
                             "the task uses the host's network, where a port can belong to any process. "
                             "Connect to the node directly, or use `ssh -L`",
@@ -97,7 +96,7 @@ class TaskPortDialer:
 
 
 def _read_host_namespaces() -> set[int]:
-    namespaces = {read_netns_inode(_CURRENT_NETNS)}
+    namespaces = {read_netns_inode(CURRENT_NETNS)}
     with suppress(PermissionError):
         namespaces.add(read_netns_inode(get_netns_path(1)))
     return namespaces

@@ -2,7 +2,9 @@
 
 import socket
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -30,6 +32,31 @@ TABLE = (
 def host() -> Iterator[Host]:
     with Lab("walls") as lab:
         yield lab.host("one", "10.97.0.1/24")
+
+
+def test_a_daemon_with_many_open_files_can_program_a_namespace(host: Host) -> None:
+    script = f"""
+import os, resource
+from data_plane.kernel.nft import open_ruleset
+resource.setrlimit(resource.RLIMIT_NOFILE, (2048, 2048))
+files = [os.open(os.devnull, os.O_RDONLY) for _ in range(1100)]
+open_ruleset("{host.namespace}").run("add table ip crowded")
+"""
+    subprocess.run((sys.executable, "-c", script), check=True)
+    assert "crowded" in host.run("nft", "list tables")
+
+
+@pytest.mark.parametrize("opened", [open_ruleset, CommandRuleset])
+def test_a_ruleset_stays_with_its_namespace_when_the_pid_is_reused(tmp_path, opened) -> None:
+    with Lab("reuse") as lab:
+        first, second = lab.host("one", "10.97.0.1/24"), lab.host("two", "10.97.0.2/24")
+        path = tmp_path / "net"
+        path.symlink_to(first.namespace)
+        with closing(opened(path)) as rules:
+            path.unlink()
+            path.symlink_to(second.namespace)
+            rules.run("add table ip task")
+        assert ["task" in host.run("nft", "list tables") for host in (first, second)] == [True, False]
 
 
 @pytest.mark.parametrize("opened", [open_ruleset, CommandRuleset])

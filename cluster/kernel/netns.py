@@ -14,7 +14,7 @@ from pathlib import Path
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _CLONE_NEWNET = 0x40000000
-_CURRENT_NETNS = "/proc/thread-self/ns/net"
+CURRENT_NETNS = "/proc/thread-self/ns/net"
 NETNS_DIR = Path("/run/netns")
 """Where `ip netns` stores named namespaces."""
 # Flags of mount(2) and umount2(2), from sys/mount.h.
@@ -48,7 +48,7 @@ def create_netns(name: str) -> Path:
     try:
         # The bind mount keeps the namespace alive after this thread leaves it.
         with enter_new_netns():
-            _mount(_CURRENT_NETNS, path, _MS_BIND)
+            _mount(CURRENT_NETNS, path, _MS_BIND)
     except OSError:
         path.unlink()
         raise
@@ -87,13 +87,13 @@ def enter_netns(path: str | Path | None) -> Iterator[None]:
         return
     target_fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        original_fd = os.open(_CURRENT_NETNS, os.O_RDONLY | os.O_CLOEXEC)
+        original_fd = os.open(CURRENT_NETNS, os.O_RDONLY | os.O_CLOEXEC)
         try:
             _setns(target_fd, str(path))
             try:
                 yield
             finally:
-                _setns(original_fd, _CURRENT_NETNS)
+                _setns(original_fd, CURRENT_NETNS)
         finally:
             os.close(original_fd)
     finally:
@@ -103,7 +103,7 @@ def enter_netns(path: str | Path | None) -> Iterator[None]:
 @contextmanager
 def enter_new_netns() -> Iterator[None]:
     """Run the block in a new network namespace, which is destroyed on exit unless still referenced."""
-    with enter_netns(_CURRENT_NETNS):  # restores the original namespace on exit
+    with enter_netns(CURRENT_NETNS):  # restores the original namespace on exit
         _check_result(_LIBC.unshare(_CLONE_NEWNET), "new network namespace")
         yield
 

@@ -6,17 +6,19 @@ when the task exits. A change takes 0.23 ms, compared with 12 to 20 ms for the f
 """
 
 import ctypes
+import re
 import struct
 import subprocess
 from pathlib import Path
 from typing import Protocol
 
 from cluster.kernel.netlink import Netlink
-from cluster.kernel.netns import build_nsenter_prefix, enter_netns
+from cluster.kernel.netns import CURRENT_NETNS, enter_netns
 
 NETLINK_NETFILTER = 12
 """Not defined by Python's socket module."""
 _GET_GENERATION = 0xA10  # NFT_MSG_GETGEN of the nf_tables subsystem
+_FD_SETSIZE = 1024
 
 
 class NftError(Exception):
@@ -71,22 +73,19 @@ class LibraryRuleset:
 
 
 class CommandRuleset:
-    """Fallback ruleset that runs `nft -f -`. The netlink socket pins the namespace."""
+    """Fallback ruleset that runs `nft -f -`."""
 
     def __init__(self, namespace: str | Path | None) -> None:
-        self._command = (
-            *build_nsenter_prefix(None if namespace is None else Path(namespace)),
-            "nft",
-            "-f",
-            "-",
-        )
         with enter_netns(namespace):
             self.netlink = Netlink(NETLINK_NETFILTER)
+            # A task's path contains its PID, which another process can get after the task exits.
+            self._namespace = Path(CURRENT_NETNS).open("rb")  # noqa: SIM115
 
     def run(self, text: str) -> str:
-        result = subprocess.run(
-            self._command, input=text, capture_output=True, text=True, errors="replace", check=False
-        )
+        with enter_netns(f"/proc/self/fd/{self._namespace.fileno()}"):
+            result = subprocess.run(
+                ("nft", "-f", "-"), input=text, capture_output=True, text=True, errors="replace", check=False
+            )
         if result.returncode:
             raise NftError(result.stderr.strip())
         return result.stdout
@@ -96,6 +95,7 @@ class CommandRuleset:
 
     def close(self) -> None:
         self.netlink.close()
+        self._namespace.close()
 
 
 def _read_generation(netlink: Netlink) -> int:
@@ -130,6 +130,19 @@ _LIBRARY = _load_library()
 
 def open_ruleset(namespace: str | Path | None) -> Ruleset:
     """Open a namespace's ruleset with the fastest available backend. None means the current namespace."""
-    if _LIBRARY is None:
-        return CommandRuleset(namespace)
-    return LibraryRuleset(namespace, _LIBRARY)
+    if _LIBRARY is not None:
+        ruleset = LibraryRuleset(namespace, _LIBRARY)
+        if _are_all_descriptors_selectable():
+            return ruleset
+        ruleset.close()
+    return CommandRuleset(namespace)
+
+
+def _are_all_descriptors_selectable() -> bool:
+    """Return True if no descriptor of this process, including a library's, is too high for select(2).
+
+    Most versions of libnftables pass their socket to it, and abort the process if the descriptor is 1024 or
+    higher. A node with hundreds of tasks or connections has that many. The descriptor table never shrinks.
+    """
+    size = re.search(rb"^FDSize:\s*(\d+)", Path("/proc/self/status").read_bytes(), re.MULTILINE)
+    return size is not None and int(size[1]) <= _FD_SETSIZE

@@ -4,12 +4,12 @@ Graceful termination uses a pidfd, so it is safe against PID reuse.
 """
 
 import os
-import select
 import signal
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from cluster.kernel.polling import wait_readable
 from cluster.kernel.syscalls import pidfd_open, pidfd_send_signal
 
 _TERMINATE_TIMEOUT = 20.0
@@ -70,7 +70,7 @@ def terminate_process(pid: int, report: Callable[[str], None]) -> None:
         for signum, next_step in ((signal.SIGTERM, ", killing it"), (signal.SIGKILL, "")):
             with suppress(ProcessLookupError):
                 pidfd_send_signal(pidfd, signum)
-            if select.select([pidfd], [], [], _TERMINATE_TIMEOUT)[0]:
+            if wait_readable(pidfd, _TERMINATE_TIMEOUT):
                 return
             report(f"Process {pid} did not exit{next_step}.")
     finally:
