@@ -87,11 +87,21 @@ def clean_up_run(run_dir: Path) -> None:
         )
     for mount in mounts_under(run_dir):
         subprocess.run(("umount", "-l", mount), capture_output=True, check=False)
-    for namespace in namespaces:
+    for namespace in (*namespaces, *_find_task_namespaces(run_dir)):
         subprocess.run(("ip", "netns", "del", namespace.name), capture_output=True, check=False)
     if run_dir.is_mount():
         subprocess.run(("umount", "-l", run_dir), capture_output=True, check=False)
     shutil.rmtree(run_dir, ignore_errors=True)
+
+
+def _find_task_namespaces(run_dir: Path) -> list[Path]:
+    """Return the namespaces of tasks on containerd, whose names contain only the start of a container ID."""
+    prefixes = (
+        container.name[:24]
+        for depth in range(2, 6)
+        for container in run_dir.glob("*/" * depth + "data/containerd/containers/*")
+    )
+    return [path for prefix in prefixes for path in _NAMESPACES.glob(f"shoal-{prefix}")]
 
 
 def find_processes(*directories: Path) -> set[int]:
