@@ -40,6 +40,7 @@ class ForwardToEngine(Value, frozen=True, kw_only=True):
 
 
 Decision = Answer | Defer | Forward | ForwardToEngine
+_NO_NAMES = ServiceNames()
 
 
 # -- per-network index ---------------------------------------------------------------------------------------
@@ -64,30 +65,30 @@ class _NetworkIndex:
                 previous.zone.services,
             )
         changed, removed = diff_by_value(previous_services, zone.services)
-        # A changed service may have lost names.
+        # An address can move between services, so all removals come first.
         for service in (*removed, *changed):
-            self._remove_service(service, previous_services.get(service, ServiceNames()))
-        for service, dns_names in changed.items():
-            self._add_service(service, dns_names)
+            for address in previous_services.get(service, _NO_NAMES).ptr_records:
+                self.pointers.pop(address, None)
+        for service in (*removed, *changed):
+            dns_names = changed.get(service, _NO_NAMES)
+            self._update_names(service, previous_services.get(service, _NO_NAMES), dns_names)
+            self.pointers.update(dns_names.ptr_records)
 
-    def _remove_service(self, service: str, dns_names: ServiceNames) -> None:
-        """Remove a service's names, keeping other services' entries for a shared alias."""
-        for key in filter(None, map(wire.encode_name, dns_names.names)):
-            others = tuple(entry for entry in self.names.pop(key, ()) if entry.service != service)
-            if others:
-                self.names[key] = others
-        for address in dns_names.ptr_records:
-            self.pointers.pop(address, None)
-
-    def _add_service(self, service: str, dns_names: ServiceNames) -> None:
-        for name, target in dns_names.names.items():
-            key = wire.encode_name(name)
-            if key:
-                entry = _Entry(
-                    service, dns_names.stack, _encode_records(target, self._prefix), target.is_container
-                )
-                self.names[key] = (*self.names.get(key, ()), entry)
-        self.pointers.update(dns_names.ptr_records)
+    def _update_names(self, service: str, before: ServiceNames, after: ServiceNames) -> None:
+        """Index only the names that differ, because a large service has several for each task."""
+        changed, removed = diff_by_value(before.names, after.names)
+        if before.stack != after.stack:
+            changed = dict(after.names)
+        for name in (*removed, *changed):
+            if not (key := wire.encode_name(name)):
+                continue
+            # Other services may share the name as an alias.
+            entries = [entry for entry in self.names.pop(key, ()) if entry.owner != (service, name)]
+            if target := changed.get(name):
+                records = _encode_records(target, self._prefix)
+                entries.append(_Entry((service, name), after.stack, records, target.is_container))
+            if entries:
+                self.names[key] = tuple(entries)
 
     def to_ipv4(self, address: str) -> str:
         """Map an address to its IPv4 form. Return an empty string for IPv6 addresses outside this network."""
@@ -136,7 +137,8 @@ class _Records(msgspec.Struct, frozen=True, kw_only=True):
 class _Entry(NamedTuple):
     """One service's records for a name."""
 
-    service: str
+    owner: tuple[str, str]
+    """The service, and the name as the service spells it."""
     stack: str
     records: _Records
     is_container: bool

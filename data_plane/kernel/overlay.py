@@ -13,6 +13,8 @@ from pathlib import Path
 from socket import AF_INET, AF_INET6
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from cluster.api.addresses import derive_ipv6
 from cluster.kernel.netlink import Netlink, NetlinkError, NetlinkRequest
 from cluster.kernel.routes import find_overlapping_route
@@ -86,10 +88,12 @@ class TunnelDevices:
         self._ipv6_subnets: dict[int, str] = {}
         """The IPv6 subnet that each device's entries were programmed for."""
         self._applied: Mapping[str, Tunnel] | None = None
+        self._indexes: Mapping[str, int] = {}
+        """The interface indexes of the applied devices that have entries, by name."""
 
     def apply(self, tunnels: Mapping[str, Tunnel], *, recheck: bool) -> dict[str, str]:
         """Reconcile the devices. Return error messages, keyed by `Tunnel.key`."""
-        if not recheck and self._applied == tunnels:
+        if not recheck and (self._applied == tunnels or self._try_sync_only_entries(tunnels)):
             return {}
         existing_links = list_links(self._netlink)
         unused = [
@@ -122,7 +126,21 @@ class TunnelDevices:
                 problems.setdefault(tunnel.key, problem)
         # After a failure, retry on the next pass even if the plan is unchanged.
         self._applied = None if problems else tunnels
+        self._indexes = {tunnel.device: index for index, tunnel in by_index.items()}
         return problems
+
+    def _try_sync_only_entries(self, tunnels: Mapping[str, Tunnel]) -> bool:
+        """Handle the most common change, a remote task or node, without listing the host's interfaces."""
+        if self._applied is None or _strip_entries(self._applied) != _strip_entries(tunnels):
+            return False
+        try:
+            for name, index in self._indexes.items():
+                self._sync_entries(index, tunnels[name])
+        except OSError:  # A device may have been deleted.
+            self._ipv6_subnets = {}  # This makes the full pass read all entries.
+            return False
+        self._applied = tunnels
+        return True
 
     def _sync_device(self, tunnel: Tunnel, existing_links: Mapping[str, Link]) -> None:
         """Reconcile one device, recreating it if an immutable attribute differs. Raises OSError."""
@@ -247,6 +265,10 @@ class TunnelDevices:
         self._entries[index] = {}
         self._netlink.execute(*requests)
         self._entries[index] = dict(desired)
+
+
+def _strip_entries(tunnels: Mapping[str, Tunnel]) -> dict[str, Tunnel]:
+    return {name: replace(tunnel, entries={}) for name, tunnel in tunnels.items()}
 
 
 def _is_managed_device(name: str) -> bool:

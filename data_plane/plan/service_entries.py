@@ -104,14 +104,35 @@ class NodeContext(Value, frozen=True, kw_only=True):
         for backend in sorted(
             backends, key=lambda backend: (backend.ready, backend.fallback, backend.task_id), reverse=True
         ):
-            peer = self.peers.get(backend.node_id)
-            base = backend.slot or (0 if peer is None else peer.number)
-            number = base + backend.affinity_index % _AFFINITY_INDEXES * _AFFINITY_STRIDE
+            number = (
+                self._get_ordinal(backend) + backend.affinity_index % _AFFINITY_INDEXES * _AFFINITY_STRIDE
+            )
             if owners.setdefault(number, backend.task_id) != backend.task_id:
                 displaced.append((number, backend.task_id))
         for number, task_id in displaced:
             owners[next(free for free in count(number + _AFFINITY_STRIDE) if free not in owners)] = task_id
         return {task_id: number for number, task_id in owners.items()}
+
+    def _get_ordinal(self, backend: Backend) -> int:
+        """Return the task's slot, or its node's number for a global service."""
+        return backend.slot or (peer.number if (peer := self.peers.get(backend.node_id)) else 0)
+
+    def arrange(self, backends: list[Backend]) -> list[Backend]:
+        """Order backends so that most keep their position when another one is added or removed.
+
+        Each takes the position of its ordinal if it can, and the others fill the gaps. In a sorted list, a
+        removal would shift all later backends, and every sandbox would rewrite their map elements.
+        """
+        placed: dict[int, Backend] = {}
+        others = []
+        for backend in sorted(backends, key=lambda backend: backend.task_id):
+            ordinal = self._get_ordinal(backend)
+            if 0 < ordinal <= len(backends) and ordinal not in placed:
+                placed[ordinal] = backend
+            else:
+                others.append(backend)
+        fillers = iter(others)
+        return [placed.get(position) or next(fillers) for position in range(1, len(backends) + 1)]
 
     def filter_preferred(self, service: ServiceEndpoint, ready: Iterable[Backend]) -> list[Backend]:
         """Return the local backends if the service prefers them, otherwise an empty list."""
@@ -312,8 +333,8 @@ def _build_vip_backends(
     service: ServiceEndpoint, network_id: Id, nodes: NodeContext, ready: list[Backend]
 ) -> VipBackends:
     return VipBackends(
-        ready=_collect_addresses(ready, network_id),
-        preferred=_collect_addresses(nodes.filter_preferred(service, ready), network_id),
+        ready=_collect_addresses(nodes.arrange(ready), network_id),
+        preferred=_collect_addresses(nodes.arrange(nodes.filter_preferred(service, ready)), network_id),
         has_affinity=service.affinity == CLIENT_IP,
     )
 

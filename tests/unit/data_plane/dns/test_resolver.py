@@ -2,6 +2,7 @@
 
 from collections import Counter
 from ipaddress import IPv6Address
+from itertools import product
 from pathlib import Path
 from random import Random
 from socket import AF_INET6, inet_ntop
@@ -200,7 +201,9 @@ KEYS = st.sampled_from(["a", "b", "c"])
 NAMES = st.dictionaries(
     KEYS, st.sampled_from([NameTargets(), NameTargets(vips=("10.0.0.1",)), NameTargets(tasks=("10.0.0.2",))])
 )
-SERVICES = st.dictionaries(st.sampled_from("xyz"), NAMES.map(lambda names: ServiceNames(names=names)))
+SERVICES = st.dictionaries(
+    st.sampled_from("xyz"), st.builds(ServiceNames, names=NAMES, stack=st.sampled_from(["", "shop"]))
+)
 NETWORKS = st.dictionaries(
     KEYS,
     st.builds(
@@ -247,8 +250,8 @@ def test_an_index_that_was_changed_step_by_step_is_the_one_that_is_made_at_once(
         directory.networks["n"],
         Resolver(Zone(networks={"n": msgspec.structs.replace(BACK, services=own[-1])})).networks["n"],
     )
-    for name in "abc":
-        one, other = grown.find(wire.encode_name(name)), fresh.find(wire.encode_name(name))
+    for name, stack in product("abc", ("", "shop")):
+        one, other = grown.find(wire.encode_name(name), stack), fresh.find(wire.encode_name(name), stack)
         assert (one is None) == (other is None)
         if one is not None and other is not None:
             assert (Counter(one.vips), Counter(one.tasks)) == (Counter(other.vips), Counter(other.tasks))

@@ -152,6 +152,27 @@ def test_a_sandbox_holds_the_vips_of_its_own_networks_and_their_ready_backends()
     assert translations(state, "x") == {}
 
 
+def test_removing_one_of_many_backends_leaves_the_others_at_their_index() -> None:
+    replicas = [
+        msgspec.structs.replace(backend(f"t{slot}", 2, net=f"10.0.1.{slot + 100}"), slot=slot)
+        for slot in (*range(1, 100), 7)
+    ]
+    replicas[-1] = msgspec.structs.replace(
+        replicas[-1], task_id="new", addresses={NET.network_id: "10.0.1.3"}
+    )
+
+    def index_backends(backends):
+        translation = translations(known(service(*backends), tasks=(local("a"),)), "a")["10.0.1.100"]
+        elements = translation.elements["backends"]
+        assert sorted(elements.values()) == sorted(one.addresses[NET.network_id] for one in backends)
+        return elements.items()
+
+    before = index_backends(replicas)
+    assert index_backends(replicas[::-1]) == before
+    for removed in replicas:
+        assert len(index_backends([one for one in replicas if one is not removed]) - before) <= 2
+
+
 def test_tasks_on_the_same_networks_share_one_table() -> None:
     wanted = want(known(service(), tasks=(local("a"), local("b"))))
     assert wanted.sandboxes["a"] is wanted.sandboxes["b"]
