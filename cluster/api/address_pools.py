@@ -40,12 +40,14 @@ def find_hidden_network(subnet: str, private_networks: Iterable[IPv4Network]) ->
     return min(filter(IPv4Network(subnet, strict=False).overlaps, private_networks), default=None)
 
 
-def format_renumbering_advice(host_networks: Iterable[str]) -> str:
+def format_renumbering_advice(host_networks: Iterable[str], *, has_mesh: bool = False) -> str:
+    """`has_mesh` is True if the WireGuard mesh is among the affected networks."""
+    mesh = ". Then move the mesh by disabling and enabling WireGuard. In between, traffic is unencrypted"
     return (
         "recreate the affected networks without a fixed subnet: for a project, run `shoal down` and "
         "`shoal up`. If Shoal chose the subnet, first run "
         f"`shoal swarm update --default-addr-pool {choose_default_pool(host_networks)}`, which moves the "
-        "ingress network"
+        f"ingress network{mesh if has_mesh else ''}"
     )
 
 

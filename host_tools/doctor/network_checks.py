@@ -168,7 +168,9 @@ def check_subnet_overlap(facts: HostFacts) -> Iterator[Finding]:
     mesh = facts.network_state.view.wireguard
     if mesh is not None and (hidden := find_hidden_network(mesh.subnet, private)):
         text = f"the WireGuard mesh hides {mesh.subnet} of private network {hidden}"
-        yield warn("subnets", text, f"{advice}. To move the mesh, disable and enable WireGuard")
+        yield warn(
+            "subnets", text, f"if you use those addresses, {format_renumbering_advice(routed, has_mesh=True)}"
+        )
 
 
 def check_port_conflicts(facts: HostFacts) -> Iterator[Finding]:

@@ -12,25 +12,30 @@ from manager.store.snapshot import Snapshot
 def check_subnets(snapshot: Snapshot) -> Iterator[Problem]:
     """Yield a note, because only the administrator knows whether the hidden addresses are in use."""
     nodes = (node for node in snapshot.nodes.values() if not node.has_left)
-    routes = [*filter(parse_ipv4_network, {route for node in nodes for route in node.description.subnets})]
+    mesh = snapshot.cluster.wireguard if snapshot.cluster else ""
+    # Nodes also report the mesh's reject route, which belongs to no interface.
+    reported = {route for node in nodes for route in node.description.subnets} - {mesh}
+    routes = [*filter(parse_ipv4_network, reported)]
     private = guess_private_networks(routes)
     networks = [
         network
         for network in snapshot.networks.values()
         if network.subnet and find_hidden_network(network.subnet, private)
     ]
-    if not networks:
+    ranges = sorted(f"{network.spec.name} ({network.subnet})" for network in networks)
+    if has_mesh := bool(mesh and find_hidden_network(mesh, private)):
+        ranges.insert(0, f"the WireGuard mesh ({mesh})")
+    if not ranges:
         return
-    names = format_name_list(sorted(f"{network.spec.name} ({network.subnet})" for network in networks))
     yield Problem(
         type_key="subnet-conflict",
         kind=Kind.NETWORK,
         ids=tuple(sorted(network.id for network in networks)),
         title="Cluster networks may hide a part of your private network",
-        reason=f"nodes and tasks cannot reach other hosts in the range of {names}",
+        reason=f"nodes and tasks cannot reach other hosts in the range of {format_name_list(ranges)}",
         remediation=Remediation(
             code="change_address_pool",
-            text=f"If you use those addresses, {format_renumbering_advice(routes)}",
+            text=f"If you use those addresses, {format_renumbering_advice(routes, has_mesh=has_mesh)}",
         ),
         is_note=True,
         details={"networks": sorted(network.spec.name for network in networks)},
