@@ -41,7 +41,8 @@ services:
 @pytest.fixture(scope="module")
 def cloud(tmp_path_factory):
     with Lab("release") as lab:
-        cloud = Cloud(lab, tmp_path_factory.mktemp("release"))
+        # The ingress network of 1.0.0 takes the subnet of the second zone.
+        cloud = Cloud(lab, tmp_path_factory.mktemp("release"), zones=1)
         try:
             yield cloud
         finally:

@@ -38,10 +38,10 @@ _START_FIREWALL = {
 
 
 class Cloud:
-    def __init__(self, lab: Lab, directory: Path) -> None:
+    def __init__(self, lab: Lab, directory: Path, *, zones: int = 3) -> None:
         self.lab, self.directory, self._key = lab, directory, directory / "key"
         self.servers: dict[str, SshHost] = {}
-        self._rented = 0
+        self._zones, self._rented = zones, 0
         venv, self._downloads = install_client(directory)
         run(("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(self._key)))
         self.shoal = Laptop(lab.host("laptop", "203.0.113.100/24"), directory, venv, self._key)
@@ -67,7 +67,7 @@ class Cloud:
 
     def rent(self, name: str, *, firewall: str = "") -> SshHost:
         """Boot a server in the next zone. Its `address` is the public one."""
-        zone = f"10.0.{self._rented % 3 * 16}"
+        zone = f"10.0.{self._rented % self._zones * 16}"
         self._rented += 1
         host = self.lab.host(name, f"203.0.113.{self._rented}/24")
         host.run("ip", "address", "add", f"{zone}.{10 + self._rented}/20", "dev", "eth0")
