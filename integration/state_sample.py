@@ -26,6 +26,7 @@ from testkit.git_server import Repository, serve_repository
 from testkit.images import busybox_archive
 from testkit.notification_sink import HTTP_PORT
 from testkit.registry import log_in, serve_registry
+from testkit.restic_repository import make_repository
 from testkit.waits import wait_until
 
 IMAGE = "shoal-lab"
@@ -67,6 +68,7 @@ def main() -> None:
         people(first, folder)
         eleventh(first)
         newest(cluster, first, folder)
+        add_level_14_objects(first, folder)
         first.shoal("cluster", "snapshot", "save", str(target / "snapshot"))
         for daemon in cluster.daemons.values():
             daemon.stop()
@@ -271,6 +273,20 @@ def newest(cluster: Cluster, first: Daemon, folder: Path) -> None:
     nowhere = ("--no-resolve-image", "--constraint", "node.labels.disk==none")
     first.shoal("service", "create", "--detach", *nowhere, "--name", "shop_stuck", IMAGE, "true")
     wait_until(lambda: "shop_stuck" in file.read_text(), what="the team is told")
+
+
+def add_level_14_objects(first: Daemon, folder: Path) -> None:
+    """Add rollout limits, HTTP settings, another address pool, a backup policy and a cluster backup."""
+    limits = ("--update-progress-deadline", "20m", "--update-max-error-rate", "10%")
+    first.shoal(
+        "service", "update", "--detach", *limits, "--web-rate-limit", "20/s", "--web-log", "off", "wiki"
+    )
+    first.shoal("swarm", "update", "--default-addr-pool", "10.72.0.0/13,10.56.0.0/13")
+    make_repository(folder / "backups", "night")
+    (folder / "keys").write_text("RESTIC_PASSWORD=night\n")
+    files = ("--recovery-file", str(folder / "recovery"), "--credentials", str(folder / "keys"))
+    first.shoal("cluster", "backup", "enable", str(folder / "backups"), *files)
+    first.shoal("volume", "backup", "--schedule", "0 3 * * *", "--keep", "10 7d", "shop_data")
 
 
 def unpack(sample: Path, node: str, into: Path) -> Path:
