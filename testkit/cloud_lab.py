@@ -21,6 +21,7 @@ table bridge cloud {
         tcp flags & (syn | ack) != syn accept
         tcp dport { 22, 80, 443, 2377, 7946 } accept
         udp dport { 4789, 51820 } accept
+        udp sport 53 accept
         drop
     }
     chain forward { type filter hook forward priority 0; ip daddr 203.0.113.0/26 jump servers; }
