@@ -285,6 +285,19 @@ def test_secret_stores(site):
     site.shell("echo DB_PASSWORD=third-one >.env")
 
 
+def test_sops_with_a_stack_file_and_env_file(site):
+    shell = partial(site.shell, cwd="other", SOPS_AGE_KEY_FILE="../shop/age.key")
+    site.write("other/compose.yaml", "services: {web: {image: IMAGE, secrets: [db_password]}}")
+    site.add_to_project(site.read("secret-stores.md", "environment: DB_PASSWORD"), "other")
+    shell("cp ../shop/secrets.enc.env .")
+    shell("sops exec-env secrets.enc.env 'shoal stack deploy --detach=false -c compose.yaml other'")
+    password = shell("shoal exec other_web.1 cat /run/secrets/db_password")
+    assert shell("sops decrypt secrets.enc.env") == f"DB_PASSWORD={password}"
+    shell("shoal stack rm other")
+    site.write("other/compose.yaml", "services: {web: {image: IMAGE, env_file: secrets.enc.env}}")
+    assert mentions(shell("shoal up --dry-run"), "web", "encrypted with sops")
+
+
 def test_build_images(site):
     site.write("shop/.npmrc", "token")
     set_version(site, "3")
