@@ -241,7 +241,8 @@ def _rollback(session: Session, parsed: ParsedArguments) -> None:
             _wait_for_unchanged(session, stack, _get_timeout(flags))
         return
     if is_dry_run:
-        session.print_line(f"A rollback of stack {stack} to revision {target} would make these changes:")
+        effect = "make these changes:" if response["Steps"] else "only record a new revision"
+        session.print_line(f"A rollback of stack {stack} to revision {target} would {effect}")
     else:
         session.print_line(
             f"Rolling back stack {stack} to revision {target} as revision {response['Revision']}"

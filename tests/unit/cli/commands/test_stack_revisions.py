@@ -190,6 +190,13 @@ def test_dry_run_changes_nothing(api):
     assert api.now is before
 
 
+def test_dry_run_announces_no_changes_if_a_failed_release_was_already_undone(api):
+    api.deploy(spec("db"), text="good")
+    api.deploy(spec("db", "app:2"), text="good", state=FAILED)
+    api.run(api.put(spec("db")))
+    assert_golden("stack_rollback_without_changes", api.shoal("rollback --dry-run shop").out)
+
+
 def test_idempotency_key_repeats_the_response(api):
     first, again = (api.request("POST", "rollback", {"IdempotencyKey": "key"}).body for _ in range(2))
     assert first == again
