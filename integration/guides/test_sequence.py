@@ -590,7 +590,10 @@ def test_restore_the_restored_cluster_on_one_host(site):
     lose_everything(site, [SPARE])
     site.shell(f"shoal cluster create root@{site.servers[SPARE].address} --restore shop.recovery")
     site.place_order()
-    site.shell("shoal cluster activate; shoal status")
+    site.shell("shoal cluster activate")
+    problem = wait_until(partial(site.shell, "shoal status", status=1), what="one host can't replicate")
+    assert mentions(problem, "shop_data", "replica")
+    site.shell("shoal volume replicate --rm shop_data; shoal status")
 
 
 def test_every_cited_block_was_reached(site):
