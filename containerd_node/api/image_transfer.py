@@ -12,7 +12,7 @@ import msgspec
 
 from cluster.aio.clock import Clock
 from cluster.api.errors import InvalidArgument, NotFound, NotSupported, ShoalError, Unauthorized
-from cluster.http.registry import Credentials
+from cluster.http.registry import Credentials, NotInRegistry
 from containerd_node.api.image_views import repository_name
 from containerd_node.api.images import ImageHandlers
 from containerd_node.api.import_changes import parse_import_changes
@@ -172,9 +172,22 @@ class ImageTransferHandlers:
 
     async def inspect_distribution(self, request: ApiRequest) -> Response:
         """Fetch an image's digest and platforms from its registry. Clients use the digest to pin services."""
-        image = await self._engine.registries.resolve(
-            request.params["name"], registry_auth=request.headers.get(_AUTH_HEADER)
-        )
+        name = request.params["name"]
+        repository = normalize_reference(name).partition("/")[2].partition("@")[0].partition(":")[0]
+        if repository != repository.lower():
+            raise InvalidArgument(
+                f"invalid reference format: repository name ({repository}) must be lowercase",
+                code="invalid_image_reference",
+                image=name,
+            )
+        try:
+            image = await self._engine.registries.resolve(
+                name, registry_auth=request.headers.get(_AUTH_HEADER)
+            )
+        except EngineError as error:
+            if isinstance(error.__cause__, NotInRegistry):
+                raise NotFound(str(error), code="not_found", kind="image") from error
+            raise
         target = {
             "mediaType": image.target.media_type,
             "digest": image.target.digest,
