@@ -7,6 +7,7 @@ import pytest
 
 from testkit import node_disk
 from testkit.cluster_rig import Cluster
+from testkit.engine_choice import skip_without_dockerd
 from testkit.netlab import engine_skip_reason, terminate_process
 from testkit.waits import wait_until
 
@@ -18,6 +19,7 @@ SERVER = ("shoal-lab", "nc", "-ll", "-p", "22", "-e", "echo", "task")
 def test_ssh_port_is_left_free_until_the_server_moves(tmp_path_factory, archive, without):
     if reason := engine_skip_reason() or ("" if Path(SSHD).exists() else "needs sshd"):
         pytest.skip(reason)
+    skip_without_dockerd()  # a lab's containerd can't see the mounts of a daemon with its own /etc/ssh
     Path("/run/sshd").mkdir(exist_ok=True)
     tmp_path = tmp_path_factory.mktemp("ssh")
     program = node_disk.program(Path("/etc/ssh"), tmp_path / "etc")
