@@ -36,9 +36,9 @@ PING_INTERVAL = 1.0
 PING_TIMEOUT = 3.0
 PROBE_TIMEOUT = 8.0
 """Long enough for the kernel to send the SYN at least four times."""
-MAX_PROBES_PER_SECOND = 20
-PROBE_PASS_INTERVAL = 3.0
-"""Seconds between the end of one probe pass and the start of the next."""
+PROBES_PER_BATCH = 20
+PROBE_INTERVAL = 3.0
+"""Seconds between batches of probes. A pass over all peers can take several batches."""
 _TCP_SYN_SENT = 2
 _ECHO_REPLY, _ECHO_REQUEST = 0, 8
 _HEADER = struct.Struct("!BBHHH")
@@ -175,7 +175,7 @@ class PeerMonitor:
             if unreachable != self._reported:
                 self._reported = unreachable
                 self._report(unreachable)
-            await self._clock.sleep(align_interval(self._clock.monotonic(), PROBE_PASS_INTERVAL))
+            await self._clock.sleep(align_interval(self._clock.monotonic(), PROBE_INTERVAL))
 
     async def _probe_all(self) -> frozenset[Id]:
         """Probe each node once and return those that did not respond."""
@@ -187,10 +187,10 @@ class PeerMonitor:
 
         nodes = get_backend_node_addresses(self._plane.state, self._node_id)
         async with asyncio.TaskGroup() as group:
-            for number, (node, address) in enumerate(nodes.items(), start=1):
+            for number, (node, address) in enumerate(nodes.items()):
+                if number and number % PROBES_PER_BATCH == 0:
+                    await self._clock.sleep(PROBE_INTERVAL)
                 group.create_task(attempt(node, address))
-                if number % MAX_PROBES_PER_SECOND == 0:
-                    await self._clock.sleep(1.0)
         return frozenset(unreachable)
 
     async def _ping_loop(self) -> None:

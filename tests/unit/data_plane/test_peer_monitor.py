@@ -17,9 +17,9 @@ from cluster.api.endpoint import Backend, EndpointUpdate, Peer, ServiceEndpoint,
 from cluster.api.ids import Id
 from cluster.api.specs import PortConfig
 from data_plane.peer_monitor import (
-    MAX_PROBES_PER_SECOND,
-    PROBE_PASS_INTERVAL,
+    PROBE_INTERVAL,
     PROBE_TIMEOUT,
+    PROBES_PER_BATCH,
     PeerMonitor,
     build_echo_request,
     find_unreachable_nodes,
@@ -204,7 +204,7 @@ async def test_with_a_manager_nodes_with_tasks_are_tried_and_those_that_are_cut_
         assert net.state.unreachable == {"node2"}, "the loss of a manager does not make it answer"
         manager.set(MANAGER)
         net.answering.add(routing_mesh_address(LINK, 2))
-        await clock.advance(PROBE_TIMEOUT + PROBE_PASS_INTERVAL)
+        await clock.advance(PROBE_TIMEOUT + PROBE_INTERVAL)
         assert (net.state.unreachable, net.reported) == (frozenset(), [{"node2"}, frozenset()])
         net.answering.clear()
         net.state = known(backend("a", 1), backend("b", 2, ready=False))
@@ -215,7 +215,7 @@ async def test_with_a_manager_nodes_with_tasks_are_tried_and_those_that_are_cut_
         )
 
 
-async def test_a_thousand_nodes_cost_twenty_attempts_a_second() -> None:
+async def test_a_thousand_nodes_cost_as_much_as_twenty() -> None:
     clock = ManualClock()
     peers = tuple(Peer(node_id=f"node{n}", number=n, addr="192.0.2.1") for n in range(1, 1001))
     net = Net(clock, *(routing_mesh_address(LINK, peer.number) for peer in peers))
@@ -225,9 +225,10 @@ async def test_a_thousand_nodes_cost_twenty_attempts_a_second() -> None:
     update = EndpointUpdate(version=1, complete=True, peers=peers, services=(web,), ingress_subnet=LINK)
     net.state = NodeNetworkState(view=apply_endpoint_update(EndpointView(), update))
     async with background(monitor(net, WatchedValue[ManagerAddr | None](MANAGER)).run):
-        for second in range(1, 20):
-            assert len(net.tried) <= MAX_PROBES_PER_SECOND * second
-            await clock.advance(1)
+        for batches in range(2, 52):
+            await clock.advance(PROBE_INTERVAL)
+            assert len(net.tried) <= PROBES_PER_BATCH * batches
+        assert len(set(net.tried)) == 999
 
 
 async def test_only_silence_counts_as_unreachable() -> None:
