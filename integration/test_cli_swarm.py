@@ -212,7 +212,10 @@ def test_both_commands_say_the_same(populated: Clis, line: str) -> None:
     if "inspect" in words and (
         "json" in words or not any(word.startswith(("-f", "--format")) for word in words)
     ):
-        assert json.loads(ours[1]) == json.loads(theirs[1])
+        found, expected = json.loads(ours[1]), json.loads(theirs[1])
+        if words[0] == "network" and "Status" not in expected[0]:
+            found[0].pop("Status", None)  # from API 1.52, which an older Docker CLI doesn't use
+        assert found == expected
     else:
         assert ageless(ours[1]) == ageless(theirs[1])
 

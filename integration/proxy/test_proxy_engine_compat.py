@@ -99,7 +99,11 @@ def test_a_container_that_cannot_have_all_its_networks_is_not_made(
     status, said, _ = api.ask(
         "POST", "/containers/create?name=half", {"Image": "bb", "Cmd": ["true"], "NetworkingConfig": asked}
     )
-    assert (status, "user specified IP address" in said["message"]) == (400, True), said
+    assert status == 400, said
+    # Docker 29 rejects the address while it parses the request.
+    assert any(cause in said["message"] for cause in ("user specified IP address", "unable to parse IP")), (
+        said
+    )
     assert direct("ps", "-aq") == ""
 
 
