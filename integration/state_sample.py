@@ -275,17 +275,17 @@ def newest(cluster: Cluster, first: Daemon, folder: Path) -> None:
     wait_until(lambda: "shop_stuck" in file.read_text(), what="the team is told")
 
 
-def add_level_14_objects(first: Daemon, folder: Path) -> None:
+def add_level_14_objects(first: Daemon, directory: Path) -> None:
     """Add rollout limits, HTTP settings, another address pool, a backup policy and a cluster backup."""
     limits = ("--update-progress-deadline", "20m", "--update-max-error-rate", "10%")
     first.shoal(
         "service", "update", "--detach", *limits, "--web-rate-limit", "20/s", "--web-log", "off", "wiki"
     )
     first.shoal("swarm", "update", "--default-addr-pool", "10.72.0.0/13,10.56.0.0/13")
-    make_repository(folder / "backups", "night")
-    (folder / "keys").write_text("RESTIC_PASSWORD=night\n")
-    files = ("--recovery-file", str(folder / "recovery"), "--credentials", str(folder / "keys"))
-    first.shoal("cluster", "backup", "enable", str(folder / "backups"), *files)
+    make_repository(directory / "backups", "night")
+    (directory / "keys").write_text("RESTIC_PASSWORD=night\n")
+    files = ("--recovery-file", str(directory / "recovery"), "--credentials", str(directory / "keys"))
+    first.shoal("cluster", "backup", "enable", str(directory / "backups"), *files)
     first.shoal("volume", "backup", "--schedule", "0 3 * * *", "--keep", "10 7d", "shop_data")
 
 
