@@ -1009,8 +1009,8 @@ paths:
       summary: Get a digest of the cluster state that a stack's plan depends on
       description: >-
         While the fingerprint stays the same, so does the plan of a manifest that needs no registry lookup.
-        Fingerprints from different nodes or users are not comparable. Fails with `feature_unavailable` below
-        feature level 13.
+        Fingerprints from different nodes or users are not comparable. Fails with `feature_unavailable` until
+        all managers support it.
       tags: [stacks]
       x-role: deploy
       responses:
@@ -1033,7 +1033,7 @@ paths:
       summary: Plan the deployment of a manifest
       description: >-
         Writes nothing. A problem with the manifest is the plan's `Rejection`. Fails with `feature_unavailable`
-        below feature level 13, and with `manifest_too_large` above 32 MiB.
+        until all managers support it, and with `manifest_too_large` above 32 MiB.
       tags: [stacks]
       x-role: deploy
       requestBody:
