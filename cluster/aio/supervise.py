@@ -6,7 +6,7 @@ fails, its error aborts the block. A loop that returns is a bug and also counts 
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
@@ -87,9 +87,7 @@ async def wait_first(*waits: Callable[[], Awaitable[object]]) -> int:
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.wait(tasks)
+        await _cancel_all(tasks)
     # If several finished in the same loop iteration, argument order breaks the tie.
     winner = next(task for task in tasks if task in done)
     winner.result()
@@ -104,14 +102,18 @@ async def wait_all(coroutines: Iterable[Coroutine[Any, Any, None]]) -> None:
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.wait(tasks)
-        # Retrieve all exceptions, even on cancellation, so that asyncio does not log them.
-        errors = [task.exception() for task in tasks if not task.cancelled()]
+        errors = await _cancel_all(tasks)
     for error in errors:
         if error is not None:
             raise error
+
+
+async def _cancel_all(tasks: Sequence[asyncio.Task[None]]) -> list[BaseException | None]:
+    """Cancel the tasks and wait for them. Retrieves their exceptions, so that asyncio does not log them."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.wait(tasks)
+    return [task.exception() for task in tasks if not task.cancelled()]
 
 
 # -- Single coroutines ---------------------------------------------------------------------------------------

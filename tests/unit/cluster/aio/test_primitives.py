@@ -4,6 +4,7 @@ by hand.
 
 import ast
 import asyncio
+import gc
 import tomllib
 from collections.abc import Callable, Coroutine
 from pathlib import Path
@@ -91,6 +92,21 @@ async def test_first_of_names_the_winner_and_cancels_the_rest() -> None:
 
     assert await wait_first(never, soon) == 1
     assert cancelled == [True]
+
+
+async def test_wait_first_does_not_log_the_error_of_a_canceled_call() -> None:
+    async def fail_when_canceled() -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            raise OSError("connection lost")
+
+    logged = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: logged.append(context["message"]))
+    assert await wait_first(fail_when_canceled, lambda: asyncio.sleep(0)) == 1
+    await asyncio.sleep(0)
+    gc.collect()
+    assert logged == []
 
 
 async def test_all_of_several_raises_the_error_of_one_and_ends_the_others() -> None:
