@@ -1,6 +1,6 @@
 """Benchmark a cluster of real daemons, each with its own containerd, containers and data plane.
 
-    python -m bench.nodes [--nodes 100] [--idle 600] [--baseline-nodes 10] [--heartbeat 1s] [--no-save]
+    python -m bench.nodes [--nodes 50] [--idle 600] [--baseline-nodes 10] [--heartbeat 1s] [--no-save]
 
 Three nodes are managers. One service runs three tasks per node on one overlay network. The cluster is measured
 while idle at both sizes, and then goes through a rolling update, the loss of its leader's daemon, and the loss
@@ -184,7 +184,7 @@ class Run:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--nodes", type=int, default=100)
+    parser.add_argument("--nodes", type=int, default=50)
     parser.add_argument("--baseline-nodes", type=int, default=10)
     parser.add_argument("--idle", type=float, default=600, help="seconds; at most 60 for the baseline")
     parser.add_argument("--heartbeat", default="1s")
