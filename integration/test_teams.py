@@ -376,7 +376,7 @@ def test_a_certificate_names_its_person(world: World, tmp_path: Path) -> None:
         "{{.Name}}",
     )
     command = manager.host.command(*words)
-    assert wait_until(lambda: run(command).split(), what="the manager has its certificate") == ["bank_web"]
+    assert run(command).split() == ["bank_web"]
     manager.shoal("user", "rm", "zoe")
     with pytest.raises(CommandFailed, match="has been revoked"):
         run(command)
@@ -437,7 +437,6 @@ def test_a_member_pipes_data_through_project_run_over_tls(world: World, tmp_path
         ),
         *("-H", f"tcp://{manager.address}:{PORT}"),
     )
-    wait_until(lambda: run((*client, "service", "ls")), what="the manager has its certificate")
     data = os.urandom(30_000_000)
     command = (*client, "project", "--file", str(tmp_path / "compose.yaml"), "run", "-T", "web", "cat")
     done = subprocess.run(command, input=data, capture_output=True, check=False, timeout=120)

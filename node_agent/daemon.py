@@ -422,8 +422,7 @@ def _build_api_loops(
     team_server = ApiServer(
         [], gateway, product=product.server, origin_guard=origin_guard, reserved_paths=frozenset()
     )
-    renew_certificates = partial(
-        sockets.teams.maintain_certificate,
+    team_listeners = sockets.teams.build_listeners(
         swarm.local_snapshot,
         lambda: (
             config.hostname,
@@ -456,11 +455,10 @@ def _build_api_loops(
         partial(server.run, sockets.api),
         partial(metrics_server.run, sockets.metrics),
         partial(webhook_server.run, sockets.webhooks),
-        partial(team_server.run, sockets.teams.listening),
+        partial(team_server.run, team_listeners),
         partial(console_api_server.run, sockets.console),
         sessions.run,
         passwords.failed_sign_ins.run,
-        *((renew_certificates,) if sockets.teams.names else ()),
         partial(gitops.run, swarm.wait_for_local_snapshot, deployer, machine.new_rng()),
     )
 

@@ -11,7 +11,7 @@ import socket
 import ssl
 import stat
 import struct
-from collections.abc import Mapping, MutableMapping
+from collections.abc import Callable, Mapping, MutableMapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -30,6 +30,8 @@ class ApiListener(NamedTuple):
 
     sock: socket.socket
     tls: ssl.SSLContext | None = None
+    refresh_tls: Callable[[], None] | None = None
+    """Called before each handshake, to update the context's certificates."""
 
 
 # -- sockets -------------------------------------------------------------------------------------------------

@@ -7,7 +7,6 @@ where errors are mapped to HTTP statuses.
 import asyncio
 import contextlib
 import logging
-import ssl
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import aclosing
 from functools import partial
@@ -140,11 +139,11 @@ class ApiServer:
                         loop.call_later(TLS_HANDSHAKE_TIMEOUT, _abort_pending_handshake, connection)
 
                 try:
-                    for sock, tls in sockets:
-                        protocol_factory = partial(_make_connection, hangup_monitor, on_connect, tls)
+                    for listener in sockets:
+                        factory = partial(_make_connection, hangup_monitor, on_connect, listener)
                         # Also used for Unix sockets: since Python 3.13, create_unix_server unlinks the socket
                         # on close, which would break systemd socket activation.
-                        servers.append(await loop.create_server(protocol_factory, sock=sock, backlog=BACKLOG))
+                        servers.append(await loop.create_server(factory, sock=listener.sock, backlog=BACKLOG))
                     # Block until cancelled.
                     await loop.create_future()
                 finally:
@@ -370,6 +369,10 @@ def _abort_pending_handshake(connection: AsyncConnection) -> None:
 
 
 def _make_connection(
-    hangup_monitor: HangupMonitor, on_connect: Callable[[AsyncConnection], None], tls: ssl.SSLContext | None
+    hangup_monitor: HangupMonitor, on_connect: Callable[[AsyncConnection], None], listener: ApiListener
 ) -> AsyncConnection:
-    return AsyncConnection(hangup_monitor, on_connect=on_connect, tls=TlsCodec(tls) if tls else None)
+    if listener.tls is None:
+        return AsyncConnection(hangup_monitor, on_connect=on_connect)
+    if listener.refresh_tls is not None:
+        listener.refresh_tls()
+    return AsyncConnection(hangup_monitor, on_connect=on_connect, tls=TlsCodec(listener.tls))

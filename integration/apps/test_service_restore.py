@@ -103,7 +103,6 @@ def client_variables(rig, tmp_path_factory):
     ca = tmp_path_factory.mktemp("client") / "ca.pem"
     rig.manager.shoal("team", "create", "ops", "--stack", "ops")
     token = rig.manager.shoal("user", "token", "ann", "--team", "ops", "--role", "admin", "--ca", str(ca))
-    wait_until(lambda: "team API listening" in rig.manager.tail(1000), what="the listener has a certificate")
     return {
         "SHOAL_HOST": f"tcp://{rig.manager.address}:2390",
         "SHOAL_TLS_VERIFY": "1",

@@ -21,7 +21,6 @@ from node_agent.config import parse_host
 
 log = logging.getLogger(__name__)
 
-POLL_INTERVAL = 2.0
 CERTIFICATE_LIFETIME, RENEW_AFTER = 30 * 24 * 3600.0, 20 * 24 * 3600.0
 """Validity period and renewal age of a manager's server certificate, in seconds."""
 _NO_CHECK_TIME = ssl.VerifyFlags(0x200000)
@@ -46,45 +45,51 @@ class TeamSockets:
 
     def __init__(self, hosts: Sequence[str]) -> None:
         """Bind the addresses. Raises InvalidArgument on failure."""
-        self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        self.tls.minimum_version = ssl.TLSVersion.TLSv1_2
-        self.tls.verify_flags |= _NO_CHECK_TIME
-        self.listening = [self._bind(host) for host in hosts]
-        self.names = tuple(parse_host(host).host for host in hosts if host.startswith("tcp://"))
+        self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self._tls.minimum_version = ssl.TLSVersion.TLSv1_2
+        self._tls.verify_flags |= _NO_CHECK_TIME
+        self._listeners = [self._bind(host) for host in hosts]
+        self._names = tuple(parse_host(host).host for host in hosts if host.startswith("tcp://"))
+        self._loaded: tuple[str, ...] = ()
+        self._renew_at = 0.0
 
     def _bind(self, host: str) -> ApiListener:
         """Bind one address. Unix sockets are world-accessible because peer credentials identify the user."""
         address = parse_host(host)
         if address.scheme == "unix":
             return bind_unix(address.path, group=None, mode=0o666)
-        return bind_tcp(address.host, address.port, tls=self.tls)
+        return bind_tcp(address.host, address.port, tls=self._tls)
 
-    async def maintain_certificate(
+    def build_listeners(
         self,
         get_snapshot: Callable[[], Snapshot | None],
         get_hostnames: Callable[[], Iterable[str]],
         clock: Clock,
         generate_serial: Callable[[], int],
-    ) -> None:
-        """Renew the server certificate when it is due, or when the CA or a name changes. Never returns."""
-        loaded: tuple[str, ...] = ()
-        renew_at = 0.0
-        while True:
+    ) -> list[ApiListener]:
+        """Return listeners that renew the server certificate when it is due, or the CA or a name changes.
+
+        They check before each handshake, so that the first credential works as soon as it is issued.
+        """
+
+        def refresh_tls() -> None:
             snapshot = get_snapshot()
             teams = get_teams(None if snapshot is None else snapshot.cluster)
-            names = (socket.gethostname(), "localhost", "127.0.0.1", *get_hostnames(), *self.names)
+            names = (socket.gethostname(), "localhost", "127.0.0.1", *get_hostnames(), *self._names)
             wanted = (teams.certificate, *names)
-            if teams.certificate and (wanted != loaded or clock.monotonic() >= renew_at):
-                identity = issue_server_certificate(
-                    get_user_ca(teams),
-                    names,
-                    now=clock.wall() / SECOND,
-                    lifetime=CERTIFICATE_LIFETIME,
-                    serial=generate_serial(),
-                )
-                load_identity(self.tls, identity)
-                self.tls.load_verify_locations(cadata=teams.certificate)
-                self.tls.verify_mode = ssl.CERT_OPTIONAL  # clients may use a token instead
-                loaded, renew_at = wanted, clock.monotonic() + RENEW_AFTER
-                log.info("team API listening on %s", ", ".join(self.names))
-            await clock.sleep(POLL_INTERVAL)
+            if not teams.certificate or (wanted == self._loaded and clock.monotonic() < self._renew_at):
+                return
+            identity = issue_server_certificate(
+                get_user_ca(teams),
+                names,
+                now=clock.wall() / SECOND,
+                lifetime=CERTIFICATE_LIFETIME,
+                serial=generate_serial(),
+            )
+            load_identity(self._tls, identity)
+            self._tls.load_verify_locations(cadata=teams.certificate)
+            self._tls.verify_mode = ssl.CERT_OPTIONAL  # clients may use a token instead
+            self._loaded, self._renew_at = wanted, clock.monotonic() + RENEW_AFTER
+            log.info("issued a certificate for the team API on %s", ", ".join(self._names))
+
+        return [listener._replace(refresh_tls=refresh_tls) for listener in self._listeners]

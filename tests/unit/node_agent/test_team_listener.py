@@ -1,10 +1,50 @@
-"""The team API's certificate covers the addresses at which clients reach a manager in a WireGuard mesh."""
+"""The team API's certificate is ready when a client connects, and covers the addresses that clients use."""
 
-from cluster.api.objects import Node
+import asyncio
+import ssl
+import time
+from functools import partial
+from itertools import count
+
+import pytest
+
+from cluster.aio.clock import ManualClock
+from cluster.aio.supervise import background
+from cluster.api.objects import Cluster, Node
 from cluster.api.reports import NodeDescription
+from cluster.api.teams import Teams
 from cluster.api.wireguard import WireGuardStatus
-from node_agent.api.team_listener import list_wireguard_hosts
+from docker_api.http.server import ApiServer
+from manager.ca.user_ca import create_user_ca
+from node_agent.api.metrics_endpoint import NotFoundUpstream
+from node_agent.api.team_listener import RENEW_AFTER, TeamSockets, list_wireguard_hosts
+from testkit.ports import free_port
 from testkit.snapshots import snapshot_with
+
+
+async def test_certificate_is_issued_and_renewed_for_the_next_connection():
+    authority = create_user_ca(cluster_id="c", now=time.time(), serial=1)
+    trust = ssl.create_default_context(cadata=authority.certificate)
+    snapshot, clock = None, ManualClock()
+    clock.wall = time.time_ns
+    (listener,) = TeamSockets([f"tcp://127.0.0.1:{free_port('127.0.0.1')}"]).build_listeners(
+        lambda: snapshot, tuple, clock, count(2).__next__
+    )
+
+    async def fetch_serial():
+        _, writer = await asyncio.open_connection(*listener.sock.getsockname(), ssl=trust)
+        serial = writer.get_extra_info("peercert")["serialNumber"]
+        writer.transport.abort()
+        return int(serial, 16)
+
+    async with background(partial(ApiServer([], NotFoundUpstream("")).run, [listener])):
+        with pytest.raises(ssl.SSLError):
+            await fetch_serial()
+        teams = Teams(certificate=authority.certificate, key=authority.key)
+        snapshot = snapshot_with(Cluster(id="c", teams=teams))
+        assert [await fetch_serial(), await fetch_serial()] == [2, 2]
+        await clock.advance(RENEW_AFTER)
+        assert await fetch_serial() == 3
 
 
 def test_only_the_nodes_own_endpoints_are_listed():
