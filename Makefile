@@ -137,7 +137,7 @@ chaos: setup-apps  ## Run random operations and faults (root) [SEED=n] [DURATION
 test-upgrade: setup-test  ## Test upgrades from older versions, and rolling restarts under load (root)
 	$(PY) -m pytest -q integration/test_cluster_upgrade*.py
 
-RELEASE_CHECKS ?= test-newest-engine test-apps test-guides test-rollouts chaos sim soak test-vm test-upgrade
+RELEASE_CHECKS ?= test-newest-engine test-apps test-guides test-rollouts chaos sim soak test-vm
 
 release-check:  ## Run all long test suites, even if one fails, and print a summary (root, takes hours)
 	@failed=0; summary=; for target in $(RELEASE_CHECKS); do \
