@@ -14,9 +14,9 @@ pytestmark = [pytest.mark.soak, pytest.mark.usefixtures("tidy")]
 
 
 def entries(manager: Daemon, section: str = "Troubles") -> dict[str, dict]:
-    return {
-        entry["Details"].get("Service"): entry for entry in manager.get("/shoal/status").get(section) or ()
-    }
+    """Return the entries about services. Other tests leave entries about volumes in the shared cluster."""
+    found = manager.get("/shoal/status").get(section) or ()
+    return {entry["Details"]["Service"]: entry for entry in found if "Service" in entry["Details"]}
 
 
 def why(manager: Daemon, service: str) -> str:
