@@ -44,8 +44,12 @@ from testkit.waits import wait_until
 
 PROGRAM = ("-P", "-m", "integration.chaos.memory_daemon")
 ROLES = ("leader", "follower", "worker")
-REPLICAS = (71,) * 4 + (1,) * 20
-"""The size of each client's permanent stack."""
+REPLICAS = (71,) * 7 + (1,) * 35
+"""The size of each client's permanent stack.
+
+With this many, revision numbers stay below 257. Python shares smaller integers, so passing that number would
+add thousands of allocations once.
+"""
 REST_SECONDS = PROBATION_PERIOD + RELEASE_INTERVAL
 MEASURES = (
     ("resident", "MiB", LIMITS.resident),

@@ -42,7 +42,7 @@ def _lower_capacities() -> None:
 
     from docker_api.resources import event_log  # noqa: PLC0415
 
-    vars(event_log).update(MAX_EVENTS=200, MAX_TASK_EVENTS=200)
+    vars(event_log).update(MAX_EVENTS=200, MAX_TASK_EVENTS=200, MAX_PROBLEM_EVENTS=40)
 
 
 def _clear_bounded_caches() -> None:
