@@ -75,8 +75,8 @@ async def test_a_restarted_daemon_takes_up_what_is_there_and_breaks_no_connectio
     (one.folder / "run" / "network.state").unlink()
     await one.start()
     await cluster.tell()
-    await one.plane.add_networks([net])
     for task in (client, local):
+        await one.plane.prepare(task.assigned, [net])
         await one.plane.attach(task.assigned, task.container)
     await cluster.set_ready(remote, ready=True)
     for vip in vips:

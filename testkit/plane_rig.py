@@ -203,8 +203,7 @@ class Rig:
             self.services[name] = msgspec.structs.replace(service, backends=others)
         self._set_backend(name, task, node, ready=False)
         await self.tell()
-        await node.plane.add_networks([self.networks[a.network_id] for a in task.attachments])
-        plan = await node.plane.prepare(task)
+        plan = await node.plane.prepare(task, [self.networks[a.network_id] for a in task.attachments])
         if self.containers:
             container = await asyncio.to_thread(start_container, node.engine, task, plan)
         else:

@@ -595,10 +595,7 @@ class Sandbox(Protocol):
     All methods are idempotent. After a restart, the daemon calls them again for running tasks.
     """
 
-    async def add_networks(self, networks: Sequence[OverlayNetwork]) -> None:
-        """Set up these networks for this node's tasks, keeping existing ones."""
-
-    async def prepare(self, task: AssignedTask) -> SandboxPlan:
+    async def prepare(self, task: AssignedTask, networks: Sequence[OverlayNetwork]) -> SandboxPlan:
         """Return the networks, addresses and resolv.conf for a container that is about to be created.
 
         Raises SandboxError with a user-facing reason.

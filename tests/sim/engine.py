@@ -197,11 +197,11 @@ class Sandbox(MemorySandbox):
         super().__init__()
         self._host = host
 
-    async def prepare(self, task):
+    async def prepare(self, task, networks):
         self._host.runtime_files.add(f"{task.id}/resolv.conf")
-        networks = [EngineNetwork(name=item.network_id, address=item.address) for item in task.attachments]
+        attached = [EngineNetwork(name=item.network_id, address=item.address) for item in task.attachments]
         return SandboxPlan(
-            networks=(*networks, EngineNetwork(name="bridge")),
+            networks=(*attached, EngineNetwork(name="bridge")),
             binds=((f"{task.id}/resolv.conf", "/etc/resolv.conf"),),
         )
 

@@ -502,9 +502,7 @@ class TaskRunner:
 
     async def _prepare_sandbox(self) -> SandboxPlan:
         """Create the task's networks and resolv.conf if they do not exist."""
-        # The networks must exist on this node before the task's addresses are configured.
-        await self._context.sandbox.add_networks(self._context.get_networks(self.task))
-        self._sandbox = await self._context.sandbox.prepare(self.task)
+        self._sandbox = await self._context.sandbox.prepare(self.task, self._context.get_networks(self.task))
         return self._sandbox
 
     async def _create_container(self, plan: ContainerPlan) -> tuple[str, TaskStatus]:

@@ -13,7 +13,7 @@ from cluster.aio.supervise import background
 from cluster.api.assignment import AssignedAttachment, AssignedTask
 from cluster.api.endpoint import DataKey, EndpointUpdate, OverlayNetwork, Peer
 from cluster.api.ids import Id
-from cluster.api.specs import ContainerSpec, DNSConfig, TaskSpec
+from cluster.api.specs import ContainerSpec, DNSConfig, PortConfig, TaskSpec
 from cluster.api.states import TaskState
 from data_plane.datapath import ReconcileResult
 from data_plane.plan.node_state import LocalTask, NodeNetworkState
@@ -136,13 +136,26 @@ async def test_a_bridge_in_the_making_is_not_missed(
 async def test_a_node_without_overlays_says_why_and_connects_other_tasks(tmp_path: Path) -> None:
     stage = Stage(tmp_path, FakeDatapath(no_overlays="the test wants it so"))
     plane = stage.plane()
-    await plane.add_networks([NET])
     with pytest.raises(SandboxError, match=r"network shop .*the test wants it so"):
-        await plane.prepare(assigned("t1", NET))
+        await plane.prepare(assigned("t1", NET), [NET])
     assert not plane.state.tasks
     assert not stage.engine.networks
     plan = await plane.prepare(assigned())
     assert ([network.name for network in plan.networks], plan.binds) == (["shoal_gw"], ())
+
+
+@pytest.mark.parametrize("host_ports", [(), (PortConfig(target_port=80, published_port=8080),)])
+async def test_task_keeps_its_network_if_another_is_removed_before_the_endpoints_arrive(stage, host_ports):
+    async def get_default_dns():
+        await asyncio.sleep(0)
+        return DNSConfig()
+
+    stage.engine.get_default_dns = get_default_dns
+    task = msgspec.structs.replace(assigned("new", NET), host_ports=host_ports)
+    async with stage.plane() as plane:
+        await plane.prepare(assigned("old"))
+        plan, _ = await asyncio.gather(plane.prepare(task, [NET]), plane.remove("old"))
+    assert [network.name for network in plan.networks] == [BRIDGE]
 
 
 async def test_a_withdrawn_task_stays_so_until_it_is_admitted_again(stage: Stage, plane: DataPlane) -> None:
