@@ -18,6 +18,7 @@ from cluster.aio.clock import SystemClock
 from cluster.api.image_gc import RetentionResponse
 from engine.docker.address import parse_engine_address
 from engine.docker.client import EngineClient
+from engine.processes import identify_process
 from host_tools.purge.foreign_objects import find_foreign_objects
 from integration.conftest import IMAGE
 from node_agent.image_gc.collector import ImageCollector
@@ -249,6 +250,32 @@ def test_tasks_outlive_a_killed_engine_and_new_ones_start_on_the_next(swarm: Clu
         "service", "update", "--detach", "--no-resolve-image", "--force", "--update-parallelism", "0", "web"
     )
     wait_until(lambda: not tasks(swarm) & before, what="new tasks on both nodes")
+
+
+@pytest.mark.soak
+def test_task_is_replaced_if_the_engine_cannot_restore_its_container(swarm: Cluster) -> None:
+    manager, worker = swarm.daemons["m1"], swarm.daemons["w1"]
+    manager.shoal(
+        *("service", "create", "--name=lost", "--no-resolve-image", "--constraint=node.hostname==w1"),
+        *("--readiness-cmd=true", "--readiness-interval=1s", "--stop-grace-period=1s", "--publish=8081:80"),
+        *(IMAGE, "httpd", "-f", "-h", "/"),
+    )
+    container = manager.tasks("lost")[0]["Status"]["ContainerStatus"]
+    # As on a full disk, the next dockerd can't open the container's log.
+    log = next((worker.folder / "data/engine/data/containers" / container["ContainerID"]).glob("**/*.log"))
+    log.unlink()
+    log.mkdir()
+    worker.kill_engine()
+    url = f"http://{worker.address}:8081/etc/hostname"
+    wait_until(
+        lambda: (
+            manager.host.run("sh", "-c", f"curl -fsm2 {url} || true").strip()
+            not in ("", container["ContainerID"][:12])
+        ),
+        what="another container responds",
+    )
+    assert identify_process(container["PID"]) is None
+    manager.shoal("service", "rm", "lost")
 
 
 @pytest.mark.soak

@@ -50,6 +50,7 @@ from worker.tasks.record import StopStage, TaskRecord
 from worker.tasks.sidecars import MainState
 from worker.tasks.status_messages import (
     CONTAINER_REMOVED_ERROR,
+    ENGINE_LOST_CONTAINER_ERROR,
     EXIT_CODE_UNKNOWN_ERROR,
     EXTERNAL_RESTART_ERROR,
     EXTERNAL_START_ERROR,
@@ -224,6 +225,10 @@ def _next_run_action(
         return _build_exit_report(task, record, container)
     if container.health == "unhealthy" and _should_fail_when_unhealthy(task, record):
         return SetFinalState(state=TaskState.FAILED, err=format_unhealthy_error(container))
+    # Docker failed to restore the container, for example on a full disk. No readiness command can run in it
+    # again, even after another restart of Docker.
+    if f"container {container.id} is in Running state but has no containerd Task set" in record.status.err:
+        return SetFinalState(state=TaskState.FAILED, err=ENGINE_LOST_CONTAINER_ERROR)
 
     # Also true after a daemon restart, which repeats the network setup.
     if container.pid != observations.attached_pid:
