@@ -85,6 +85,23 @@ def test_monitor_period_starts_when_the_task_is_ready(ready_for: int | None, sta
     assert world.status()[0] == state
 
 
+@pytest.mark.parametrize(("has_recovered", "state"), [(False, "paused"), (True, "completed")])
+def test_exit_during_the_monitor_period_counts_although_the_engine_reports_it_late(has_recovered, state):
+    world = ListeningWorld()
+    world.deploy(published("good"))
+    world.deploy(published("slow"))
+    (task,) = world.running()
+    world.report(task.id, TaskState.RUNNING)
+    world.wait(3)
+    world.report(task.id, TaskState.RUNNING, ready=False)
+    world.wait(1)
+    world.report(task.id, TaskState.RUNNING, ready=has_recovered)
+    world.wait(3)
+    world.report(task.id, TaskState.FAILED)
+    world.settle()
+    assert world.status()[0] == state
+
+
 def test_replicas_added_by_a_broken_release_are_not_ready() -> None:
     world = ListeningWorld()
     world.deploy(published("good", order="start-first"))
