@@ -107,6 +107,11 @@ def test_a_completed_update_is_not_completed_again():
     assert run("--replay=tests/sim/scripts/completed-update-loop.txt", "--trace").count(" entry ") < 1000
 
 
+def test_restore_finishes_although_a_task_starts_after_a_leader_change_stopped_it():
+    output = run("--replay=tests/sim/scripts/task-starts-after-restore-phase.txt", "--trace")
+    assert "restore of volume db-data finished: complete" in output
+
+
 def test_service_is_restored_and_undone_despite_leader_changes():
     output = run("--replay=tests/sim/scripts/service-restore.txt", "--seeds=2")
     assert "12 restores with a service" in " ".join(output.split())

@@ -25,6 +25,8 @@ class Ledger:
         self._writers = {}
         self._loaders = {}
         """For each volume, the containers that an unfinished restore started. It may discard their writes."""
+        self._loading_since = {}
+        """For each volume, the index from which an unfinished restore has let tasks be placed."""
         self._snapshots = {}
         self._replaced = {}
         """The last write that each restore replaced, by volume and restore ID."""
@@ -76,7 +78,10 @@ class Ledger:
 
     def _write(self, name, container, invariant="durability"):
         host, volume = container.host, self._world.snapshot.volumes.get(name)
-        if volume and volume.restore and volume.restore.phase in (RestorePhase.LOADING, RestorePhase.UNDOING):
+        # A task that the restore placed can start just after the restore has left that phase.
+        since = self._loading_since.get(name)
+        was_placed = since is not None and self._world.store_checker.assigned_at[container.task_id] >= since
+        if was_placed or _is_loading(volume):
             self._loaders.setdefault(name, set()).add(container)
         if container in self._loaders.get(name, ()) or self.is_abandoned(container, name):
             return
@@ -101,6 +106,9 @@ class Ledger:
             is_restoring = old is not None and old.restore is not None
             if new is None or new.restore is None:
                 self._loaders.pop(name, None)
+                self._loading_since.pop(name, None)
+            elif _is_loading(new):
+                self._loading_since.setdefault(name, entry.after.version)
             if has_moved and (is_chosen or is_restoring):
                 self._abandoned.setdefault(name, []).append((entry.after.version, primary))
             if old and new and new.last_failover != old.last_failover:
@@ -150,6 +158,10 @@ class Ledger:
         host = self._world.find_host(volume.primary_node)
         if host is not None and volume.restore is None:
             self._check_copy(volume.id, host, "durability", f"primary node {host.name}")
+
+
+def _is_loading(volume):
+    return volume and volume.restore and volume.restore.phase in (RestorePhase.LOADING, RestorePhase.UNDOING)
 
 
 def _get_volumes(container):
