@@ -262,7 +262,7 @@ def test_task_is_replaced_if_the_engine_cannot_restore_its_container(swarm: Clus
     )
     container = manager.tasks("lost")[0]["Status"]["ContainerStatus"]
     # As on a full disk, the next dockerd can't open the container's log.
-    log = next((worker.folder / "data/engine/data/containers" / container["ContainerID"]).glob("**/*.log"))
+    log = Path(worker.get(f"/containers/{container['ContainerID']}/json")["LogPath"])
     log.unlink()
     log.mkdir()
     worker.kill_engine()
