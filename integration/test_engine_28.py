@@ -252,30 +252,41 @@ def test_tasks_outlive_a_killed_engine_and_new_ones_start_on_the_next(swarm: Clu
     wait_until(lambda: not tasks(swarm) & before, what="new tasks on both nodes")
 
 
-@pytest.mark.soak
-def test_task_is_replaced_if_the_engine_cannot_restore_its_container(swarm: Cluster) -> None:
+@pytest.mark.parametrize("restarts_daemon", [False, pytest.param(True, marks=pytest.mark.soak)])
+def test_task_is_replaced_if_the_engine_cannot_restore_its_container(swarm, restarts_daemon, monkeypatch):
     manager, worker = swarm.daemons["m1"], swarm.daemons["w1"]
+    name = f"lost-{int(restarts_daemon)}"
+    script = (
+        "trap 'echo stopped >> /data/log; exit' USR1; echo started >> /data/log; httpd -f -h /data & wait"
+    )
     manager.shoal(
-        *("service", "create", "--name=lost", "--no-resolve-image", "--constraint=node.hostname==w1"),
-        *("--readiness-cmd=true", "--readiness-interval=1s", "--stop-grace-period=1s", "--publish=8081:80"),
-        *(IMAGE, "httpd", "-f", "-h", "/"),
+        *("service", "create", f"--name={name}", "--no-resolve-image", "--constraint=node.hostname==w1"),
+        *(f"--mount=src={name},dst=/data", "--stop-signal=USR1", "--restart-delay=0s", "--publish=8081:80"),
+        *(IMAGE, "sh", "-c", script),
     )
-    container = manager.tasks("lost")[0]["Status"]["ContainerStatus"]
-    # As on a full disk, the next dockerd can't open the container's log.
-    log = Path(worker.get(f"/containers/{container['ContainerID']}/json")["LogPath"])
-    log.unlink()
-    log.mkdir()
-    worker.kill_engine()
-    url = f"http://{worker.address}:8081/etc/hostname"
+    container = manager.tasks(name)[0]["Status"]["ContainerStatus"]
+    bystanders = tasks(swarm)
+    # As on a full disk, the next dockerd can't save the container's state.
+    directory = worker.folder / "data/engine/data/containers" / container["ContainerID"]
+    run(("chattr", "+i", str(directory)))
+    try:
+        if restarts_daemon:
+            worker.stop()
+        worker.kill_engine()
+        if restarts_daemon:
+            monkeypatch.setenv("PATH", f"{PROGRAMS}:{os.environ['PATH']}")
+            worker.start(*CONTAINERD_IMAGES)
+        wait_until(lambda: identify_process(container["PID"]) is None, what="the lost container exits")
+    finally:
+        run(("chattr", "-i", str(directory)))
+    request = f"curl -fsm2 http://{worker.address}:8081/log || true"
     wait_until(
-        lambda: (
-            manager.host.run("sh", "-c", f"curl -fsm2 {url} || true").strip()
-            not in ("", container["ContainerID"][:12])
-        ),
-        what="another container responds",
+        lambda: manager.host.run("sh", "-c", request).split() == ["started", "stopped", "started"],
+        what="a new container serves the data after a graceful stop",
     )
-    assert identify_process(container["PID"]) is None
-    manager.shoal("service", "rm", "lost")
+    assert tasks(swarm) == bystanders
+    manager.shoal("service", "rm", name)
+    wait_until(lambda: not directory.exists(), what="the lost container is removed")
 
 
 @pytest.mark.soak

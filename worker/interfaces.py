@@ -120,6 +120,8 @@ class ContainerState(Value, frozen=True, kw_only=True):
     running: bool = False
     created_only: bool = False
     """True if the container has never been started."""
+    is_lost: bool = False
+    """True if the container runs, but the engine lost control of it during an engine restart."""
     pid: int = 0
     exit_code: int = 0
     oom_killed: bool = False

@@ -22,7 +22,6 @@ from cluster.api.specs import STACK_LABEL
 from cluster.api.volumes import STICKY_LABEL
 from containerd_node.engine.attach import AttachManager
 from containerd_node.engine.bundle.apparmor import unload_profiles
-from containerd_node.engine.bundle.signals import parse_signal, parse_stop_signal
 from containerd_node.engine.client import ContainerdClient, ContainerdError, ObjectNotFound
 from containerd_node.engine.creation import ContainerCreator
 from containerd_node.engine.details import DetailsReader
@@ -68,6 +67,7 @@ from containerd_node.engine.volumes import ANONYMOUS_VOLUMES_DIR, LocalVolumeDri
 from engine.host_dns import DnsSettings
 from engine.image_pulls import ImagePuller
 from engine.processes import find_container_process, wait_for_exit
+from engine.signals import parse_signal, parse_stop_signal
 from worker.interfaces import (
     CONTAINER_MODE_PREFIX,
     TASK_LABEL,

@@ -29,6 +29,7 @@ from engine.docker.image_mounts import emulate_image_mounts, needs_emulation, ve
 from engine.docker.images import DockerImages, inspect_image
 from engine.docker.log_limit import LogDriverSelector
 from engine.docker.logs import ATTRIBUTE_OPTIONS, MultiplexedLogParser, TtyLogParser, build_log_query
+from engine.docker.lost_containers import LostContainers
 from engine.docker.podman import adapt_body_for_podman, build_volume_requests, check_bind_sources
 from engine.docker.read_ahead import MIN_ROTATION_INTERVAL, estimate_rotation_interval, read_ahead
 from engine.docker.responses import EngineApiError
@@ -94,6 +95,7 @@ class DockerEngine:
         self._health_checks = PodmanHealthChecker(self._client, clock)
         self._exec_runner = ExecRunner(self._client, clock)
         self._log_limit = LogDriverSelector(self._client)
+        self._lost_containers = LostContainers(self._client, clock)
         self._subpaths = SubpathEmulator(self._client)
         self._selinux_enabled = False
         """Cached from the most recent `EngineInfo`."""
@@ -265,9 +267,12 @@ class DockerEngine:
             if error.status == 404 or "marked for removal" in str(error):
                 raise RemovedExternally(str(error)) from error
             raise
+        self._lost_containers.record_start(container_id)
 
     async def stop(self, container_id: str, *, grace: float, signal: str) -> None:
         """Stop a container. The engine kills it after the grace period."""
+        if await self._lost_containers.stop_gracefully(container_id, grace=grace, signal=signal):
+            grace = 0
         seconds = max(0, round(grace))
         query = {"t": str(seconds)}
         # Older API versions use the stop signal set at creation.
@@ -287,6 +292,7 @@ class DockerEngine:
     async def remove(self, container_id: str, *, keep_volumes: bool = False) -> None:
         """Remove a container, by default with its anonymous volumes."""
         self._exec_runner.forget(container_id)
+        self._lost_containers.forget(container_id)
         # First, so that the volumes are free as soon as the container is gone.
         await self._subpaths.release(container_id)
         query = {"force": "1", "v": "0" if keep_volumes else "1"}
@@ -323,10 +329,14 @@ class DockerEngine:
             if error.status == 404:
                 return None
             raise
-        # Podman schedules health checks with systemd. Without systemd, Shoal has to run them.
-        if (await self._client.get_versions()).is_podman and not SYSTEMD_RUNTIME_DIR.is_dir():
-            self._health_checks.monitor(details)
-        return parse_container_inspect(details)
+        container = parse_container_inspect(details)
+        if (await self._client.get_versions()).is_podman:
+            # Podman schedules health checks with systemd. Without systemd, Shoal has to run them.
+            if not SYSTEMD_RUNTIME_DIR.is_dir():
+                self._health_checks.monitor(details)
+        elif container.running and await self._lost_containers.is_lost(details):
+            return replace(container, is_lost=True)
+        return container
 
     def find_process(self, container: ContainerState) -> Process | None:
         if not container.running:
@@ -355,6 +365,7 @@ class DockerEngine:
         stream = EventParser()
         async with self._client.stream("GET", "/events", query={"filters": filters}) as response:
             self._log_limit.reset()
+            self._lost_containers.reset()
             yield EngineEvent(container_id="", kind=SUBSCRIBED_EVENT)
             while data := await response.read_chunk():
                 for event in stream.feed(data):

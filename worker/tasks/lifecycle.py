@@ -225,9 +225,7 @@ def _next_run_action(
         return _build_exit_report(task, record, container)
     if container.health == "unhealthy" and _should_fail_when_unhealthy(task, record):
         return SetFinalState(state=TaskState.FAILED, err=format_unhealthy_error(container))
-    # Docker failed to restore the container, for example on a full disk. No readiness command can run in it
-    # again, even after another restart of Docker.
-    if f"container {container.id} is in Running state but has no containerd Task set" in record.status.err:
+    if container.is_lost:
         return SetFinalState(state=TaskState.FAILED, err=ENGINE_LOST_CONTAINER_ERROR)
 
     # Also true after a daemon restart, which repeats the network setup.

@@ -1,8 +1,8 @@
 """Readiness probes (exec, TCP or HTTP), which determine whether a running task receives traffic.
 
-Unlike a health check, a failing probe doesn't stop the task, unless the engine has lost its container (see
-`lifecycle`). An unready task keeps running but is removed from its service's VIP and DNS records. One success
-makes a task ready, and several consecutive failures make it unready.
+Unlike a health check, a failing probe never stops the task. An unready task keeps running but is removed from
+its service's VIP and DNS records. One success makes a task ready, and several consecutive failures make it
+unready.
 
 A task without a probe is ready once it listens on its ports; see `port_watch`.
 """

@@ -7,7 +7,7 @@ import msgspec
 
 from cluster.api.specs import ContainerSpec, HealthConfig
 from cluster.api.values import Value
-from containerd_node.engine.bundle.signals import parse_signal
+from engine.signals import parse_signal
 from worker.interfaces import EngineError
 
 _HEALTHCHECK_DEFAULTS = HealthConfig(

@@ -104,12 +104,10 @@ def test_a_restarted_daemon_begins_nothing_before_it_heard_a_manager() -> None:
     assert next_action(assigned(), STARTS, CREATED, exit_unknown) == Wait()
 
 
-@pytest.mark.parametrize(("container_id", "fails"), [("c1", True), ("nested", False)])
-def test_task_fails_if_the_engine_can_no_longer_run_commands_in_its_container(container_id, fails):
-    output = f"container {container_id} is in Running state but has no containerd Task set"
-    status = TaskStatus(state=TaskState.RUNNING, err=f"readiness: exit code 126: {output}")
-    action = next_action(assigned(), replace(RUNS, status=status), RUNNING, ATTACHED)
-    assert (isinstance(action, SetFinalState) and action.state is TaskState.FAILED) == fails
+def test_task_fails_if_the_engine_lost_control_of_its_container():
+    action = next_action(assigned(), RUNS, replace(RUNNING, is_lost=True), ATTACHED)
+    assert isinstance(action, SetFinalState)
+    assert action.state is TaskState.FAILED
 
 
 def test_an_end_that_the_record_lacks_is_taken_from_the_manager() -> None:

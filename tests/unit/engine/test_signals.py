@@ -8,7 +8,7 @@ import pytest
 
 from cluster.api.specs import ContainerSpec
 from containerd_node.engine.bundle.image_config import ImageConfig, resolve_stop_signal
-from containerd_node.engine.bundle.signals import parse_signal, parse_stop_signal
+from engine.signals import parse_signal, parse_stop_signal
 from testkit.assertions import raises_code
 from worker.interfaces import EngineError
 
