@@ -112,6 +112,11 @@ def test_restore_finishes_although_a_task_starts_after_a_leader_change_stopped_i
     assert "restore of volume db-data finished: complete" in output
 
 
+def test_service_restore_is_rolled_back_if_a_drain_keeps_its_task_from_starting():
+    output = run("--replay=tests/sim/scripts/drain-during-restore.txt", "--trace")
+    assert "is drained, so no task can start" in output
+
+
 def test_service_is_restored_and_undone_despite_leader_changes():
     output = run("--replay=tests/sim/scripts/service-restore.txt", "--seeds=2")
     assert "12 restores with a service" in " ".join(output.split())

@@ -17,6 +17,7 @@ dump may have been partially loaded.
 """
 
 from collections.abc import Collection, Iterable, Sequence
+from shlex import quote
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -25,7 +26,7 @@ from cluster.api.changes import Change, Put
 from cluster.api.errors import FailedPrecondition, ShoalError, Unavailable
 from cluster.api.ids import Id
 from cluster.api.objects import Service, Task, Volume
-from cluster.api.states import Kind, NodeState
+from cluster.api.states import Availability, Kind, NodeState
 from cluster.api.volume_transfer import VolumeInfo
 from cluster.api.volumes import (
     EMPTY_BACKUP,
@@ -46,7 +47,13 @@ from manager.store.disruption import find_budgets
 from manager.store.roles import get_primary
 from manager.store.snapshot import Snapshot
 from manager.store.volume_stops import plan_stop_tasks
-from manager.store.volumes import VolumeUsers, find_dump_tasks, format_node_name, without_replica_on
+from manager.store.volumes import (
+    VolumeUsers,
+    find_dump_tasks,
+    format_node_name,
+    is_draining_volumes,
+    without_replica_on,
+)
 from manager.volumes.backups.commands import build_load_command
 from manager.volumes.moves.plan import STALE_COPY_RETENTION, find_mounting_tasks, may_be_running
 from manager.volumes.steps import (
@@ -192,6 +199,8 @@ def next_step(snapshot: Snapshot, volumes: Sequence[Volume], progress: RestorePr
         return Finish(f"the tasks started to use volume {name} during the restore. Back it up, then retry")
     if slot := _find_omitted_replica(snapshot, volumes[0], tasks):
         return Finish(f"replica {slot} was started during the restore, and may have newer data. Try again")
+    if not progress.is_loaded and (reason := _explain_inactive_target(snapshot, volumes)):
+        return Finish(reason)
     match restore.phase:
         case RestorePhase.FILLING:
             return _next_filling_step(snapshot, volumes, progress, tasks)
@@ -236,6 +245,27 @@ def _describe_unavailable_target(snapshot: Snapshot, volumes: Iterable[Volume]) 
         node = snapshot.nodes[require_restore(volume).target]
         if node.status.state is not NodeState.READY:
             return f"node {format_node_name(snapshot, node.id)} is {node.status.state}"
+    return ""
+
+
+def _explain_inactive_target(snapshot: Snapshot, volumes: Sequence[Volume]) -> str:
+    """Return why a task that a dump needs cannot start, or "". Waiting would keep every replica empty."""
+    if not any(require_restore(volume).backup.is_dump for volume in volumes):
+        return ""
+    for volume in filter(starts_empty, volumes):
+        restore = require_restore(volume)
+        node = snapshot.nodes[restore.target]
+        if node.spec.availability is Availability.ACTIVE or is_draining_volumes(node):
+            continue
+        tasks = find_mounting_tasks(snapshot, [volume])
+        is_assigned = any(task.is_desired and task.node_id for task in tasks)
+        if restore.phase is not RestorePhase.LOADING or not is_assigned:
+            name = format_node_name(snapshot, node.id)
+            state = "paused" if node.spec.availability is Availability.PAUSE else "drained"
+            return (
+                f"node {name} is {state}, so no task can start there to load the dump. Run "
+                f"`shoal node update --availability active {quote(name)}`, then retry"
+            )
     return ""
 
 

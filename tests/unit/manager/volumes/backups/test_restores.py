@@ -16,7 +16,7 @@ from cluster.api.extensions import Extensions
 from cluster.api.features import FEATURE_LEVEL
 from cluster.api.objects import Secret, Task, Volume
 from cluster.api.specs import SecretSpec
-from cluster.api.states import NodeState, TaskState
+from cluster.api.states import Availability, NodeState, TaskState
 from cluster.api.volume_replicas import VolumeReplica
 from cluster.api.volume_transfer import VolumeInfo
 from cluster.api.volumes import RestorePhase, VolumeBackup
@@ -315,6 +315,31 @@ def test_a_dump_that_cannot_be_read_costs_no_data(is_lost: bool) -> None:
     assert (task.node_id, world.disks[world.old_home]["data"][0]) == (world.old_home, OLD)
     copies = [node_id for _, node_id in moves.find_expired_copies(world.now, 9)]
     assert copies == ([target] if is_lost else []), "what the other node was given is removed"
+
+
+@pytest.mark.parametrize("availability", [Availability.PAUSE, Availability.DRAIN])
+@pytest.mark.parametrize("before", [Prepare, Populate, Switch])
+def test_dump_restore_fails_at_once_if_its_node_accepts_no_tasks(availability, before):
+    world = Restoring(is_dump=True)
+    world.restore(world.old_home)
+    while not isinstance(world.next(), before):
+        world.advance()
+        world.settle()
+    world.change_node(world.old_home, availability=availability)
+    assert set(world.finish()) <= {Finish, RollBack}
+    assert "shoal node update --availability active" in world.volume().restore_result.error
+    assert world.disks[world.old_home]["data"][0] == OLD
+
+
+def test_dump_is_loaded_if_its_node_is_paused_after_the_task_was_assigned():
+    world = Restoring(is_dump=True)
+    world.restore(world.old_home)
+    while not isinstance(world.next(), LoadDumps):
+        world.advance()
+        world.settle()
+    world.change_node(world.old_home, availability=Availability.PAUSE)
+    assert world.finish() == [LoadDumps, Finish]
+    assert world.disks[world.old_home]["data"][0] == NEW
 
 
 def test_no_task_starts_while_the_home_may_have_a_part() -> None:
