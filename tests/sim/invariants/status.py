@@ -30,6 +30,8 @@ def _is_advisory(world, problem):
         occupied = {host.id for host in world.hosts if volume.id in host.inherited_volumes}
         if volume.replica.size:  # its node has passed the preflight check
             occupied.discard(volume.replica.node_id)
+        # The same applies to a stale copy that only a user may remove.
+        occupied |= {copy.node_id for copy in volume.stale_copies if not copy.until}
         return active <= {volume.primary_node, *occupied} or problem.reason.startswith("no eligible node")
     return problem.code in ADVISORY_PROBLEMS
 
