@@ -26,7 +26,7 @@ class RollbackChoice(NamedTuple):
 
 
 def choose_rollback(snapshot: Snapshot, deployment: Deployment) -> RollbackChoice:
-    """Choose the latest successful revision, or failing that, the latest one that did not fail."""
+    """Choose the latest successful revision, or failing that, the latest different one that did not fail."""
     revision = snapshot.revisions[deployment.id]
     if not revision.options.rollback_on_failure or revision.options.source is DeploymentSource.ROLLBACK:
         return RollbackChoice()
@@ -35,9 +35,23 @@ def choose_rollback(snapshot: Snapshot, deployment: Deployment) -> RollbackChoic
     earlier = [other for other in snapshot.revisions_of(deployment.stack) if other.number < revision.number]
     for state in (DeploymentState.SUCCESSFUL, DeploymentState.SUPERSEDED):
         for other in reversed(earlier):
-            if snapshot.deployments[other.id].state is state:
+            if snapshot.deployments[other.id].state is not state:
+                continue
+            if state is DeploymentState.SUCCESSFUL or not _is_same_release(other, revision):
                 return RollbackChoice(to=other.number)
     return RollbackChoice(obstacle="no earlier revision was successful" if earlier else "")
+
+
+def _is_same_release(first: Revision, second: Revision) -> bool:
+    """Return True if the revisions have the same services, secrets and configs."""
+    first_services, second_services = (
+        {
+            name: _strip_automatic_changes(service.spec, service.extensions)
+            for name, service in unpack_content(revision).services.items()
+        }
+        for revision in (first, second)
+    )
+    return first_services == second_services and first.files == second.files
 
 
 def mark_commit_rejected(snapshot: Snapshot, failed: Deployment) -> list[Change]:

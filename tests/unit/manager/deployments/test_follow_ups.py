@@ -208,6 +208,18 @@ async def test_a_dependent_restart_does_not_cancel_the_rollback(rig):
 
 
 @with_rig
+async def test_rollback_skips_a_superseded_revision_that_equals_the_failed_one(rig):
+    await rig.deploy(service("app", "v1"))
+    await rig.deploy(service("app", "pulling"))
+    await rig.deploy(service("app", "crash"))
+    await sleep(700)
+    await rig.deploy(service("app", "pulling"), rollback_on_failure=True)
+    await sleep(700)
+    assert rig.states == ["superseded", "superseded", "failed", "failed", "successful"]
+    assert rig.image("app") == "v1"
+
+
+@with_rig
 async def test_a_failed_deployment_recommends_no_update_of_a_removed_service(rig):
     await rig.deploy(service("app", "crash"))
     await sleep(60)
