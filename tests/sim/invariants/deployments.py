@@ -109,6 +109,10 @@ class DeploymentChecker:
                     if name not in changed and not is_idle and _has_outdated_task(after, new[dependency]):
                         self._required_restarts.add(name)
             return
+        # A service without tasks needs no restart: its next tasks start after the update.
+        for name in (get_pending_restarts(before) - get_pending_restarts(after)) & old.keys():
+            if not any(task.is_desired for task in before.tasks_of(old[name].id).values()):
+                self._required_restarts.discard(name)
         for name in () if is_outside else new.keys() & old.keys():
             if new[name].spec.task_template.force_update > old[name].spec.task_template.force_update:
                 self._check_restart(before, after, name)
@@ -163,6 +167,7 @@ class DeploymentChecker:
                 new.state is DeploymentState.FAILED
                 and self._should_roll_back(before, old)
                 and not is_forbidden
+                and not self._has_only_identical_targets(before, new)
                 and new.finished_at != old.finished_at  # otherwise, the next revision ended its probation
             ):
                 expected.append(old.number)
@@ -187,6 +192,15 @@ class DeploymentChecker:
             raise Violation(
                 "atomic-deployment", f"several deployments are running after entry {after.version}"
             )
+
+    def _has_only_identical_targets(self, snapshot, failed):
+        """A superseded revision with the same services is no way back, and the user is told so."""
+        return "Not rolled back" in failed.message and all(
+            item.state is DeploymentState.SUPERSEDED
+            and self._revisions[item.number] == self._revisions[failed.number]
+            for item in snapshot.deployments.values()
+            if item.state is not DeploymentState.FAILED and item.id != failed.id
+        )
 
     def _should_roll_back(self, snapshot, deployment):
         options = snapshot.revisions[deployment.id].options
