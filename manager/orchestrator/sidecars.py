@@ -12,11 +12,12 @@ from cluster.api.exit_reasons import WAITING_FOR_SERVICE
 from cluster.api.objects import Service, Task, Template
 from cluster.api.sidecars import is_one_off, parse_main_service
 from cluster.api.specs import Mode, replica_count, service_mode
-from cluster.api.states import TaskState
+from cluster.api.states import NodeState, TaskState
 from manager.orchestrator.drift import is_node_schedulable
 from manager.store.indexes import Slot
 from manager.store.sidecars import find_main_service, find_main_slots, find_main_tasks
 from manager.store.snapshot import Snapshot
+from manager.store.volumes import is_awaiting_volume_move
 
 
 def get_sidecar_template(snapshot: Snapshot, service: Service) -> Template | None:
@@ -35,7 +36,10 @@ def find_main_task(snapshot: Snapshot, sidecar: Template, slot: Slot) -> Task | 
     candidates = []
     for task in find_main_tasks(snapshot, sidecar, slot):
         node = snapshot.nodes.get(task.node_id)
-        if task.state >= TaskState.ASSIGNED and node is not None and is_node_schedulable(node):
+        if task.state < TaskState.ASSIGNED or node is None or node.status.state is not NodeState.READY:
+            continue
+        # A task that stays on a draining node until its volumes move still needs its sidecars.
+        if is_node_schedulable(node) or is_awaiting_volume_move(snapshot, task):
             candidates.append(task)
     return max(candidates, key=lambda task: (task.state, task.id), default=None)
 

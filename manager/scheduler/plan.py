@@ -48,7 +48,12 @@ from manager.store.unconfirmed_tasks import (
 )
 from manager.store.update_order import should_start_first
 from manager.store.usage import counts_as_replica, holds_resources
-from manager.store.volumes import get_pinned_volumes_with_sidecars, has_local_volumes, may_be_pinned
+from manager.store.volumes import (
+    get_pinned_volumes_with_sidecars,
+    has_local_volumes,
+    is_awaiting_volume_move,
+    may_be_pinned,
+)
 
 MAX_CHANGES_PER_PASS = 500
 """Maximum number of changes in one proposal. Remaining tasks are deferred to the next pass."""
@@ -404,7 +409,8 @@ class _SchedulingPass:
         if blocked_reason:
             self._mark_unschedulable(task, f"no suitable node ({blocked_reason})")
             return
-        failed_filter = self._check_node(main_task.node_id, task, requirements)
+        is_primary = is_awaiting_volume_move(self._snapshot, main_task)
+        failed_filter = self._check_node(main_task.node_id, task, requirements, is_primary=is_primary)
         if failed_filter is not None:
             self._mark_unschedulable(task, format_scheduling_error({failed_filter: 1}))
             return

@@ -607,6 +607,19 @@ def test_drain_waits_for_a_sidecars_volume_only_in_the_slots_that_have_the_sidec
     assert world.now.tasks[task.id].is_desired == waits
 
 
+@pytest.mark.parametrize("sidecar", [web(), database("logs", name="agent")], ids=["stateless", "volume"])
+def test_sidecar_is_restarted_while_its_main_task_waits_for_a_volume_move(sidecar):
+    world = VolumeWorld()
+    main = started(world)
+    world.create(sidecar, "s2", extensions=Extensions(companion_of="db"))
+    world.settle()
+    world.change_node(main.node_id, availability=Availability.DRAIN, **{DRAIN_VOLUMES: "move"})
+    world.settle()
+    world.report(world.running("s2")[0].id, TaskState.FAILED)
+    world.wait(20)
+    assert [task.main_task_id for task in world.running("s2")] == [main.id]
+
+
 @pytest.mark.parametrize(("source", "nodes"), [("data", 1), ("data{{.Task.Slot}}", 3)])
 def test_main_tasks_are_placed_together_if_their_sidecars_share_a_new_volume(source, nodes):
     world = VolumeWorld()
