@@ -52,6 +52,7 @@ from manager.store.volumes import (
     find_dump_tasks,
     format_node_name,
     is_draining_volumes,
+    service_mounts_volume,
     without_replica_on,
 )
 from manager.volumes.backups.commands import build_load_command
@@ -334,6 +335,9 @@ def _next_loading_step(
         if not require_restore(volume).backup.is_dump:
             continue
         tasks = _find_loader_tasks(snapshot, volume)
+        services = snapshot.services.values()
+        if not tasks and not any(service_mounts_volume(snapshot, other, volume.id) for other in services):
+            return Finish(f"no service mounts volume {volume.id} anymore, so nothing can load the dump")
         ready = next((task for task in tasks if task.is_ready), None)
         service = _find_stateful_service(snapshot, volume)
         if (

@@ -342,6 +342,19 @@ def test_dump_is_loaded_if_its_node_is_paused_after_the_task_was_assigned():
     assert world.disks[world.old_home]["data"][0] == NEW
 
 
+def test_dump_restore_is_rolled_back_at_once_if_its_service_is_removed():
+    world = Restoring(is_dump=True)
+    world.restore(world.old_home)
+    while not isinstance(world.next(), LoadDumps):
+        world.advance()
+        world.settle()
+    world.remove()
+    world.settle()
+    assert world.finish() == [Finish, RollBack, Finish]
+    assert "no service mounts volume data" in world.volume().restore_result.error
+    assert world.disks[world.old_home]["data"][0] == OLD
+
+
 def test_no_task_starts_while_the_home_may_have_a_part() -> None:
     world = Restoring(is_dump=True)
     world.restore(world.old_home)
