@@ -162,6 +162,8 @@ def _plan_recovery(
         blocker = "waiting for the node's status"
     elif node.id in view.voters and node.id not in view.replicating:
         blocker = "waiting for the manager to catch up"
+    elif not view.is_network_ready(node.id):
+        blocker = "waiting for the node to set up its networking"
     else:
         blocker = workloads.find_recovery_blocker(snapshot, node, current)
     if blocker:

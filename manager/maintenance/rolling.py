@@ -35,6 +35,8 @@ class LeaderView(Struct, frozen=True, kw_only=True):
     """The Raft members that respond and have caught up with the log."""
     has_heartbeat: Callable[[Id], bool]
     """True if the node is connected, and the stored statuses of its tasks are current."""
+    is_network_ready: Callable[[Id], bool]
+    """True if the node has set up its published ports and HTTP ingress."""
     at: int = 0
     """The time, in Unix nanoseconds."""
 

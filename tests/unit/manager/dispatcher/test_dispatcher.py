@@ -219,6 +219,19 @@ async def test_a_node_whose_session_broke_hears_what_it_has_not_and_everything_i
         assert {one.id for one in news.tasks} == ({"t2"} if has_all else {"t1", "t2"})
 
 
+async def test_network_is_ready_once_the_node_acknowledges_its_first_endpoints(swarm):
+    dispatcher = swarm.build()
+    line = Line(dispatcher, "n1")
+    async with background(dispatcher.run, line.run):
+        assert not dispatcher.is_network_ready("n1")
+        line.say(HELLO)
+        await swarm.clock.advance(0.1)
+        assert not dispatcher.is_network_ready("n1")
+        line.say(EndpointsApplied(version=line.pop_usage(Endpoints)[-1].update.version))
+        await swarm.clock.advance(0.1)
+        assert dispatcher.is_network_ready("n1")
+
+
 async def test_a_node_that_was_taken_for_lost_hears_everything(swarm: Swarm) -> None:
     await swarm.put(task("t1"))
     dispatcher = swarm.build()

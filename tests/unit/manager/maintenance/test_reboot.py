@@ -37,7 +37,7 @@ class RebootWorld(BudgetWorld):
     def __init__(self, nodes=3, managers=3):
         super().__init__(nodes)
         self.leader, self.lagging, self.rebooted = "n1", set(), []
-        self.stays_down = set()
+        self.stays_down, self.without_network = set(), set()
         self.obeys = True
         self.order = None
         for number, node in enumerate(sorted(self.now.nodes)):
@@ -87,6 +87,7 @@ class RebootWorld(BudgetWorld):
             voters=voters,
             replicating=voters - self.lagging,
             has_heartbeat=lambda node_id: node_id not in self.silent,
+            is_network_ready=lambda node_id: node_id not in self.without_network,
         )
         plan = plan_reboot(self.now, self.operation, view, is_overdue=is_overdue)
         self.do(*store_operation(self.now, plan.operation), *plan.changes)
@@ -113,6 +114,15 @@ def test_all_nodes_reboot_with_the_leader_last_and_get_their_availability_back()
     world.reboot(*NODES)
     assert world.run() == "completed"
     assert (world.rebooted, world.availabilities()) == (["n2", "n3", "n1"], before)
+
+
+def test_next_node_waits_until_the_rebooted_one_accepts_traffic():
+    world = RebootWorld()
+    world.without_network = {"n2"}
+    world.reboot(*NODES)
+    assert (world.run(), world.rebooted) == ("running", ["n2"])
+    world.without_network = set()
+    assert world.run() == "completed"
 
 
 @pytest.mark.parametrize("nodes", [2, 3])

@@ -46,6 +46,7 @@ class UpgradeWorld(RebootWorld):
             voters=voters,
             replicating=voters - self.lagging,
             has_heartbeat=lambda node_id: node_id not in self.silent,
+            is_network_ready=lambda _: True,
         )
         plan = plan_upgrade(self.now, operation, operation.upgrade, view, is_overdue=is_overdue)
         self.do(*store_operation(self.now, plan.operation))
@@ -194,7 +195,13 @@ def test_a_manager_that_will_be_restored_does_not_count_toward_the_quorum():
     world.describe("n2", installation=replace(OLD, state=InstallationState.TRIAL))
     world.request(RebootNodes, nodes=("n3",))
     voters = list_managers(world.now)
-    view = LeaderView(leader_id="n1", voters=voters, replicating=voters, has_heartbeat=lambda _: True)
+    view = LeaderView(
+        leader_id="n1",
+        voters=voters,
+        replicating=voters,
+        has_heartbeat=lambda _: True,
+        is_network_ready=lambda _: True,
+    )
     assert mentions(find_node_blocker(world.now, world.operation, world.now.nodes["n3"], view), "quorum")
 
 
