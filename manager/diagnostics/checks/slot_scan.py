@@ -17,7 +17,7 @@ from manager.diagnostics.explain_task import (
     is_missing_generic_resources,
 )
 from manager.orchestrator.dependencies import creation_order
-from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD
+from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD, is_updating
 from manager.orchestrator.update_deadline import get_progress_timeout
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
@@ -191,7 +191,10 @@ def _has_missed_deadline(snapshot: Snapshot, task: Task, now: int) -> bool:
     if not service.extensions.update_progress_deadline or task.is_ready or task.state.is_terminal:
         return False
     deadline = task.created_at + get_progress_timeout(snapshot, service) * SECOND
-    return task.state_since < deadline <= now
+    # A later change of state normally means that the task was ready in time. During its update, the task may
+    # instead have started late.
+    is_new = is_updating(service) and task.template_version == service.template_version
+    return deadline <= now and (is_new or task.state_since < deadline)
 
 
 def _is_crash_looping(desired: Task, failed: list[Task], now: int) -> bool:

@@ -7,12 +7,13 @@ from msgspec.structs import replace
 
 from cli.commands.status import format_status
 from cluster.api.changes import Put
+from cluster.api.extensions import Extensions
 from cluster.api.features import READINESS_TIMES
-from cluster.api.specs import RestartPolicy
+from cluster.api.specs import SECOND, RestartPolicy
 from cluster.api.states import TaskState
 from docker_api.resources.status import status_to_json
 from tests.remedies.admission import status
-from tests.unit.manager.orchestrator.conftest import World, web
+from tests.unit.manager.orchestrator.conftest import World, runs, web
 
 
 def start(level=READINESS_TIMES.level, **fields):
@@ -42,6 +43,16 @@ def test_changing_probe_output_does_not_extend_the_grace_period():
         assert summarize(world)[1] == ["not-ready"]
         world.report(task_id, TaskState.RUNNING)
         assert summarize(world)[0].startswith("Cluster is healthy")
+
+
+def test_task_that_starts_after_the_deadline_of_its_update_gets_no_grace_period():
+    world, _ = start()
+    world.script = lambda task: None if task.is_desired and task.state >= TaskState.READY else runs(task)
+    world.update(web(image="b"), extensions=Extensions(update_progress_deadline=15 * SECOND))
+    world.wait(20)
+    [task] = world.wanted()
+    world.report(task.id, TaskState.RUNNING, ready=False, err="readiness: 404")
+    assert summarize(world)[1] == ["not-ready"]
 
 
 def test_unready_task_without_an_error_is_not_called_healthy():
