@@ -71,6 +71,11 @@ class Daemon:
                 ) from None
         return reached
 
+    def read_latest(self, task_id):
+        while not self._told.empty():
+            self.statuses.append(self._told.get())
+        return self._last(task_id)
+
     def _last(self, task_id: str) -> TaskStatus | None:
         return next((one.status for one in reversed(self.statuses) if one.task_id == task_id), None)
 
@@ -317,10 +322,10 @@ def test_tasks_outlive_an_engine_that_is_killed_and_restarted(
     os.kill(int(ends), signal.SIGKILL)
     wait_until(lambda: not Path("/proc", ends).exists(), what="one ended meanwhile")
     asyncio.run(start_engine(rig.launcher))
-    ended = daemon.wait("t2", TaskState.FAILED).err
-    assert ended in {"task: non-zero exit (137)", "task: non-zero exit (255)"}, (
-        "Docker 28 has forgotten how it ended"
-    )
+    daemon.wait("t2", TaskState.FAILED)
+    # After a slow restart, the exit code follows in a second report. Docker 28 has forgotten the signal.
+    exits = {"task: non-zero exit (137)", "task: non-zero exit (255)"}
+    wait_until(lambda: daemon.read_latest("t2").err in exits, what="the exit code is reported")
     daemon.assign(Assignments(version=2, applies_to=1, tasks=(task("t3", "true"),)))
     daemon.wait("t3", TaskState.COMPLETE)
     assert container(rig, "t1", "{{.State.Pid}}") == before
