@@ -157,6 +157,18 @@ def test_stopping_a_hung_restore_brings_back_the_newer_data(manager):
     assert "undone" not in everything_printed(manager, "status"), "another restore would replace that data"
 
 
+def test_dump_is_restored_once_its_paused_node_is_active_again(manager):
+    create_with_data(manager, "held", "--backup-cmd", "cat /data/book", "--restore-cmd", "cat > /data/book")
+    manager.shoal("volume", "backup", "held")
+    execute(manager, "held", "echo tuesday > /data/book")
+    manager.shoal("node", "update", "--availability", "pause", node_of(manager, "held"))
+    error = error_of(manager, "volume", "restore", "--force", "held")
+    assert execute(manager, "held", "cat /data/book") == "tuesday"
+    paste(manager, recommended(error, "node update --availability active"))
+    manager.shoal("volume", "restore", "--force", "held")
+    assert execute(manager, "held", "cat /data/book") == "monday"
+
+
 def test_trusting_a_suspect_backup_clears_the_problem(manager):
     create_with_data(manager, "shrunk")
     execute(manager, "shrunk", "head -c 1000000 /dev/urandom > /data/large")
