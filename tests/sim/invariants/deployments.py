@@ -103,15 +103,13 @@ class DeploymentChecker:
                     if new[name].extensions.companion_of == dependency or new[dependency].runs is not None:
                         continue
                     self._allowed_restarts.add(name)
-                    is_idle = new[name].runs is not None or not any(
-                        task.is_desired for task in after.tasks_of(new[name].id).values()
-                    )
+                    is_idle = _is_idle(after, new[name])
                     if name not in changed and not is_idle and _has_outdated_task(after, new[dependency]):
                         self._required_restarts.add(name)
             return
-        # A service without tasks needs no restart: its next tasks start after the update.
+        # A service may have become idle by the time that its restart is due.
         for name in (get_pending_restarts(before) - get_pending_restarts(after)) & old.keys():
-            if not any(task.is_desired for task in before.tasks_of(old[name].id).values()):
+            if _is_idle(before, old[name]):
                 self._required_restarts.discard(name)
         for name in () if is_outside else new.keys() & old.keys():
             if new[name].spec.task_template.force_update > old[name].spec.task_template.force_update:
@@ -210,6 +208,12 @@ class DeploymentChecker:
         return not self._has_outside_change and any(
             item.state in targets and item.id != deployment.id for item in snapshot.deployments.values()
         )
+
+
+def _is_idle(snapshot, service):
+    """Deployments restart neither a service without tasks nor a job that has scheduled or manual runs."""
+    tasks = snapshot.tasks_of(service.id).values()
+    return service.runs is not None or not any(task.is_desired for task in tasks)
 
 
 def _has_outdated_task(snapshot, service):
