@@ -77,6 +77,8 @@ class BridgeManager:
         self._locks = WeakValueDictionary[str, asyncio.Lock]()
         self._removed = WatchedValue("")
         self._is_host_shutting_down = False
+        self._without_stale_endpoints: set[str] = set()
+        """The networks that were checked after the last container left any network."""
 
     def _get_lock(self, name: str) -> asyncio.Lock:
         """Return the network's lock, which exists only while it is held or awaited."""
@@ -290,6 +292,21 @@ class BridgeManager:
             if not await self.remove_unused(key, is_still_used=partial(is_used, key)):
                 remaining.append(key)
         return remaining
+
+    def record_departure(self) -> None:
+        """Note that a container may have left a network."""
+        self._without_stale_endpoints.clear()
+
+    async def remove_stale_endpoints(self) -> None:
+        """Release what departed containers left on the networks. Raises EngineError."""
+        for name in sorted(self._networks.keys() - self._without_stale_endpoints):
+            # Added first, so that a departure during the check causes another one.
+            self._without_stale_endpoints.add(name)
+            try:
+                await self._engine.remove_stale_endpoints(name)
+            except BaseException:
+                self._without_stale_endpoints.discard(name)
+                raise
 
     async def connect_container(
         self, container: ContainerState, desired: Sequence[EngineNetwork]

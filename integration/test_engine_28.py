@@ -25,7 +25,7 @@ from node_agent.image_gc.collector import ImageCollector
 from node_agent.image_gc.engine_images import EngineImages
 from node_agent.image_gc.ledger import ImageLedger
 from node_agent.image_gc.plan import History, ImageRecord
-from testkit.api_client import send_request
+from testkit.api_client import get, send_request
 from testkit.assertions import mentions
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
 from testkit.commands import run
@@ -287,6 +287,44 @@ def test_task_is_replaced_if_the_engine_cannot_restore_its_container(swarm, rest
     assert tasks(swarm) == bystanders
     manager.shoal("service", "rm", name)
     wait_until(lambda: not directory.exists(), what="the lost container is removed")
+
+
+@pytest.mark.parametrize("keeps_container", [True, pytest.param(False, marks=pytest.mark.soak)])
+def test_address_is_released_if_the_engine_cannot_delete_an_endpoint(swarm, keeps_container):
+    manager, worker = swarm.daemons["m1"], swarm.daemons["w1"]
+    name = f"stale-{int(keeps_container)}"
+    manager.shoal(
+        *("service", "create", f"--name={name}", "--no-resolve-image", "--constraint=node.hostname==w1"),
+        *("--network=front", "--restart-condition=none", IMAGE, "httpd", "-f"),
+    )
+    container_id = manager.tasks(name)[0]["Status"]["ContainerStatus"]["ContainerID"]
+    before = get(worker.engine_socket, f"/containers/{container_id}/json")
+    ((network, endpoint),) = before["NetworkSettings"]["Networks"].items()
+    bystanders = tasks(swarm)
+
+    def is_stale() -> bool:
+        return (
+            f"ep-{endpoint['EndpointID']}" in get(worker.engine_socket, f"/networks/{network}")["Containers"]
+        )
+
+    # As on a full disk, dockerd can't write its network database.
+    database = worker.folder / "data/engine/data/network/files/local-kv.db"
+    run(("chattr", "+i", str(database)))
+    try:
+        send_request(worker.engine_socket, "POST", f"/containers/{container_id}/kill")
+        wait_until(is_stale, what="dockerd leaks the endpoint")
+        if not keeps_container:
+            send_request(worker.engine_socket, "DELETE", f"/containers/{container_id}")
+        wait_until(lambda: str(database) in worker.log.read_text(), what="a first repair fails")
+    finally:
+        run(("chattr", "-i", str(database)))
+    wait_until(lambda: not is_stale(), what="the endpoint is removed")
+    docker = ("docker", "-H", f"unix://{worker.engine_socket}")
+    run((*docker, "run", "--rm", f"--network={network}", f"--ip={endpoint['IPAddress']}", IMAGE, "true"))
+    if keeps_container:
+        assert get(worker.engine_socket, f"/containers/{container_id}/json")["Name"] == before["Name"]
+    assert tasks(swarm) == bystanders
+    manager.shoal("service", "rm", name)
 
 
 @pytest.mark.soak

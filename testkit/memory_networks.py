@@ -16,6 +16,8 @@ class MemoryNetworks:
     def __init__(self) -> None:
         self.networks: dict[str, BridgeNetwork] = {}
         self.busy: set[str] = set()
+        self.stale: set[str] = set()
+        """Networks with a stale endpoint, which prevents their removal."""
         self.members: list[AttachedContainer] = []
         self.connected: dict[str, list[str]] = {}
         """Network connection history by container ID. Disconnects are recorded as `-name`."""
@@ -24,7 +26,7 @@ class MemoryNetworks:
         self.dns = DNSConfig()
         """Default DNS configuration for containers."""
         self.refusal = ""
-        """If set, network creation fails with this message."""
+        """If set, creating a network or removing a stale endpoint fails with this message."""
         self.is_silent = False
         """If True, `list_networks` fails."""
 
@@ -41,7 +43,7 @@ class MemoryNetworks:
 
     async def remove_network(self, name: str) -> bool:
         """Remove a network. Returns False if it is in use."""
-        if name in self.busy:
+        if name in self.busy or name in self.stale:
             return False
         self.networks.pop(name, None)
         return True
@@ -62,6 +64,11 @@ class MemoryNetworks:
     async def detach_removed_network(self, container_id: str, name: str) -> None:
         """Record the disconnect."""
         self.connected.setdefault(container_id, []).append(f"-{name}")
+
+    async def remove_stale_endpoints(self, name: str) -> None:
+        if name in self.stale and self.refusal:
+            raise EngineError(self.refusal)
+        self.stale.discard(name)
 
     async def list_attached(self, networks: Collection[str]) -> Sequence[AttachedContainer]:
         """Return the `members` attached to any of these networks."""

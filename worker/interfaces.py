@@ -581,6 +581,9 @@ class EngineNetworks(Protocol):
     async def detach_removed_network(self, container_id: str, name: str) -> None:
         """Remove a network that no longer exists from the container's settings."""
 
+    async def remove_stale_endpoints(self, name: str) -> None:
+        """Release the addresses and interfaces that the engine failed to release when containers stopped."""
+
     async def list_attached(self, networks: Collection[str]) -> Sequence[AttachedContainer]:
         """Return the running and stopped standalone containers on these networks."""
 

@@ -334,6 +334,9 @@ class ContainerdNetworks:
     async def detach_removed_network(self, container_id: str, name: str) -> None:
         self.addresses.release(container_id, name)
 
+    async def remove_stale_endpoints(self, name: str) -> None:
+        """No-op: only dockerd has endpoints."""
+
     # The parameter is required by the interface.
     async def list_attached(self, networks: Collection[str]) -> Sequence[AttachedContainer]:  # noqa: ARG002
         """Return an empty list. Standalone containers belong to dockerd and use its networks."""

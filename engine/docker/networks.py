@@ -11,6 +11,7 @@ from engine.docker.create import build_endpoint_settings
 from engine.docker.events import PODMAN_EVENT_KINDS, NonTaskEventDetector
 from engine.docker.podman import build_libpod_network_request, parse_libpod_network
 from engine.docker.responses import EngineApiError
+from engine.docker.stale_endpoints import remove_stale_endpoints
 from engine.docker.versions import LIBPOD_PREFIX
 from engine.host_dns import EMPTY_DNS_CONFIG, merge_inherited_dns, read_host_resolv_conf, read_podman_dns
 from worker.interfaces import (
@@ -169,6 +170,10 @@ class DockerNetworks:
         except EngineApiError as error:
             if error.status != 404:
                 raise
+
+    async def remove_stale_endpoints(self, name: str) -> None:
+        if not (await self._client.get_versions()).is_podman:
+            await remove_stale_endpoints(self._client, name)
 
     async def list_attached(self, networks: Collection[str]) -> Sequence[AttachedContainer]:
         """Return the standalone (non-task) containers attached to these networks."""

@@ -249,6 +249,30 @@ async def test_what_managers_say_to_a_node_that_has_left_makes_nothing_there(
     assert not (stage.folder / "network.state").exists()
 
 
+async def test_stale_endpoint_is_removed_after_a_task_ends_and_the_disk_has_space(stage, plane):
+    for task_id in ("t1", "t2"):
+        await plane.prepare(assigned(task_id, NET), [NET])
+    await plane.repair()
+    stage.engine.stale.add(BRIDGE)
+    await plane.repair()
+    assert stage.engine.stale, "an idle node does not inspect its networks"
+    stage.engine.refusal = "no space left on device"
+    await plane.remove("t1")
+    await plane.repair()
+    assert stage.engine.stale
+    stage.engine.refusal = ""
+    await plane.repair()
+    assert not stage.engine.stale
+
+
+async def test_stale_endpoint_does_not_keep_a_bridge_after_leaving_the_cluster(stage, plane):
+    await plane.prepare(assigned("t1", NET), [NET])
+    stage.engine.stale.add(BRIDGE)
+    await plane.remove("t1")
+    await plane.clear()
+    assert not stage.engine.networks
+
+
 async def test_a_round_that_is_cut_short_is_known_to_the_next_daemon(stage: Stage, plane: DataPlane) -> None:
     stage.datapath.begun = asyncio.Event()
     update = asyncio.create_task(plane.update(msgspec.structs.replace(UPDATE, version=6)))
