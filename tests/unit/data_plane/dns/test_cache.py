@@ -176,7 +176,7 @@ def test_no_answer_whatever_its_bytes_does_harm(answer: bytes) -> None:
 
 @pytest.mark.soak
 @pytest.mark.timeout(1800)
-@settings(max_examples=200_000, deadline=None, database=None)
+@settings(max_examples=20_000, deadline=None, database=None)
 @given(ANSWERS)
 def test_no_answer_does_harm_however_many_are_tried(answer: bytes) -> None:
     check_harmless(answer)

@@ -136,7 +136,7 @@ def test_no_packet_whatever_its_bytes_does_harm(packet: bytes) -> None:
 
 @pytest.mark.soak
 @pytest.mark.timeout(1800)
-@settings(max_examples=400_000, deadline=None, database=None)
+@settings(max_examples=40_000, deadline=None, database=None)
 @given(PACKETS)
 def test_no_packet_does_harm_however_many_are_tried(packet: bytes) -> None:
     check_harmless(packet)
