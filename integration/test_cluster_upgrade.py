@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from cluster.api.features import ATTACHMENTS, FEATURE_LEVEL
-from integration.faults.rig import IMAGE, MANAGERS, create, reachable, running, state_of, states
+from integration.faults.rig import IMAGE, MANAGERS, create, nodes, reachable, running, state_of, states
 from testkit.api_client import RequestFailed, send_request
 from testkit.assertions import fails_with, mentions
 from testkit.cluster_rig import Cluster, Daemon
@@ -100,6 +100,7 @@ def _no_way_back(cluster: Cluster, manager: Daemon, late: Daemon) -> None:
     assert mentions(str(rejected.value), *levels, "manager")
     assert late.docker("info", "--format", "{{.Swarm.LocalNodeState}}") == "inactive"
     cluster.join(late, first, "worker")
+    wait_until(lambda: "late" in nodes(first), what="the node's hostname is stored")
     with fails_with(*levels, "manager"):
         first.docker("node", "promote", "late")
     create(first, "old", "--constraint", "node.hostname==late")

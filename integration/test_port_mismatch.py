@@ -44,6 +44,9 @@ def test_wrong_ports_are_reported_until_they_are_corrected(manager: Daemon) -> N
     for name in ("named", "published"):
         manager.shoal(*shlex.split(problems[name]["Cure"]["Command"])[1:])
     wait_until(lambda: entries(manager).keys() == {"local"}, what="the remedies work")
-    assert not any(mentions(why(manager, name), 3000, "refused") for name in ("named", "published"))
+    wait_until(
+        lambda: not any(mentions(why(manager, name), 3000, "refused") for name in ("named", "published")),
+        what="the nodes report that the new ports are open",
+    )
     manager.remove_services()
     manager.shoal("network", "rm", "dual")
