@@ -123,6 +123,8 @@ class WireGuardAssignment(Struct, frozen=True, kw_only=True, gc=False, omit_defa
     """Managers, relays and the node itself. The remaining peers arrive in the first session."""
     managers: tuple[ManagerAddr, ...] = ()
     """Manager addresses, inside the mesh if WireGuard is enabled."""
+    is_fenced: bool = False
+    """True if a recovery excluded the node as a manager. Only set in responses to rejoin requests."""
 
 
 class JoinedNode(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):

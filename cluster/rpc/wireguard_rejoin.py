@@ -27,12 +27,18 @@ class WireGuardRejoinRequest(Struct, frozen=True, kw_only=True, omit_defaults=Tr
     status: bytes = msgspec.field(name="end")
     """The node's `WireGuardStatus`, JSON-encoded."""
     signature: bytes
+    is_probe: bool = False
+    """If True, the status is stored only if the node is fenced, because it may have a session."""
 
 
-def sign_rejoin_request(identity: Identity, status: WireGuardStatus) -> WireGuardRejoinRequest:
+def sign_rejoin_request(
+    identity: Identity, status: WireGuardStatus, *, is_probe: bool = False
+) -> WireGuardRejoinRequest:
     report = msgspec.json.encode(status)
     signature = load_key(identity.key).sign(_SIGNATURE_CONTEXT + report, ec.ECDSA(hashes.SHA256()))
-    return WireGuardRejoinRequest(certificate=identity.certificate, status=report, signature=signature)
+    return WireGuardRejoinRequest(
+        certificate=identity.certificate, status=report, signature=signature, is_probe=is_probe
+    )
 
 
 def verify_rejoin_request(

@@ -127,6 +127,9 @@ class WireGuardController:
         self._get_expected_peers = get_expected_peers
         self._report_problem = report_problem
         self._state = SavedMeshState(keys=())
+        self.unpinned_peers: tuple[Peer, ...] = ()
+        """The peer list without the changes made by `pin_peers`."""
+        self._pinned: Mapping[int, Peer] = {}
         self._device: WireGuardDevice | None = None
         self._next_hops: Mapping[int, int] = {}
         self._tracking: Mapping[int, PeerTracking] = {}
@@ -150,6 +153,7 @@ class WireGuardController:
         self._state = replace(
             self._state, settings=self._settings, peers=self._with_mesh_addresses(self._state.peers)
         )
+        self.unpinned_peers = self._state.peers
         if not self._state.keys or not is_saved:
             await self._save(keys=self._state.keys or (generate_private_key(),))
         self._host_addresses = tuple(await asyncio.to_thread(self._list_host_addresses))
@@ -194,14 +198,26 @@ class WireGuardController:
     def is_isolated(self) -> bool:
         return not any(tracked.is_reachable for tracked in self._tracking.values())
 
+    def can_reach(self, node_id: Id) -> bool:
+        """Return True if the node has recently sent a packet directly."""
+        numbers = (peer.number for peer in self._state.peers if peer.node_id == node_id)
+        return any(number in self._tracking and self._tracking[number].is_reachable for number in numbers)
+
+    async def pin_peers(self, peers: Sequence[Peer]) -> None:
+        """Connect directly to these peers, whatever the peer list says, until the next call."""
+        self._pinned = {peer.number: replace(peer, is_relay=False) for peer in peers}
+        await self.set_peers(self.unpinned_peers)
+
     async def merge_peers(self, peers: Sequence[Peer]) -> None:
         """Add or update some peers, leaving the rest unchanged."""
         numbers = {peer.number for peer in peers}
-        await self.set_peers((*peers, *(peer for peer in self._state.peers if peer.number not in numbers)))
+        await self.set_peers((*peers, *(peer for peer in self.unpinned_peers if peer.number not in numbers)))
 
     async def set_peers(self, peers: Sequence[Peer]) -> None:
         """Replace the peer list and apply it immediately."""
-        valid_peers = self._with_mesh_addresses(peer for peer in peers if is_valid_peer(peer))
+        self.unpinned_peers = tuple(peers)
+        combined = (*(peer for peer in peers if peer.number not in self._pinned), *self._pinned.values())
+        valid_peers = self._with_mesh_addresses(peer for peer in combined if is_valid_peer(peer))
         if valid_peers == self._state.peers:
             return
         self._state = replace(self._state, peers=valid_peers)
@@ -223,7 +239,8 @@ class WireGuardController:
         )
 
     def _update_next_hops(self) -> None:
-        self._next_hops = compute_next_hops(self._local_peer(), self._state.peers)
+        direct = {number: number for number in self._pinned}
+        self._next_hops = {**compute_next_hops(self._local_peer(), self._state.peers), **direct}
 
     def _find_local_peer(self) -> Peer | None:
         """Return this node's entry in the shared peer list, if any."""

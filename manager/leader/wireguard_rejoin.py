@@ -11,13 +11,15 @@ import msgspec
 from cluster.aio.clock import Clock
 from cluster.api.contracts import Caller, WireGuardAssignment, WireGuardReport
 from cluster.api.errors import InvalidArgument, NotFound, ShoalError, Unauthorized
-from cluster.api.wireguard import WireGuardPhase
+from cluster.api.ids import Id
+from cluster.api.wireguard import WireGuardPhase, WireGuardStatus
 from cluster.rpc.expired_renewal import is_issued_by_roots
 from cluster.rpc.wireguard_rejoin import WireGuardRejoinRequest, verify_rejoin_request
 from manager.ca.join import require_cluster
 from manager.ca.service import get_wireguard_assignment, list_manager_addresses
 from manager.ca.trust import get_trust_bundle
 from manager.leader.gateway import Gateway
+from manager.recovery.recovery import is_fenced
 from manager.store.store import Store
 
 log = logging.getLogger(__name__)
@@ -66,21 +68,26 @@ class WireGuardRejoinHandler:
             raise Unauthorized(f"unknown node {identity.node_id}", code="unknown_node", node=identity.node_id)
         if not cluster.wireguard:
             return WireGuardAssignment(subnet="", managers=list_manager_addresses(self._store.snapshot))
-        try:
-            async with self._clock.timeout(REPORT_TIMEOUT):
-                await self._gateway.forward_wireguard_report(
-                    self._local_caller, WireGuardReport(node_id=identity.node_id, status=status)
-                )
-        except (ShoalError, TimeoutError) as error:
-            log.info(
-                "cannot store the WireGuard endpoint of node %s: %s",
-                identity.node_id,
-                str(error) or "no response from the leader",
-            )
+        fenced = is_fenced(self._store.snapshot, identity.node_id)
+        if fenced or not request.is_probe:
+            await self._store_status(identity.node_id, status)
         assignment = get_wireguard_assignment(self._store.snapshot, identity.node_id)
         if assignment is None:
             raise NotFound(
                 "no WireGuard address has been allocated to this node yet",
                 code="wireguard_address_not_allocated",
             )
-        return assignment
+        return msgspec.structs.replace(assignment, is_fenced=fenced)
+
+    async def _store_status(self, node_id: Id, status: WireGuardStatus) -> None:
+        try:
+            async with self._clock.timeout(REPORT_TIMEOUT):
+                await self._gateway.forward_wireguard_report(
+                    self._local_caller, WireGuardReport(node_id=node_id, status=status)
+                )
+        except (ShoalError, TimeoutError) as error:
+            log.info(
+                "cannot store the WireGuard endpoint of node %s: %s",
+                node_id,
+                str(error) or "no response from the leader",
+            )

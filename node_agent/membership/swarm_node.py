@@ -148,6 +148,7 @@ class SwarmNode:
             has_session=self._has_session,
             managers=self.managers,
             on_assignment=self._on_wireguard_assignment,
+            on_fenced=self._rejoiner.on_fenced if self.role is Role.MANAGER else None,
             identity=self._identity,
         )
         """Carries inter-node traffic if the cluster uses a WireGuard mesh."""

@@ -6,10 +6,11 @@ changes, the `SwarmNode` exits and restarts with the new one, as after a role ch
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import cached_property, partial
 from random import Random
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -43,6 +44,7 @@ from data_plane.wireguard.device import WireGuardInterface, list_host_addresses
 from data_plane.wireguard.tunnel import WireGuardController
 from node_agent.dependencies import NodeDependencies
 from node_agent.host.addresses import split_port
+from node_agent.membership.mesh_recovery_probe import MeshRecoveryProbe
 from node_agent.state.directory import NodeMetadata
 from node_agent.state.durable import AsyncFile
 
@@ -154,15 +156,20 @@ class NodeWireGuard:
         has_session: Callable[[], bool],
         managers: Callable[[], Sequence[ManagerAddr]],
         on_assignment: Callable[[WireGuardAssignment], None],
+        on_fenced: Callable[[str], None] | None,
         identity: WatchedValue[Identity],
     ) -> None:
-        """`on_assignment` receives the manager responses that `MeshReconnector` fetches."""
+        """`on_assignment` receives the manager responses that `MeshReconnector` fetches.
+
+        `on_fenced` is passed to `MeshRecoveryProbe`. It is None on a worker.
+        """
         self._deps = deps
         self._node_id = node.node_id
         self._network_state = network_state
         self._has_session = has_session
         self._managers = managers
         self._on_assignment = on_assignment
+        self._on_fenced = on_fenced
         self._identity = identity
         self._settings = WatchedValue(node.tunnel)
         self._tunnel: WireGuardController | None = None
@@ -247,16 +254,35 @@ class NodeWireGuard:
             clock=self._deps.clock,
             rng=self._deps.rng,
         )
-        loops = (
+        loops: list[Callable[[], Coroutine[Any, Any, None]]] = [
             partial(tunnel.run, address_monitor.wait_changed),
             reconnector.run,
             partial(self._rotate_key_on_renewal, tunnel),
-        )
+        ]
+        if self._on_fenced is not None:
+            loops.append(self._build_recovery_probe(tunnel, settings, self._on_fenced).run)
         try:
             async with background(*loops, self._apply_mtu):
                 yield
         finally:
             address_monitor.close()
+
+    def _build_recovery_probe(
+        self, tunnel: WireGuardController, settings: WireGuardSettings, on_fenced: Callable[[str], None]
+    ) -> MeshRecoveryProbe:
+        def list_others() -> list[ManagerAddr]:
+            return [manager for manager in self._managers() if manager.node_id != self._node_id]
+
+        return MeshRecoveryProbe(
+            tunnel,
+            other_managers=list_others,
+            external_addresses=lambda: external_manager_addresses(
+                list_others(), tunnel.peers, settings.join_addresses
+            ),
+            probe=partial(self._fetch_assignment, is_probe=True),
+            on_fenced=on_fenced,
+            clock=self._deps.clock,
+        )
 
     async def _apply_mtu(self) -> None:
         """Keep the interface at the cluster's MTU. The data plane derives its own from the interface."""
@@ -267,10 +293,12 @@ class NodeWireGuard:
                 except OSError as error:
                     log.warning("cannot set the MTU of the WireGuard interface: %s", error)
 
-    async def _fetch_assignment(self, address: str, status: WireGuardStatus) -> WireGuardAssignment:
+    async def _fetch_assignment(
+        self, address: str, status: WireGuardStatus, *, is_probe: bool = False
+    ) -> WireGuardAssignment:
         identity = self._identity.value
         return await fetch_wireguard_peers(
-            address, identity.roots, sign_rejoin_request(identity, status), timeout=5
+            address, identity.roots, sign_rejoin_request(identity, status, is_probe=is_probe), timeout=5
         )
 
     async def _rotate_key_on_renewal(self, tunnel: WireGuardController) -> None:

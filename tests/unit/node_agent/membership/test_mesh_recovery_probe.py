@@ -1,0 +1,50 @@
+"""A manager finds a restored swarm outside the mesh, and otherwise leaves its peers alone."""
+
+import pytest
+from msgspec.structs import replace
+
+from cluster.aio.supervise import background
+from cluster.api.assignment import ManagerAddr
+from cluster.api.contracts import WireGuardAssignment
+from data_plane.wireguard.keys import derive_public_key, generate_private_key
+from node_agent.membership.mesh_recovery_probe import PROBE_INTERVAL, MeshRecoveryProbe
+from tests.unit.data_plane.wireguard.swarms import node
+from tests.unit.data_plane.wireguard.test_tunnel import Host, opened
+
+OLD = node(1, "203.0.113.1:51820", relays=True)
+NEW = replace(OLD, wireguard=replace(OLD.wireguard, key=derive_public_key(generate_private_key())))
+MANAGER = ManagerAddr(node_id=OLD.node_id, addr=f"{OLD.addr}:2377")
+
+
+@pytest.mark.parametrize(
+    ("peer", "is_fenced", "is_pinned"), [(NEW, True, True), (NEW, False, False), (OLD, True, False)]
+)
+async def test_only_the_unknown_key_of_a_fencing_manager_is_pinned(peer, is_fenced, is_pinned):
+    host, fenced_by = Host(), []
+    tunnel = await opened(host)
+    await tunnel.set_peers([OLD])
+    response = WireGuardAssignment(subnet="x", peers=(peer,), managers=(MANAGER,), is_fenced=is_fenced)
+
+    async def probe(address, status):
+        return response
+
+    def list_keys():
+        return [known.wireguard.key for known in tunnel.peers]
+
+    runner = MeshRecoveryProbe(
+        tunnel,
+        other_managers=lambda: [MANAGER],
+        external_addresses=lambda: ["203.0.113.1:2377"],
+        probe=probe,
+        on_fenced=fenced_by.append,
+        clock=host.clock,
+    )
+    async with background(runner.run):
+        await host.clock.advance(PROBE_INTERVAL)
+        await tunnel.set_peers([OLD])  # an update from the old swarm's leader
+        assert list_keys() == [(NEW if is_pinned else OLD).wireguard.key]
+        assert set(fenced_by) == ({MANAGER.addr} if is_pinned else set())
+
+        response = replace(response, is_fenced=False)
+        await host.clock.advance(PROBE_INTERVAL)
+        assert list_keys() == [OLD.wireguard.key]
