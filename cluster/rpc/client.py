@@ -122,6 +122,8 @@ class RpcClient:
                     state = self._channel.get_state(try_to_connect=True)
         except TimeoutError as error:
             raise self._record_connect_timeout() from error
+        if state is grpc.ChannelConnectivity.SHUTDOWN:
+            raise self._connection_error(ConnectionResetError("this node has closed the connection"))
         self._connect_timeout = INITIAL_CONNECT_TIMEOUT
 
     def _track_grpc(self, method: Callable[..., object], descriptor: Method) -> AbstractContextManager[None]:

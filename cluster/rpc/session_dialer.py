@@ -98,6 +98,8 @@ class SessionDialer:
                     self._release(FramedStream(connection))
                     # The stream now owns the connection.
                     connection, self._consecutive_resets = None, 0
+                    # If `acquire` has timed out, a later call must not mistake this dial for a failed one.
+                    self._dial_task = None
         except ConnectionRefusedError:
             pass  # the gRPC fallback reports the cause
         except ConnectionError:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from cluster.aio.clock import SystemClock
 from cluster.aio.supervise import background
 from cluster.api.assignment import FromNode, Hello, NodeHeartbeat, StatusesAck, ToNode, Welcome
-from cluster.api.contracts import Caller, Dispatcher
+from cluster.api.contracts import Caller, CommandBatch, ControlAPI, Dispatcher
 from cluster.api.errors import InvalidArgument, NodeRemoved, NoLeader, ShoalError
 from cluster.api.reports import NodeDescription
 from cluster.api.states import Role
@@ -21,9 +21,10 @@ from cluster.rpc.bootstrap import get_bootstrap_address, get_bootstrap_socket
 from cluster.rpc.bootstrap_server import BootstrapServer
 from cluster.rpc.client import RpcClient, RpcError
 from cluster.rpc.framed_server import FramedServer
+from cluster.rpc.identity import MANAGER_NAME
 from cluster.rpc.pool import ConnectionPool
 from cluster.rpc.server import RpcServer
-from cluster.rpc.session_dialer import MAX_CONSECUTIVE_RESETS
+from cluster.rpc.session_dialer import MAX_CONSECUTIVE_RESETS, SessionDialer
 from testkit.assertions import mentions, raises_code
 from testkit.ports import free_manager_address
 from testkit.waits import WAIT_TIMEOUT
@@ -427,3 +428,27 @@ async def test_server_does_not_keep_the_state_of_a_session_that_ended_with_an_er
             await node.hear()
         gc.collect()
         assert references[-1]() is None
+
+
+async def test_dial_that_outlasted_its_timeout_does_not_send_a_later_session_to_grpc():
+    leader = Leader()
+    worker = identity(leader.authority, "w1", Role.WORKER)
+    dialer = SessionDialer(leader.address, worker, server_name=MANAGER_NAME)
+    async with leader.serving():
+        before = asyncio.all_tasks()
+        with pytest.raises(TimeoutError):
+            await dialer.acquire(timeout=0)
+        await asyncio.wait(asyncio.all_tasks() - before, return_when=asyncio.FIRST_COMPLETED)
+        for _ in range(3):
+            stream = await dialer.acquire(timeout=WAIT_TIMEOUT)
+            assert stream is not None
+            stream.cancel()
+    dialer.close()
+
+
+async def test_call_on_a_closed_client_fails_like_a_lost_connection():
+    """A request may be in progress when its manager is demoted."""
+    client = Leader().remote()
+    await client.close()
+    with pytest.raises(RpcError, match="closed the connection"):
+        await client.unary(ControlAPI.execute, CommandBatch(encoded=()), timeout=WAIT_TIMEOUT)
