@@ -57,13 +57,13 @@ class MeshRecoveryProbe:
 
     async def run(self) -> None:
         """Probe at startup, and then while a manager is unreachable or has fenced this one."""
-        is_fenced = await self._probe_all()
+        is_fenced = await self.poll()
         while True:
             await self._clock.sleep(FENCED_PROBE_INTERVAL if is_fenced else PROBE_INTERVAL)
             if is_fenced or not all(self._tunnel.can_reach(one.node_id) for one in self._other_managers()):
-                is_fenced = await self._probe_all()
+                is_fenced = await self.poll()
 
-    async def _probe_all(self) -> bool:
+    async def poll(self) -> bool:
         """Open a path to the managers that have fenced this one. Return True if there are any."""
         responses = await asyncio.gather(*map(self._probe_one, self._external_addresses()))
         fencing = [response for response in responses if response is not None and response.is_fenced]

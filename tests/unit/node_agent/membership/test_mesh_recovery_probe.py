@@ -3,11 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.supervise import background
 from cluster.api.assignment import ManagerAddr
 from cluster.api.contracts import WireGuardAssignment
 from data_plane.wireguard.keys import derive_public_key, generate_private_key
-from node_agent.membership.mesh_recovery_probe import PROBE_INTERVAL, MeshRecoveryProbe
+from node_agent.membership.mesh_recovery_probe import MeshRecoveryProbe
 from tests.unit.data_plane.wireguard.swarms import node
 from tests.unit.data_plane.wireguard.test_tunnel import Host, opened
 
@@ -39,12 +38,11 @@ async def test_only_the_unknown_key_of_a_fencing_manager_is_pinned(peer, is_fenc
         on_fenced=fenced_by.append,
         clock=host.clock,
     )
-    async with background(runner.run):
-        await host.clock.advance(PROBE_INTERVAL)
-        await tunnel.set_peers([OLD])  # an update from the old swarm's leader
-        assert list_keys() == [(NEW if is_pinned else OLD).wireguard.key]
-        assert set(fenced_by) == ({MANAGER.addr} if is_pinned else set())
+    assert await runner.poll() is is_fenced
+    await tunnel.set_peers([OLD])  # an update from the old swarm's leader
+    assert list_keys() == [(NEW if is_pinned else OLD).wireguard.key]
+    assert fenced_by == ([MANAGER.addr] if is_pinned else [])
 
-        response = replace(response, is_fenced=False)
-        await host.clock.advance(PROBE_INTERVAL)
-        assert list_keys() == [OLD.wireguard.key]
+    response = replace(response, is_fenced=False)
+    await runner.poll()
+    assert list_keys() == [OLD.wireguard.key]
