@@ -7,6 +7,7 @@ ENGINE=28` or 28-containerd.
 
 import json
 import os
+import resource
 import shutil
 import tempfile
 from collections.abc import Iterator
@@ -307,17 +308,20 @@ def test_address_is_released_if_the_engine_cannot_delete_an_endpoint(swarm, keep
             f"ep-{endpoint['EndpointID']}" in get(worker.engine_socket, f"/networks/{network}")["Containers"]
         )
 
-    # As on a full disk, dockerd can't write its network database.
-    database = worker.folder / "data/engine/data/network/files/local-kv.db"
-    run(("chattr", "+i", str(database)))
+    # As on a full disk, dockerd can't write its network database, whose data follows two header pages.
+    # An immutable file wouldn't do: tmpfs still accepts writes through an open descriptor.
+    engine = worker.engine_pid
+    limit = (2 * resource.getpagesize(), resource.RLIM_INFINITY)
+    original_limit = resource.prlimit(engine, resource.RLIMIT_FSIZE, limit)
+    log_start = len(worker.log.read_text())
     try:
         send_request(worker.engine_socket, "POST", f"/containers/{container_id}/kill")
         wait_until(is_stale, what="dockerd leaks the endpoint")
         if not keeps_container:
             send_request(worker.engine_socket, "DELETE", f"/containers/{container_id}")
-        wait_until(lambda: str(database) in worker.log.read_text(), what="a first repair fails")
+        wait_until(lambda: "local-kv.db" in worker.log.read_text()[log_start:], what="a first repair fails")
     finally:
-        run(("chattr", "-i", str(database)))
+        resource.prlimit(engine, resource.RLIMIT_FSIZE, original_limit)
     wait_until(lambda: not is_stale(), what="the endpoint is removed")
     docker = ("docker", "-H", f"unix://{worker.engine_socket}")
     run((*docker, "run", "--rm", f"--network={network}", f"--ip={endpoint['IPAddress']}", IMAGE, "true"))
