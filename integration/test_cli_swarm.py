@@ -28,6 +28,9 @@ pytestmark = [pytest.mark.root, pytest.mark.engine, *([] if os.environ.get(OURS)
 
 # `sleep` as the first process does not hear SIGTERM
 GRACE = ("--stop-grace-period", "0s")
+# On the containerd image store, swarm mode can reject a new task with "context canceled" if the old task stops
+# while the new one is being prepared.
+START_FIRST = ("--update-order", "start-first", "--rollback-order", "start-first")
 
 STACK = f"""
 version: "3.8"
@@ -293,6 +296,7 @@ def test_a_service_lives_from_create_to_rm(clis: Clis) -> None:
         "--update-monitor",
         "1s",
         *GRACE,
+        *START_FIRST,
         IMAGE,
         "sleep",
         "1000",
@@ -321,6 +325,7 @@ def test_an_update_that_fails_says_why_and_exits_with_2(clis: Clis) -> None:
         "--name",
         "fails",
         *GRACE,
+        *START_FIRST,
         IMAGE,
         "sleep",
         "1000",
@@ -422,7 +427,7 @@ def test_a_stack_is_deployed_changed_pruned_and_removed(clis: Clis, tmp_path: Pa
     first, second = tmp_path / "a.yml", tmp_path / "b.yml"
     service = (
         f"{{image: '{IMAGE}', command: %s, stop_grace_period: 0s, deploy: {{update_config: {{monitor: "
-        f"1s}}}}}}"
+        f"1s, order: start-first}}}}}}"
     )
     first.write_text(f"services: {{x: {service % 'sleep 1000'}, y: {service % 'sleep 1000'}}}\n")
     second.write_text(f"services: {{x: {service % 'sleep 2000'}}}\n")
