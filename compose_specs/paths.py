@@ -86,12 +86,14 @@ class _PathResolver:
             return mount
         if "source" not in mount:
             raise ValueError("bind mount requires a host path; add `source:`")
-        source = on_string(self.resolve_path)(mount["source"])
-        if source != mount["source"]:
-            written = str(mount["source"])
+        return {**mount, "source": on_string(self._resolve_bind_source)(mount["source"])}
+
+    def _resolve_bind_source(self, written: str) -> Value:
+        source = self.resolve_path(written)
+        if source != written:
             in_home = normpath(f"~/{written[1:]}") if written.startswith("~") else ""
             self._relative_binds[normpath(str(source))] = in_home if in_home.startswith("~") else ""
-        return {**mount, "source": source}
+        return source
 
     def resolve_volume(self, volume: dict[str, Value]) -> Value:
         """Resolve the `device` option of a local volume with `o: bind`."""
@@ -100,5 +102,5 @@ class _PathResolver:
             return volume
         return {
             **volume,
-            "driver_opts": {**options, "device": on_string(self.resolve_path)(options["device"])},
+            "driver_opts": {**options, "device": on_string(self._resolve_bind_source)(options["device"])},
         }

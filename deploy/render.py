@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.api.deployments import DeploymentOptions
+from cluster.api.deployments import DeploymentOptions, DeploymentSource
 from deploy.manifest import Manifest, Policies
 from deploy.stack_source import InvalidStackError, RecordingEnvironment, build_stack_file
 from stack_specs import convert, loader
@@ -35,7 +35,13 @@ def render_stack(
     variables = RecordingEnvironment(env)
     read = cache(files.read)  # stdin can be read only once
     try:
-        loaded = loader.load(files.paths, env=variables, read=read, working_dir=files.working_dir)
+        loaded = loader.load(
+            files.paths,
+            env=variables,
+            read=read,
+            working_dir=files.working_dir,
+            relative_bind_remedy=_suggest_relative_bind_fix(options.source),
+        )
         # A secret's variable is not recorded, because recorded variables are stored with the file.
         objects = convert.build_stack_requests(loaded, name=stack, read=read, env=env)
     except StackError as error:
@@ -44,3 +50,14 @@ def render_stack(
     sources = {path: read(path) for path in files.paths}
     file = build_stack_file(sources, files.working_dir, variables.accessed, objects)
     return Manifest(stack=stack, objects=objects, file=file, policies=policies, options=options)
+
+
+def _suggest_relative_bind_fix(source: DeploymentSource) -> str:
+    """Return the alternatives to a relative bind mount. Only the CLI has a directory, and so needs none."""
+    if source is DeploymentSource.CLI:
+        return ""
+    command = "`shoal up --git`" if source is DeploymentSource.GIT else "`shoal up` in its directory"
+    return (
+        "the stack file's directory is not on the nodes. Use `configs` for files, a named volume for data, "
+        f"or an absolute path on the node. To upload the files, deploy a Compose project with {command}"
+    )

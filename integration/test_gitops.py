@@ -199,6 +199,9 @@ def test_a_stack_that_follows_no_more_keeps_its_services_and_its_file(tmp_path: 
         assert "free" not in ask("stack", "ls")
         ask("stack", "deploy", "--git", address, "free")
         assert first[:7] in ask("stack", "ls")
+        repository.push("Mount", stack__yml="services: {web: {image: 'nginx:1', volumes: ['.:/app']}}")
+        assert mentions(ask("stack", "sync", "free"), "services.web.volumes.0", "configs", "shoal up --git")
+        assert "/app" not in ask("service", "inspect", "free_web")
         assert ask("stack", "unfollow", "free") == "free\n"
         assert ["free", "1"] in [line.split() for line in ask("stack", "ls").splitlines()]
         assert "secrets: [key]" in ask("stack", "config", "--deployed", "free")

@@ -6,6 +6,7 @@ requests.
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import reduce
 
 from stack_specs import document, grammar, misplaced_keys, schema
 from stack_specs.document import Document
@@ -16,6 +17,7 @@ from stack_specs.merge import merge
 from stack_specs.model import Stack
 from stack_specs.objects import read_configs, read_networks, read_secrets, read_volumes
 from stack_specs.paths import suggest_read_fix
+from stack_specs.relative_binds import check_relative_binds
 from stack_specs.services import read_service
 from stack_specs.x_shoal import RUN_KEYS, format_x_shoal_hint
 from stack_specs.yaml_scalars import Value, as_mapping, format_scalar
@@ -42,11 +44,15 @@ def load(
     read: Callable[[str], bytes],
     working_dir: str,
     interpolate_variables: bool = True,
+    relative_bind_remedy: str = "",
 ) -> Stack:
     """Load stack files, merging later files into earlier ones.
 
     `read` returns a file's content, or standard input for "-". `working_dir` is the absolute path of the
     first file's directory and the base for relative paths. `interpolate_variables=False` skips interpolation.
+
+    If `working_dir` is only a placeholder, set `relative_bind_remedy`. Relative bind mounts are then rejected
+    with that advice.
     """
     if not paths:
         raise StackError(
@@ -58,17 +64,17 @@ def load(
         )
     documents = [document.parse(_display_name(path), _read_source(path, read)) for path in paths]
     version = _parse_minor_version(documents[0])
-    stack = _load_document(
-        documents[0], version, env, read, working_dir, interpolate_variables=interpolate_variables
-    )
-    for override in documents[1:]:
-        stack = merge(
-            stack,
-            _load_document(
-                override, version, env, read, working_dir, interpolate_variables=interpolate_variables
-            ),
+    stacks = (
+        _load_document(
+            file,
+            version,
+            LoadContext(env=env, working_dir=working_dir, read=read, warnings=[]),
+            interpolate_variables=interpolate_variables,
+            relative_bind_remedy=relative_bind_remedy,
         )
-    return stack
+        for file in documents
+    )
+    return reduce(merge, stacks)
 
 
 def _display_name(path: str) -> str:
@@ -110,11 +116,10 @@ def _parse_minor_version(file: Document) -> int:
 def _load_document(
     file: Document,
     version: int,
-    env: Mapping[str, str],
-    read: Callable[[str], bytes],
-    working_dir: str,
+    context: LoadContext,
     *,
     interpolate_variables: bool,
+    relative_bind_remedy: str,
 ) -> Stack:
     """Interpolate, validate and convert one file."""
     try:
@@ -126,9 +131,8 @@ def _load_document(
                 "use the same version in all files",
             )
         _check_forbidden(file.content)
-        context = LoadContext(env=env, working_dir=working_dir, read=read, warnings=[])
         if interpolate_variables:
-            content = interpolate(file.content, env, context.warnings)
+            content = interpolate(file.content, context.env, context.warnings)
         else:
             content = file.content
         try:
@@ -136,6 +140,8 @@ def _load_document(
         # The schema checks one mapping at a time, but the key may belong in a different one.
         except FieldError as error:
             raise misplaced_keys.add_placement_hint(error, content) from error
+        if relative_bind_remedy:
+            check_relative_binds(file, content, context.env, relative_bind_remedy)
         return _build_stack(content, version, context, file)
     except FieldError as error:
         raise file.error(error) from error

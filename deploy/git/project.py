@@ -39,6 +39,7 @@ from deploy.pending import RenderedStack
 from deploy.project import build
 from deploy.project.files.resolve import prepare_files
 from deploy.project.published_images import use_published_images
+from deploy.project.relative_binds import check_relative_binds
 from deploy.project.render import COMPOSE_POLICIES, UpOptions, render_project
 from stack_specs.errors import FieldError, KeyPath, StackError, format_key_path
 
@@ -112,6 +113,7 @@ def parse_commit_project(job: RenderJob, files: RepositoryFiles) -> ParsedProjec
             env={"PWD": directory, **job.variables},
             cwd=directory,
         )
+        check_relative_binds(project)
     except StackError as error:
         raise CliError(str(error).replace(f"{root}/", "")) from error
     return flatten_project(project)

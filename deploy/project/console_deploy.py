@@ -17,6 +17,7 @@ from compose_specs.project_loader import read_project
 from deploy.manifest import Policies
 from deploy.pending import RenderedStack
 from deploy.project.published_images import use_published_images
+from deploy.project.relative_binds import check_relative_binds
 from deploy.project.render import UpOptions, convert_with_images, render_project
 
 VIRTUAL_DIR = "/project"
@@ -54,6 +55,7 @@ def parse_edited_project(text: str, name: str, variables: Mapping[str, str], rea
     """Parse the edited file. Raises StackError or InvalidStackError if it is invalid."""
     choice = ProjectOptions(files=(VIRTUAL_FILE,), name=name)
     project = read_project(choice, files=_VirtualFiles(text, read), env=variables, cwd=VIRTUAL_DIR)
+    check_relative_binds(project)
     convert_with_images(project, {}, read)  # finds unsupported keys and missing files
     return EditedProject(project, read)
 
