@@ -49,6 +49,8 @@ _CA_VARIABLES = ("SSL_CERT_FILE", "SSL_CERT_DIR")
 MAX_REDIRECTS = 5
 _INFO_REFS_PATH = "/info/refs?service=git-upload-pack"
 """Suffix of the first URL that Git requests over HTTP."""
+_FETCHED_REF = "refs/shoal/new"
+"""Not a branch, which cannot point to an annotated tag."""
 _REDIRECT = re.compile(r"returned error: 30[12378]\b")
 _HOST_KEY_ERROR = "Host key verification failed"
 _AUTH_ERRORS = ("Permission denied (", "could not read Username", "Authentication failed")
@@ -120,7 +122,7 @@ class Checkout:
         """Shallow-fetch the ref's head commit. Raises RepositoryError."""
         await self._git("init", "--quiet", "--bare")
         await self._fetch(name, depth=1)
-        output = await self._git("log", "-1", "--format=%H%n%ct%n%s", "new^{commit}")
+        output = await self._git("log", "-1", "--format=%H%n%ct%n%s", f"{_FETCHED_REF}^{{commit}}")
         commit_id, timestamp, subject = output.split("\n", 2)
         return Commit(
             id=commit_id,
@@ -133,12 +135,12 @@ class Checkout:
         # The initial fetch had depth 1.
         await self._fetch(name, depth=MAX_HISTORY_DEPTH)
         with suppress(RepositoryError):
-            await self._git("merge-base", "--is-ancestor", ancestor.id, "new")
+            await self._git("merge-base", "--is-ancestor", ancestor.id, _FETCHED_REF)
             return True
         return False
 
     async def _fetch(self, name: str, *, depth: int) -> None:
-        source = ("--", self._url, f"+{name}:refs/heads/new")
+        source = ("--", self._url, f"+{name}:{_FETCHED_REF}")
         await self._git("fetch", "--quiet", "--no-tags", f"--depth={depth}", *source, timeout=FETCH_TIMEOUT)
 
     async def _git(self, *arguments: str, timeout: float = COMMAND_TIMEOUT) -> str:

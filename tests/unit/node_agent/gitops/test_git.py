@@ -1,0 +1,24 @@
+"""The Git client against a real server."""
+
+import pytest
+
+from cluster.api import gitops
+from node_agent.gitops.git import temporary_checkout
+from testkit.git_server import Repository, serve_repository
+
+
+@pytest.mark.parametrize("ref", ["main", "lightweight", "annotated", "nested"])
+async def test_ref_resolves_to_its_commit_and_history(tmp_path, ref):
+    repository = Repository(tmp_path)
+    first, second = repository.push("First"), repository.push("Second")
+    repository.git("tag", "lightweight")
+    repository.git("tag", "-m", "Release", "annotated")
+    repository.git("tag", "-m", "Promote", "nested", "annotated")
+    repository.git("push", "--quiet", "--tags", str(repository.bare))
+    with serve_repository(repository):
+        source = gitops.Repository(url=repository.url, ref=ref)
+        with temporary_checkout(tmp_path / "clones", tmp_path / "keys", source, b"") as checkout:
+            head, name = await checkout.fetch_head()
+            commit = await checkout.fetch(name)
+            assert (head, commit.id, commit.subject) == (second, second, "Second")
+            assert await checkout.descends_from(gitops.Commit(id=first), name)
