@@ -12,7 +12,7 @@ Features marked "implicit" are never requested by users, and degrade as describe
 
 from typing import NamedTuple
 
-FEATURE_LEVEL = 14
+FEATURE_LEVEL = 15
 """Feature level of this build."""
 MIN_FEATURE_LEVEL = 1
 
@@ -325,6 +325,10 @@ RATE_LIMITS = Feature(14, "setting the rate limit of a service")
 """Web.rate_limit. An older manager would drop it."""
 AFFINITY_INDEXES = Feature(14, "session affinity to several tasks in one slot")
 """Task.affinity_index. Implicit: it is set only if every node supports it."""
+FILE_REVISIONS = Feature(15, "recording a project's writable files in its revisions")
+"""Staged uploads, Volume.delivery and Revision.trees. Implicit: below this level, an upload changes the volume
+at once, and a rollback does not undo it.
+"""
 
 
 def format_level_mismatch(node_name: str, level: int, cluster_level: int) -> str:
