@@ -78,11 +78,8 @@ _ID_PATTERN = re.compile(r"[0-9a-f]{4,64}")
 _VERSION_PATTERN = re.compile(r"restic (\d+)\.(\d+)\S*")
 _EXIT_INCOMPLETE = 3
 """Some source files could not be read."""
-_RESTORE_ERROR_PREFIX, _UNSUPPORTED_MARKER = "ignoring error for ", "not supported"
-"""Markers for files or attributes that restic could not restore.
-
-Unsupported attributes are tolerated, because the target filesystem may lack them.
-"""
+_RESTORE_ERROR_PREFIX = "ignoring error for "
+"""Marks a file that restic could not restore. It doesn't report attributes that the filesystem lacks."""
 _RETRY_PATTERN = re.compile(r"(.*) returned error, retrying after [0-9.hmsµn]+(: .*)")
 """restic 0.17 and later retry any backend error for 15 minutes."""
 _SAVE_FAILED_PATTERN = re.compile(r"Save\(<(?!lock)[^>]*>\) failed: (.*)")
@@ -296,11 +293,7 @@ class Restic:
         first_error: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
         def on_stderr(line: str) -> None:
-            if (
-                line.startswith(_RESTORE_ERROR_PREFIX)
-                and _UNSUPPORTED_MARKER not in line
-                and not first_error.done()
-            ):
+            if line.startswith(_RESTORE_ERROR_PREFIX) and not first_error.done():
                 first_error.set_result(line.removeprefix(_RESTORE_ERROR_PREFIX))
 
         async def poll_progress(pid: int) -> None:
@@ -320,8 +313,7 @@ class Restic:
                 await wait_first(child.wait, lambda: asyncio.wait([first_error]))
                 if first_error.done():
                     raise parse_restore_error(first_error.result(), target, store)
-                exit_code = await child.wait()
-                if exit_code and not any(_UNSUPPORTED_MARKER in line for line in child.stderr_tail):
+                if exit_code := await child.wait():
                     raise parse_restic_error(child.stderr_tail, exit_code, store)
 
         # Not `open_for_reading`, because each restic process spends half a second on deriving its key.

@@ -69,7 +69,9 @@ class Node:
         self.stops: Sequence[str] | None = ()
         """The files by which the containers of its volumes are stopped."""
         clock = SystemClock()
-        restic = Restic(node_id=f"{name}-id", hostname=name, cache_dir=folder / "cache", clock=clock)
+        self.restic = restic = Restic(
+            node_id=f"{name}-id", hostname=name, cache_dir=folder / "cache", clock=clock
+        )
         parts: Any = self
         self.standstills = FreezeTracker(clock)
         stills = VolumeSnapshotter(parts, RsyncCopier(), self.standstills, clock)
@@ -233,10 +235,47 @@ async def test_a_restore_that_fails_leaves_the_old_data(node: Node) -> None:
         await node.ask(OP_RESTORE)
 
 
+@pytest.mark.parametrize(
+    "name",
+    ["Browser not supported.mp4", "a: operation not supported\nb", "a returned error, retrying after 1s: b"],
+)
+async def test_damaged_file_fails_the_restore_whatever_its_name(node: Node, name: str) -> None:
+    file = node.volume("data") / name
+    file.write_bytes(os.urandom(100_000))
+    await node.ask(OP_BACKUP)
+    file.write_text("current")
+    damage_largest_pack(node)
+    assert (await node.ask(OP_RESTORE)).error
+    assert file.read_bytes() == b"current"
+
+
+def damage_largest_pack(node: Node) -> None:
+    pack = max(Path(node.store.url).glob("data/*/*"), key=lambda path: path.stat().st_size)
+    pack.chmod(0o600)
+    with pack.open("r+b") as stream:
+        stream.seek(pack.stat().st_size // 2)
+        stream.write(b"damaged!")
+
+
+async def test_filesystem_without_extended_attributes_can_be_restored_to(node: Node) -> None:
+    file = node.volume("data") / "file"
+    file.write_text("saved")
+    os.setxattr(file, "user.shoal", b"1")
+    backup = (await node.ask(OP_BACKUP)).backup
+    with small_disk(node.volume("plain").parent, "mode=755", "ramfs"):
+        target = await node.restic.restore(
+            node.store,
+            await node.restic.find(node.store, "s1", "data", backup.id),
+            node.volume("plain"),
+            lambda *_: None,
+        )
+        assert (target / "file").read_text() == "saved"
+
+
 @contextmanager
-def small_disk(folder: Path, limit: str) -> Iterator[None]:
+def small_disk(folder: Path, limit: str, kind: str = "tmpfs") -> Iterator[None]:
     if subprocess.run(
-        ("mount", "-t", "tmpfs", "-o", limit, "shoal", folder), capture_output=True, check=False
+        ("mount", "-t", kind, "-o", limit, "shoal", folder), capture_output=True, check=False
     ).returncode:
         pytest.skip("needs the right to mount")
     try:
