@@ -4,14 +4,17 @@ the newest.
 The managers and the API are real; tasks only say that they run.
 """
 
+import re
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pyrage
 import pytest
 
+from docker_api.teams.routes import REQUIRED_ROLES
 from testkit.api_client import get
 from testkit.api_client import send_request as request
 from testkit.assertions import mentions
@@ -248,3 +251,39 @@ def test_rollback_skips_the_abandoned_commit(repository: Repository, ask: Shoal)
     commits = ask("stack", "history", "--format", "{{.Commit}}", "undo").split()
     assert commits == [commit[:7] for commit in (second, first, second, first)]
     ask("stack", "rm", "undo")
+
+
+def test_no_response_contains_a_secret_variable(tmp_path: Path, ask: Shoal) -> None:
+    """Neither a deployed commit nor one whose error quotes the value reveals it, on any route for members."""
+    repository = Repository(tmp_path)
+    file = (
+        "{services: {web: {image: 'localhost/web:${TAG}', secrets: [s]%s}}, secrets: {s: {environment: S}}}"
+    )
+    repository.push("First", compose__yaml=file % "")
+    with serve_repository(repository):
+        source = ("--git", f"{repository.url}#main:compose.yaml", "--every", "0s")
+        output = ask("stack", "deploy", *source, "--env", "S=marker", "--env", "TAG=1.2.3", "quiet")
+        assert mentions(ask("service", "ls"), "quiet_web", "localhost/web:1.2.3"), output
+        repository.push("Broken", compose__yaml=file % ", ports: ['${S}']")
+        assert "${S}" in ask("stack", "sync", "quiet")
+
+    names = {"stacks": "quiet", "services": "quiet_web", "secrets": "quiet_s", "deployments": "1"}
+    queries = {
+        "/events": f"since=1&until={int(time.time()) + 1}",
+        "/shoal/stacks": "history=quiet",
+        "/shoal/stacks/{name}/file": "services=true",
+    }
+    for method, route in REQUIRED_ROLES:
+        if method == "GET" and not route.endswith(("/logs", "/stats")):
+            path = re.sub(r"(\w+)/\{.*?\}", lambda match: f"{match[1]}/{names.get(match[1], 'x')}", route)
+            assert "marker" not in str(request(ask.socket, "GET", f"{path}?{queries.get(route, '')}").body), (
+                path
+            )
+
+    stored = get(ask.socket, "/shoal/stacks/quiet/file?services=true")
+    assert stored["WithheldVariables"] == ["S"]
+    ask("stack", "rm", "quiet")
+    (warning,) = request(ask.socket, "POST", "/shoal/stacks/quiet/file", stored).body["Warnings"]
+    assert mentions(warning, repository.url, "S")
+    assert get(ask.socket, "/shoal/stacks/quiet/file?services=true")["Following"] is None
+    ask("stack", "rm", "quiet")

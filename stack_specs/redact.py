@@ -1,7 +1,7 @@
 """Detection of variables that hold passwords, keys or tokens and must be redacted. No I/O."""
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 
 _SENSITIVE_NAME = re.compile("pass|secret|token|key|credential", re.IGNORECASE)
 _URL_CREDENTIALS = re.compile(r"://[^/@\s]*:[^/@\s]+@")
@@ -10,6 +10,8 @@ _URL_CREDENTIALS = re.compile(r"://[^/@\s]*:[^/@\s]+@")
 
 _MAX_SECRET_BYTES = 4096
 """Larger secrets are assumed not to be used as variable values."""
+_MIN_MASKED_LENGTH = 4
+"""Shorter values would match unrelated parts of a message."""
 SecretPredicate = Callable[[str, str], bool]
 """Called with a variable's name and value."""
 
@@ -28,3 +30,19 @@ def make_secret_predicate(secrets: Iterable[bytes]) -> SecretPredicate:
     # An empty secret would match every empty variable.
     secret_values = {data.strip() for data in secrets if len(data) <= _MAX_SECRET_BYTES} - {b""}
     return lambda name, value: is_likely_secret(name, value) or value.strip().encode() in secret_values
+
+
+def mask_secret_values(text: str, variables: Mapping[str, str], is_secret: SecretPredicate) -> str:
+    """Replace the values of secret variables in a message with `${NAME}`."""
+    names = {
+        form: name
+        for name, value in variables.items()
+        if is_secret(name, value)
+        # Messages quote values, and build output splits them into lines.
+        for form in (repr(value)[1:-1], *map(str.strip, value.splitlines()))
+        if len(form) >= _MIN_MASKED_LENGTH
+    }
+    if not names:
+        return text
+    pattern = "|".join(map(re.escape, sorted(names, key=len, reverse=True)))
+    return re.sub(pattern, lambda match: f"${{{names[match[0]]}}}", text)

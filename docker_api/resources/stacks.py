@@ -8,15 +8,16 @@ import asyncio
 from collections.abc import Mapping, Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from cluster.aio.lazy_import import load_modules
 from cluster.api.commands import DeployStack, RemoveStack
 from cluster.api.deployments import MAX_DEPLOY_BYTES
 from cluster.api.gitops import GitOpsState
-from cluster.api.objects import DeployedService
+from cluster.api.objects import DeployedService, Stack
 from cluster.api.specs import StackSpec
 from cluster.api.values import Value
-from docker_api.http.messages import ApiRequest, ApiResponse, json_response, no_content
+from docker_api.http.messages import ApiRequest, ApiResponse, Json, json_response, no_content
 from docker_api.http.routing import Route
 from docker_api.manager_facade import decompress_services
 from docker_api.resources.interfaces import Swarm
@@ -31,6 +32,8 @@ class StackFileBody(Value, frozen=True, kw_only=True):
     author: str = ""
     services: Mapping[str, DeployedService] | None = None
     following: GitOpsState | None = None
+    withheld_variables: tuple[str, ...] = ()
+    """Variables of the repository whose values `following` lacks."""
 
 
 class StackFileHandlers:
@@ -60,7 +63,7 @@ class StackFileHandlers:
         response = await asyncio.to_thread(stack_file_to_json, snapshot, name)  # slow for large stacks
         if request.query.get_bool("services") and name in snapshot.stacks:
             response["Services"] = msgspec.to_builtins(decompress_services(snapshot.stacks[name]))
-            response["Following"] = msgspec.to_builtins(snapshot.stacks[name].gitops)
+            response |= sync_state_to_json(snapshot.stacks[name])
         return json_response(response)
 
     async def store(self, request: ApiRequest) -> ApiResponse:
@@ -76,14 +79,22 @@ class StackFileHandlers:
             request.params["name"],
             body.author or describe_requester(request, snapshot, self._swarm.node_id),
         )
+        stack = snapshot.stacks.get(name)
+        following = complete_sync_state(body, stack)
         command = DeployStack(
             request_id=self._swarm.generate_id(),
             spec=StackSpec(name=name, text=body.text, variables=body.variables, author=author),
             services=body.services,
-            following=body.following,
+            following=following,
         )
         await self._swarm.execute(command)
-        stack = snapshot.stacks.get(name)
+        if following is None and body.following is not None:
+            warning = (
+                f"stack {name} was not reconnected to {body.following.repository.url}, because the values "
+                f"of these variables were withheld: {', '.join(body.withheld_variables)}. Deploy it from "
+                "the repository again, and set them"
+            )
+            return json_response({"Warnings": [warning]})
         if stack is None or stack.gitops is None or body.following is not None:
             return no_content()
         url = stack.gitops.repository.url
@@ -102,3 +113,40 @@ class StackFileHandlers:
             RemoveStack(request_id=self._swarm.generate_id(), name=request.params["name"])
         )
         return no_content()
+
+
+def sync_state_to_json(stack: Stack) -> Json:
+    """Encode a stack's sync state without the variables that may be secret. Pure.
+
+    Any variable can be the source of a secret, so only the values that the stored file shows are included.
+    """
+    if stack.gitops is None:
+        return {"Following": None}
+    repository = stack.gitops.repository
+    shown = {
+        name: value for name, value in repository.variables.items() if stack.spec.variables.get(name) == value
+    }
+    redacted = replace(stack.gitops, repository=replace(repository, variables=shown))
+    return {
+        "Following": msgspec.to_builtins(redacted),
+        "WithheldVariables": sorted(repository.variables.keys() - shown.keys()),
+    }
+
+
+def complete_sync_state(body: StackFileBody, stack: Stack | None) -> GitOpsState | None:
+    """Return the body's sync state with the withheld values, or None if they are no longer stored. Pure.
+
+    Syncing without them would deploy the next commit with empty values.
+    """
+    if body.following is None or not body.withheld_variables:
+        return body.following
+    repository = body.following.repository
+    stored = None if stack is None or stack.gitops is None else stack.gitops.repository
+    if (
+        stored is None
+        or stored.url != repository.url
+        or set(body.withheld_variables) - stored.variables.keys()
+    ):
+        return None
+    variables = {**repository.variables, **{name: stored.variables[name] for name in body.withheld_variables}}
+    return replace(body.following, repository=replace(repository, variables=variables))

@@ -1207,9 +1207,10 @@ paths:
                 Variables: {type: object, additionalProperties: {type: [string, 'null']}}
                 Services: {type: [object, 'null']}
                 Following: {type: [object, 'null']}
+                WithheldVariables: {type: array, items: {type: string}}
       responses:
         '200':
-          description: Stored, but the next GitOps commit overwrites it.
+          description: Stored, but the next GitOps commit overwrites it, or `Following` was not restored.
           content: {application/json: {schema: {$ref: '#/components/schemas/Warnings'}}}
         '204': {$ref: '#/components/responses/Empty'}
         default: {$ref: '#/components/responses/Error'}
@@ -3066,6 +3067,10 @@ components:
           description: GitOps stacks only.
         Services: {type: object, description: Only with `services=true`.}
         Following: {type: [object, 'null'], description: Only with `services=true`.}
+        WithheldVariables:
+          type: array
+          items: {type: string}
+          description: Variables that `Following` omits because they may be secret.
     Drift:
       type: object
       properties:

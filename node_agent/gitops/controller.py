@@ -11,6 +11,7 @@ The rollout of a commit, and its rollback, are left to `manager.deployments`.
 import asyncio
 import logging
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from random import Random
 
@@ -49,6 +50,7 @@ from node_agent.gitops.plan_subprocess import (
     get_git_credential,
     summarize_rejection,
 )
+from stack_specs.redact import make_secret_predicate, mask_secret_values
 
 log = logging.getLogger(__name__)
 
@@ -233,6 +235,9 @@ class GitOpsController:
             )
             return _mark_rejected(sync, commit, problem)
 
+        # Viewers can read the problem and the warnings, which may quote a variable's value.
+        is_secret = make_secret_predicate(secret.spec.data for secret in snapshot.secrets.values())
+        mask = partial(mask_secret_values, variables=sync.repository.variables, is_secret=is_secret)
         try:
             prepared = await self._planner.plan(
                 snapshot, stack.id, sync.repository, commit, repo.directory, is_retry=is_retry
@@ -251,7 +256,7 @@ class GitOpsController:
             ):
                 raise CommitRejected(rejection, ROLLED_BACK)
         except CommitRejected as rejection:
-            return _mark_rejected(sync, commit, str(rejection), rejection.code)
+            return _mark_rejected(sync, commit, mask(str(rejection)), rejection.code)
 
         warnings: list[str] = []
         # With `prune`, the deployment removes the missing services instead.
@@ -262,14 +267,14 @@ class GitOpsController:
         try:
             command, apply_warnings = await self._build_command(prepared, commit, digest)
             warnings += [*prepared.warnings, *(" ".join(text.split()) for text in apply_warnings)]
-            escaped = tuple(dict.fromkeys(map(escape_control_chars, warnings)))[:MAX_WARNINGS]
+            escaped = tuple(dict.fromkeys(map(escape_control_chars, map(mask, warnings))))[:MAX_WARNINGS]
             # The deployment and the new sync state are stored in one transaction.
             updated = replace(_clear_rejection(sync), deployed=commit, warnings=escaped)
             await self._save_result(stack, replace(command, following=updated))
         except ShoalError as error:
             if not is_permanent_rejection(error, stack, self._swarm.local_snapshot()):
                 raise  # the next poll plans again
-            return _mark_rejected(sync, commit, _strip_rpc_prefix(error))
+            return _mark_rejected(sync, commit, mask(_strip_rpc_prefix(error)))
         log.info("stack %s deployed commit %s: %s", stack.id, commit.short_id, commit.subject)
         return None
 

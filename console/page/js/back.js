@@ -111,6 +111,7 @@ function drawOffer(api, { id, name, address, services, networks = [], file, left
   const line = element("p");
   const runs = services.some(({ Spec: { Mode } }) => Mode?.ReplicatedJob || Mode?.GlobalJob);
   let timer;
+  let warnings = [];
 
   function stay(lasts = LASTS) {
     clearTimeout(timer);
@@ -129,7 +130,7 @@ function drawOffer(api, { id, name, address, services, networks = [], file, left
       api.remove(`/removed/${id}`).catch(() => {});
       const link = element("a", { href: address }, called());
       const held = line.contains(document.activeElement);
-      line.replaceChildren(element("span", {}, link, " was restored."));
+      line.replaceChildren(element("span", {}, link, " was restored.", ...warnings));
       if (held) link.focus();
     } catch (refused) {
       const one = plain(left[0].Spec?.Name ?? left[0].Name);
@@ -145,8 +146,10 @@ function drawOffer(api, { id, name, address, services, networks = [], file, left
   }
 
   async function make(one) {
-    if (one === file) await api.post(path`/shoal/stacks/${name}/file`, file);
-    else if (one.Spec) await api.post("/services/create", ...serviceAgain(one, made));
+    if (one === file) {
+      const answer = await api.post(path`/shoal/stacks/${name}/file`, file);
+      warnings = (answer?.Warnings ?? []).map((text) => ` Warning: ${plain(text)}.`);
+    } else if (one.Spec) await api.post("/services/create", ...serviceAgain(one, made));
     else made.set(one.Id, await makeNetwork(one));
   }
 

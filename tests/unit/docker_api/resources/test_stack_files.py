@@ -4,6 +4,7 @@ stack.
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -18,6 +19,8 @@ from cluster.api.commands import (
 )
 from cluster.api.errors import InvalidArgument, NotFound
 from cluster.api.extensions import Extensions
+from cluster.api.gitops import GitOpsState, Repository
+from cluster.api.objects import Stack
 from cluster.api.specs import (
     STACK_LABEL,
     ContainerSpec,
@@ -36,11 +39,13 @@ from cluster.api.web import Web, WebRoute
 from console.stacks import parse_file_change
 from docker_api.manager_facade import decompress_services
 from docker_api.resources.stack_drift import stack_file_to_json
+from docker_api.resources.stacks import StackFileBody, complete_sync_state, sync_state_to_json
 from manager.controlapi.control import admit
 from manager.controlapi.stacks import MAX_STACK_FILE_BYTES
 from manager.store.frames import SnapshotRestorer, encode
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from stack_specs.drift import apply_file_change
+from stack_specs.redact import is_likely_secret, mask_secret_values
 from testkit.assertions import raises_code
 from testkit.snapshots import apply_changes
 
@@ -246,4 +251,29 @@ volumes:
     name: logs
     external: true
 """
+    )
+
+
+def test_git_variables_are_withheld_unless_the_stored_file_shows_them() -> None:
+    variables = {"TAG": "1", "API_TOKEN": "marker-1", "SOURCE": "marker-2"}
+    sync = GitOpsState(repository=Repository(url="https://host/shop.git", variables=variables))
+    stack = Stack(id="shop", spec=FILE, gitops=sync)
+    response = sync_state_to_json(stack)
+    assert "marker" not in str(response)
+    assert response["Following"]["Repository"]["Variables"] == {"TAG": "1"}
+
+    # Storing the response again never drops the values, and never hands them to another repository.
+    body = msgspec.convert(response, StackFileBody)
+    assert complete_sync_state(body, stack) == sync
+    assert complete_sync_state(body, None) is None
+    moved = replace(sync, repository=replace(sync.repository, url="https://host/other.git"))
+    assert complete_sync_state(body, replace(stack, gitops=moved)) is None
+
+
+def test_messages_name_secret_variables_instead_of_quoting_them() -> None:
+    variables = {"TAG": "1.2.3", "API_TOKEN": "marker", "KEY": "first line\nsecond line"}
+    text = f"web:1.2.3: invalid port 'marker', invalid size {variables['KEY']!r}, #5 second line"
+    assert (
+        mask_secret_values(text, variables, is_likely_secret)
+        == "web:1.2.3: invalid port '${API_TOKEN}', invalid size '${KEY}', #5 ${KEY}"
     )
