@@ -149,14 +149,21 @@ class VolumeBackupHandlers:
                 volume=name,
             )
         backups: Mapping[str, VolumeBackup]
-        warnings: Sequence[str] = ()
         if body.backup.startswith(PREVIOUS_FILES_ID):
             backups = {name: pre_restore_backup(snapshot, name, target, body.backup)}
+            source = RepositoryBackup(name, snapshot.cluster_id, backups[name])
         else:
-            backups, warnings = await self._resolve_backups(snapshot, name, target, body.backup)
+            backups, source = await self._resolve_backups(snapshot, name, target, body.backup)
+        warnings = []
+        if source.volume != name:
+            warnings.append(
+                f"backup {source.backup.id} was made from volume {source.volume}, not from {name}"
+            )
         request_id = self._swarm.generate_id()
         outcome = await self._swarm.execute(
-            RestoreVolume(request_id=request_id, name=name, target=target, backups=backups)
+            RestoreVolume(
+                request_id=request_id, name=name, target=target, backups=backups, source=source.volume
+            )
         )
         response = {
             "ID": outcome.id,
@@ -167,18 +174,14 @@ class VolumeBackupHandlers:
 
     async def _resolve_backups(
         self, snapshot: Snapshot, name: str, target: Id, reference: str
-    ) -> tuple[Mapping[str, VolumeBackup], Sequence[str]]:
-        """Return the requested or latest backup with those of the tasks' other volumes, and warnings."""
+    ) -> tuple[Mapping[str, VolumeBackup], RepositoryBackup]:
+        """Return the requested or latest backup with those of the tasks' other volumes, and its origin."""
         related_volumes = find_colocated_volumes(snapshot, name, target)
         # List all backups if an ID is given or other volumes are involved.
         available = await self._list_backups("" if reference or related_volumes else name)
         reference = reference or last_recorded_backup_id(snapshot, name, available)
         backups = select_backups(available, name, related_volumes, reference, cluster_id=snapshot.cluster_id)
-        return backups, [
-            f"backup {entry.backup.id} was made from volume {entry.volume}, not from {name}"
-            for entry in available
-            if entry.backup == backups[name] and entry.volume != name
-        ]
+        return backups, next(entry for entry in available if entry.backup == backups[name])
 
     async def inspect_restore(self, request: ApiRequest) -> ApiResponse:
         """Return the status of the current or most recent restore."""

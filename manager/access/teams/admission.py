@@ -114,12 +114,11 @@ def authorize_command(snapshot: Snapshot, scope: Scope, command: UserCommand) ->
                 authorize_command(snapshot, scope, part)
                 if isinstance(part, CreateSecret | CreateConfig | CreateNetwork):
                     snapshot = _with_new_object(snapshot, _build_object(part))
-        case (
-            BackUpVolume(name=name)
-            | RestoreVolume(name=name)
-            | StopVolumeJob(name=name)
-            | SetBackupPolicy(name=name)
-        ):
+        case RestoreVolume(name=name, source=source):
+            check_volume_access(snapshot, scope, name)
+            # Restoring a backup reveals its data, just like mounting the volume that it was made from.
+            check_volume_access(snapshot, scope, source or name)
+        case BackUpVolume(name=name) | StopVolumeJob(name=name) | SetBackupPolicy(name=name):
             check_volume_access(snapshot, scope, name)
         case ChangeTeams(change=change):
             authorize_team_change(scope, change)

@@ -338,7 +338,7 @@ def check_data_update(snapshot: Snapshot, scope: Scope, after: Secret | Config) 
 def check_volume_access(snapshot: Snapshot, scope: Scope, name: str) -> None:
     """Raise NotFound or Forbidden unless the user could mount the volume in their own service.
 
-    This guards writes to the volume, which could contain a script that a restricted service runs.
+    A restricted service's volume could hold its secrets, or a script that it runs.
     """
     if not can_view_volume(snapshot, scope, name):
         raise NotFound(f"get {name}: no such volume", kind="volume", name=name)
@@ -354,7 +354,7 @@ def check_volume_access(snapshot: Snapshot, scope: Scope, name: str) -> None:
     spec = ServiceSpec(task_template=TaskSpec(container_spec=ContainerSpec(mounts=(mount,))))
     for reason, message in _find_shared_volume_violations(snapshot, scope, spec, before=None):
         raise Forbidden(
-            f"{message}. Only an administrator can modify this volume",
+            f"{message}. Only an administrator can access this volume's data",
             code="restricted_volume",
             reason=reason,
             volume=name,

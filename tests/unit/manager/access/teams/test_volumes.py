@@ -52,6 +52,7 @@ def test_members_see_the_volumes_of_their_stacks(person: str) -> None:
         BackUpVolume(request_id="r", name="shop_data"),
         StopVolumeJob(request_id="r", name="shop_data"),
         restore("shop_data"),
+        replace(restore("shop_data"), source="shop_removed"),
     ],
     ids=lambda command: type(command).__name__,
 )
@@ -80,6 +81,7 @@ def test_data_of_others_and_of_hosts_stays_as_it_is(name: str, code: str, why: s
         BackUpVolume(request_id="r", name=name),
         StopVolumeJob(request_id="r", name=name),
         restore(name),
+        replace(restore("shop_data"), source=name),
     ):
         with raises_code(cls, code) as caught:
             authorize_command(snapshot, ann, command)
