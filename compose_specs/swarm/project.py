@@ -25,7 +25,7 @@ from compose_specs.swarm.service import (
     published_port,
 )
 from compose_specs.swarm.sidecars import flatten_sidecars
-from compose_specs.swarm.unsupported_keys import network_notes, service_notes
+from compose_specs.swarm.unsupported_keys import host_network_notes, network_notes, service_notes
 from stack_specs.convert import ConfigRequest, SecretRequest, ServiceRequest, StackRequests
 from stack_specs.errors import FieldError
 from stack_specs.plan_note import PlanNote
@@ -70,6 +70,7 @@ def _convert_project(project: Project, context: ConversionContext) -> ConvertedP
     requests = {}
     for name, service in model.services.items():
         notes += service_notes(name, service)
+        notes += host_network_notes(model, name, service)
         notes += _port_notes(name, service)
         requests[name] = _convert_service(project, name, service, context, embedded)
     dependencies = {

@@ -6,7 +6,8 @@ application configured to use a VPN must not run outside it.
 
 from collections.abc import Iterator, Mapping
 
-from compose_specs.model import Attachment, Network, Service
+from compose_specs.model import Attachment, Model, Network, Service
+from compose_specs.swarm.resources import service_networks
 from compose_specs.swarm.service import is_always_pulled
 from compose_specs.swarm.sidecars import is_shared_namespace
 from stack_specs.errors import FieldError, KeyPath
@@ -37,7 +38,8 @@ _UNSHAREABLE_NAMESPACES = ("uts", "cgroup")
 """Namespaces that tasks cannot share with another container. See `sidecars` for the others."""
 _ATTACHMENT_NOTES: Mapping[str, str] = {
     "ipv4_address": (
-        "reaches the service, but its container can't bind to this address, and connects from another one"
+        "reaches the service from this network, but its container can't bind to this address, and connects "
+        "from another one"
     ),
     "ipv6_address": "ignored: use the service name, which routes to all of its tasks",
     "link_local_ips": "ignored: the swarm assigns task addresses",
@@ -48,6 +50,7 @@ _ATTACHMENT_NOTES: Mapping[str, str] = {
     "driver_opts": "ignored: applies only to single-host networks",
 }
 _LAN_DRIVERS = ("macvlan", "ipvlan")
+_MAX_LISTED_ADDRESSES = 5
 
 
 def service_notes(name: str, service: Service) -> Iterator[PlanNote]:
@@ -81,6 +84,32 @@ def _attachment_notes(path: KeyPath, attachment: Attachment | None) -> Iterator[
     for key, reason in _ATTACHMENT_NOTES.items():
         if attachment is not None and getattr(attachment, key):
             yield PlanNote(path=(*path, key), text=reason)
+
+
+def host_network_notes(model: Model, name: str, service: Service) -> Iterator[PlanNote]:
+    """Yield a note if the service uses the host's network, where static addresses don't exist.
+
+    They are virtual IPs, which are translated in the namespaces of the containers on their network.
+    """
+    if all(network["Target"] != "host" for network in service_networks(model, name, service)):
+        return
+    addresses = [
+        f"{attachment.ipv4_address} ({key})"
+        for key, other in model.services.items()
+        for attachment in other.networks.values()
+        if attachment is not None and attachment.ipv4_address
+    ]
+    if not addresses:
+        return
+    omitted = len(addresses) - _MAX_LISTED_ADDRESSES
+    listed = ", ".join(addresses[:_MAX_LISTED_ADDRESSES]) + (f" and {omitted} more" if omitted > 0 else "")
+    yield PlanNote(
+        path=("services", name, "network_mode" if service.network_mode else "networks"),
+        text=(
+            f"{name} can't reach an `ipv4_address` from the host's network: {listed}. If it needs such a "
+            "service, publish that service's port on 127.0.0.1 and connect there"
+        ),
+    )
 
 
 def network_notes(key: str, network: Network) -> Iterator[PlanNote]:

@@ -325,3 +325,17 @@ def test_a_restart_policy_of_deploy_has_the_words_of_restart(written: str, sent:
 def test_ulimit_can_be_zero(limit, soft, hard):
     converted = on_swarm(one_service(ulimits={"core": limit}))
     assert container(converted)["Ulimits"] == [{"Name": "core", "Soft": soft, "Hard": hard}]
+
+
+def test_host_network_service_is_told_about_unreachable_addresses() -> None:
+    text = """
+    services:
+      redis: {image: redis, networks: {lan: {ipv4_address: 172.20.0.2}}}
+      web: {image: web, networks: [lan]}
+      filter: {image: filter, network_mode: host}
+    networks: {lan: {ipam: {config: [{subnet: 172.20.0.0/24}]}}}
+    """
+    [note] = [note for note in on_swarm(text).notes if note.path[-1] != "ipv4_address"]
+    assert note.path == ("services", "filter", "network_mode")
+    assert "172.20.0.2 (redis)" in note.text
+    assert not on_swarm(text.replace("{ipv4_address: 172.20.0.2}", "{}")).notes
