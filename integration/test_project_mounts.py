@@ -3,7 +3,6 @@
 import json
 import os
 import shutil
-import subprocess
 from functools import partial
 
 import pytest
@@ -70,8 +69,9 @@ def test_files_are_shared_and_updated_from_two_checkouts(remote):
 
     bob.shell("app", "printf i3 >/init.sql")
     bob.write({"site/index": "s2", "init.sql": "i4"})
-    assert "exec -T SERVICE tee PATH" in bob("up", "--dry-run")
-    subprocess.run(bob.command("exec", "-T", "app", "tee", "/init.sql"), input=b"i4", check=True)
+    assert "conflict in ./init.sql" in bob("up", "--dry-run")
+    bob("cp", f"{bob.directory}/init.sql", "app:/init.sql")
+    assert bob.shell("app", "cat /init.sql") == "i4"
     bob("cp", f"{bob.directory}/conf/b", "app:/conf/b")
     assert "conflict" not in bob("up", "-d")
     assert bob.shell("site", "cat /site/* /up.ini /empty") == "s2t1u1"

@@ -13,15 +13,18 @@ import base64
 import io
 import json
 import os
+import posixpath
+import tarfile
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from cli.containers.mounted_files import find_mounted_files, overwrite_mounted_file
 from cli.containers.resolve_target import inspect_container
 from cli.framework.command import Command
 from cli.session import Session
 from client.archive.tar import extract_tar, stream_tar
 from client.archive.upload import CHUNK_SIZE, iter_chunks
-from client.connection.client import Client
+from client.connection.client import Client, Json
 from client.connection.http import Response
 from client.errors import ApiError, CliError
 from client.flags.parser import SWITCH, Flag, Flags, ParsedArguments
@@ -82,8 +85,9 @@ def _copy(session: Session, source: CopyLocation, target: CopyLocation, flags: F
         size = _copy_from_container(session, source, target.path, flags)
         return size, "standard output" if target.path == "-" else target.path
     destination = f"{target.container}:{target.path}"
-    target = target._replace(container=inspect_container(session.client, target.container)["Id"])
-    return _copy_to_container(session, source.path, target, flags), destination
+    container = inspect_container(session.client, target.container)
+    target = target._replace(container=container["Id"])
+    return _copy_to_container(session, source.path, target, container, flags), destination
 
 
 def parse_copy_location(argument: str) -> CopyLocation:
@@ -176,7 +180,9 @@ class _ResponseReader(io.RawIOBase):
 
 
 # -- to a container ------------------------------------------------------------------------------------------
-def _copy_to_container(session: Session, source: str, target: CopyLocation, flags: Flags) -> int:
+def _copy_to_container(
+    session: Session, source: str, target: CopyLocation, container: Json, flags: Flags
+) -> int:
     """Copy from the local host. A source of "-" reads an archive from stdin into a directory."""
     target, target_stat = _resolve_symlinks(session.client, target)
     if source == "-":
@@ -192,7 +198,23 @@ def _copy_to_container(session: Session, source: str, target: CopyLocation, flag
         target_stat,
         is_directory=os.path.isdir(local_path) and not os.path.islink(local_path.rstrip("/")),
     )
-    return _upload_archive(session, target, directory, stream_tar(local_path.rstrip("/") or "/", name), flags)
+    local_path = local_path.rstrip("/") or "/"
+    mounted = [*find_mounted_files(container, local_path, posixpath.join("/", directory, name))]
+    for file in mounted:
+        if not file.is_writable:
+            raise CliError(
+                f"cannot overwrite {file.target}: it is mounted read-only. Change the mount's source instead"
+            )
+    size = 0
+    if os.path.isdir(local_path) or not mounted:
+        skipped = {file.target for file in mounted}
+
+        def skip_mounted(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
+            path = posixpath.normpath(posixpath.join("/", directory, member.name))
+            return None if path in skipped else member
+
+        size = _upload_archive(session, target, directory, stream_tar(local_path, name, skip_mounted), flags)
+    return size + sum(overwrite_mounted_file(session.client, target.container, file) for file in mounted)
 
 
 def _resolve_container_destination(
