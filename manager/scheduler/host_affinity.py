@@ -8,12 +8,13 @@ from collections import Counter
 
 from cluster.api.host_groups import find_host_groups
 from cluster.api.ids import Id
-from cluster.api.objects import Node, Service, Task
+from cluster.api.objects import Node, Service, Task, Template
 from cluster.api.specs import STACK_LABEL
 from manager.scheduler.feasibility_cache import is_schedulable
 from manager.scheduler.filters import check_node_filters
 from manager.scheduler.requirements import build_requirements
 from manager.store.indexes import slot_of
+from manager.store.replicas import get_project_id
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import get_slot_pinned_volumes
 
@@ -49,8 +50,19 @@ class HostAffinityResolver:
             )
         return "" if self._was_rejected(task, self._nodes[group]) else self._nodes[group]
 
+    def should_stay(self, template: Template, task: Task) -> bool:
+        """Return True if clients reach a project's task at its node's address, so that it should not move.
+
+        A task that belongs to a group follows the group instead.
+        """
+        uses_host = template.host_ports or any(item.target == "host" for item in template.spec.networks)
+        return bool(uses_host and get_project_id(self._snapshot, template)) and not self.resolve(task)
+
     def _select_node(self, members: list[Service], task: Task) -> Id:
-        """Rank the nodes by the members that they can run, then by those that they do, then by load."""
+        """Rank the nodes by the members that they can run, then by those that they do.
+
+        Among equals, the task stays where it last ran, or else takes the node with the fewest tasks.
+        """
         snapshot = self._snapshot
         nodes = [node for node in snapshot.nodes.values() if is_schedulable(node)]
         eligible = Counter(node.id for member in members for node in self._filter_nodes(member, nodes))
@@ -61,11 +73,15 @@ class HostAffinityResolver:
             for other in snapshot.tasks_of(member.id).values()
             if other.is_desired and not other.state.is_terminal
         )
+        slot_tasks = snapshot.tasks_of_slot(*slot_of(task))
+        started = [other for other in slot_tasks if other.status.container is not None]
+        previous = max(started, key=lambda other: other.created_at).node_id if started else ""
         return min(
             eligible,
             key=lambda node_id: (
                 -eligible[node_id],
                 -running[node_id],
+                node_id != previous,
                 len(snapshot.tasks_on(node_id)),
                 node_id,
             ),

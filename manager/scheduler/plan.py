@@ -228,8 +228,9 @@ class _SchedulingPass:
         )
         suspect_nodes = self._find_suspect_nodes(template, requirements)
         needs_node_selection = not group_tasks[0].node_id and not group_tasks[0].main_task_id
-        if needs_node_selection and any(
-            has_local_volumes(colocated_template) for _, colocated_template in colocated
+        if needs_node_selection and (
+            any(has_local_volumes(colocated_template) for _, colocated_template in colocated)
+            or self._host_affinities.should_stay(template, group_tasks[0])
         ):
             # Try the tasks' previous nodes first, because `picker` makes only one pass over the nodes.
             group_tasks = [
@@ -306,8 +307,8 @@ class _SchedulingPass:
     def _try_previous_node(self, task: Task, requirements: Requirements) -> bool:
         """Try to assign the task to the node where its slot last ran. Return True on success.
 
-        Only that node has the data in the task's volumes. This is best effort, because the volumes are not
-        sticky: if the node has since rejected a task, another node is used. `_assign_to_primary_node` handles
+        Only that node has the data in the task's volumes, or the address that its clients know. This is best
+        effort: if the node has since rejected a task, another node is used. `_assign_to_primary_node` handles
         sticky volumes.
         """
         if get_pinned_volumes_with_sidecars(self._snapshot, task):

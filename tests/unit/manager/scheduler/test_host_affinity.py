@@ -6,8 +6,10 @@ import msgspec
 import pytest
 
 from cluster.api.changes import Put
-from cluster.api.objects import Service, Stack
+from cluster.api.objects import Service, Stack, Task
+from cluster.api.reports import ContainerStatus, TaskStatus
 from cluster.api.specs import ServiceSpec, StackSpec
+from cluster.api.states import TaskState
 from tests.unit.compose_specs.swarm.test_project import on_swarm
 from tests.unit.manager.scheduler.scheduler_helpers import after, node, placed, places, waiting
 
@@ -20,13 +22,15 @@ def on(node_id):
     return {"deploy": {"placement": {"constraints": [f"node.id == {node_id}"]}}}
 
 
-def schedule(*services, is_project=True, at_once=False):
-    """Return the nodes of each service."""
-    keys = {
+def define(services):
+    return {
         f"s{index}": {"image": "x", "network_mode": "none", **keys} for index, keys in enumerate(services)
     }
+
+
+def deploy(keys, *, is_project):
     requests = on_swarm(json.dumps({"services": keys, "volumes": VOLUMES})).requests.services
-    snapshot = after(
+    return after(
         *map(node, ("n1", "n2", "n3")),
         Put(object=Stack(id="shop", spec=StackSpec(name="shop", is_project=is_project))),
         *(
@@ -34,6 +38,12 @@ def schedule(*services, is_project=True, at_once=False):
             for item in requests
         ),
     )
+
+
+def schedule(*services, is_project=True, at_once=False):
+    """Return the nodes of each service."""
+    keys = define(services)
+    snapshot = deploy(keys, is_project=is_project)
     for key, service in keys.items():
         snapshot = waiting(snapshot, service.get("scale", 1), key)
         snapshot = snapshot if at_once else placed(snapshot)
@@ -67,3 +77,17 @@ def test_replicas_and_stacks_are_still_spread():
     assert len(schedule(SOCKET, {}, {"scale": 3})[2]) == 3
     first, second = schedule(HOST, HOST, is_project=False)
     assert first != second
+
+
+@pytest.mark.parametrize("state", [TaskState.RUNNING, TaskState.SHUTDOWN])
+@pytest.mark.parametrize("previous", ["n1", "n2", "n3"])
+@pytest.mark.parametrize(
+    "services", [[{"ports": [{"target": 80, "published": "80", "mode": "host"}]}], [HOST], [HOST, HOST]]
+)
+def test_replacement_keeps_the_address_of_its_node(services, previous, state):
+    snapshot = deploy(define(services), is_project=True)
+    common = {"service_id": "s0", "slot": 1, "template_version": snapshot.services["s0"].template_version}
+    status = TaskStatus(state=state, container=ContainerStatus(container_id="c"))
+    old = Task(id="old", node_id=previous, desired_state=state, status=status, **common)
+    new = Task(id="new", desired_state=TaskState.READY, status=TaskStatus(state=TaskState.PENDING), **common)
+    assert placed(after(Put(object=old), Put(object=new), snapshot=snapshot)).tasks["new"].node_id == previous
