@@ -44,6 +44,7 @@ from deploy.planner.api import PlanError, PlannerApi, is_transient
 from deploy.planner.existing import ExistingStack, fetch_repository_url, fetch_stack, fetch_stored_file
 from deploy.planner.exited_services import find_exited_services, find_failed_updates
 from deploy.planner.host_groups import describe_host_groups, fetch_host_groups
+from deploy.planner.host_ports import publish_host_ports
 from deploy.planner.images import ImageLookups
 from deploy.planner.placement import apply_placement, place
 from deploy.planner.prepare import PreparedStack
@@ -87,6 +88,7 @@ def plan_deployment(
         stored_file = fetch_stored_file(api, manifest.stack)
         existing = policies.exclude_untouched(manifest, fetch_stack(api, manifest.stack))
         manifest = policies.keep_empty_arguments(manifest, stored_file, existing)
+        manifest = publish_host_ports(api, manifest, existing.services)
         requests = manifest.objects.services
         with _rejecting(manifest, code="invalid_manifest"):
             groups = fetch_host_groups(api, requests, existing.services) if manifest.file.is_project else []
@@ -295,7 +297,13 @@ def _build_steps(
         )
 
     requests = prepare.bind_plan_ids(prepared)
-    steps = compute_steps(requests, existing, prune=manifest.policies.prune, rotated=prepared.rotated)
+    steps = compute_steps(
+        requests,
+        existing,
+        prune=manifest.policies.prune,
+        rotated=prepared.rotated,
+        is_project=manifest.file.is_project,
+    )
     return [*map(adjust, steps)]
 
 

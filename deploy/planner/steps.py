@@ -44,6 +44,7 @@ def compute_steps(
     *,
     prune: bool,
     rotated: Set[tuple[str, str]] = frozenset(),
+    is_project: bool = False,
 ) -> list[PlanStep]:
     """Return the plan's steps in deployment order.
 
@@ -86,7 +87,7 @@ def compute_steps(
                     name=network.name,
                     action=KEEP,
                     id=current.get("Id", ""),
-                    note=describe_network_conflict(network, current),
+                    note=describe_network_conflict(network, current, is_project=is_project),
                 )
             )
     for secret in plan.secrets:
@@ -98,7 +99,9 @@ def compute_steps(
     return result
 
 
-def describe_network_conflict(request: NetworkRequest, network: Mapping[str, Any]) -> str:
+def describe_network_conflict(
+    request: NetworkRequest, network: Mapping[str, Any], *, is_project: bool = False
+) -> str:
     """Describe how an existing network differs from its declaration, or return an empty string.
 
     Networks are immutable. Docker ignores such differences silently, but users rely on `internal` and
@@ -116,7 +119,7 @@ def describe_network_conflict(request: NetworkRequest, network: Mapping[str, Any
         differing.append("attachable")
     if desired.get("EnableIPv6") and not network.get("EnableIPv6"):
         differing.append("enable_ipv6")
-    if (subnets := _subnets(desired)) and subnets != _subnets(network):
+    if _is_ipam_changed(desired, network, is_project=is_project):
         differing.append("ipam")
     if not differing:
         return ""
@@ -126,9 +129,26 @@ def describe_network_conflict(request: NetworkRequest, network: Mapping[str, Any
     )
 
 
-def _subnets(network: Mapping[str, Any]) -> set[str]:
-    pools = (network.get("IPAM") or {}).get("Config") or ()
-    return {pool["Subnet"] for pool in pools if pool.get("Subnet")}
+def _is_ipam_changed(desired: Mapping[str, Any], network: Mapping[str, Any], *, is_project: bool) -> bool:
+    """Return True if the file adds, changes or removes an address setting of the network."""
+    wanted = _list_pool_settings((desired.get("IPAM") or {}).get("Config"))
+    allocated = _list_pool_settings((network.get("IPAM") or {}).get("Config"))
+    requested = _list_pool_settings((network.get("Shoal") or {}).get("RequestedIPAM"))
+    # A stack file can't set a gateway. Such a network was migrated from Swarm, with its allocated addresses.
+    is_migrated = not is_project and any(name == "Gateway" for name, _ in requested)
+    # Docker and older daemons don't report the request.
+    if is_migrated or not requested:
+        return not {setting for setting in wanted if setting[0] == "Subnet"} <= allocated
+    return not requested <= wanted <= requested | allocated
+
+
+def _list_pool_settings(pools: Sequence[Mapping[str, Any]] | None) -> set[tuple[str, str]]:
+    """Return the pools' settings as (field or auxiliary name, address) pairs."""
+    settings = set()
+    for pool in pools or ():
+        fields = {**pool, **(pool.get("AuxiliaryAddresses") or {})}
+        settings |= {(name, value) for name, value in fields.items() if value and isinstance(value, str)}
+    return settings
 
 
 def format_plan(plan_steps: Sequence[PlanStep]) -> Iterator[str]:

@@ -476,8 +476,11 @@ def task_network_to_json(network: Network) -> Json:
 
 
 def _network_extension_fields(network: Network, snapshot: Snapshot) -> Json:
-    """Return a network's `Shoal` field: pending reason, address usage and attached containers."""
+    """Return a network's `Shoal` field: pending reason, address settings and usage, and containers."""
     result: Json = {}
+    # `IPAM.Config` shows the allocation, which doesn't tell a requested subnet from an automatic one.
+    if network.spec.ipam is not None and network.spec.ipam.config:
+        result["RequestedIPAM"] = msgspec.to_builtins(network.spec.ipam.config)
     if network.pending_reason:
         result["PendingReason"] = network.pending_reason
     if addresses := get_address_usage(snapshot, network):
