@@ -11,17 +11,19 @@ from urllib.parse import quote, urlencode
 
 from cluster.api.errors import Unavailable
 from cluster.api.images import directory_image_tag, image_digest
-from docker_api.http.messages import ApiRequest, ApiResponse, to_api_response
+from docker_api.http.messages import ApiRequest, ApiResponse, json_response, to_api_response
 from engine.docker.client import EngineClient, quote_path_segment
 from engine.docker.image_mounts import remove_unused_mount_volumes
 from engine.docker.responses import EngineResponse
 
 IMAGE_PRUNE_PATH = "/images/prune"
+ONLY_PARAMETER = "only"
+"""Restricts the leader's prune to these tags or IDs. It is dropped from the requests of clients."""
 
 
 def build_prune_query(request: ApiRequest, keep: Collection[str]) -> str:
     """Return the client's query string, with `keep` merged into its `keep` parameters."""
-    pairs = [(name, value) for name, value in request.query.pairs if name != "keep"]
+    pairs = [(name, value) for name, value in request.query.pairs if name not in ("keep", ONLY_PARAMETER)]
     for image in sorted({*keep, *request.query.get_all("keep")}):
         pairs.append(("keep", image))
     return urlencode(pairs)
@@ -40,6 +42,21 @@ async def prune_images(client: EngineClient, request: ApiRequest, keep: Collecti
         return to_api_response(
             await client.request("POST", IMAGE_PRUNE_PATH, query=build_prune_query(request, keep))
         )
+
+
+async def prune_for_manager(client: EngineClient, request: ApiRequest) -> ApiResponse:
+    """Prune the engine's images, or remove only those that the request names and that no container uses.
+
+    With the classic image store, a prune removes all tags but one even from the images that it keeps.
+    """
+    if not (names := request.query.get_all(ONLY_PARAMETER)):
+        return await prune_images(client, request)
+    await remove_unused_mount_volumes(client)
+    removed = []
+    for name in names:
+        reply = await client.request("DELETE", f"/images/{quote(name, safe='/:@')}")
+        removed += reply.json() or () if reply.ok else ()
+    return json_response({"ImagesDeleted": removed})
 
 
 async def _list_competing_tags(client: EngineClient, image: str) -> Sequence[str]:

@@ -124,7 +124,7 @@ def _node_routes(client: EngineClient) -> Sequence[Route]:
         *(Route("GET", path, forward) for path in ALLOWED_LIST_PATHS if path != log_sizes.DISK_USAGE_PATH),
         Route("GET", log_sizes.DISK_USAGE_PATH, partial(log_sizes.handle_disk_usage, client)),
         Route("DELETE", "/volumes/{name}", forward),
-        Route("POST", image_prune.IMAGE_PRUNE_PATH, partial(image_prune.prune_images, client)),
+        Route("POST", image_prune.IMAGE_PRUNE_PATH, partial(image_prune.prune_for_manager, client)),
     ]
 
 

@@ -1,7 +1,7 @@
 """Removes a stack's old images from a node. Implements `manager.deployments.images.RemoveImages`.
 
-Other nodes expose only listing and pruning, and a prune creates a placeholder container for each image to
-keep. So the images are listed first, and the prune is skipped unless one of them is obsolete.
+Other nodes expose only listing and pruning. The images are listed first, and the prune names the obsolete
+ones. Nodes before feature level 15 ignore those names, so it also names the images to keep.
 """
 
 import json
@@ -11,13 +11,14 @@ from contextlib import closing
 from typing import Any
 from urllib.parse import urlencode
 
+from cluster.api.build_holds import is_expired_hold
 from cluster.api.errors import Unavailable
 from cluster.api.image_gc import ReferenceSet, normalize_image_name
 from cluster.api.images import DIRECTORY_IMAGE_LABEL, RESTORED_IMAGE_PREFIX, directory_image_tag
 from cluster.api.specs import SECOND, STACK_LABEL
 from cluster.http.connection import HangupMonitor
 from docker_api.http.messages import parse_engine_list
-from docker_api.passthrough.image_prune import IMAGE_PRUNE_PATH
+from docker_api.passthrough.image_prune import IMAGE_PRUNE_PATH, ONLY_PARAMETER
 from docker_api.passthrough.remote_containers import RemoteEngineClient
 from engine.docker.responses import EngineResponse
 from manager.deployments.images import ConnectEngine, ImageCleanup
@@ -39,7 +40,10 @@ class OldImageRemover:
             if len(keep) < len(images):
                 # `until` also spares images that appear after the listing.
                 filters |= {"dangling": ["false"], "until": [str(cleanup.created_before // SECOND)]}
-                await self._request(connect, "POST", IMAGE_PRUNE_PATH, filters, keep=keep)
+                obsolete = (image for image in images if image["Id"] not in keep)
+                only = [name for image in obsolete for name in list_names(image, "RepoTags") or [image["Id"]]]
+                names = {"keep": keep, ONLY_PARAMETER: only}
+                await self._request(connect, "POST", IMAGE_PRUNE_PATH, filters, names=names)
 
     async def _request(
         self,
@@ -48,10 +52,10 @@ class OldImageRemover:
         path: str,
         filters: Mapping[str, list[str]],
         *,
-        keep: Collection[str] = (),
+        names: Mapping[str, Collection[str]] = {},
     ) -> EngineResponse:
         self._hangups = self._hangups or HangupMonitor()
-        query = urlencode([("filters", json.dumps(filters)), *(("keep", image) for image in keep)])
+        query = urlencode({"filters": json.dumps(filters), **names}, doseq=True)
         with closing(RemoteEngineClient("node", connect, self._hangups)) as engine:
             response = await engine.request(method, path, query=query)
         if not response.ok:
@@ -62,10 +66,11 @@ class OldImageRemover:
 def is_obsolete(image: Mapping[str, Any], cleanup: ImageCleanup) -> bool:
     """Return True if nothing refers to an image from the engine's list.
 
-    A tag that Shoal did not generate protects the image. The latest build has one, deployed or not.
+    A tag that Shoal did not generate protects the image. The latest build has one, deployed or not. So does
+    the hold of a command that has yet to deploy its build.
     """
     tags = set(map(normalize_image_name, list_names(image, "RepoTags")))
-    if not all(map(_is_generated, tags)):
+    if not all(_is_generated(tag) or is_expired_hold(tag, cleanup.created_before / SECOND) for tag in tags):
         return False
     is_needed = ReferenceSet(cleanup.keep).matches(image["Id"], tags)
     return not is_needed and image["Created"] < cleanup.created_before // SECOND

@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
+from cluster.api.build_holds import is_expired_hold
 from cluster.api.image_gc import NodeImage, ReferenceSet, normalize_image_name
 from cluster.api.images import DIRECTORY_IMAGE_LABEL, directory_image_tag
 from cluster.api.specs import SECOND, STACK_LABEL
@@ -96,7 +97,7 @@ def _to_candidate(image: Mapping[str, Any], record: ImageRecord, now: int) -> Im
     """Return None unless the image is Shoal's and has been idle for long enough."""
     # The containerd image store also lists digest references as tags.
     tags = set(map(normalize_image_name, list_names(image, "RepoTags"))) - {""}
-    generated_tags = {tag for tag in tags if _is_generated_tag(tag, image)}
+    generated_tags = {tag for tag in tags if _is_generated_tag(tag, image, now)}
     used_at = record.used_at
     if record.is_pulled:
         own_tags = generated_tags.union(map(normalize_image_name, record.references))
@@ -115,8 +116,8 @@ def _to_candidate(image: Mapping[str, Any], record: ImageRecord, now: int) -> Im
     return ImageCandidate(used_at, node_image, is_build=not record.is_pulled)
 
 
-def _is_generated_tag(tag: str, image: Mapping[str, Any]) -> bool:
-    """Return True if a deploy gave the tag to an image that it built or uploaded.
+def _is_generated_tag(tag: str, image: Mapping[str, Any], now: int) -> bool:
+    """Return True if a deploy gave the tag to an image that it built or uploaded, and it is no recent hold.
 
     The label alone is no proof, because derived images inherit it.
     """
@@ -124,4 +125,5 @@ def _is_generated_tag(tag: str, image: Mapping[str, Any]) -> bool:
     if directory_image_tag(tag):
         return DIRECTORY_IMAGE_LABEL in labels
     short_id: str = image["Id"].removeprefix("sha256:")[:12]
-    return STACK_LABEL in labels and tag.rpartition(":")[2] == short_id
+    is_old_hold = is_expired_hold(tag, now / SECOND, MIN_BUILD_AGE / SECOND)
+    return STACK_LABEL in labels and (is_old_hold or tag.rpartition(":")[2] == short_id)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from cluster.api.build_holds import HOLD_DURATION, format_hold
 from cluster.api.specs import SECOND
 from manager.deployments.images import ImageCleanup
 from node_agent.engines.old_images import is_obsolete
@@ -28,3 +29,9 @@ CLEANUP = ImageCleanup(
 )
 def test_only_unreferenced_builds_and_directories_are_obsolete(fields, expected):
     assert is_obsolete({"Id": "sha256:0", "Created": 99, **fields}, CLEANUP) is expected
+
+
+@pytest.mark.parametrize(("age", "expected"), [(HOLD_DURATION - 1, False), (HOLD_DURATION, True)])
+def test_hold_protects_a_build_until_it_expires(age, expected):
+    image = {"Id": "sha256:0", "Created": 99, "RepoTags": [BUILD, format_hold("shop-web", 100, "0" * 8)]}
+    assert is_obsolete(image, CLEANUP._replace(created_before=(100 + age) * SECOND)) is expected
