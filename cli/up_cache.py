@@ -12,9 +12,8 @@ key, and any damage to the entry is a mismatch. Every mismatch or error means a 
 import hashlib
 import json
 import os
-import stat
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -23,6 +22,7 @@ from client import inputs
 from client.connection.client import escape_path_segment
 from client.errors import CliError
 from client.flags.parser import Flags
+from client.util.cache import check_private, get_cache_directory, prepare_cache_directory
 from cluster.version import VERSION
 
 MAX_ENTRIES = 200
@@ -37,8 +37,8 @@ Output = Sequence[tuple[bool, str]]
 def replay(args: Sequence[str], create_session: Callable[[Flags], Session]) -> bool:
     """Print the cached output and return True if the project is up to date. Otherwise, print nothing."""
     try:
-        directory = _get_directory(os.environ)
-        _check_private(directory)
+        directory = get_cache_directory(os.environ, "up")
+        check_private(directory)
         with open(os.path.join(directory, _get_entry_name(args)), "rb") as file:
             digest, _, text = file.read().partition(b"\n")
         entry = json.loads(text)
@@ -124,33 +124,9 @@ def _get_terminal_size() -> tuple[int, ...]:
 
 
 # -- files ---------------------------------------------------------------------------------------------------
-def _get_directory(env: Mapping[str, str]) -> str:
-    """Return the cache directory. Raises OSError if the user has none."""
-    for base in (env.get("XDG_CACHE_HOME", ""), os.path.join(env.get("HOME", ""), ".cache")):
-        if os.path.isabs(base):
-            return os.path.join(base, "shoal", "up")
-    raise FileNotFoundError("no cache directory")
-
-
 def prepare_directory() -> str:
     """Create the cache directory if necessary, and return it. Raises OSError if it is unusable."""
-    directory = existing = _get_directory(os.environ)
-    while not os.path.exists(existing):
-        existing = os.path.dirname(existing)
-    # Under `sudo -E`, do not leave root's files in another user's home directory.
-    if os.stat(existing).st_uid != os.geteuid():
-        raise PermissionError(existing)
-    os.makedirs(directory, mode=0o700, exist_ok=True)
-    _check_private(directory)
-    if not os.access(directory, os.W_OK):
-        raise PermissionError(directory)
-    return directory
-
-
-def _check_private(directory: str) -> None:
-    status = os.stat(directory)
-    if status.st_uid != os.geteuid() or stat.S_IMODE(status.st_mode) & 0o077:
-        raise PermissionError(directory)
+    return prepare_cache_directory(os.environ, "up")
 
 
 def _get_entry_name(args: Sequence[str]) -> str:

@@ -12,12 +12,15 @@ import tarfile
 import tempfile
 import uuid
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
+from cluster.api.specs import STACK_LABEL
+from testkit.assertions import mentions
 from testkit.certificates import Authority
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
 from testkit.commands import run
@@ -112,10 +115,11 @@ class Client:
         command = (sys.executable, "-m", "cli.main", "--config", str(self.directory / "config"))
         # This variable also keeps a buildx that is installed on this machine out of the test.
         without_buildx = {} if self.has_buildx else {"DOCKER_AUTH_CONFIG": "{}"}
+        cache = {"XDG_CACHE_HOME": str(self.directory / "cache")}
         return subprocess.run(
             self.site.laptop.command(*command, *(via or ("-H", self.site.node.url)), *arguments),
             cwd=self.directory / "app",
-            env={**os.environ, "PYTHONPATH": str(REPOSITORY), **without_buildx, **env},
+            env={**os.environ, "PYTHONPATH": str(REPOSITORY), **cache, **without_buildx, **env},
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
@@ -325,3 +329,125 @@ def test_keys_that_need_buildx(shoal, site):
     else:
         assert result.returncode == 0, result.stderr
         assert shoal.output_of("app-web") == ["asset", "asset"]
+
+
+def check_out(shoal, code, services, files=()):
+    """Return a client in another checkout, whose file `code` differs."""
+    checkout = Client(shoal.site, shoal.directory / code, shoal.has_buildx)
+    checkout.write({"code": code, "compose.yaml": json.dumps({"services": services}), **dict(files)})
+    checkout.configure(logged_in=True)
+    return checkout
+
+
+def list_holds(site, *names):
+    return [tag for name in names for tag in site.node.shoal("image", "ls", "-q", f"{name}:hold-*").split()]
+
+
+IDLE = {"command": "sleep 1000", "stop_grace_period": "0s", "deploy": {"update_config": {"monitor": "1ms"}}}
+BUILDERS = [pytest.param("1", id="buildkit"), _soak("0", id="classic")]
+
+
+@pytest.mark.parametrize("buildkit", BUILDERS)
+def test_concurrent_builds_deploy_their_own_results(shoal, site, buildkit):
+    image = {**IDLE, "image": "localhost/shop"}
+    services = {"web": {**image, "build": ".", "pull_policy": "build"}, "worker": image}
+    # BuildKit shares the slow step, so that both builds end together.
+    files = {"Dockerfile": "FROM localhost/ssh\nRUN sleep 3\nCOPY code /out\n"}
+    checkouts = {name: check_out(shoal, name, services, files) for name in ("production", "staging")}
+
+    def up(name, *flags):
+        return checkouts[name]("up", "-d", "-p", name, *flags, DOCKER_BUILDKIT=buildkit)
+
+    def observe(name):
+        containers = site.node.shoal("container", "ls", "-qf", f"name={name}_").split()
+        return {container: site.node.shoal("exec", container, "cat", "/out") for container in containers}
+
+    try:
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(up, checkouts))
+        before = {name: observe(name) for name in checkouts}
+        assert {name: [*before[name].values()] for name in before} == {name: [name] * 2 for name in before}
+        # The classic builder now has two cached results of the slow step, and may choose the other one.
+        if buildkit == "1":
+            up("staging")
+        for name in checkouts:
+            up(name, "--no-build")
+        assert {name: observe(name) for name in checkouts} == before
+        assert list_holds(site, "localhost/shop") == []
+    finally:
+        for name, checkout in checkouts.items():
+            checkout("down", "-p", name)
+
+
+@pytest.mark.parametrize("buildkit", BUILDERS)
+def test_other_jobs_neither_replace_nor_remove_the_builds_of_a_slow_job(shoal, site, buildkit):
+    services = {
+        "base": {**IDLE, "image": "localhost/base", "pull_policy": "build", "build": {"dockerfile": "base"}},
+        "gate": {**IDLE, "build": {"dockerfile": "gate", "network": "host", "no_cache": True}},
+        "web": {**IDLE, "build": "."},
+    }
+    files = {
+        "base": "FROM localhost/ssh\nCOPY code /out\n",
+        "gate": "FROM localhost/ssh\nRUN busybox nc -l -p 7999\n",
+        "Dockerfile": "ARG BASE=localhost/base\nFROM $BASE\nCOPY . /app\n",
+        "Dockerfile.dockerignore": "gate",
+    }
+    slow = check_out(shoal, f"slow{buildkit}", services, files)
+    fast = check_out(shoal, "fast", {"base": services["base"]}, files)
+    up = ("up", "-d", "-p", "jobs")
+    # Give the leader something to clean up.
+    site.node.import_image(
+        f"jobs-old:{'0' * 12}", busybox_archive(shoal.directory), f"LABEL {STACK_LABEL}=jobs"
+    )
+    with ThreadPoolExecutor() as pool:
+        job = pool.submit(slow, *up, DOCKER_BUILDKIT=buildkit)
+        try:
+            try:
+                wait_until(lambda: job.done() or ":7999" in site.node.host.run("ss", "-ltn"), what="the gate")
+                for version in "12":
+                    fast.write({"code": f"fast {version} {buildkit}"})
+                    fast(*up, DOCKER_BUILDKIT=buildkit)
+                wait_until(lambda: not site.node.shoal("image", "ls", "-q", "jobs-old"), what="the cleanup")
+            finally:
+                connect = "import socket; socket.socket().connect_ex(('127.0.0.1', 7999))"
+                site.node.host.run(sys.executable, "-c", connect)
+            job.result()
+            assert slow("project", "-p", "jobs", "exec", "base", "cat", "/out") == f"slow{buildkit}"
+            output = slow("project", "-p", "jobs", "exec", "web", "sh", "-c", "cat /out /app/gate || true")
+            assert output == f"slow{buildkit}"
+            assert list_holds(site, "localhost/base", "jobs-web") == []
+        finally:
+            slow("down", "-p", "jobs")
+
+
+def test_run_and_push_use_the_deployed_image_or_the_build_of_their_checkout(shoal, site):
+    name = f"{REGISTRY}/private/notes"
+    services = {"web": {**IDLE, "build": ".", "image": name, "pull_policy": "build"}}
+    files = {"Dockerfile": "FROM localhost/ssh\nCOPY code /out\n"}
+    mine, other = (check_out(shoal, code, services, files) for code in ("v1", "other"))
+
+    def run_once():
+        result = mine.run("project", "run", "web", "cat", "/out")
+        assert result.returncode == 0, result.stderr
+        return result.stdout, mentions(result.stderr, "differs", f"{name}:")
+
+    try:
+        mine("up", "-d")
+        mine.write({"code": "rejected"})
+        mine("up", "-d")
+        mine("project", "build")
+        mine("stack", "rollback", "app")
+        assert run_once() == ("v1", False)
+
+        mine.write({"code": "v2"})
+        mine("project", "build")
+        other("project", "build")
+        assert len(list_holds(site, name)) == 2
+        assert run_once() == ("v2", True)
+        mine("project", "push")
+        other("project", "build")
+        mine("pull", name)
+        assert mine.output_of(name) == ["v2"]
+    finally:
+        mine("down", "--rmi", "local")
+    assert list_holds(site, name) == []

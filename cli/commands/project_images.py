@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -13,10 +13,11 @@ from client.connection.client import get_or_none
 from client.errors import CliError
 from client.flags import values
 from client.flags.parser import LIST, MAP, SWITCH, TEXT, Flag, ParsedArguments
-from client.images.pull_push import pull_for_next_up, push_image
+from client.images.pull_push import pull_for_next_up
 from compose_specs.model import Service
 from compose_specs.project import Project
 from deploy.project import build as building
+from deploy.project.built_images import find_latest_builds, push_build
 from deploy.project.published_images import is_published, is_pullable
 
 
@@ -53,10 +54,12 @@ def _push(session: Session, parsed: ParsedArguments) -> None:
     flags = parsed.flags
     project = load_project(session, flags, parsed.args)
     selected = () if flags.is_enabled("include-deps") else parsed.args
+    services = building.get_buildable_services(project.model)
+    services = {name: service for name, service in services.items() if not selected or name in selected}
     _push_built_images(
         session,
         project,
-        selected,
+        find_latest_builds(session, project, services),
         is_quiet=flags.is_enabled("quiet"),
         ignore_failures=flags.is_enabled("ignore-push-failures"),
     )
@@ -65,22 +68,22 @@ def _push(session: Session, parsed: ParsedArguments) -> None:
 def _push_built_images(
     session: Session,
     project: Project,
-    selected: Sequence[str],
+    builds: Mapping[str, str | None],
     *,
     is_quiet: bool,
     ignore_failures: bool = False,
 ) -> None:
-    """Push the built images of the selected services, or of all services if none are selected."""
-    images = []
-    for name, service in building.get_buildable_services(project.model).items():
-        if not selected or name in selected:
-            images.append(building.get_image_name(project.model.name, name, service))
+    """Push each service's build, if it has one, under the service's image name."""
+    images = {
+        building.get_image_name(project.model.name, name, project.model.services[name]): build
+        for name, build in builds.items()
+    }
     out = None if is_quiet else session.err
     _transfer_images(
         session,
         "Pushing",
         images,
-        lambda image: push_image(session, image, out),
+        lambda name: push_build(session, name, images[name], out),
         ignore_failures=ignore_failures,
     )
 
@@ -122,9 +125,9 @@ def _build(session: Session, parsed: ParsedArguments) -> None:
         f"--{name}={flags.text(name)}" for name in ("builder", "provenance", "sbom") if name in flags
     ]
     build_flags += [f"--ssh={key}" for key in flags.get_list("ssh")]
-    building.build_all(session, project, services, flags=build_flags, all_platforms=True)
+    builds = building.build_all(session, project, services, flags=build_flags, all_platforms=True)
     if flags.is_enabled("push"):
-        _push_built_images(session, project, [*services], is_quiet=flags.is_enabled("quiet"))
+        _push_built_images(session, project, builds, is_quiet=flags.is_enabled("quiet"))
 
 
 def _add_build_args(service: Service, build_args: Sequence[str]) -> Service:

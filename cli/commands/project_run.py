@@ -36,7 +36,8 @@ from cluster.api.service_options import Inheritor, iter_uninherited_options
 from cluster.api.start_on_attach import START_ON_ATTACH
 from compose_specs.project import Project
 from deploy.plan import UNREACHABLE_DATA
-from deploy.project import build, one_off
+from deploy.project import one_off
+from deploy.project.built_images import ensure_images
 from deploy.project.deployed import RUN_OF, check_manager
 from deploy.project.files.resolve import prepare_files
 from deploy.project.published_images import use_published_images
@@ -66,7 +67,7 @@ def _run(session: Session, parsed: ParsedArguments) -> None:
         # Before the builds, which can take minutes.
         for warning in prepare_files(status_session, project).iter_warnings():
             session.warn_once(f"! {warning}")
-        images = _ensure_images(status_session, project, name, flags)
+        project, images = ensure_images(status_session, project, (name,) if flags.is_enabled("build") else ())
         _start_dependencies(status_session, project, name, images, flags)
         variables = _read_environment(session, flags)
         transform = make_one_off_transform(
@@ -116,22 +117,6 @@ def _read_environment(session: Session, flags: Flags) -> list[str]:
         elif text in session.env:
             variables.append(f"{text}={session.env[text]}")
     return build_environment(flags.get_list("env-from-file"), variables, read=read_file, env=session.env)
-
-
-def _ensure_images(session: Session, project: Project, name: str, flags: Flags) -> dict[str, str]:
-    """Return the built image of each buildable service. As in Compose, only missing images are built, unless
-    --build is set.
-    """
-    images: dict[str, str] = {}
-    for service_name, service in build.get_buildable_services(project.model).items():
-        should_rebuild = service_name == name and flags.is_enabled("build")
-        image = None
-        if not should_rebuild:
-            image = build.tag_latest_build(session, project, service_name, service)
-        images |= (
-            {service_name: image} if image else build.build_all(session, project, {service_name: service})
-        )
-    return images
 
 
 def _start_dependencies(

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Collection, Iterable, Mapping
+from contextlib import closing
 
 from msgspec.structs import replace
 
@@ -36,7 +37,8 @@ from cluster.api.features import PROJECT_FILES
 from compose_specs.project import Project
 from compose_specs.swarm.resources import external_networks
 from deploy.manifest import ResolveImage
-from deploy.project import build, change_summary, removal
+from deploy.project import build, built_images, change_summary, removal
+from deploy.project.build_tags import Holds, has_build_tag
 from deploy.project.deployed import (
     DeployedProject,
     ProjectTarget,
@@ -45,7 +47,7 @@ from deploy.project.deployed import (
     fetch_project_tasks,
 )
 from deploy.project.files.resolve import prepare_files
-from deploy.project.published_images import is_pullable, use_published_images
+from deploy.project.published_images import is_pullable, share_builds, use_published_images
 from deploy.project.render import COMPOSE_POLICIES, UpOptions, render_project
 
 _RESOLVE_IMAGE_BY_PULL: Mapping[str, ResolveImage] = {"always": "always", "never": "never"}
@@ -59,6 +61,11 @@ def _up(session: Session, parsed: ParsedArguments) -> None:
 
 
 def _deploy(session: Session, parsed: ParsedArguments, observer: UpObserver) -> None:
+    with closing(Holds(session)) as holds:
+        _build_and_deploy(session, parsed, observer, holds)
+
+
+def _build_and_deploy(session: Session, parsed: ParsedArguments, observer: UpObserver, holds: Holds) -> None:
     """Deploy the project, wait for its services to start, and follow their logs."""
     flags = parsed.flags
     project = load_project(session, flags, parsed.args)
@@ -88,8 +95,8 @@ def _deploy(session: Session, parsed: ParsedArguments, observer: UpObserver) -> 
     deployed = _select_images(session, project, flags)
     if flags.is_enabled("dry-run"):
         deployed = preview_external_networks(session, deployed)
-    images = _build_images(session, deployed, options.policies.only, flags)
-    if flags.is_enabled("dry-run") and not all(map(build.has_build_tag, images.values())):
+    images = _build_images(session, deployed, options.policies.only, flags, holds)
+    if flags.is_enabled("dry-run") and not all(map(has_build_tag, images.values())):
         # An image that has not been built yet cannot be pulled.
         options = options._replace(policies=replace(options.policies, resolve_image="never"))
     rendered = render_project(session, deployed, images, options, files=files)
@@ -120,6 +127,7 @@ def _deploy(session: Session, parsed: ParsedArguments, observer: UpObserver) -> 
             if not flags.is_enabled("watch"):
                 raise
             session.warn(error.cause)  # the next edit may fix it
+    holds.close()  # the revision protects the images from here on
     if is_attached and flags.is_enabled("watch"):
         from cli.project import watch_session  # noqa: PLC0415 - only needed for --watch
 
@@ -200,29 +208,31 @@ def _select_images(session: Session, project: Project, flags: Flags) -> Project:
         }
         project = replace(project, model=replace(project.model, services=services))
     if flags.is_enabled("build") or policy == "never":
-        return project
+        return share_builds(project)
     watched = [name for name, service in services.items() if service.develop and flags.is_enabled("watch")]
     project = use_published_images(session, project, rebuild=watched)
     if policy == "always" and not flags.is_enabled("dry-run"):
         # Otherwise, the next `up` would find an earlier build under the image's name.
         for name, service in project.model.services.items():
-            if service.build != services[name].build:
+            if service.build is None and services[name].build is not None:
                 pull_for_next_up(session, service.image, None)
     return project
 
 
 def _build_images(
-    session: Session, project: Project, only: Collection[str] | None, flags: Flags
+    session: Session, project: Project, only: Collection[str] | None, flags: Flags, holds: Holds
 ) -> dict[str, str]:
     """Build the project's images, and return the image of each buildable service."""
     services = build.get_buildable_services(project.model)
     if only is not None:
         services = {name: service for name, service in services.items() if name in only}
     if flags.is_enabled("no-build"):
-        return build.require_existing_builds(session, project, services)
+        return built_images.require_existing_builds(
+            session, project, services, None if flags.is_enabled("dry-run") else holds
+        )
     if flags.is_enabled("dry-run"):
-        return build.dry_run_builds(session, project, services)
-    return build.build_all(session, project, services)
+        return built_images.dry_run_builds(session, project, services)
+    return build.build_all(session, project, services, holds)
 
 
 def _parse_exit_condition(project: Project, flags: Flags) -> ExitPolicy:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from threading import Event, Thread
 
@@ -18,7 +18,8 @@ from client.builder.context import read_dockerignore
 from client.errors import CliError
 from compose_specs.model import Build
 from compose_specs.project import Project
-from deploy.project import build
+from deploy.project import build, built_images
+from deploy.project.build_tags import Holds
 from deploy.project.published_images import use_published_images
 from deploy.project.render import COMPOSE_POLICIES, UpOptions
 
@@ -39,12 +40,16 @@ def create_project_watcher(session: Session, project: Project) -> ProjectWatcher
         )
 
     def redeploy(name: str, files: Mapping[str, str]) -> None:
+        with closing(Holds(session)) as holds:
+            build_and_deploy(name, files, holds)
+
+    def build_and_deploy(name: str, files: Mapping[str, str], holds: Holds) -> None:
         service = project.model.services[name]
         if files:
             base_image = _resolve_base_image(session, project, name)
-            image = build.build_image_with_files(session, project, name, base_image, files)
+            image = build.build_image_with_files(session, project, name, base_image, files, holds=holds)
         else:
-            (image,) = build.build_all(session, project, {name: service}).values()
+            (image,) = build.build_all(session, project, {name: service}, holds).values()
         # Mark the image as locally built. It is in no registry, so nodes must fetch it from each other.
         built_service = replace(service, build=service.build or Build())
         services = {**project.model.services, name: built_service}
@@ -64,7 +69,7 @@ def _resolve_base_image(session: Session, project: Project, name: str) -> str:
     service = use_published_images(session, project).model.services[name]
     if service.build is None:
         return service.image
-    return build.require_existing_builds(session, project, {name: service})[name]
+    return built_images.require_existing_builds(session, project, {name: service})[name]
 
 
 @contextmanager

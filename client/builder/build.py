@@ -12,7 +12,7 @@ import os
 import subprocess
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from io import BytesIO, StringIO
 from pathlib import Path
 from typing import BinaryIO, TextIO
@@ -87,6 +87,19 @@ def should_use_buildx(session: ClientContext, flags: Flags, source: str) -> bool
     return flags.has_any(*BUILDKIT_SESSION_FLAGS) or (
         _uses_buildkit(session, flags) and supports_sessions(session.client)
     )
+
+
+def uses_other_builder(session: ClientContext, arguments: Iterable[str]) -> bool:
+    """Return True if the build runs on a buildx builder that may not see the node's images."""
+    flags, (source,) = parse_args(list(arguments), BUILD_FLAGS)
+    if not find_buildx_only_feature(flags, source):
+        return False
+    name = flags.text("builder") or session.env.get("BUILDX_BUILDER")
+    if not name:
+        directory = session.env.get("BUILDX_CONFIG") or os.path.join(session.config_dir, "buildx")
+        with suppress(OSError, ValueError):
+            name = json.loads(Path(directory, "current").read_bytes()).get("Name")
+    return name not in (None, "", "default")
 
 
 def run_buildx(

@@ -63,6 +63,7 @@ def prepare_build_context(source: str, dockerfile: str, stdin: BinaryIO) -> Buil
         raise CliError(f"unable to prepare context: {source} is not a directory")
     directory = os.path.realpath(source)
     extra: dict[str, bytes] = {}
+    path = EXTERNAL_DOCKERFILE_NAME
     if dockerfile == "-":
         # A Dockerfile from stdin is added to the archive as an extra file.
         name, extra[EXTERNAL_DOCKERFILE_NAME] = EXTERNAL_DOCKERFILE_NAME, stdin.read()
@@ -80,7 +81,7 @@ def prepare_build_context(source: str, dockerfile: str, stdin: BinaryIO) -> Buil
     return BuildContext(
         name,
         stream_tar(
-            directory, ".", _make_entry_filter(read_dockerignore(directory, name), dockerfile=name), extra
+            directory, ".", _make_entry_filter(read_dockerignore(directory, path), dockerfile=name), extra
         ),
     )
 

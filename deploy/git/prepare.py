@@ -28,13 +28,19 @@ from deploy.pending import PendingDeployment, RenderedStack, upload
 from deploy.plan import Plan
 from deploy.planner.images import get_image
 from deploy.planner.steps import format_plan, step_to_json
+from deploy.project.build_tags import Holds
 from deploy.project.change_summary import format_project_plan
 from stack_specs.names import STACK_IMAGE_LABEL
 
 
 def prepare_commit(context: ClientContext, job: PrepareJob) -> PreparedCommit:
     """Return the manifest to apply, a preview, or the reason for rejection. Raises CliError."""
-    rendered, builds = _render(context, job)
+    with closing(Holds(context)) as holds:
+        return _prepare(context, job, holds)
+
+
+def _prepare(context: ClientContext, job: PrepareJob, holds: Holds) -> PreparedCommit:
+    rendered, builds = _render(context, job, holds)
     pending = apply.plan_deployment(context, rendered)
     apply.report_plan_warnings(context, pending.plan)
     missing_image = _find_missing_image(context, pending, job)
@@ -55,7 +61,7 @@ def prepare_commit(context: ClientContext, job: PrepareJob) -> PreparedCommit:
     return PreparedCommit(manifest=pending.manifest, digests=pending.plan.digests, requests=requests)
 
 
-def _render(context: ClientContext, job: PrepareJob) -> tuple[RenderedStack, Sequence[str]]:
+def _render(context: ClientContext, job: PrepareJob, holds: Holds) -> tuple[RenderedStack, Sequence[str]]:
     """Return the manifest and the names of the services that are built."""
     if not job.job.is_project:
         manifest = msgspec.json.decode(job.content, type=Manifest)
@@ -65,7 +71,7 @@ def _render(context: ClientContext, job: PrepareJob) -> tuple[RenderedStack, Seq
     from deploy.git.project import build_commit_project  # noqa: PLC0415 - needed only for Compose projects
 
     with closing(RepositoryFiles(job.job.commit, job.job.age_key)) as files:
-        return build_commit_project(context, job, files)
+        return build_commit_project(context, job, files, holds)
 
 
 def _find_missing_image(context: ClientContext, pending: PendingDeployment, job: PrepareJob) -> str:

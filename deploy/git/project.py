@@ -36,7 +36,8 @@ from deploy.git.files import CHECKOUT_DIRECTORY, RepositoryFiles
 from deploy.git.messages import PrepareJob, RenderJob
 from deploy.manifest import Location
 from deploy.pending import RenderedStack
-from deploy.project import build
+from deploy.project import build, built_images
+from deploy.project.build_tags import Holds, has_build_tag
 from deploy.project.files.resolve import prepare_files
 from deploy.project.published_images import use_published_images
 from deploy.project.relative_binds import check_relative_binds
@@ -149,7 +150,7 @@ def restore_project(parsed: ParsedProject) -> Project:
 
 
 def build_commit_project(
-    context: ClientContext, job: PrepareJob, files: RepositoryFiles
+    context: ClientContext, job: PrepareJob, files: RepositoryFiles, holds: Holds
 ) -> tuple[RenderedStack, list[str]]:
     """Build the project's images, unless previewing. Return its manifest and the built services' names."""
     root = os.path.realpath(CHECKOUT_DIRECTORY)
@@ -177,13 +178,13 @@ def build_commit_project(
     read, services = _CommitTree(root, files).read, build.get_buildable_services(project.model)
     policies = replace(COMPOSE_POLICIES, prune=job.job.prune)
     if job.is_preview:
-        images = build.dry_run_builds(context, project, services)
-        if not all(map(build.has_build_tag, images.values())):
+        images = built_images.dry_run_builds(context, project, services)
+        if not all(map(has_build_tag, images.values())):
             # An image that has not been built cannot be pulled.
             policies = replace(policies, resolve_image="never")
     else:
         try:
-            images = build.build_all(context, project, services, read=read)
+            images = build.build_all(context, project, services, holds, read=read, is_checkout=False)
         except CliError as error:
             if not warnings or isinstance(error, ApiError | DaemonUnavailable):
                 raise

@@ -1,39 +1,37 @@
 """Build a project's images on the connected node.
 
-In addition to its Compose name, each image is tagged with its short ID: `shop-web:3f2a9c0d1b2e`. A service
-therefore restarts only if its image changed, a rollback finds the previous image, and nodes can distinguish
-builds. Nodes copy these images from each other without a registry.
+A command uses the result of its own build, whatever else is built on the node. Services refer to that result
+by its short ID: `shop-web:3f2a9c0d1b2e`. A service therefore restarts only if its image changed, a rollback
+finds the previous image, and nodes can distinguish builds. Nodes copy these images from each other without a
+registry. See `deploy.project.build_tags` for the tags, and `deploy.project.built_images` for the commands
+that use an earlier build.
 """
 
 from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
 import tempfile
 import threading
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 
-from client.connection.client import get_or_none
 from client.context import ClientContext
 from client.errors import CliError
-from client.services.feature_gate import fetch_feature_level
-from cluster.api.features import DEPLOYMENTS
+from cluster.api.image_gc import normalize_image_name
 from compose_specs.model import Build, Model, Service
 from compose_specs.project import Project
-from compose_specs.selecting import build_dependencies
 from compose_specs.swarm.resources import FileReader
-from stack_specs import images
+from deploy.project import build_tags
+from deploy.project.build_records import BuildRecord, load_record, save_record
+from deploy.project.build_tags import Holds
+from deploy.project.deployed import fetch_deployed_project
 from stack_specs.errors import FieldError
-from stack_specs.names import NAMESPACE_LABEL
+from stack_specs.names import NAMESPACE_LABEL, STACK_IMAGE_LABEL
 
-_BUILD_TAG = re.compile("[0-9a-f]{12}")
-"""Matches a build tag, which is the short image ID."""
 _PARALLEL_BUILDS = 4
-_RETAINED_BUILDS = 2
-"""Most recent builds per service that the node retains even if they were never deployed."""
 
 
 def get_buildable_services(model: Model) -> dict[str, Service]:
@@ -50,55 +48,85 @@ def build_all(
     session: ClientContext,
     project: Project,
     selected: Mapping[str, Service],
+    holds: Holds | None = None,
     *,
     flags: Sequence[str] = (),
     all_platforms: bool = False,
     read: FileReader | None = None,
+    is_checkout: bool = True,
 ) -> dict[str, str]:
     """Build the selected services and return each one's image name with its build tag.
+
+    A caller that deploys the images passes `holds`, and closes it afterwards. Otherwise the images are held
+    for a later command from this checkout. `is_checkout` is False for a temporary copy of the project.
 
     `flags` are extra `shoal build` flags. `all_platforms` builds every entry in `platforms` instead of only
     the one to run. `read` reads secret files that cannot be used directly from disk, such as encrypted ones.
     """
     if not selected:
         return {}
-    from deploy.project.build_order import group_builds  # noqa: PLC0415 - lazy import
+    from deploy.project.build_order import group_builds, order_builds  # noqa: PLC0415 - lazy import
 
     services = {**project.disabled, **project.model.services, **selected}
-    built: dict[str, str] = {}
-    ordered: dict[str, tuple[str, Build]] = {}
-
-    def visit(name: str, dependents: tuple[str, ...]) -> None:
-        if name in dependents:
-            cycle = " -> ".join((*dependents, name))
-            raise FieldError(
-                ("services", name, "build", "additional_contexts"),
-                f"circular build dependency: {cycle}",
-                "remove one of the dependencies",
-            )
-        if name not in ordered:
-            service = services[name]
-            assert service.build is not None
-            for dependency in build_dependencies(service):
-                visit(dependency, (*dependents, name))
-            ordered[name] = get_image_name(project.model.name, name, service), service.build
+    names = {name: get_image_name(project.model.name, name, service) for name, service in services.items()}
+    builder = _Builder(
+        project,
+        holds or Holds(session),
+        flags=flags,
+        all_platforms=all_platforms,
+        read=read,
+        is_for_later=holds is None,
+        is_checkout=is_checkout,
+    )
+    # Services with the same image and settings share the build of the first one.
+    sharing: dict[str, list[str]] = {}
 
     def build(context: ClientContext, name: str) -> None:
-        built[name] = _build_image(
-            context, project, name, services[name], built, flags=flags, all_platforms=all_platforms, read=read
-        )
+        image = builder.build(context, name, services[name])
+        builder.built.update(dict.fromkeys(sharing[name], image))
+
+    def describe(name: str) -> object:
+        return normalize_image_name(names[name]), services[name].build, services[name].platform
 
     try:
-        for name in selected:
-            visit(name, ())
-        for group in group_builds(ordered, _get_parallel_limit(session, project)):
+        for name in order_builds(selected, services, names):
+            first = next((other for other in sharing if describe(other) == describe(name)), name)
+            sharing.setdefault(first, []).append(name)
+        builds = {name: (names[name], settings) for name in sharing if (settings := services[name].build)}
+        for group in group_builds(builds, _get_parallel_limit(session, project)):
             if len(group) == 1:
                 build(session, group[0])
             else:
                 _build_together(session, group, build)
     except FieldError as error:
         raise CliError(str(project.locate_error(error))) from error
-    return {name: built[name] for name in selected}
+    finally:
+        if holds is None:
+            builder.holds.close()
+    images = {name: builder.built[name] for name in selected}
+    return images if holds is None else keep_deployed_names(session, project, images)
+
+
+def keep_deployed_names(
+    session: ClientContext, project: Project, images: Mapping[str, str]
+) -> dict[str, str]:
+    """Let a service that is deployed under the name of another's build keep it until that build changes.
+
+    Versions up to 1.1 gave such a service no build tag, and an unchanged project must not restart.
+    """
+    if len({*images.values()}) == len(images):
+        return {**images}
+    deployed = {
+        name: service["Spec"]["Labels"].get(STACK_IMAGE_LABEL)
+        for name, service in fetch_deployed_project(session, project.model.name).services.items()
+    }
+    services = project.model.services
+    return {
+        name: services[name].image
+        if deployed.get(name) == services[name].image and image in deployed.values()
+        else image
+        for name, image in images.items()
+    }
 
 
 def _get_parallel_limit(session: ClientContext, project: Project) -> int:
@@ -135,121 +163,120 @@ def _build_together(
         raise errors[0]
 
 
-def require_existing_builds(
-    session: ClientContext, project: Project, selected: Mapping[str, Service]
-) -> dict[str, str]:
-    """Return each service's latest image without building. Raises CliError if a service was never built."""
-    images_by_service = {}
-    for name, service in selected.items():
-        image = tag_latest_build(session, project, name, service)
+class _Builder:
+    """The builds of one command. See `build_all` for the arguments."""
+
+    def __init__(
+        self,
+        project: Project,
+        holds: Holds,
+        *,
+        flags: Sequence[str] = (),
+        all_platforms: bool = False,
+        read: FileReader | None = None,
+        is_for_later: bool = False,
+        is_checkout: bool = False,
+    ) -> None:
+        self._project, self._flags, self._all_platforms, self._read = project, flags, all_platforms, read
+        self._is_for_later, self._is_checkout = is_for_later, is_checkout
+        self.holds = holds
+        self.built: dict[str, str] = {}
+        """The results by service."""
+        self._results: dict[str, str] = {}
+        """The results by normalized image name."""
+
+    def build(self, session: ClientContext, name: str, service: Service) -> str:
+        """Build one image and return its name with the build tag."""
+        assert service.build is not None
+        image_name = get_image_name(self._project.model.name, name, service)
+        try:
+            hold = self.holds.create(image_name)
+        except ValueError as error:
+            raise FieldError(
+                ("services", name, "image"), str(error), "use a name such as `shop/web:1`"
+            ) from error
+        self._run_builder(session, name, service, hold)
+        # The ID that older buildx versions report is not the one that the containerd image store uses.
+        listed = build_tags.list_builds(session, image_name)
+        image = next((image for image in listed if build_tags.has_tag(image, hold)), None)
         if image is None:
-            raise CliError(f"no image has been built for service {name}. Omit --no-build to build it")
-        images_by_service[name] = image
-    return images_by_service
+            raise CliError(
+                f"cannot use the image for service {name}: the builder did not load {image_name} onto "
+                "the node"
+            )
+        result = build_tags.format_build_tag(image_name, image)
+        for tag in (result, image_name):
+            build_tags.add_tag(session, image, tag)
+        self._results |= dict.fromkeys(map(normalize_image_name, (image_name, *service.build.tags)), result)
+        if self._is_checkout:
+            self._record(
+                session, image_name, BuildRecord(result, time.time(), hold if self._is_for_later else "")
+            )
+        self.holds.prune(build_tags.select_obsolete_tags(listed, image_name, time.time()), hold)
+        return result
 
+    def _record(self, session: ClientContext, image_name: str, record: BuildRecord) -> None:
+        previous = load_record(session, self._project, image_name)
+        try:
+            save_record(session, self._project, image_name, record)
+        except OSError as error:
+            if record.hold:
+                session.warn(
+                    f"WARNING: cannot record the build of {image_name}, so later commands may use another "
+                    f"build: {error}. Set XDG_CACHE_HOME to a writable directory"
+                )
+            return
+        self.holds.keep(record.hold)
+        if previous is not None and previous.hold:
+            self.holds.adopt(previous.hold)
 
-def dry_run_builds(
-    session: ClientContext, project: Project, selected: Mapping[str, Service]
-) -> dict[str, str]:
-    """Report what would be built. Return each service's latest image, or its plain name if never built."""
-    images_by_service = {}
-    for name, service in selected.items():
-        session.report_progress(f"Would build {name}")
-        image = get_image_name(project.model.name, name, service)
-        built = get_or_none(session.client, f"/images/{image}/json")
-        images_by_service[name] = image if built is None else _with_build_tag(image, str(built["Id"]))
-    return images_by_service
+    def _run_builder(self, session: ClientContext, name: str, service: Service, tag: str) -> None:
+        from client.builder.build import build_quietly, uses_other_builder  # noqa: PLC0415 - lazy import
+        from client.plugins import find_plugin  # noqa: PLC0415 - lazy import
+        from deploy.project import build_flags  # noqa: PLC0415 - lazy import
 
-
-def has_build_tag(image: str) -> bool:
-    return bool(_BUILD_TAG.fullmatch(image.rpartition(":")[2]))
-
-
-def tag_latest_build(session: ClientContext, project: Project, name: str, service: Service) -> str | None:
-    """Return the service's latest image with its build tag, or None if it was never built.
-
-    Adds the build tag if another tool built the image.
-    """
-    return _tag_build(session, get_image_name(project.model.name, name, service))
-
-
-def _tag_build(session: ClientContext, image: str) -> str | None:
-    """Tag an image with its short ID and return the new name, or None if the node lacks the image."""
-    built = get_or_none(session.client, f"/images/{image}/json")
-    if built is None:
-        return None
-    # The regular tag moves with each build, so services use this immutable one.
-    name = _with_build_tag(image, str(built["Id"]))
-    if name not in (built.get("RepoTags") or ()):
-        repository, _, tag = name.rpartition(":")
-        session.client.post(f"/images/{built['Id']}/tag", None, {"repo": repository, "tag": tag})
-    return name
-
-
-def _with_build_tag(image: str, image_id: str) -> str:
-    """Return the image name with its tag replaced by the short image ID."""
-    repository = images.parse(image)._replace(tag="", digest="").familiar
-    return f"{repository}:{image_id.removeprefix('sha256:')[:12]}"
-
-
-def _build_image(
-    session: ClientContext,
-    project: Project,
-    name: str,
-    service: Service,
-    built: Mapping[str, str],
-    *,
-    flags: Sequence[str] = (),
-    all_platforms: bool = False,
-    read: FileReader | None = None,
-) -> str:
-    """Build one image and return its name with the build tag. `built` holds its dependencies' images."""
-    assert service.build is not None
-    from client.builder.build import build_quietly  # noqa: PLC0415 - lazy import
-    from client.plugins import find_plugin  # noqa: PLC0415 - lazy import
-    from deploy.project import build_flags  # noqa: PLC0415 - lazy import
-
-    image = get_image_name(project.model.name, name, service)
-    secrets, env = build_flags.build_secret_flags(project, service.build, read)
-    # Attestations contain timestamps, so every build would get a new ID and restart the service.
-    env["BUILDX_NO_DEFAULT_ATTESTATIONS"] = "1"
-    optional = build_flags.get_optional_flags(service.build)
-    if optional and not find_plugin(session.config_dir, "buildx"):
-        session.warn(
-            f"WARNING: building {name} without {' '.join(optional)}: Docker's buildx plugin is not installed"
+        project, settings = self._project, service.build
+        assert settings is not None
+        secrets, env = build_flags.build_secret_flags(project, settings, self._read)
+        # Attestations contain timestamps, so every build would get a new ID and restart the service.
+        env["BUILDX_NO_DEFAULT_ATTESTATIONS"] = "1"
+        optional = build_flags.get_optional_flags(settings)
+        if optional and not find_plugin(session.config_dir, "buildx"):
+            session.warn(
+                f"WARNING: building {name} without {' '.join(optional)}: Docker's buildx plugin is not "
+                "installed"
+            )
+            optional = []
+        platforms = build_flags.select_platforms(
+            service, project.environment, all_platforms=self._all_platforms
         )
-        optional = []
-    platforms = build_flags.select_platforms(service, project.environment, all_platforms=all_platforms)
-    session.report_progress(f"Building {name}")
-    with tempfile.TemporaryDirectory() as directory:
-        arguments = [
-            *build_flags.to_build_flags(service.build, built, directory),
-            *secrets,
-            *optional,
-            *flags,
-            *([f"--platform={','.join(platforms)}"] if platforms else []),
-            f"--label={NAMESPACE_LABEL}={project.model.name}",  # lets `down --rmi` find the image
-            *(f"--tag={image}", "--load", service.build.context),
-        ]
-        with closing(session.fork(env)) as builder:
-            try:
-                build_quietly(builder, arguments)
-            finally:
-                session.report_warnings({"Warnings": builder.warnings})
-    # Look up the ID by name: with the containerd image store, older buildx versions report a different
-    # digest.
-    tagged = _tag_build(session, image)
-    if tagged is None:
-        raise CliError(
-            f"cannot use the image for service {name}: the builder did not load {image} onto the node"
-        )
-    repository, _, tag = tagged.rpartition(":")
-    _prune_old_builds(session, repository, keep=tag)
-    return tagged
+        session.report_progress(f"Building {name}")
+        with tempfile.TemporaryDirectory() as directory:
+
+            def list_arguments(build: Build) -> list[str]:
+                return [
+                    *build_flags.to_build_flags(build, self.built, directory),
+                    *secrets,
+                    *optional,
+                    *self._flags,
+                    *([f"--platform={','.join(platforms)}"] if platforms else []),
+                    f"--label={NAMESPACE_LABEL}={project.model.name}",  # lets `down --rmi` find the image
+                    *(f"--tag={tag}", "--load", build.context),
+                ]
+
+            arguments = list_arguments(settings)
+            # No registry has the build tags.
+            if "--pull" not in arguments and not uses_other_builder(session, arguments):
+                arguments = list_arguments(build_flags.pin_images(settings, self._results, directory))
+            with closing(session.fork(env)) as builder:
+                try:
+                    build_quietly(builder, arguments)
+                finally:
+                    session.report_warnings({"Warnings": builder.warnings})
 
 
 def build_image_with_files(
-    session: ClientContext, project: Project, name: str, image: str, files: Mapping[str, str]
+    session: ClientContext, project: Project, name: str, image: str, files: Mapping[str, str], *, holds: Holds
 ) -> str:
     """Build an image that layers `files` on top of `image`. `files` maps container paths to local paths."""
     with tempfile.TemporaryDirectory() as directory:
@@ -268,25 +295,4 @@ def build_image_with_files(
             lines.append(f"RUN {json.dumps(['rm', '-rf', '--', *removed])}")
         settings = Build(context=directory, dockerfile_inline="\n".join(lines))
         # Use a separate name so that `--no-build` never picks up this image.
-        return _build_image(session, project, f"{name}-watched", Service(build=settings), {})
-
-
-def _prune_old_builds(session: ClientContext, repository: str, *, keep: str) -> None:
-    """Remove all but the most recent builds from this node. The daemon refuses those that are needed."""
-    # This daemon has revisions, but does not protect their images. Its leader cleans up after a deployment.
-    if fetch_feature_level(session.client) == DEPLOYMENTS.level:
-        return
-    tagged = session.client.list("/images/json", {"reference": [repository]})
-    builds = []
-    for image in tagged:
-        short_id = str(image["Id"]).removeprefix("sha256:")[:12]
-        # Only touch build tags. Other tags belong to the user.
-        if f"{repository}:{short_id}" in (image.get("RepoTags") or ()):
-            builds.append((int(image["Created"]), short_id))
-    others = [tag for _, tag in sorted(builds, reverse=True) if tag != keep]
-    # `keep` counts toward the limit.
-    for tag in others[_RETAINED_BUILDS - 1 :]:
-        try:
-            session.client.delete(f"/images/{repository}:{tag}")
-        except CliError:
-            continue  # needed by a container, a service or a revision
+        return _Builder(project, holds).build(session, f"{name}-watched", Service(build=settings))

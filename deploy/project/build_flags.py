@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from client.builder.context import is_remote_context
+from msgspec.structs import replace
+
+from client.builder.context import default_dockerfile, is_remote_context
+from client.builder.dockerfile import replace_images
+from cluster.api.image_gc import normalize_image_name
 from compose_specs.model import Build, Service
 from compose_specs.project import Project
 from compose_specs.swarm.resources import FileReader
@@ -60,6 +65,54 @@ def to_build_flags(build: Build, built_images: Mapping[str, str], directory: str
     ):
         yield from (f"--{flag}={text}" for text in texts if text)
     yield from ["--no-cache"] * build.no_cache + ["--pull"] * build.pull
+
+
+def _find_dockerfile(build: Build) -> str:
+    is_default = build.dockerfile in ("", "Dockerfile")
+    return os.path.join(build.context, default_dockerfile(build.context) if is_default else build.dockerfile)
+
+
+def read_dockerfile(build: Build) -> str:
+    """Return the text of the Dockerfile, or an empty string if it is remote or unreadable."""
+    if build.dockerfile_inline:
+        return build.dockerfile_inline
+    if is_remote_context(build.context) and not os.path.isabs(build.dockerfile):
+        return ""
+    try:
+        return Path(_find_dockerfile(build)).read_bytes().decode("utf-8-sig", "surrogateescape")
+    except OSError:
+        return ""
+
+
+def pin_images(build: Build, results: Mapping[str, str], directory: str) -> Build:
+    """Return a build that uses other builds by their build tags, because their names can move meanwhile.
+
+    `results` maps normalized image names to build tags. A changed Dockerfile is written to `directory`.
+    """
+
+    def find(image: str) -> str | None:
+        return None if "@" in image else results.get(normalize_image_name(image))
+
+    contexts = {
+        name: f"docker-image://{pinned}"
+        if (pinned := find(source.partition("docker-image://")[2]))
+        else source
+        for name, source in build.additional_contexts.items()
+    }
+    build = replace(build, additional_contexts=contexts)
+    overridden, text = {*map(normalize_image_name, contexts)}, read_dockerfile(build)
+    changed = replace_images(
+        text, build.args, lambda image: None if normalize_image_name(image) in overridden else find(image)
+    )
+    if changed == text:
+        return build
+    path = Path(directory, "Dockerfile")
+    path.write_bytes(changed.encode("utf-8", "surrogateescape"))
+    if not build.dockerfile_inline and os.path.isfile(
+        ignore_file := f"{_find_dockerfile(build)}.dockerignore"
+    ):
+        shutil.copyfile(ignore_file, f"{path}.dockerignore")
+    return replace(build, dockerfile=str(path), dockerfile_inline="")
 
 
 def get_optional_flags(build: Build) -> list[str]:

@@ -1,6 +1,7 @@
 """Chooses between pulling and building for services that have both `image` and `build`.
 
-As in Compose, the published image is used unless the service was built before or the registry lacks it.
+As in Compose, the published image is used unless the service was built before or the registry lacks it. A
+service that has only the `image` of another service's build follows that service.
 """
 
 from __future__ import annotations
@@ -14,10 +15,12 @@ from client.connection.client import Json, get_or_none
 from client.context import ClientContext
 from client.images import registry_auth
 from client.images.digests import is_nodes_only, resolve_digest, with_default_tag
+from cluster.api.image_gc import normalize_image_name
 from compose_specs.model import Service
 from compose_specs.project import Project
 from compose_specs.selecting import build_dependencies
 from compose_specs.swarm.service import is_always_pulled
+from deploy.project.build import get_image_name
 from deploy.project.deployed import fetch_deployed_project
 from stack_specs.names import STACK_IMAGE_LABEL
 
@@ -33,7 +36,12 @@ def use_published_images(
 
     The services in `rebuild` are built regardless.
     """
-    services = project.model.services
+    sources = _find_build_sources(project)
+    services = {
+        **{name: project.disabled[name] for name in project.disabled.keys() & sources.values()},
+        **project.model.services,
+    }
+    rebuild = {sources.get(name, name) for name in rebuild}
     fetch_deployed = cache(lambda: fetch_deployed_project(context, project.model.name).services)
     pulled = {
         name
@@ -48,11 +56,49 @@ def use_published_images(
         base for name in services.keys() - pulled for base in build_dependencies(services[name])
     }:
         pulled -= needed
+    return share_builds(project, pulled)
+
+
+def share_builds(project: Project, pulled: Collection[str] = ()) -> Project:
+    """Drop the `build` sections of the `pulled` services, and copy the others to the users of their images.
+
+    Those services then get the same build tag. Under its name, the image could be anyone's build.
+    """
+    known = {**project.disabled, **project.model.services}
+    builds = {name: None if name in pulled else service.build for name, service in known.items()}
     services = {
-        name: replace(service, build=None) if name in pulled else service
-        for name, service in services.items()
+        name: replace(service, build=builds[name]) for name, service in project.model.services.items()
     }
+    for name, source in _find_build_sources(project).items():
+        if builds[source] is not None:
+            platform = services[name].platform or known[source].platform
+            services[name] = replace(services[name], build=builds[source], platform=platform)
     return replace(project, model=replace(project.model, services=services))
+
+
+def _find_build_sources(project: Project) -> dict[str, str]:
+    """Map each service that only names an image to the service that builds it, if there is one."""
+    # A command that names services disables the others, and drops the secrets that only they use.
+    unnamed = {
+        name: service
+        for name, service in project.disabled.items()
+        if service.build is not None
+        and not service.profiles
+        and all(secret.source in project.model.secrets for secret in service.build.secrets)
+    }
+    builders = {
+        normalize_image_name(get_image_name(project.model.name, name, service)): name
+        for name, service in {**unnamed, **project.model.services}.items()
+        if service.build is not None
+    }
+    return {
+        name: builders[image]
+        for name, service in project.model.services.items()
+        if service.build is None
+        and "@" not in service.image
+        and not is_always_pulled(service)
+        and (image := normalize_image_name(service.image)) in builders
+    }
 
 
 def _should_pull(

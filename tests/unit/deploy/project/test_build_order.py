@@ -2,8 +2,8 @@
 
 import pytest
 
-from compose_specs.model import Build
-from deploy.project.build_order import group_builds
+from compose_specs.model import Build, Service
+from deploy.project.build_order import group_builds, order_builds
 
 
 @pytest.mark.parametrize(
@@ -30,3 +30,20 @@ def test_groups_respect_the_limit_and_never_write_one_image_twice():
     build = Build(dockerfile_inline="FROM node")
     builds = {name: (image, build) for name, image in zip("abcd", "xxyz", strict=True)}
     assert group_builds(builds, 2) == [["a"], ["b", "c"], ["d"]]
+
+
+@pytest.mark.parametrize(
+    ("web", "base", "selected", "expected"),
+    [
+        ("shop-base", "node", ["web", "base"], ["base", "web"]),
+        ("shop-base", "node", ["web"], ["web"]),
+        ("shop-base:1", "node", ["web", "base"], ["web", "base"]),
+        ("shop-base", "shop-web", ["web", "base"], ["web", "base"]),
+    ],
+)
+def test_selected_base_image_is_built_first(web, base, selected, expected):
+    services = {
+        name: Service(build=Build(dockerfile_inline=f"FROM {image}"))
+        for name, image in (("web", web), ("base", base))
+    }
+    assert order_builds(selected, services, {name: f"shop-{name}" for name in services}) == expected
