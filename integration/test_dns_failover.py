@@ -75,6 +75,35 @@ async def test_zone_changes_only_the_given_values(provider, directory):
         }
 
 
+async def test_other_providers_are_compared_with_the_name_servers(directory):
+    with Lab("dns") as lab:
+        host = lab.host("ns", "10.99.0.53/24")
+        server = PowerDns(host, (), directory)
+        server.put(ZONE, "A", "192.0.2.1", "192.0.2.2")
+        server.put(ZONE, "AAAA", "2001:db8::1")
+        server.put(WILDCARD, "A", "192.0.2.3")
+        server.put(f"www.{ZONE}", "CNAME", f"{ZONE}.")
+        server.put(f"sub.{ZONE}", "NS", "ns.test.")
+        expected = {
+            ZONE: {"192.0.2.1", "192.0.2.2", "2001:db8::1"},
+            WILDCARD: {"192.0.2.3"},
+            SHOP: {"192.0.2.3"},
+            APP: set(),
+            f"absent.{ZONE}": set(),
+            f"www.{ZONE}": {ZONE},
+            f"a.sub.{ZONE}": {"ns.test"},
+        }
+        credentials = parse_dns_credentials("vercel", b"auth_token=unused")
+        with host.inside():
+            assert (
+                await open_zone(credentials, ZONE, SystemClock()).query_name_servers([*expected]) == expected
+            )
+            with pytest.raises(ProviderError):
+                await open_zone(credentials, "example.test", SystemClock()).query_name_servers(
+                    ["example.test"]
+                )
+
+
 def wait_for_finding(manager, code):
     def find():
         status = manager.get("/shoal/status")

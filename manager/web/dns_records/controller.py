@@ -5,7 +5,7 @@ errors are stored for `shoal status`, and never cost the leadership.
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -40,6 +40,8 @@ RESYNC_INTERVAL = 300.0
 RETRY_DELAYS = (5.0, 10.0, 30.0, 60.0)
 """Seconds after consecutive failures. A change in the cluster ends the delay."""
 MAX_EDITS_PER_PASS = 20
+PROPAGATION_TIMEOUT, PROPAGATION_INTERVAL = 120.0, 5.0
+"""Seconds for which the name servers may lag behind an edit without an error, and between checks."""
 _CONFLICT = "too many concurrent updates to the swarm settings"
 
 
@@ -57,6 +59,8 @@ class _Progress:
     failures: int = 0
     attempted: dict[RecordChange, str] = field(default_factory=dict)
     """The edits since the last delay, with the error to report if they are still needed."""
+    propagating: dict[str, float] = field(default_factory=dict)
+    """When the name servers should have the last edit of each name."""
 
 
 class DnsFailoverController:
@@ -132,14 +136,24 @@ class DnsFailoverController:
         listing: dict[str, list[Record]] = {name: [] for name in plan.list_names_to_read(zone, hostnames)}
         for record in await provider.read(list(listing)):
             listing[record.name].append(record)
+        served = await provider.query_name_servers([host.name for host in hostnames])
 
         def decide() -> plan.ZonePlan:
             desired = self._select_addresses()
-            return plan.plan_zone(self._store.snapshot, zone, listing, desired, self._clock.wall())
+            return plan.plan_zone(
+                self._store.snapshot, zone, listing, desired, self._clock.wall(), served=served
+            )
 
-        needed = (await commit_with_retry(decide, self._proposer, conflict_message=_CONFLICT)).edits
+        _, needed, contradictions = await commit_with_retry(
+            decide, self._proposer, conflict_message=_CONFLICT
+        )
+        now = self._clock.monotonic()
+        progress.propagating = {name: until for name, until in progress.propagating.items() if until > now}
         if not needed:
-            return False
+            if overdue := [name for name in contradictions if name not in progress.propagating]:
+                raise ProviderError(_describe_contradictions(overdue, contradictions[overdue[0]]))
+            progress.due = now + PROPAGATION_INTERVAL
+            return bool(contradictions)
         edits = [edit for edit in needed if edit not in progress.attempted][:MAX_EDITS_PER_PASS]
         if not edits:
             raise ProviderError(f"{needed[0].name}: {progress.attempted[needed[0]]}")
@@ -147,6 +161,7 @@ class DnsFailoverController:
         for edit in edits:
             progress.attempted[edit] = rejections.get(edit.name, "the provider has not applied the change")
             if edit.name not in rejections:
+                progress.propagating[edit.name] = self._clock.monotonic() + PROPAGATION_TIMEOUT
                 values = (*(f"+{value}" for value in edit.add), *(f"-{value}" for value in edit.delete))
                 log.info("updated the DNS records of %s: %s", edit.name, " ".join(values))
         return True
@@ -164,6 +179,15 @@ class DnsFailoverController:
             )
 
         await commit_with_retry(decide, self._proposer, conflict_message=_CONFLICT)
+
+
+def _describe_contradictions(names: Sequence[str], difference: str) -> str:
+    others = f" and {len(names) - 1} more" if len(names) > 1 else ""
+    return (
+        f"stopped changing {names[0]}{others}: {difference}. Unless the name servers catch up, Shoal cannot "
+        "read this zone correctly. Check its records, and use another provider or remove the zone from "
+        "--dns-failover"
+    )
 
 
 def _is_enabled(snapshot: Snapshot) -> bool:

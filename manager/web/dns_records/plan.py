@@ -1,10 +1,11 @@
 """Decides how DNS failover changes a zone, from the store and the zone's records. No I/O.
 
-Two invariants hold at every step, under any failure of the leader or the provider:
+Three invariants hold at every step, under any failure of the leader or the provider:
 
 - Only owned records are deleted. Ownership is committed before a record is created, and ends only when a
   later listing shows that the record is gone.
 - A record is deleted only if the listing already shows a desired address for the same name.
+- If the name servers contradict the listing of a name, neither its records nor their ownership change.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
@@ -49,6 +50,8 @@ class ZonePlan(NamedTuple):
     changes: Sequence[Change]
     """Must be committed before `edits` are applied."""
     edits: Sequence[RecordChange]
+    contradictions: Mapping[str, str]
+    """The names that are left alone because their listing is wrong, with the difference."""
 
 
 def get_failover_settings(snapshot: Snapshot) -> FailoverSettings:
@@ -139,18 +142,27 @@ def find_published_addresses(snapshot: Snapshot) -> set[str]:
 
 # -- records -------------------------------------------------------------------------------------------------
 def plan_zone(
-    snapshot: Snapshot, zone: str, listing: Mapping[str, Sequence[Record]], desired: Set[str], at: int
+    snapshot: Snapshot,
+    zone: str,
+    listing: Mapping[str, Sequence[Record]],
+    desired: Set[str],
+    at: int,
+    *,
+    served: Mapping[str, Set[str]] | None,
 ) -> ZonePlan:
-    """Plan the next step. `listing` has an entry for each name that was read, even without records."""
+    """Plan the next step. `listing` has an entry for each name that was read, even without records.
+
+    `served` has the name servers' answers, or is None if the listing needs no confirmation.
+    """
     state, adopt = get_dns_state(snapshot), get_failover_settings(snapshot).adopt
     kept = {host.name for host in rank_hostnames(snapshot)[:MAX_HOSTNAMES]}
     names = {name: entry for name, entry in state.names.items() if name in kept}
     cached_until = {address: until for address, until in state.cached_until.items() if until > at}
     labeled = {address for node in snapshot.nodes.values() for address in nodes.get_labeled_addresses(node)}
     is_private = bool(desired) and all(map(is_private_address, desired)) and labeled.isdisjoint(desired)
-    edits, adopted = list[RecordChange](), set[str]()
+    edits, adopted, contradictions = list[RecordChange](), set[str](), dict[str, str]()
     for host in group_hostnames(snapshot).get(zone, ()):
-        if host.name not in listing:
+        if host.name not in (listing if served is None else served):
             continue
         before, may_adopt = state.names.get(host.name, DnsName()), host.name in adopt and host.is_served
         present = _get_values(listing[host.name], ADDRESS_TYPES)
@@ -164,6 +176,10 @@ def plan_zone(
             obstacle = DnsObstacle.PRIVATE
         elif not before.addresses and not may_adopt:
             obstacle, foreign = _check_new_name(host, zone, listing, state)
+        is_managed = obstacle is None and (host.is_served or bool(before.addresses))
+        if is_managed and served and (difference := _compare(host.name, zone, listing, served[host.name])):
+            contradictions[host.name] = difference
+            continue
         if obstacle is None and desired and (host.is_served or owned):
             stale = owned - desired if present & desired else set()
             edits += _build_edits(host.name, present, add=desired - present, delete=stale)
@@ -182,8 +198,26 @@ def plan_zone(
             ),
             obstacle=obstacle,
         )
-    return ZonePlan(
-        store_dns_state(snapshot, replace(state, names=names, cached_until=cached_until), adopted), edits
+    changes = store_dns_state(snapshot, replace(state, names=names, cached_until=cached_until), adopted)
+    return ZonePlan(changes, edits, contradictions)
+
+
+def _compare(name: str, zone: str, listing: Mapping[str, Sequence[Record]], served: Set[str]) -> str:
+    """Describe how the name servers' answer differs from the listing, or return an empty string."""
+    listed = _get_values(listing[name], ADDRESS_TYPES)
+    wildcards = (
+        _get_values(listing[f"*.{parent}"], (*ADDRESS_TYPES, *ALIAS_TYPES))
+        for parent in _iter_parents(name, zone)
+    )
+    if served == listed or (not listed and served == next(filter(None, wildcards), None)):
+        return ""
+    listed_text, served_text = (
+        ", ".join(sorted(values)[:MAX_FOREIGN_VALUES]) + (", ..." if len(values) > MAX_FOREIGN_VALUES else "")
+        or "no address"
+        for values in (listed, served)
+    )
+    return escape_control_chars(
+        f"the provider lists {listed_text}, but the name servers return {served_text}"
     )
 
 

@@ -1,6 +1,6 @@
 """The interface for reading and changing the records of a zone."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from typing import NamedTuple, Protocol
 
 ADDRESS_TYPES = ("A", "AAAA")
@@ -36,10 +36,17 @@ class ProviderError(Exception):
 
 
 class Zone(Protocol):
-    """Both methods have a deadline, and raise ProviderError."""
+    """All methods have a deadline, and raise ProviderError."""
 
     async def read(self, names: Sequence[str]) -> Sequence[Record]:
         """Return at least the address, alias, MX and NS records of these names. Wildcards don't expand."""
+        ...
+
+    async def query_name_servers(self, names: Sequence[str]) -> Mapping[str, Set[str]] | None:
+        """Return the addresses or alias targets that the zone serves for each name.
+
+        Returns None if `read` is known to be complete and to name records as DNS does.
+        """
         ...
 
     async def apply(self, changes: Sequence[RecordChange]) -> Mapping[str, str]:

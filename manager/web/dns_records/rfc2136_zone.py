@@ -33,6 +33,9 @@ class DynamicZone:
             raise ProviderError(error.reason) from None
         return sorted(records)
 
+    async def query_name_servers(self, names: Sequence[str]) -> None:
+        """`read` has already asked the name server."""
+
     async def apply(self, changes: Sequence[RecordChange]) -> Mapping[str, str]:
         await load_dnspython()
         rejections: dict[str, str] = {}

@@ -36,12 +36,24 @@ class World(Rig):
         self.error = self.error_after_write = None
         self.ignored = set()
         """Names for which the provider acknowledges new records, but does not create them."""
+        self.unlisted = set()
+        """Records that the name servers have, but the provider does not list."""
+        self.unserved = set()
+        """Records that the provider lists, but the name servers do not have."""
 
     async def read(self, names):
         self.requests += 1
         if self.error:
             raise self.error
         return [record for record in self.records if record.name in names]
+
+    async def query_name_servers(self, names):
+        served = (self.records | self.unlisted) - self.unserved
+
+        def find(name):
+            return {record.value for record in served if record.name == name and record.type != "MX"}
+
+        return {name: find(name) or find(f"*.{name.partition('.')[2]}") for name in names}
 
     async def apply(self, changes):
         self.requests += 1
@@ -121,6 +133,50 @@ async def test_old_address_stays_until_a_new_one_is_listed_and_other_names_proce
     await world.lead()
     assert (world.resolve(), len(world.records)) == ({FOREIGN}, 91)
     assert world.list_codes() == ["dns_provider_failed"]
+
+
+@pytest.mark.parametrize(
+    "record",
+    [
+        Record(APP, "A", FOREIGN, 60),
+        Record(APP, "A", ONE, 60),
+        Record(APP, "CNAME", "example.net", 60),
+        Record("*.example.org", "A", FOREIGN, 60),
+    ],
+)
+@pytest.mark.parametrize("adopt", ["", APP])
+async def test_name_with_an_unlisted_record_is_neither_edited_nor_claimed(world, record, adopt):
+    world.unlisted.add(record)
+    await world.serve("a.b.example.org")
+    await world.set_labels(dns_adopt=adopt)
+    await world.lead()
+    assert (world.resolve(), world.list_codes()) == (set(), ["dns_provider_failed"])
+    assert APP not in get_dns_state(world.now).names
+    assert world.resolve("a.b.example.org") == {ONE, TWO, THREE}
+
+
+async def test_old_address_stays_until_the_name_servers_have_the_new_ones(world):
+    world.records.add(Record(APP, "A", FOREIGN, 60))
+    world.unserved = {Record(APP, "A", address, 60) for address in (ONE, TWO, THREE)}
+    await world.set_labels(dns_adopt=APP)
+    async with world.leading():
+        await world.clock.advance(100)
+        assert (FOREIGN in world.resolve(), world.list_codes()) == (True, [])
+        await world.clock.advance(30)
+        assert (FOREIGN in world.resolve(), world.list_codes()) == (True, ["dns_provider_failed"])
+        world.unserved = set()
+        await world.clock.advance(65)
+        assert (world.resolve(), world.list_codes()) == ({ONE, TWO, THREE}, [])
+
+
+async def test_owned_record_that_leaves_the_listing_is_reported(world):
+    await world.lead()
+    world.unlisted = {Record(APP, "A", ONE, 60)}
+    world.records -= world.unlisted
+    await world.set_status("n1", state=NodeState.DOWN)
+    await world.lead(15)
+    assert world.list_codes() == ["dns_provider_failed"]
+    assert ONE in get_dns_state(world.now).names[APP].addresses
 
 
 async def test_flapping_is_damped(world):

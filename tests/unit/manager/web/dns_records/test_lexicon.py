@@ -14,7 +14,7 @@ from cluster.api.dns_providers import LEXICON_PROVIDERS, LexiconCredentials, par
 from manager.web.certificates.lexicon_challenges import LexiconProvider
 from manager.web.dns_records.lexicon_process import run_job
 from manager.web.dns_records.lexicon_zone import Job, JobResult, LexiconZone
-from manager.web.dns_records.records import RecordChange
+from manager.web.dns_records.records import ProviderError, RecordChange
 
 ZONE, TOKEN = "example.org", {"auth_token": "hunter2"}
 
@@ -94,6 +94,15 @@ def test_deletion_at_the_apex_spares_other_names_with_the_same_address(serve):
         )
     )
     assert deleted == ["2"]
+
+
+async def test_provider_that_misplaces_records_is_rejected_without_a_request():
+    class OfflineZone(LexiconZone):
+        async def _run(self, job):
+            raise AssertionError(job)
+
+    with pytest.raises(ProviderError):
+        await OfflineZone(LexiconCredentials("scaleway", TOKEN), ZONE, SystemClock()).read([ZONE])
 
 
 def test_proxied_cloudflare_name_is_an_alias(serve):
