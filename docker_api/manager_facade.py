@@ -52,7 +52,11 @@ from manager.ca.user_ca import (
     verify_user_certificate,
 )
 from manager.controlapi.backup_repository import get_backup_settings
-from manager.controlapi.backups import find_colocated_volumes, get_primary_node_id
+from manager.controlapi.backups import (
+    find_colocated_volumes,
+    format_skipped_restore_command,
+    get_primary_node_id,
+)
 from manager.controlapi.cluster_backups import build_backup_store
 from manager.controlapi.clusters import check_cluster_spec
 from manager.controlapi.control import dry_run_command
@@ -284,6 +288,7 @@ __all__ = [
     "find_update_wait",
     "find_upgrade_obstacle",
     "format_certificate_id",
+    "format_skipped_restore_command",
     "get_active_run",
     "get_address_usage",
     "get_backup_policy",

@@ -108,7 +108,7 @@ def site():
         deploy(old, app, "logo")
         shutil.rmtree(app)
         old.shoal("exec", "shop_web.1", "sh", "-c", "echo monday >/www/files/order")
-        old.shoal("exec", "shop_db.1", "sh", "-c", "echo one >/data/rows")
+        old.shoal("exec", "shop_db.1", "sh", "-c", "echo the-first >/data/rows")
         make_repository(directory / "repository", "night")
         (directory / "keys").write_text("RESTIC_PASSWORD=night\n")
         with engine_start_lock():
@@ -165,12 +165,13 @@ def test_verification_finds_damaged_data(site):
 
 
 def test_dry_run_and_wrong_key_leave_the_host_unchanged(site):
+    site.old.shoal("exec", "shop_db.1", "sh", "-c", "echo 2 >/data/rows")  # so small that it is suspect
+    attempt(site.old, "cluster", "backup", "run", status=1)
     other = site.directory / "other.recovery"
     other.write_text(json.dumps(json.loads(site.file.read_text()) | {"Key": age.generate_identity()}))
     assert "matches none" in attempt(site.new, "cluster", "restore", other, status=1)
-    assert mentions(
-        attempt(site.new, "cluster", "restore", site.file, "--dry-run", status=0), "shop_db", "shop_files"
-    )
+    preview = attempt(site.new, "cluster", "restore", site.file, "--dry-run", status=0)
+    assert mentions(preview, "shop_db", "shop_files", "shrank", "shoal volume restore --backup")
     assert site.new.get("/info")["Swarm"]["LocalNodeState"] == "inactive"
     assert "active cluster" in attempt(site.old, "cluster", "restore", site.file, status=1)
     assert fetch(site.old, 8080, "files/order") == "tuesday"
@@ -196,7 +197,7 @@ def test_restore_survives_a_killed_leader_and_starts_no_task_without_its_data(si
         new.start()
         wait_until(lambda: new.get("/shoal/cluster/restore"), what="the manager is back")
         assert mentions(attempt(new, *restore, status=1), "shop_files", "corrupt")
-    assert fetch(new, 8081, "rows") == "one"
+    assert fetch(new, 8081, "rows") == "the-first"
     assert new.tasks("shop_web", "pending")
     assert not new.tasks("shop_web")
     attempt(new, "status", status=1)
@@ -210,6 +211,21 @@ def test_restore_survives_a_killed_leader_and_starts_no_task_without_its_data(si
     ]
     assert new.shoal("node", "ls", "--format", "{{.Hostname}}").split() == ["new"]
     assert new.get("/networks/ingress")["IPAM"]["Config"][0]["Subnet"] != ingress["Subnet"]
+
+
+def test_skipped_backup_is_reported_until_its_command_restores_it(site):
+    new = site.new
+    report = attempt(new, "cluster", "restore", site.file, status=0)
+    (backup,) = re.findall(r"`shoal volume restore --backup (\w+) shop_db`", report)
+    assert mentions(attempt(new, "status", status=1), "shrank", f"volume restore --backup {backup} shop_db")
+    assert backup in attempt(new, "service", "restore", "--dry-run", "shop_db", status=0), "it warns"
+    source = new.get("/shoal/cluster/restore")["SourceClusterID"]
+    preview = attempt(new, "service", "restore", "--dry-run", "--swarm", source, "shop_db", status=0)
+    assert backup in preview
+    assert "skipped" not in preview, "the command for a service with several replicas selects it"
+    attempt(new, "volume", "restore", "--force", "--backup", backup, "shop_db", status=0)
+    assert fetch(new, 8081, "rows") == "2"
+    assert backup not in attempt(new, "cluster", "restore", site.file, status=0)
 
 
 def test_restored_cluster_writes_to_the_repository_only_after_activation(site):

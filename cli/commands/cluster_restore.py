@@ -132,6 +132,15 @@ def _print_report(session: Session, status: Json, flags: Flags) -> None:
         print_objects(
             session, _COLUMNS, [column.field for column in _COLUMNS], status["Volumes"], flags, key="Name"
         )
+    skipped = {
+        volume["Name"]: backup for volume in status["Volumes"] if (backup := volume.get("SkippedBackup"))
+    }
+    if skipped:
+        session.print_text("\nVolumes with a newer backup that is not restored:")
+    for name, backup in skipped.items():
+        age = format_time_ago(backup["At"], now=utc_now()).lower()
+        session.print_line(f"  {name}: backup {backup['ID']} from {age} is skipped: {backup['Reason']}")
+        session.print_line(f"    To restore it, run `{backup['Command']}`")
     if status["UnplacedServices"]:
         session.print_text("\nServices that cannot be placed:")
     for name, reason in status["UnplacedServices"].items():

@@ -329,6 +329,8 @@ FILE_REVISIONS = Feature(15, "recording a project's writable files in its revisi
 """Staged uploads, Volume.delivery and Revision.trees. Implicit: below this level, an upload changes the volume
 at once, and a rollback does not undo it.
 """
+SKIPPED_BACKUPS = Feature(15, "recording the backups that a cluster restore skipped")
+"""Volume.skipped_backup. An older manager would drop it."""
 
 
 def format_level_mismatch(node_name: str, level: int, cluster_level: int) -> str:

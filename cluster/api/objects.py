@@ -66,6 +66,7 @@ from cluster.api.volumes import (
     MoveResult,
     PreviousFiles,
     RestoreSignal,
+    SkippedBackup,
     StaleCopy,
     VolumeBackup,
     VolumeClaim,
@@ -608,6 +609,8 @@ class Volume(Value, frozen=True, kw_only=True, tag="volume", tag_field="t"):
     """Read it through `manager.store.backup_policies`, which adds the services' current settings."""
     restore_signal: RestoreSignal | None = None
     """Set if the data of a stateful replica derives from a restore of its service or of the cluster."""
+    skipped_backup: SkippedBackup | None = None
+    """Set in a restored cluster until the user restores that backup."""
 
 
 class Certificate(Value, frozen=True, kw_only=True, tag="certificate", tag_field="t"):

@@ -157,6 +157,16 @@ EMPTY_BACKUP = VolumeBackup(id="empty")
 """Pseudo backup that empties a replica's volume in the restore of a service."""
 
 
+class SkippedBackup(Value, frozen=True, kw_only=True):
+    """The newest backup of a volume, where the restore of its cluster selected an older one or none."""
+
+    backup: VolumeBackup
+    cluster_id: Id
+    """The cluster that made the backup."""
+    reason: str
+    skipped_at: int
+
+
 class RestoreSignal(Value, frozen=True, kw_only=True):
     """Tells a stateful replica, through its environment, that it was restored together with its peers."""
 

@@ -35,6 +35,7 @@ from docker_api.manager_facade import (
     explain_unrestored,
     find_uncovered_data,
     find_unplaced_services,
+    format_skipped_restore_command,
     get_backup_settings,
     get_node_name,
     is_restore_finished,
@@ -288,4 +289,16 @@ def _volume_to_json(snapshot: Snapshot, restore: ClusterRestore, volume: Volume)
         "Size": size,
         "Done": done,
         "Message": message,
+        "SkippedBackup": _skipped_backup_to_json(snapshot, volume),
+    }
+
+
+def _skipped_backup_to_json(snapshot: Snapshot, volume: Volume) -> Json | None:
+    if (skipped := volume.skipped_backup) is None:
+        return None
+    return {
+        "ID": skipped.backup.id,
+        "At": _format_time(skipped.backup.at),
+        "Reason": skipped.reason,
+        "Command": format_skipped_restore_command(snapshot, volume, skipped),
     }

@@ -251,7 +251,7 @@ def _as_backup(snapshot: Snapshot, files: PreviousFiles, backup_id: str) -> Volu
 
 
 def suspect_backup_warnings(snapshot: Snapshot, backups: Mapping[str, VolumeBackup]) -> Iterator[str]:
-    """Yield a warning for each suspect backup. Pure."""
+    """Yield a warning for each backup that is suspect, or older than one that was skipped. Pure."""
     for name, backup in backups.items():
         volume = snapshot.volumes.get(name)
         last = None if volume is None else volume.backup
@@ -260,6 +260,12 @@ def suspect_backup_warnings(snapshot: Snapshot, backups: Mapping[str, VolumeBack
             if volume.last_good_backup is not None:
                 hint = f". The last good backup is {volume.last_good_backup.id}"
             yield f"backup {backup.id} of volume {name} may be unusable: {last.suspect_reason}{hint}"
+        skipped = None if volume is None else volume.skipped_backup
+        if skipped is not None and backup.id != skipped.backup.id and 0 < backup.at < skipped.backup.at:
+            yield (
+                f"volume {name} has a newer backup, {skipped.backup.id}, which the restore of the cluster "
+                f"skipped: {skipped.reason}"
+            )
 
 
 def last_recorded_backup_id(snapshot: Snapshot, name: str, available: Sequence[RepositoryBackup]) -> str:

@@ -2352,6 +2352,14 @@ components:
               Size: {type: integer}
               Done: {type: integer}
               Message: {type: string}
+              SkippedBackup:
+                type: [object, 'null']
+                description: The volume's newest backup, if the restore selected an older one or none.
+                properties:
+                  ID: {type: string}
+                  At: {type: string, format: date-time}
+                  Reason: {type: string}
+                  Command: {type: string, description: The command that restores it.}
         PendingImages: {type: array, items: {type: string}}
         ImageErrors: {type: object, additionalProperties: {type: string}}
         Services: {type: object, additionalProperties: {type: string}, description: IDs by name.}

@@ -9,7 +9,7 @@ from shlex import quote
 from msgspec.structs import replace
 
 from cluster.api.changes import Put, RecordRequest
-from cluster.api.cluster_backups import PENDING_RESTORE_NODE
+from cluster.api.cluster_backups import LOST_NODE, PENDING_RESTORE_NODE
 from cluster.api.commands import BackUpVolume, RestoreService, RestoreVolume, StopVolumeJob
 from cluster.api.errors import Conflict, FailedPrecondition, NotFound
 from cluster.api.features import BACKUPS
@@ -24,6 +24,7 @@ from cluster.api.volumes import (
     BackupRun,
     RestorePhase,
     RestoreSignal,
+    SkippedBackup,
     VolumeBackup,
     VolumeJobResult,
     VolumeRestore,
@@ -211,6 +212,17 @@ def _find_replicated_service(snapshot: Snapshot, volume: Volume) -> Service | No
     if isinstance(service, Service) and service.extensions.stateful and replica_count(service.spec) != 1:
         return service
     return None
+
+
+def format_skipped_restore_command(snapshot: Snapshot, volume: Volume, skipped: SkippedBackup) -> str:
+    """Return the command that restores the backup that the cluster's restore skipped."""
+    has_failed = volume.primary_node == PENDING_RESTORE_NODE and volume.restore_result is not None
+    if has_failed or volume.primary_node == LOST_NODE:
+        return f"shoal volume restore --node NODE --backup {quote(skipped.backup.id)} {quote(volume.id)}"
+    # The other replicas would overwrite a single one.
+    if (service := _find_replicated_service(snapshot, volume)) is not None:
+        return f"shoal service restore --swarm {skipped.cluster_id} {quote(service.spec.name)}"
+    return f"shoal volume restore --backup {quote(skipped.backup.id)} {quote(volume.id)}"
 
 
 def _warn_newer_peers(snapshot: Snapshot, name: str) -> Iterator[str]:

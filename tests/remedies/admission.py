@@ -33,6 +33,7 @@ from docker_api.http.listeners import bind_unix
 from docker_api.http.messages import ApiResponse
 from docker_api.http.routing import Route
 from docker_api.http.server import ApiServer
+from docker_api.resources.cluster_backups import ClusterBackupHandlers
 from docker_api.resources.gitops import GitOpsResource
 from docker_api.resources.networks import NetworksResource
 from docker_api.resources.nodes import NodeHandlers
@@ -41,6 +42,7 @@ from docker_api.resources.rebuilds import RebuildHandlers
 from docker_api.resources.rollouts import RolloutHandlers
 from docker_api.resources.runs import JobRunHandlers
 from docker_api.resources.secrets import SecretConfigHandlers
+from docker_api.resources.service_restores import ServiceRestoreHandlers
 from docker_api.resources.services import ServiceHandlers
 from docker_api.resources.shared_images import SharedImages
 from docker_api.resources.stack_revisions import StackRevisionHandlers
@@ -114,6 +116,10 @@ class _DryRunSwarm:
             RepositoryBackup(item.id, self.snapshot.cluster_id, item.backup)
             for item in volumes
             if item.backup
+        ] + [
+            RepositoryBackup(item.id, item.skipped_backup.cluster_id, item.skipped_backup.backup)
+            for item in volumes
+            if item.skipped_backup
         ]
 
     async def find_image(self, image, *, everywhere):
@@ -146,12 +152,14 @@ def _serve():
                 RebuildHandlers,
                 JobRunHandlers,
                 GitOpsResource,
+                ClusterBackupHandlers,
             )
         ),
         *(
             VolumeMoveHandlers(swarm),
             VolumeReplicaHandlers(swarm),
             VolumeBackupHandlers(swarm, swarm.backups),
+            ServiceRestoreHandlers(swarm, swarm.backups),
         ),
         StackRevisionHandlers(swarm),
         UpgradeHandlers(swarm, UpgradeStorage(directory, clock)),
@@ -203,7 +211,8 @@ def translate(snapshot, command):
 
 def _split(command):
     words = shlex.split(command)[1:]
-    return [*words, "--yes"] if words[:2] == ["service", "rebuild"] else words  # answers the prompt
+    has_prompt = words[:2] in (["service", "rebuild"], ["service", "restore"])
+    return [*words, "--yes"] if has_prompt else words
 
 
 def assert_admitted(snapshot, command):

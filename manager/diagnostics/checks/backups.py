@@ -14,6 +14,7 @@ from cluster.api.specs import SECOND
 from cluster.api.states import Kind
 from cluster.api.volumes import CANCELED_BY_USER, SCHEDULE_OFF, SERVICE_RESTORE_FAILED, RestorePhase
 from manager.controlapi.backup_repository import BACKUP_SETUP_COMMAND, get_backup_settings
+from manager.controlapi.backups import format_skipped_restore_command
 from manager.controlapi.volume_moves import resolve_pinned_volume
 from manager.diagnostics.checks.problem import Problem, Remediation, format_name_list
 from manager.jobs.cron import load_timezone_or_utc, parse_schedule_or_never, parse_timezone_prefix
@@ -26,6 +27,8 @@ from manager.volumes.schedules import find_scheduled_backups
 
 FAILURE_REPORT_PERIOD = 24 * 3600 * SECOND
 """How long a failed manual backup or restore is reported."""
+SKIPPED_REPORT_PERIOD = 7 * 24 * 3600 * SECOND
+"""How long after its restore an active cluster notes the backups that were skipped."""
 MAX_BACKUP_DELAY = 1800 * SECOND
 """How long a due backup may be blocked, for example by a host reboot, before it is reported."""
 
@@ -38,6 +41,7 @@ _STDERR_WARNING = "was backed up, but the backup command wrote to stderr"
 
 
 def check_backups(snapshot: Snapshot, now: int) -> Iterator[Problem]:
+    yield from _check_skipped(snapshot, now)
     if snapshot.is_inactive:
         return  # see `cluster_backups`
     yield from _check_retention(snapshot)
@@ -76,6 +80,29 @@ def check_backups(snapshot: Snapshot, now: int) -> Iterator[Problem]:
                 None,
                 context=context,
             )
+
+
+def _check_skipped(snapshot: Snapshot, now: int) -> Iterator[Problem]:
+    """Activating a restored cluster accepts its older data, so the problem then becomes a note."""
+    for name, volume in sorted(snapshot.volumes.items()):
+        skipped = volume.skipped_backup
+        if skipped is None or (not snapshot.is_inactive and now - skipped.skipped_at > SKIPPED_REPORT_PERIOD):
+            continue
+        remediation = Remediation(
+            code="restore_skipped_backup",
+            text="To replace the volume's data with that backup, restore it",
+            command=format_skipped_restore_command(snapshot, volume, skipped),
+            details={"volume": name, "backup": skipped.backup.id},
+        )
+        problem = _make_problem(
+            "backup-skipped",
+            [name],
+            "has a newer backup that was not restored",
+            f"backup {skipped.backup.id} from {_format_time(skipped.backup.at, None)} was skipped: "
+            f"{skipped.reason}",
+            remediation,
+        )
+        yield replace(problem, is_note=not snapshot.is_inactive)
 
 
 def _check_retention(snapshot: Snapshot) -> Iterator[Problem]:

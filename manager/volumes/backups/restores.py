@@ -516,8 +516,21 @@ def plan_switch(snapshot: Snapshot, volumes: Sequence[Volume], *, at: int) -> Se
                 previous_files=_build_previous_files(volume, at=at),
                 missing_since=0,
             )
+            updated = _settle_skipped_backup(updated, restore)
         changes.append(Put(object=updated, base=volume.version))
     return changes
+
+
+def _settle_skipped_backup(volume: Volume, restore: VolumeRestore) -> Volume:
+    """Stop reporting the backup that the cluster's restore skipped, if `restore` has made up for that."""
+    skipped = volume.skipped_backup
+    # A standby is emptied instead, first by the cluster's restore and then by the service's.
+    is_emptied_again = restore.backup == EMPTY_BACKUP and restore.signal != restore.undo_signal
+    if skipped is None or not (restore.backup.id == skipped.backup.id or is_emptied_again):
+        return volume
+    # Compared with the older backup, the next one could be suspect again.
+    is_latest = volume.backup is None or volume.backup.at < skipped.backup.at
+    return replace(volume, skipped_backup=None, backup=skipped.backup if is_latest else volume.backup)
 
 
 def get_staging_id(volume: Volume) -> Id:
@@ -580,6 +593,8 @@ def plan_finish(
                 # The partial copy is useless, so it expires immediately.
                 abandoned = make_fenced_copy(snapshot, restore.target, at=at, until=max(at, 1))
                 updated = replace(updated, stale_copies=(*_copies_except(updated, restore.target), abandoned))
+        else:
+            updated = _settle_skipped_backup(updated, restore)
         code = SERVICE_RESTORE_FAILED if error and restore.service_name else ""
         result = VolumeJobResult(id=restore.id, at=at, error=error, code=code, stderr=stderr)
         missing = volume.missing_since if error else 0

@@ -32,7 +32,7 @@ from cluster.api.objects import Cluster, Network, Node, Object, Service, Volume
 from cluster.api.replicas import RUN_OF
 from cluster.api.schedules import RunState
 from cluster.api.states import Kind
-from cluster.api.volumes import RestoreSignal, VolumeBackup
+from cluster.api.volumes import RestoreSignal, SkippedBackup, VolumeBackup
 from manager.ca.bootstrap import BootstrapConfig, build_bootstrap_changes
 from manager.controlapi.cluster_backups import configure_repository
 from manager.controlapi.control import admit
@@ -73,7 +73,9 @@ def build_restored_state(saved: SavedCluster, config: BootstrapConfig, *, now: i
     cluster = _inherit_settings(
         next(item for item in fresh if isinstance(item, Cluster)), source.cluster, access
     )
-    volumes = _add_signals(source, [*_iter_volumes(source, available, access.repository)], config.cluster_id)
+    volumes = _add_signals(
+        source, [*_iter_volumes(source, available, access.repository, now)], config.cluster_id
+    )
     restore = ClusterRestore(
         source_cluster=source.cluster_id,
         backup=saved.state,
@@ -129,12 +131,13 @@ def _inherit_settings(cluster: Cluster, source: Cluster, access: RepositoryAcces
 
 # -- data ----------------------------------------------------------------------------------------------------
 def _iter_volumes(
-    source: Snapshot, available: Sequence[RepositoryBackup], repository: str
+    source: Snapshot, available: Sequence[RepositoryBackup], repository: str, now: int
 ) -> Iterator[Volume]:
     """Yield the volume records. Any volume that held data pins its tasks, even if it was not sticky."""
     by_name: dict[str, list[RepositoryBackup]] = {}
     for entry in available:
-        by_name.setdefault(entry.volume, []).append(entry)
+        in_repository = entry._replace(backup=replace(entry.backup, repository=repository))
+        by_name.setdefault(entry.volume, []).append(in_repository)
     in_use = find_data_in_use(source)
     for name in sorted({*source.volumes, *in_use}):
         old = source.volumes.get(name) or Volume(id=name)
@@ -150,12 +153,14 @@ def _iter_volumes(
             replica=replica,
         )
         if old.has_data or name in in_use:
-            backup = select_volume_backup(old, by_name.get(name, ()), source.cluster_id)
+            entries = by_name.get(name, ())
+            backup = select_volume_backup(old, entries, source.cluster_id)
             volume = replace(
                 volume,
                 has_data=True,
                 primary_node=LOST_NODE if backup is None else PENDING_RESTORE_NODE,
                 backup=None if backup is None else replace(backup, repository=repository),
+                skipped_backup=find_skipped_backup(old, backup, entries, source.cluster_id, now=now),
             )
         yield volume
 
@@ -184,6 +189,35 @@ def select_volume_backup(
         return recorded
     others = (entry.backup for entry in available if entry.cluster_id == cluster_id)
     return min(others, key=lambda other: (other.at > recorded.at, abs(other.at - recorded.at)), default=None)
+
+
+def find_skipped_backup(
+    volume: Volume,
+    selected: VolumeBackup | None,
+    available: Sequence[RepositoryBackup],
+    cluster_id: Id,
+    *,
+    now: int,
+) -> SkippedBackup | None:
+    """Return the volume's newest backup in the repository, unless it is the selected one."""
+    # Compare the repository's times with each other. The store has the end of a backup, not its start.
+    newest = max(
+        (entry.backup for entry in available if entry.cluster_id == cluster_id),
+        key=lambda backup: backup.at,
+        default=None,
+    )
+    listed = {entry.backup.id: entry.backup for entry in available}
+    last = volume.backup
+    suspicion = "" if last is None else last.suspect_reason
+    if last is not None and selected is not None and newest is not None and newest.id == selected.id:
+        newest = listed.get(last.id)  # newer despite its time, if the node's clock was set back
+    if newest is None or (selected is not None and newest.id == selected.id):
+        return None
+    if last is not None and newest.id == last.id and suspicion:
+        reason = f"it is suspect, because {suspicion}"
+    else:
+        reason = "it is not part of the selected cluster backup"
+    return SkippedBackup(backup=newest, cluster_id=cluster_id, reason=reason, skipped_at=now)
 
 
 def _select_images(source: Snapshot, available: Sequence[RepositoryBackup]) -> Mapping[str, str]:

@@ -25,11 +25,13 @@ from manager.volumes.cluster_backups.coverage import find_uncovered_data
 from manager.volumes.cluster_backups.restored_state import (
     SavedCluster,
     build_restored_state,
+    find_skipped_backup,
     select_volume_backup,
 )
 from manager.web.dns_records.plan import store_dns_state
 from node_agent.membership.init_cluster import build_initial_state
 from testkit.assertions import raises_code
+from tests.remedies.admission import status
 from tests.unit.manager.orchestrator.conftest import runs, web
 from tests.unit.manager.volumes.stateful_world import STATELESS, StatefulWorld, db, with_mounts
 
@@ -80,7 +82,7 @@ class World(StatefulWorld):
     def problems_found(self):
         return [problem.code for problem in check_cluster_backups(self.now, self.at.wall)]
 
-    def lose_all_hosts(self, new_hosts, *, expected=0, **backup_fields):
+    def lose_all_hosts(self, new_hosts, *, expected=0, earlier=(), **backup_fields):
         self.enable()
         self.finish_run(**backup_fields)
         source = self.now
@@ -96,7 +98,7 @@ class World(StatefulWorld):
         initial = build_initial_state(
             InitRequest(), listen="", advertise="", data_path="", subnets=(), now=10**18
         )
-        saved = SavedCluster(request, source, VolumeBackup(id="state"), available)
+        saved = SavedCluster(request, source, VolumeBackup(id="state"), [*earlier, *available])
         world = World(0)
         world.time, world.request_ids = self.time, self.request_ids
         world.now = build_restored_state(saved, initial.bootstrap_config, now=self.at.wall)
@@ -335,6 +337,61 @@ def test_last_good_backup_is_selected_and_then_the_closest_earlier_one():
     assert select(first, second, good, suspect) == good
     assert select(first, second, suspect) == second
     assert select(first, cluster="other") is None
+
+
+@pytest.mark.parametrize(
+    ("recorded", "in_repository", "expected"),
+    [
+        ("good", "old good", ""),
+        ("good", "old good later", "later"),
+        ("suspect", "old good suspect", "suspect"),
+        ("suspect", "good suspect later", "later"),
+        ("suspect", "old suspect", "suspect"),
+        ("suspect", "suspect", ""),
+        ("suspect", "old good", ""),
+        ("skewed", "good skewed", "skewed"),
+        ("", "later", "later"),
+        ("", "", ""),
+    ],
+)
+def test_newest_backup_is_selected_or_reported(recorded, in_repository, expected):
+    times = {"skewed": 1, "old": 2, "good": 8, "suspect": 9, "later": 20}
+    backups = {name: VolumeBackup(id=name, at=at) for name, at in times.items()}
+    volume = Volume(id="data", backup=backups.get(recorded))
+    if recorded in ("suspect", "skewed"):
+        volume = Volume(
+            id="data",
+            backup=replace(volume.backup, suspect_reason="shrank"),
+            last_good_backup=backups["good"],
+        )
+    available = [RepositoryBackup("data", "ours", backups[name]) for name in in_repository.split()]
+    available.append(RepositoryBackup("data", "other", VolumeBackup(id="foreign", at=99)))
+    selected = select_volume_backup(volume, available, "ours")
+    skipped = find_skipped_backup(volume, selected, available, "ours", now=0)
+    assert (skipped.backup.id if skipped else "") == expected
+    assert (skipped is not None and "shrank" in skipped.reason) == (expected in ("suspect", "skewed"))
+
+
+def test_skipped_backups_of_replicas_are_reported_until_a_week_after_the_restore(world):
+    def find_reports(days=0):
+        found = status(new.now, at=new.at.wall + days * DAY * 10**9)
+        return [one for one in (*found.problems, *found.notes) if one.code == "backup_skipped"]
+
+    world.enable()
+    world.finish_run()
+    good = [
+        RepositoryBackup(name, world.now.cluster_id, one.backup) for name, one in world.now.volumes.items()
+    ]
+    world.send(ControlClusterBackups, action="run")
+    new = world.lose_all_hosts(3, earlier=good, suspect_reason="shrank")
+    new.finish_restores()
+    command = f"shoal service restore --swarm {world.now.cluster_id} db"
+    assert [(one.is_note, one.remediation.command) for one in find_reports()] == [(False, command)] * len(
+        good
+    )
+    new.send(ControlClusterBackups, action="activate")
+    assert [one.is_note for one in find_reports()] == [True] * len(good)
+    assert find_reports(8) == []
 
 
 def test_version_that_was_serving_comes_back_instead_of_a_failed_update():
