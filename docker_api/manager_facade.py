@@ -28,6 +28,7 @@ from manager.access.teams.hints import redact_hints, replace_denied_command
 from manager.access.teams.quotas import compute_quota_usage, get_default_limits
 from manager.access.teams.scope import (
     Scope,
+    can_view_backup,
     can_view_volume,
     filter_snapshot,
     get_teams,
@@ -151,6 +152,7 @@ from manager.store.snapshot import AuditRecord, Changes, Snapshot
 from manager.store.stack_compression import decompress_services
 from manager.store.stateful_volumes import describe_unrelated_volume
 from manager.store.volume_data import is_held_only_by_history, is_mounted
+from manager.store.volume_stacks import get_volume_stacks
 from manager.store.volumes import (
     get_pinned_volumes,
     get_stale_cutoff,
@@ -244,6 +246,7 @@ __all__ = [
     "build_manifest",
     "build_peer",
     "build_team_status",
+    "can_view_backup",
     "can_view_volume",
     "capture_stack",
     "check_cluster_spec",
@@ -316,6 +319,7 @@ __all__ = [
     "get_user_scope",
     "get_verification_period",
     "get_versions_by_name",
+    "get_volume_stacks",
     "has_copy_on",
     "has_failed",
     "has_groups",

@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from http.client import IncompleteRead
@@ -20,6 +21,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from client.connection.endpoint import parse_endpoint
+from cluster.api.specs import STACK_LABEL
 from console.api_client import DaemonClient as ConsoleDaemon
 from console.live import StreamMultiplexer
 from docker_api.http.audit_context import parse_actor_name
@@ -29,6 +31,7 @@ from testkit.assertions import mentions
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.commands import CommandFailed, output, run
 from testkit.forked_cli import shoal
+from testkit.restic_repository import make_repository
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -481,3 +484,108 @@ def test_removal_commands_wait_for_a_members_tasks(world: World, tmp_path: Path)
     run((*shoal, "up", "-d", "-f", str(file)))
     run((*shoal, "down", "--volumes", "--yes", "--timeout", "1", "-f", str(file)))
     assert "wiki" not in manager.engine("volume", "ls") + manager.engine("ps", "-a")
+
+
+@pytest.mark.skipif(not shutil.which("restic"), reason="restic is not installed")
+def test_data_of_a_stack_with_the_teams_prefix_stays_hidden_after_removal(
+    world: World, tmp_path: Path
+) -> None:
+    manager, started = world.manager, f"{time.time():.0f}"
+    make_repository(tmp_path / "repository", "night")
+    manager.shoal("secret", "create", "keys", "-", stdin=b"RESTIC_PASSWORD=night")
+    manager.shoal(
+        "swarm", "update", "--backup-repository", str(tmp_path / "repository"), "--backup-keys", "keys"
+    )
+    manager.shoal("team", "create", "blog", "--stack", "blog")
+    token = manager.shoal("user", "token", "bea", "--team", "blog", "--role", "deploy").strip()
+    (tmp_path / "config.json").write_text(json.dumps({"HttpHeaders": {"Authorization": f"Bearer {token}"}}))
+    member = Person(world.people["ann"].socket, tmp_path, token)
+
+    def run_as_member(*words: str) -> str:
+        return output(shoal("--config", str(tmp_path), "-H", f"unix://{member.socket}", *words))
+
+    def write_project(name: str, volume: str) -> str:
+        command = ["sh", "-c", f"test -e /db/rows || echo {name} > /db/rows; exec sleep 1000"]
+        app = {
+            "image": "shoal-lab",
+            "command": command,
+            "stop_grace_period": "1ms",
+            "volumes": [f"{volume}:/db"],
+        }
+        file = tmp_path / f"{name}.yaml"
+        file.write_text(json.dumps({"name": name, "services": {"app": app}, "volumes": {volume: {}}}))
+        return str(file)
+
+    def list_backups(person: Person | None = None) -> list[tuple[str, str]]:
+        rows = manager.get("/shoal/backups") if person is None else person.ask("GET", "/shoal/backups").body
+        return [(row["Volume"], row["ID"]) for row in rows]
+
+    def check_hidden(backup_id: str) -> None:
+        restore = member.ask("POST", "/shoal/volumes/blog_pg_data/restore", {"Backup": backup_id})
+        assert restore.status == 404
+        assert backup_id not in str(list_backups(member))
+        for path in ("/volumes", "/system/df", "/shoal/volumes", "/shoal/audit", "/shoal/status"):
+            assert "blog_eu" not in str(member.ask("GET", path).body), path
+        assert "blog_eu" not in member.docker("events", "--since", started, "--until", "0s")
+
+    def check_volume_denied() -> None:
+        node = manager.get("/info")["Swarm"]["NodeID"]
+        assert member.ask("DELETE", f"/shoal/nodes/{node}/volumes/blog_eu_db").status == 404
+        assert member.ask("DELETE", "/volumes/blog_eu_db").status == 404
+        assert member.ask("POST", "/shoal/volumes/blog_eu_db/backup").status == 404
+        assert mentions(member.refused(*create_service("blog_peek", "blog_eu_db")), "blog_eu_db")
+
+    def create_service(name: str, volume: str, *flags: str) -> tuple[str, ...]:
+        mount = f"src={volume},dst=/v,volume-label=io.shoal.sticky=true,volume-label={STACK_LABEL}=blog"
+        options = f"-d --no-resolve-image --stop-grace-period 0s --network blog_default --mount {mount}"
+        return "service", "create", "--name", name, *options.split(), *flags, "shoal-lab", "sleep", "1000"
+
+    own, foreign = write_project("blog", "pg_data"), write_project("blog_eu", "db")
+    run_as_member("up", "-d", "-f", own)
+    manager.shoal("up", "-d", "-f", foreign)
+    manager.shoal("volume", "backup", "blog_eu_db")
+    ((_, foreign_backup),) = list_backups()
+    check_hidden(foreign_backup)
+    manager.shoal("down", "-f", foreign)
+    check_hidden(foreign_backup)
+    check_volume_denied()
+
+    # With the volume gone, only the backup knows its owner. The restored volume has no label.
+    manager.shoal("volume", "rm", "--force", "blog_eu_db")
+    check_hidden(foreign_backup)
+    restore = ("volume", "restore", "--force", "--node", manager.get("/info")["Swarm"]["NodeID"], "--backup")
+    manager.shoal(*restore, foreign_backup, "blog_eu_db")
+    check_hidden(foreign_backup)
+    check_volume_denied()
+    manager.shoal("volume", "rm", "--force", "blog_eu_db")
+
+    # A restricted service's backup is visible, but cannot be restored into another volume.
+    manager.docker(*create_service("blog_agent", "blog_agent_data", "--secret", "bank_key"))
+    manager.wait_running("blog_agent", 1)
+    manager.shoal("volume", "backup", "blog_agent_data")
+    body = {"Backup": dict(list_backups(member))["blog_agent_data"]}
+    assert member.ask("POST", "/shoal/volumes/blog_pg_data/restore", body).status == 403
+
+    # A member who reuses the name neither gets the old backup nor expires it.
+    member.docker(*create_service("blog_new", "blog_eu_db"))
+    manager.wait_running("blog_new", 1)
+    run_as_member("volume", "backup", "--keep", "1", "blog_eu_db")
+    run_as_member("volume", "backup", "blog_eu_db")
+    first = ("blog_eu_db", dict(list_backups(member))["blog_eu_db"])
+    assert first[1] != foreign_backup
+    run_as_member("volume", "backup", "blog_eu_db")
+    wait_until(lambda: first not in list_backups(), what="the expired backup to be removed")
+    assert ("blog_eu_db", foreign_backup) in list_backups()
+    member.docker("service", "rm", "blog_new", "blog_agent")
+
+    # The team's own data survives the removal of its stack and of the volume.
+    run_as_member("exec", "blog_app.1", "sh", "-c", "echo saved > /db/rows")
+    run_as_member("volume", "backup", "blog_pg_data")
+    run_as_member("down", "-f", own)
+    assert "blog_app" in member.docker("events", "--since", started, "--until", "0s", "-f", "type=service")
+    wait_until(lambda: member.ask("DELETE", "/volumes/blog_pg_data").status == 204, what="the volume removal")
+    run_as_member(*restore, dict(list_backups(member))["blog_pg_data"], "blog_pg_data")
+    run_as_member("up", "-d", "-f", own)
+    assert run_as_member("exec", "blog_app.1", "cat", "/db/rows") == "saved"
+
+    member.docker("service", "rm", "blog_app")

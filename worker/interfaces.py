@@ -401,6 +401,7 @@ class LocalVolume(Value, frozen=True, kw_only=True):
     """True if the path is a single file."""
     driver: str = "local"
     options: Mapping[str, str] = {}
+    labels: Mapping[str, str] = {}
 
 
 class VolumeUser(Value, frozen=True, kw_only=True):

@@ -521,6 +521,8 @@ class RestoreVolume(_Command, frozen=True, kw_only=True, tag=32):
     """Backups of this volume and of the others that its tasks need on the same node, keyed by volume name."""
     source: str = ""
     """The volume that the backup for `name` was made from. The other volumes get their own backups."""
+    source_stacks: tuple[str, ...] = ()
+    """The stacks that are recorded in that backup."""
 
     def audit_args(self) -> AuditArgs:
         backup = self.backups[self.name].id

@@ -441,6 +441,8 @@ def _feature_for_volume(volume: Volume) -> Feature:
     # Check in descending level order, because only the first match is returned.
     if volume.skipped_backup is not None:
         return features.SKIPPED_BACKUPS
+    if volume.stacks:
+        return features.VOLUME_STACKS
     if volume.backup_policy is not None:
         return features.BACKUP_POLICIES
     if volume.restore_signal is not None or (volume.restore is not None and volume.restore.service_name):

@@ -331,6 +331,8 @@ at once, and a rollback does not undo it.
 """
 SKIPPED_BACKUPS = Feature(15, "recording the backups that a cluster restore skipped")
 """Volume.skipped_backup. An older manager would drop it."""
+VOLUME_STACKS = Feature(15, "recording the stacks of a volume")
+"""Volume.stacks. Implicit: below this level, only the nodes' reports tell a volume's stack."""
 
 
 def format_level_mismatch(node_name: str, level: int, cluster_level: int) -> str:

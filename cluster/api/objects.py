@@ -603,6 +603,8 @@ class Volume(Value, frozen=True, kw_only=True, tag="volume", tag_field="t"):
     """Set for an anonymous volume of a project or a stateful service."""
     claim: VolumeClaim | None = None
     """Set once a replica of a stateful service is scheduled with the volume."""
+    stacks: tuple[str, ...] = ()
+    """Stacks whose data the volume holds. Read it through `manager.store.volume_stacks`."""
     task_hostnames: Mapping[str, str] = {}
     """The stable hostname under which each service last used the data, by service name."""
     backup_policy: BackupPolicy | None = None

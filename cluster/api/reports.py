@@ -93,6 +93,10 @@ class NodeDescription(Value, frozen=True, kw_only=True):
     """Shoal extension: engine volumes backed by the host, such as by a host directory. Not feature gated,
     like `in_routing_mesh`.
     """
+    volume_stacks: Mapping[str, str] = {}
+    """Shoal extension: the stacks of engine volumes, by name; see `cluster.api.volume_stacks`. Not feature
+    gated, like `in_routing_mesh`.
+    """
     wireguard: WireGuardStatus | None = field(default=None, name="Tunnel")
     """Shoal extension: status of the node's WireGuard device."""
     boot_id: str = ""

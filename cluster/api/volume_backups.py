@@ -160,6 +160,8 @@ class BackupList(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True
     swarm: Id = ""
     """Owning cluster. Clusters can share a repository, and restore each other's backups by ID."""
     volume: str = ""
+    stacks: tuple[str, ...] | None = None
+    """The volume's stacks at the time of these backups, or None if they were not recorded."""
     backups: tuple[VolumeBackup, ...] = ()
     ended: bool = False
     """True on the last line."""

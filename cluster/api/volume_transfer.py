@@ -85,6 +85,8 @@ class VolumeRequest(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=T
     """For OP_BACKUP: see `VolumeBackup.is_lagging`."""
     retention_group: str = ""
     """For OP_BACKUP, a group to add the backup to. For OP_PRUNE_BACKUPS, the only group to remove from."""
+    stacks: tuple[str, ...] | None = None
+    """The volume's stacks. OP_BACKUP records them, and OP_PRUNE_BACKUPS spares other stacks' backups."""
     restore: Id = ""
     """ID of the restore that this request belongs to. The volume's previous files are retained under this ID.
     """

@@ -12,9 +12,9 @@ from itertools import islice
 
 from cluster.aio.clock import Clock, align_interval
 from cluster.api.errors import ShoalError
-from cluster.api.specs import SECOND
+from cluster.api.specs import SECOND, STACK_LABEL
 from cluster.api.states import Kind
-from docker_api.manager_facade import Snapshot, get_node_name
+from docker_api.manager_facade import Snapshot, get_node_name, get_volume_stacks
 from docker_api.resources.event_log import MAX_PROBLEM_EVENTS, PROBLEM, EventLog
 from docker_api.resources.event_merge import Actor, Event
 from docker_api.resources.views import Json
@@ -113,14 +113,19 @@ def plan_problem_events(
 
 
 def _describe(problem: Json, object_id: str, snapshot: Snapshot | None) -> dict[str, str]:
-    kind, name = problem["Kind"], object_id
+    kind, name, stack = problem["Kind"], object_id, ""
     if snapshot is None or kind == Kind.CLUSTER or not object_id:
         name = "cluster"
     elif kind == Kind.NODE:
         name = get_node_name(snapshot, object_id)
+    elif kind == Kind.VOLUME:
+        stack = ",".join(get_volume_stacks(snapshot, object_id))
     elif spec := getattr(snapshot.get(Kind(kind), object_id), "spec", None):
         name = getattr(spec, "name", "") or object_id
+        stack = getattr(spec, "labels", {}).get(STACK_LABEL, "")
     attributes = {"code": problem["Code"], "kind": kind, "name": name}
+    if stack:
+        attributes[STACK_LABEL] = stack
     if len(problem["IDs"]) > 1:
         attributes["objects"] = str(len(problem["IDs"]))
     return {**attributes, "title": problem["Title"], "reason": problem["Reason"]}

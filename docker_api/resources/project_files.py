@@ -34,6 +34,7 @@ from docker_api.manager_facade import (
     Scope,
     Snapshot,
     TaskGroup,
+    can_view_volume,
     check_volume_access,
     check_volume_idle,
     get_node_name,
@@ -96,7 +97,7 @@ class ProjectFileHandlers:
                 "Home": {"NodeID": volume.primary_node},
             }
             for volume in snapshot.volumes.values()
-            if is_tree_volume(volume.id, stack)
+            if (is_tree_volume(volume.id, stack) and self._can_view(snapshot, volume.id))
             or volume.project_path.startswith(f"{stack}/")
             or (is_host_path(volume.id) and self._member is None)
         ]
@@ -143,7 +144,11 @@ class ProjectFileHandlers:
             await request.json(_PlacementQuery, max_bytes=MAX_DEPLOY_BYTES),
             await self._swarm.read(),
         )
-        volumes = [snapshot.volumes[name] for name in query.volumes if name in snapshot.volumes]
+        volumes = [
+            snapshot.volumes[name]
+            for name in query.volumes
+            if name in snapshot.volumes and self._can_view(snapshot, name)
+        ]
         for volume in volumes:
             if volume.primary_node and (volume.has_data or volume.placed_tasks):
                 return json_response({"NodeID": volume.primary_node})
@@ -198,6 +203,9 @@ class ProjectFileHandlers:
                 f"node {get_node_name(snapshot, node_id)} is not ready", code="node_unavailable"
             )
         return self._nodes.engine_client_for(snapshot, node_id)
+
+    def _can_view(self, snapshot: Snapshot, name: str) -> bool:
+        return self._member is None or can_view_volume(snapshot, self._member, name)
 
     def _authorize_stack(self, request: ApiRequest) -> str:
         stack = request.params["name"]

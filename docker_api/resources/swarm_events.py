@@ -4,6 +4,8 @@ Each manager derives events from its applied Raft log. Service, node, secret, co
 Docker's names and attributes. Shoal adds task events and two attributes:
 - `index`: the store index of the change, which list responses also carry.
 - `reason` (optional): why a task is pending or terminated, an update is paused, or a node is down.
+
+Task and network events also carry the stack label, which decides who sees them once the object is removed.
 """
 
 from collections.abc import Iterable, Mapping
@@ -12,7 +14,7 @@ from typing import Any, NamedTuple
 from cluster.api.ids import Id
 from cluster.api.objects import Network, Node, Object, Service, Task
 from cluster.api.roles import get_reported_role
-from cluster.api.specs import SECOND, replica_count
+from cluster.api.specs import SECOND, STACK_LABEL, replica_count
 from cluster.api.states import Kind, UpdateState
 from cluster.api.update_codes import get_update_failure
 from docker_api.manager_facade import (
@@ -181,6 +183,8 @@ def _task_attributes(task: Task, snapshot: Snapshot) -> dict[str, str]:
         f"{SWARM_LABEL_PREFIX}service.name": template.service_name,
         "specversion": str(task.template_version),
     }
+    if stack := template.service_labels.get(STACK_LABEL):
+        attributes[STACK_LABEL] = stack
     if (service := snapshot.services.get(task.service_id)) and service.job_status is not None:
         attributes["jobiteration"] = str(task.job_iteration)
     if task.node_id:
@@ -199,6 +203,8 @@ def _attributes(kind: Kind, obj: Any) -> dict[str, str]:
     attributes = {"name": obj.spec.name}
     if isinstance(obj, Network):
         attributes["type"] = obj.spec.driver
+        if stack := obj.spec.labels.get(STACK_LABEL):
+            attributes[STACK_LABEL] = stack
     if kind is not Kind.NETWORK:
         attributes |= dict(obj.spec.labels)
         attributes["name"] = obj.spec.name

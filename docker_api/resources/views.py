@@ -325,7 +325,7 @@ def node_to_json(
     """
     description: Json = msgspec.to_builtins(node.description)
     # Remove the Shoal-only fields.
-    for field_name in ("Subnets", "FeatureLevel", "Trouble", "EngineAway", "Tunnel"):
+    for field_name in ("Subnets", "FeatureLevel", "Trouble", "EngineAway", "Tunnel", "VolumeStacks"):
         description.pop(field_name, None)
     for field_name in ("BootID", "RebootRequired", "RebootUnsupported", "RebootFailure", "Installation"):
         description.pop(field_name, None)

@@ -162,7 +162,12 @@ class VolumeBackupHandlers:
         request_id = self._swarm.generate_id()
         outcome = await self._swarm.execute(
             RestoreVolume(
-                request_id=request_id, name=name, target=target, backups=backups, source=source.volume
+                request_id=request_id,
+                name=name,
+                target=target,
+                backups=backups,
+                source=source.volume,
+                source_stacks=source.stacks or (),
             )
         )
         response = {

@@ -23,8 +23,10 @@ from cluster.api.log_retention import LogOrigin
 from cluster.api.membership import ManagerView
 from cluster.api.notifications import DeliveryTestResult
 from cluster.api.objects import Service, Task
+from cluster.api.specs import STACK_LABEL
 from cluster.api.states import Kind
 from cluster.api.teams import Team
+from cluster.api.volume_stacks import get_labeled_stack
 from docker_api.manager_facade import (
     ClusterStatus,
     LoadPoint,
@@ -40,6 +42,7 @@ from docker_api.manager_facade import (
     TaskSelector,
     TrafficHistory,
     build_team_status,
+    can_view_backup,
     can_view_volume,
     check_container_access,
     check_log_access,
@@ -270,9 +273,12 @@ class TeamSwarm:
         """Return the redacted event if its problem is of a kind that `build_team_status` shows."""
         attributes, object_id = dict(event.actor.attributes), event.actor.id
         if attributes["kind"] == Kind.SERVICE:
-            is_visible = self._is_object_visible(snapshot, Kind.SERVICE, object_id, attributes["name"])
+            is_visible = self._is_object_visible(
+                snapshot, Kind.SERVICE, object_id, attributes["name"], attributes
+            )
         elif attributes["kind"] == Kind.VOLUME:
-            is_visible = self.can_see_volume(object_id)
+            stacks = filter(None, attributes.get(STACK_LABEL, "").split(","))
+            is_visible = self.can_see_volume(object_id) and all(map(self._scope.can_view, stacks))
         else:
             is_visible = attributes["code"] == "deployment_failed" and self._scope.can_view(object_id)
         if not object_id or not is_visible:
@@ -290,25 +296,36 @@ class TeamSwarm:
         if event.type == "task":
             service_id = attributes.get(f"{SWARM_LABEL_PREFIX}service.id", "")
             return self._is_object_visible(
-                snapshot, "service", service_id, attributes.get(f"{SWARM_LABEL_PREFIX}service.name", "")
+                snapshot,
+                "service",
+                service_id,
+                attributes.get(f"{SWARM_LABEL_PREFIX}service.name", ""),
+                attributes,
             )
         return event.type in _SCOPED_EVENT_TYPES and self._is_object_visible(
-            snapshot, event.type, event.actor.id, attributes.get("name", "")
+            snapshot, event.type, event.actor.id, attributes.get("name", ""), attributes
         )
 
-    def _is_object_visible(self, snapshot: Snapshot, kind: str, object_id: Id, name: str) -> bool:
-        """True if the user can see the object. Removed objects are matched by name."""
+    def _is_object_visible(
+        self, snapshot: Snapshot, kind: str, object_id: Id, name: str, attributes: Mapping[str, str]
+    ) -> bool:
+        """True if the user can see the object. For a removed one, the event's attributes tell the stack."""
         if snapshot.get(Kind(kind), object_id) is not None:
             return object_id in self._filter_snapshot(snapshot).table(Kind(kind))
-        return self._scope.can_view(infer_stack(snapshot.cluster, name))
+        return self._scope.can_view(attributes.get(STACK_LABEL) or infer_stack(snapshot.cluster, name))
 
     async def send_test_notifications(self, team: Team) -> Sequence[DeliveryTestResult]:
         """Send a test notification to each receiver of a team that the user leads."""
         return await self._swarm.manager().send_test_notifications(team.name)
 
     # -- volumes ---------------------------------------------------------------------------------------------
-    def can_see_volume(self, name: str) -> bool:
-        """True if the volume belongs to a stack that the user can see."""
+    def can_see_volume(self, name: str, labels: Mapping[str, str] = {}) -> bool:
+        """True if the volume belongs to a stack that the user can see.
+
+        `labels` come from the engine, and cover a volume that its node has not reported yet.
+        """
+        if (stack := get_labeled_stack(name, labels)) and not self._scope.can_view(stack):
+            return False
         snapshot = self._swarm.local_snapshot()
         return snapshot is not None and can_view_volume(snapshot, self._scope, name)
 
@@ -329,7 +346,8 @@ class TeamSwarm:
         return [
             backup
             for backup in all_backups
-            if backup.cluster_id == snapshot.cluster_id and self.can_see_volume(backup.volume)
+            if backup.cluster_id == snapshot.cluster_id
+            and can_view_backup(snapshot, self._scope, backup.volume, backup.stacks, backup.backup.at)
         ]
 
     # -- containers ------------------------------------------------------------------------------------------

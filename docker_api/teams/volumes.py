@@ -145,7 +145,7 @@ class TeamVolumeHandlers:
             raise reply.error
         team_volumes = []
         for volume in reply.json()["Volumes"] or ():
-            if self._swarm.can_see_volume(volume["Name"]):
+            if self._swarm.can_see_volume(volume["Name"], volume.get("Labels") or {}):
                 team_volumes.append(
                     {field_name: volume[field_name] for field_name in _VISIBLE_FIELDS if field_name in volume}
                 )
@@ -171,7 +171,15 @@ class TeamVolumeHandlers:
         )
 
     async def remove_on_node(self, request: ApiRequest) -> Response:
-        return await self._remove(request.params["name"], await self._resolve_node(request))
+        name, node = request.params["name"], await self._resolve_node(request)
+        if node.status.state is NodeState.READY and self._swarm.can_see_volume(name):
+            engine = self._node_resources.engine_client_for(await self._swarm.unfiltered.read(), node.id)
+            for volume in (await engine.request_checked("GET", "/volumes")).json()["Volumes"] or ():
+                if volume["Name"] == name and not self._swarm.can_see_volume(
+                    name, volume.get("Labels") or {}
+                ):
+                    raise NotFound(f"get {name}: no such volume", kind="volume", name=name)
+        return await self._remove(name, node)
 
     async def _remove(self, name: str, node: Node) -> Response:
         await self._swarm.authorize_volume_write(name)

@@ -137,4 +137,5 @@ def _parse_volume(details: Any) -> LocalVolume:
         path=details.get("Mountpoint") or "",
         driver=details.get("Driver") or "local",
         options=options,
+        labels=details.get("Labels") or {},
     )

@@ -38,6 +38,7 @@ from manager.controlapi.setting_changes import (
     describe_team_changes,
 )
 from manager.store.snapshot import Snapshot
+from manager.store.volume_stacks import get_volume_stacks
 
 
 def build_audit_entry(snapshot: Snapshot, command: UnattributedCommand, actor: str) -> AuditEntry:
@@ -53,7 +54,8 @@ def build_audit_entry(snapshot: Snapshot, command: UnattributedCommand, actor: s
                 words.append(_resolve_hostname(snapshot, node_id))
             case ObjectRef(kind=Kind.VOLUME, id=volume):
                 words.append(volume)
-                stack = infer_stack(snapshot.cluster, volume)
+                stacks = get_volume_stacks(snapshot, volume) or (infer_stack(snapshot.cluster, volume),)
+                stack = stacks[0] if len(stacks) == 1 else ""
             case ObjectRef():
                 name, stack = _resolve_name_and_stack(snapshot, part)
                 words.append(name)

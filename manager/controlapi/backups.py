@@ -37,6 +37,7 @@ from manager.controlapi.volumes import check_volume_idle, check_volume_name
 from manager.store.backup_policies import get_restore_command
 from manager.store.service_backups import list_placed_volumes
 from manager.store.snapshot import Snapshot
+from manager.store.volume_stacks import record_volume_stacks
 from manager.store.volumes import (
     VolumeUsers,
     downgrade_volume_changes,
@@ -94,6 +95,12 @@ def restore(snapshot: Snapshot, command: RestoreVolume) -> Admission:
         _check_restore_target(snapshot, volume, target)
         _check_single_replica(snapshot, volume, backup)
         job = _build_restore(snapshot, volume, command.request_id, backup, target.id)
+        # The restore creates an unlabeled volume, whose name alone could give it to another team.
+        is_new = name == command.name and name not in snapshot.volumes
+        inherited = (
+            stack for stack in command.source_stacks if name == command.source or name.startswith(f"{stack}_")
+        )
+        volume = record_volume_stacks(snapshot, volume, inherited if is_new else ())
         changes.append(Put(object=replace(volume, restore=job), base=volume.version))
     request_record = RecordRequest(request_id=command.request_id, object_id=command.request_id)
     return Admission(

@@ -25,6 +25,7 @@ from cluster.text.humanize import join_names
 from manager.controlapi.admission import Admission
 from manager.controlapi.volumes import check_volume_idle
 from manager.store.snapshot import Snapshot
+from manager.store.volume_stacks import record_volume_stacks
 from manager.store.volumes import VolumeUsers, abort_move, format_node_name, get_pinned_volumes
 
 
@@ -89,7 +90,7 @@ def resolve_pinned_volume(snapshot: Snapshot, name: str) -> Volume:
     NotFound or Conflict.
     """
     if (stored := snapshot.volumes.get(name)) is not None and stored.primary_node:
-        return stored
+        return record_volume_stacks(snapshot, stored)
     locations = VolumeUsers(snapshot).find_data_nodes(name)
     if not locations:
         for parent in snapshot.volumes.values():
@@ -124,7 +125,7 @@ def resolve_pinned_volume(snapshot: Snapshot, name: str) -> Volume:
         )
     primary_id = next(iter(locations))
     return replace(
-        stored or Volume(id=name),
+        record_volume_stacks(snapshot, stored or Volume(id=name)),
         primary_node=primary_id,
         hostname=snapshot.hostname_of(primary_id),
         # A task has used the volume on that node, so assume that it holds data.

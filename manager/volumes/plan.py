@@ -8,6 +8,7 @@ The scheduler assigns a volume's primary node when it places the first task. Thi
 - An anonymous volume is assigned an owner, so that its replica finds it again after all its tasks are
   removed.
 - The hostname of the volume's tasks is recorded, so that it survives a change of `stateful`.
+- The volume's stack is recorded, so that it outlives the stack and follows the data to other nodes.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -19,6 +20,7 @@ from cluster.api.features import REPLICA_IDENTITY
 from cluster.api.ids import Id
 from cluster.api.objects import Task, Volume
 from cluster.api.replicas import RUN_OF
+from cluster.api.specs import STACK_LABEL
 from cluster.api.volumes import VolumeOwner
 from manager.store.indexes import slot_of
 from manager.store.replicas import (
@@ -28,6 +30,7 @@ from manager.store.replicas import (
     keeps_anonymous_volumes,
 )
 from manager.store.snapshot import Snapshot
+from manager.store.volume_stacks import record_volume_stacks
 from manager.store.volumes import VolumeUsers, get_pinned_volumes, may_be_pinned
 
 
@@ -44,14 +47,15 @@ def reconcile_volumes(snapshot: Snapshot, task_ids: Iterable[Id]) -> Iterator[Pu
             if name in seen:
                 continue
             volume, owner = snapshot.volumes.get(name), owners.get(name)
-            # Once `has_data` is set, only a missing owner and the hostnames are updated.
+            # Once `has_data` is set, only a missing owner, the stacks and the hostnames are updated.
             if volume is not None and (volume.has_data or volume.primary_node != task.node_id):
                 owner, hostnames = volume.owner or owner, _record_hostname(snapshot, volume, task)
-                if (owner, hostnames) != (volume.owner, volume.task_hostnames):
+                updated = replace(
+                    _record_stack(snapshot, volume, task), owner=owner, task_hostnames=hostnames
+                )
+                if updated != volume:
                     seen.add(name)
-                    yield Put(
-                        object=replace(volume, owner=owner, task_hostnames=hostnames), base=volume.version
-                    )
+                    yield Put(object=updated, base=volume.version)
                 continue
             seen.add(name)
             if volume is None:
@@ -64,7 +68,7 @@ def reconcile_volumes(snapshot: Snapshot, task_ids: Iterable[Id]) -> Iterator[Pu
             node = snapshot.nodes.get(volume.primary_node)
             hostname = volume.hostname if node is None else node.description.hostname
             updated = replace(
-                volume,
+                _record_stack(snapshot, volume, task),
                 has_data=True,
                 placed_tasks=(),
                 hostname=hostname,
@@ -72,6 +76,13 @@ def reconcile_volumes(snapshot: Snapshot, task_ids: Iterable[Id]) -> Iterator[Pu
                 task_hostnames=_record_hostname(snapshot, volume, task),
             )
             yield Put(object=updated, base=volume.version)
+
+
+def _record_stack(snapshot: Snapshot, volume: Volume, task: Task) -> Volume:
+    """Record the volume's stacks. An unlabeled `shop_eu_db` belongs to `shop_eu` once that stack uses it."""
+    stack = snapshot.template_of(task).service_labels.get(STACK_LABEL, "")
+    is_owner = "_" in stack and volume.id.startswith(f"{stack}_")
+    return record_volume_stacks(snapshot, volume, [stack] if is_owner else [])
 
 
 def _record_hostname(snapshot: Snapshot, volume: Volume, task: Task) -> Mapping[str, str]:

@@ -28,6 +28,7 @@ from cluster.api.specs import (
     Reservations,
 )
 from cluster.api.upgrades import Installation
+from cluster.api.volume_stacks import get_labeled_stack
 from data_plane.crypt.driver import UnavailableDriver, get_encryption_driver_name
 from node_agent.config import Config
 from node_agent.host.addresses import read_ipv6_addresses, read_routed_networks
@@ -127,6 +128,7 @@ class Inventory:
             memory_bytes=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
         )
         self._host_volumes: Mapping[str, DriverConfig] = {}
+        self._volume_stacks: Mapping[str, str] = {}
         self._refresh_requests = WatchedValue(0)
         """Incremented to request an early refresh."""
         self._host_problems: tuple[str, ...] = ()
@@ -177,6 +179,7 @@ class Inventory:
             path_mtus=self._path_mtus,
             engine_unavailable=self._engine_unavailable,
             host_volumes=self._host_volumes,
+            volume_stacks=self._volume_stacks,
             boot_id=self._boot_id,
             reboot_required=os.path.exists(self._config.reboot_required_file),
             reboot_unsupported=self._reboot_unsupported,
@@ -275,13 +278,15 @@ class Inventory:
         """Query the engine and update the description. Keeps the last values if the engine is unavailable."""
         try:
             self._info = await self._engine.info()
-            host_volumes = {}
+            host_volumes, volume_stacks = {}, {}
             # Sort to keep the description stable.
             for volume in sorted(await self._volumes.list_local(), key=lambda volume: volume.name):
                 driver = DriverConfig(name=volume.driver, options=volume.options)
                 if host_access_for_volume(driver) is not None:
                     host_volumes[volume.name] = driver
-            self._host_volumes = host_volumes
+                if stack := get_labeled_stack(volume.name, volume.labels):
+                    volume_stacks[volume.name] = stack
+            self._host_volumes, self._volume_stacks = host_volumes, volume_stacks
         except EngineError as error:
             log.debug("failed to refresh the node inventory: %s", error)
         self.image_disk_usage.set(self.measure_image_disk())

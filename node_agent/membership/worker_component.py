@@ -290,7 +290,7 @@ def _build_worker(
         start_gate=deps.start_gate,
         kept_logs=retained_logs,
         watchdog=WatchdogClient(deps.runtime / "fencing", deps.clock),
-        found_host_volume=deps.inventory.request_refresh,
+        report_volumes=deps.inventory.request_refresh,
     )
     return Worker(host, ports, cores=os.cpu_count() or 1)
 

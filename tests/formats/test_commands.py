@@ -72,6 +72,8 @@ MEMBERS: dict[str, Feature | None] = {
     **dict.fromkeys(("WebRoute rules", "Web login", "Web allow"), WEB_RULES),
     **dict.fromkeys(("WebLogin accounts", "WebLogin teams"), CONSOLE_FORWARD_AUTH),
     **dict.fromkeys(("command-1 cleared_backup_options", "command-2 cleared_backup_options"), None),
+    # An older leader restores the same data. It authorizes only the target, as it does for older managers.
+    **dict.fromkeys(("command-32 source", "command-32 source_stacks"), None),
     "WebRoute matches": None,  # the leader reads it from labels
     "VolumeBackup is_lagging": None,  # only a service restore reads it, and that command is gated
     **dict.fromkeys(

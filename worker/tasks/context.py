@@ -39,8 +39,8 @@ class WorkerDependencies(Struct, frozen=True, kw_only=True):
     start_gate: StartGate = field(default_factory=StartGate)
     kept_logs: RetainedLogs | None = None
     watchdog: Watchdog | None = None
-    found_host_volume: Callable[[], None] = lambda: None
-    """Called when a container mounts a host-backed volume, so that managers are notified immediately."""
+    report_volumes: Callable[[], None] = lambda: None
+    """Called when a container mounts a volume that the node's description must list, to update it at once."""
 
 
 class RunnerContext(WorkerDependencies, frozen=True, kw_only=True):

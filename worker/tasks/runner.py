@@ -23,6 +23,7 @@ from cluster.api.start_on_attach import START_ON_ATTACH
 from cluster.api.states import TaskState
 from cluster.api.templates import TemplateError
 from cluster.api.volume_options import collect_volume_options
+from cluster.api.volume_stacks import get_labeled_stack
 from cluster.api.volumes import TASK_ENDED_BEFORE_RECOVERY
 from worker.interfaces import (
     ContainerPlan,
@@ -525,8 +526,13 @@ class TaskRunner:
                 await asyncio.to_thread(disk.recover)
             container_id = await context.engine.create(plan)
 
-        if volumes.has_host_volumes or collect_volume_options(mounts):
-            context.found_host_volume()
+        has_new_stack = any(
+            get_labeled_stack(mount.source, mount.labels)
+            for mount in mounts
+            if mount.source in volumes.new_volumes
+        )
+        if has_new_stack or volumes.has_host_volumes or collect_volume_options(mounts):
+            context.report_volumes()
         return container_id, replace(
             self.record.status,
             warning=volumes.warning,

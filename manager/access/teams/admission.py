@@ -114,10 +114,10 @@ def authorize_command(snapshot: Snapshot, scope: Scope, command: UserCommand) ->
                 authorize_command(snapshot, scope, part)
                 if isinstance(part, CreateSecret | CreateConfig | CreateNetwork):
                     snapshot = _with_new_object(snapshot, _build_object(part))
-        case RestoreVolume(name=name, source=source):
+        case RestoreVolume(name=name, source=source, source_stacks=source_stacks):
             check_volume_access(snapshot, scope, name)
             # Restoring a backup reveals its data, just like mounting the volume that it was made from.
-            check_volume_access(snapshot, scope, source or name)
+            check_volume_access(snapshot, scope, source or name, source_stacks)
         case BackUpVolume(name=name) | StopVolumeJob(name=name) | SetBackupPolicy(name=name):
             check_volume_access(snapshot, scope, name)
         case ChangeTeams(change=change):

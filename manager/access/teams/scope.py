@@ -1,7 +1,8 @@
 """Stack ownership, user permissions and per-user snapshot filtering. Pure.
 
 An object's stack is given by the label that the Docker CLI sets. Without the label, it is inferred from the
-name: `shop_web` belongs to `shop`, or to `shop_web` if a team owns that stack.
+name: `shop_web` belongs to `shop`, or to `shop_web` if a team owns that stack. A volume must
+belong to the user both by its name and by every stack that is recorded for it.
 
 API handlers receive the result of `filter_snapshot`, so requests cannot read hidden objects. The leader
 authorizes writes (`manager.access.teams.admission`).
@@ -40,10 +41,12 @@ from cluster.api.specs import STACK_LABEL, Labels, NodeSpec
 from cluster.api.states import Kind
 from cluster.api.sticky_paths import is_host_path
 from cluster.api.teams import Team, TeamRole, Teams
+from cluster.api.volume_stacks import get_implied_stack
 from cluster.api.web import CONSOLE_LABEL
 from manager.store.indexes import IndexDraft
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from manager.store.tables import Map
+from manager.store.volume_stacks import get_volume_stacks
 from manager.web.routes import get_allocated_routes
 
 StackObject = Service | Secret | Config | Network | Stack
@@ -240,12 +243,31 @@ def is_shared_network(network: Network) -> bool:
     return network.spec.labels.get(SHARED_NETWORK_LABEL) == "true" and not network.spec.ingress
 
 
+def list_volume_owners(snapshot: Snapshot, name: str) -> tuple[str, ...]:
+    """Return the stacks that a user needs access to for a volume. The first is inferred from its name."""
+    recorded = get_volume_stacks(snapshot, name) or filter(None, [get_implied_stack(name)])
+    return infer_stack(snapshot.cluster, name), *recorded
+
+
 # -- snapshot filtering --------------------------------------------------------------------------------------
 def can_view_volume(snapshot: Snapshot, scope: Scope, name: str) -> bool:
     """Return True if the volume is in a stack that the user can view. Host directories are in none."""
-    if is_host_path(name) or not scope.can_view(infer_stack(snapshot.cluster, name)):
+    if is_host_path(name) or not all(map(scope.can_view, list_volume_owners(snapshot, name))):
         return False
     return not any(name in node.description.host_volumes for node in snapshot.nodes.values())
+
+
+def can_view_backup(
+    snapshot: Snapshot, scope: Scope, name: str, stacks: Collection[str] | None, at: int
+) -> bool:
+    """Return True if the user can view a volume's backup, which was made at `at` and records `stacks`."""
+    if not can_view_volume(snapshot, scope, name):
+        return False
+    if stacks is not None:
+        return all(map(scope.can_view, stacks))
+    # An older backup records no stacks. It may be from another stack's volume that had the same name.
+    volume = snapshot.volumes.get(name)
+    return name.count("_") <= 1 or (volume is not None and volume.created_at <= at)
 
 
 def filter_snapshot(snapshot: Snapshot, scope: Scope) -> Snapshot:

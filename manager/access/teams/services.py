@@ -7,7 +7,7 @@ Docker's in this module. New options are restricted to administrators by default
 
 import re
 from collections.abc import Collection, Iterator
-from itertools import chain
+from itertools import chain, filterfalse
 
 from msgspec.structs import replace
 
@@ -53,6 +53,7 @@ from manager.access.teams.scope import (
     get_task_stack,
     infer_stack,
     is_shared_network,
+    list_volume_owners,
 )
 from manager.jobs import cronjob
 from manager.secrets.secret_consumers import iter_secret_consumers
@@ -144,6 +145,8 @@ _ALLOWED_LOG_OPTIONS = frozenset(
 """If no driver is specified, the options apply to the engine's default driver, which could be any."""
 _CDI_GPU = re.compile(r"(nvidia|amd|intel)\.com/gpu=.+")
 _SERVICE_NAME = "{{.Service.Name}}"
+_TASK_PLACEHOLDER = re.compile(r"\{\{ *\.(?:Task\.(?:Slot|ID)|Node\.(?:ID|Hostname)|Service\.ID) *\}\}")
+_MAX_PLACEHOLDERS = 2
 _WILDCARD = "\0"
 """Stands for a template value that varies by task or node. Matches any text without an underscore."""
 _ALLOWED_SECURITY_OPT = re.compile(
@@ -335,15 +338,17 @@ def check_data_update(snapshot: Snapshot, scope: Scope, after: Secret | Config) 
                 )
 
 
-def check_volume_access(snapshot: Snapshot, scope: Scope, name: str) -> None:
+def check_volume_access(
+    snapshot: Snapshot, scope: Scope, name: str, former_stacks: Collection[str] = ()
+) -> None:
     """Raise NotFound or Forbidden unless the user could mount the volume in their own service.
 
-    A restricted service's volume could hold its secrets, or a script that it runs.
+    A restricted service's volume could hold its secrets, or a script that it runs. For the source of a
+    backup, `former_stacks` are the stacks that the backup records.
     """
-    if not can_view_volume(snapshot, scope, name):
+    if not can_view_volume(snapshot, scope, name) or not all(map(scope.can_view, former_stacks)):
         raise NotFound(f"get {name}: no such volume", kind="volume", name=name)
-    stack = infer_stack(snapshot.cluster, name)
-    if not scope.can_modify(stack):
+    for stack in filterfalse(scope.can_modify, (*list_volume_owners(snapshot, name), *former_stacks)):
         raise Forbidden(
             f"volume {name}: you have read-only access to stack {stack}. Ask the team lead or an "
             "administrator for the deploy role",
@@ -439,6 +444,7 @@ def _find_privilege_violations(
     for mount in container.mounts:
         if not _is_uploaded_content(scope, spec, mount):
             yield from _find_mount_violations(snapshot, scope, spec.name, mount)
+    yield from _find_foreign_volumes(snapshot, scope, spec)
 
 
 def _is_uploaded_content(scope: Scope, spec: ServiceSpec, mount: Mount) -> bool:
@@ -558,6 +564,36 @@ def _find_mount_violations(
             "volume_name",
             f"volume name {mount.source} does not start with one of your stack names and an underscore",
         )
+
+
+def _find_foreign_volumes(snapshot: Snapshot, scope: Scope, spec: ServiceSpec) -> Iterator[Violation]:
+    """Yield a violation if the service could mount a volume that has the user's prefix but another owner."""
+    sources = [
+        _expand_mount_source(mount, spec.name)
+        for mount in spec.task_template.container.mounts
+        if mount.type == "volume" and mount.source
+    ]
+    # Replicas also mount NAME.2, NAME.3 and so on, and anonymous volumes that are named after the service.
+    patterns = [rf"{_build_source_pattern(source)}(\.\d+)?" for source in sources]
+    matcher = re.compile("|".join([*patterns, rf"{re.escape(spec.name)}\.[^_]+_.*"]))
+    reported = (node.description.volume_stacks for node in snapshot.nodes.values())
+    for name in filter(matcher.fullmatch, chain(sources, snapshot.volumes, *reported)):
+        inferred, *recorded = list_volume_owners(snapshot, name)
+        if scope.can_modify(inferred) and not all(map(scope.can_modify, recorded)):
+            subject = f"volume {name}" if name in sources else "a volume that its tasks could mount"
+            yield Violation("foreign_volume", f"{subject} belongs to a stack that is not yours")
+
+
+def _build_source_pattern(source: str) -> str:
+    """Return a regular expression for all names that a volume's name or template could expand to."""
+    prefix, is_template, _ = source.partition("{{")
+    if not is_template:
+        return re.escape(source)
+    literals = _TASK_PLACEHOLDER.split(source)
+    # Any other template can produce arbitrary text. Many wildcards would make matching slow.
+    if len(literals) > _MAX_PLACEHOLDERS + 1 or any("{{" in literal for literal in literals):
+        return f"{re.escape(prefix)}.*"
+    return "[^_]*".join(map(re.escape, literals))
 
 
 def _mounts_volume(service: Service, source: str) -> bool:

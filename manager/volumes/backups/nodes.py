@@ -91,6 +91,8 @@ class RepositoryBackup(NamedTuple):
     cluster_id: Id
     """The cluster that created the backup. Several clusters can share a repository."""
     backup: VolumeBackup
+    stacks: tuple[str, ...] | None = None
+    """See `BackupList.stacks`."""
 
 
 async def fetch_backups(
@@ -154,7 +156,7 @@ async def _fetch_from_node(
         async for page in pages:
             for backup in page.backups:
                 sized = replace(backup, size=sizes.get(backup.id, backup.size))
-                backups.append(RepositoryBackup(page.volume, page.swarm, sized))
+                backups.append(RepositoryBackup(page.volume, page.swarm, sized, page.stacks))
     return backups
 
 

@@ -46,6 +46,7 @@ from manager.store.service_backups import assign_recorded_backups
 from manager.store.snapshot import Snapshot
 from manager.store.update_order import is_rolling_back
 from manager.store.volume_data import find_data_in_use
+from manager.store.volume_stacks import record_volume_stacks
 from manager.store.volumes import without_replica
 from manager.volumes.backups.nodes import RepositoryBackup
 
@@ -148,6 +149,7 @@ def _iter_volumes(
             project_path=old.project_path,
             owner=old.owner,
             claim=old.claim,
+            stacks=record_volume_stacks(source, old).stacks,
             task_hostnames=old.task_hostnames,
             backup_policy=old.backup_policy,
             replica=replica,

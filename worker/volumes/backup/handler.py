@@ -169,6 +169,7 @@ class BackupRequestHandler:
             path=str(files.directory),
             backup=backup,
             retention_group=request.retention_group,
+            stacks=request.stacks,
         )
         started_at, freeze_duration = self._clock.wall(), 0
         for window in _CHANGE_WINDOWS:
@@ -217,6 +218,7 @@ class BackupRequestHandler:
             path=f"/{request.name}",
             backup=backup,
             retention_group=request.retention_group,
+            stacks=request.stacks,
         )
         async with self._restic.back_up_stream(store, entry, on_progress) as output:
 
@@ -246,11 +248,13 @@ class BackupRequestHandler:
         try:
             await self._restic.check_version()
             entries = await self._restic.list_backups(require_store(request), request.swarm, request.name)
-            for (swarm, volume), group in groupby(sorted(entries, key=_volume_key), key=_volume_key):
+            by_volume = sorted(entries, key=lambda entry: (entry.swarm, entry.volume))
+            for (swarm, volume, stacks), group in groupby(by_volume, key=_get_origin):
                 backups = [entry.backup for entry in group]
                 for offset in range(0, len(backups), _LIST_BATCH_SIZE):
                     batch = tuple(backups[offset : offset + _LIST_BATCH_SIZE])
-                    await stream.send(encode_json_line(BackupList(swarm=swarm, volume=volume, backups=batch)))
+                    page = BackupList(swarm=swarm, volume=volume, stacks=stacks, backups=batch)
+                    await stream.send(encode_json_line(page))
         except (ShoalError, OSError) as error:
             error_message = describe_error(error)
         await stream.send(encode_json_line(BackupList(ended=True, error=error_message)))
@@ -268,6 +272,7 @@ class BackupRequestHandler:
                 request.keep,
                 request.backup,
                 group=request.retention_group,
+                stacks=request.stacks,
             )
         else:
             await self._restic.prune(require_store(request))
@@ -513,8 +518,8 @@ def require_store(request: VolumeRequest) -> BackupStore:
     return request.store
 
 
-def _volume_key(entry: BackupEntry) -> tuple[Id, str]:
-    return entry.swarm, entry.volume
+def _get_origin(entry: BackupEntry) -> tuple[Id, str, tuple[str, ...] | None]:
+    return entry.swarm, entry.volume, entry.stacks
 
 
 async def _discard_output(_: bytes) -> None:

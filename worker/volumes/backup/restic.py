@@ -6,6 +6,7 @@ appear in error messages.
 Backups are tagged `shoal`, `swarm=ID` and `volume=NAME`. File backups add `size=BYTES` (apparent size) and
 `used=BYTES` (disk usage), because restic 0.14, as in Debian 12, cannot report the size later. Backups of
 command output add `dump`, and those that the default retention policy may remove add `group=NAME`.
+A volume's owners are in `stacks=NAME+NAME...`.
 A saved cluster state names its images in `requires=ID.ID...`.
 """
 
@@ -20,6 +21,7 @@ from contextlib import asynccontextmanager, suppress
 from datetime import datetime
 from pathlib import Path
 from typing import Any, TypeVar
+from urllib.parse import quote, unquote
 
 import msgspec
 from msgspec import Struct
@@ -100,6 +102,7 @@ class BackupEntry(Struct, frozen=True, kw_only=True):
     path: str
     """The directory or file that was backed up."""
     retention_group: str = ""
+    stacks: tuple[str, ...] | None = None
     requires: tuple[str, ...] = ()
     """IDs of the backups that must be retained along with this one."""
 
@@ -367,12 +370,20 @@ class Restic:
         return _parse_snapshots(await self._run(store, "snapshots", "--json", "--no-lock", "--tag", tags))
 
     async def forget(
-        self, store: BackupStore, swarm: Id, volume: str, retention: str, latest_id: str, *, group: str = ""
+        self,
+        store: BackupStore,
+        swarm: Id,
+        volume: str,
+        retention: str,
+        latest_id: str,
+        *,
+        group: str = "",
+        stacks: tuple[str, ...] | None = None,
     ) -> None:
         """Remove a volume's backups that fall outside the retention policy. `prune` frees their data.
 
-        `latest_id` is always kept, even if clock skew gave other backups a later timestamp. Raises
-        EngineError.
+        `latest_id` is always kept, even if clock skew gave other backups a later timestamp. So are the
+        backups of an earlier volume with this name that belonged to other `stacks`. Raises EngineError.
         """
         tags = _build_tag_filter(swarm, volume) + (f",group={group}" if group else "")
         # Disable restic's default grouping by host, because a volume can move between hosts.
@@ -382,7 +393,12 @@ class Restic:
         arguments += "--dry-run", "--json"
         output = await self.retry_on_lock(store, lambda: self._run(store, *arguments), _ignore_progress)
         groups = msgspec.json.decode(output.strip() or b"[]", type=tuple[_ForgetGroup, ...])
-        expired_ids = [snapshot.id for result in groups for snapshot in result.remove or ()]
+        expired_ids = [
+            snapshot.id
+            for result in groups
+            for snapshot in result.remove or ()
+            if stacks is None or set(_snapshot_to_entry(snapshot).stacks or ()) <= set(stacks)
+        ]
         expired_ids = [backup_id for backup_id in expired_ids if backup_id[:SHORT_ID_LENGTH] != latest_id]
         await self.remove(store, expired_ids)
 
@@ -596,6 +612,8 @@ def _build_tags(entry: BackupEntry) -> Sequence[str]:
     tags = [SHOAL_TAG, f"swarm={entry.swarm}", f"volume={entry.volume}"]
     if entry.retention_group:
         tags.append(f"group={entry.retention_group}")
+    if entry.stacks is not None:
+        tags.append("stacks=" + "+".join(quote(stack, safe="") for stack in entry.stacks))
     if entry.backup.is_lagging:
         tags.append("lagging")
     if entry.requires:
@@ -644,6 +662,7 @@ def _snapshot_to_entry(snapshot: _Snapshot) -> BackupEntry:
         swarm=tags.get("swarm", ""),
         volume=tags.get("volume", ""),
         root=tags.get("root", "0:0"),
+        stacks=tuple(map(unquote, filter(None, tags["stacks"].split("+")))) if "stacks" in tags else None,
         requires=tuple(filter(None, tags.get("requires", "").split("."))),
         backup=backup,
         path=snapshot.paths[0] if snapshot.paths else "",

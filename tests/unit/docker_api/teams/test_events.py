@@ -4,7 +4,7 @@ from typing import Any, cast
 
 from cluster.api.objects import Cluster, Node, Service
 from cluster.api.reports import NodeDescription
-from cluster.api.specs import ServiceSpec
+from cluster.api.specs import STACK_LABEL, ServiceSpec
 from cluster.api.teams import Team, TeamRole, Teams
 from docker_api.manager_facade import get_user_scope
 from docker_api.resources.event_merge import Actor, Event
@@ -25,7 +25,7 @@ class Swarm:
         return self.now
 
 
-def told(kind: str, of: str, **attributes: str) -> dict[str, str] | None:
+def told(kind: str, of: str, /, **attributes: str) -> dict[str, str] | None:
     """What Eve hears of an event."""
     scope = get_user_scope(Swarm.now.cluster, "eve")
     assert scope is not None
@@ -63,3 +63,17 @@ def test_of_a_node_a_member_hears_its_state() -> None:
         told("node", "n", **state, reason="port 80/tcp of service bank_web is not served here", zone="a")
         == state
     )
+
+
+def test_stack_label_decides_for_events_of_removed_objects() -> None:
+    name = "shop_eu_app"
+    events = {
+        **{kind: {"name": name} for kind in ("service", "network", "secret", "config")},
+        "task": {"com.docker.swarm.service.name": name},
+    }
+    for stack in ("shop", "shop_eu"):
+        for kind, attributes in events.items():
+            assert (told(kind, "gone", **attributes, **{STACK_LABEL: stack}) is not None) == (stack == "shop")
+        for kind in ("service", "volume"):
+            attributes = {"kind": kind, "name": name, "code": "x", STACK_LABEL: stack}
+            assert (told("problem", name, **attributes) is not None) == (stack == "shop")

@@ -1,17 +1,27 @@
 """Members save, restore and remove the data of their own stacks, and reach nothing else by that."""
 
+from typing import get_args
+
 import pytest
 from msgspec.structs import replace
 
 from cluster.api.changes import Put
-from cluster.api.commands import BackUpVolume, RestoreVolume, StopVolumeJob, UserCommand
+from cluster.api.commands import (
+    BackUpVolume,
+    RemoveStack,
+    RestoreVolume,
+    RollbackStack,
+    SetBackupPolicy,
+    StopVolumeJob,
+    UserCommand,
+)
 from cluster.api.errors import Forbidden, NotFound
 from cluster.api.extensions import Extensions
 from cluster.api.objects import Node, NodeDescription, Service, Volume
 from cluster.api.specs import ContainerSpec, DriverConfig, Mount
 from cluster.api.volumes import BackupRun, VolumeBackup
 from manager.access.teams.admission import authorize_changes, authorize_command
-from manager.access.teams.scope import filter_snapshot
+from manager.access.teams.scope import can_view_backup, filter_snapshot
 from manager.access.teams.services import check_service_policy, check_volume_access
 from manager.store.snapshot import Snapshot
 from testkit.assertions import raises_code
@@ -135,3 +145,80 @@ def test_every_replica_volume_of_a_restricted_stateful_service_is_protected():
     snapshot = apply_changes(snapshot, Put(object=stateful, base=agent.version))
     with raises_code(Forbidden, "restricted_volume", reason="shared_volume"):
         check_volume_access(snapshot, scope(snapshot, "ann"), "shop_data.2")
+
+
+def with_owner(name: str, stack: str, evidence: str) -> Snapshot:
+    """Return a cluster in which nothing but one kind of record is left of the volume's stack."""
+    records = {
+        "label": Node(id="n2", description=NodeDescription(volume_stacks={name: stack})),
+        "record": Volume(id=name, primary_node="n2", stacks=(stack,)),
+        "upload": Volume(id=name, primary_node="n2", project_path=f"{stack}:data"),
+    }
+    return apply_changes(swarm(), Put(object=records[evidence]))
+
+
+def check_mount(snapshot: Snapshot, source: str, service_name: str = "shop_peek") -> None:
+    container = ContainerSpec(mounts=(Mount(type="volume", source=source, target="/data"),))
+    check_service_policy(
+        snapshot, scope(snapshot, "ann"), service(service_name, container=container), Extensions()
+    )
+
+
+@pytest.mark.parametrize("evidence", ["label", "record", "upload"])
+def test_volume_of_a_stack_with_the_teams_prefix_is_hidden_from_every_command(evidence: str) -> None:
+    name = "shop_old_folder-data"
+    snapshot = with_owner(name, "shop_old", evidence)
+    ann = scope(snapshot, "ann")
+    commands = [
+        BackUpVolume(request_id="r", name=name),
+        SetBackupPolicy(request_id="r", name=name),
+        StopVolumeJob(request_id="r", name=name),
+        restore(name),
+    ]
+    volume_commands = {kind for kind in get_args(UserCommand) if "name" in kind.__struct_fields__}
+    assert volume_commands - {RollbackStack, RemoveStack} == set(map(type, commands))
+    for command in (*commands, replace(restore("shop_data"), source=name)):
+        with raises_code(NotFound, "not_found"):
+            authorize_command(snapshot, ann, command)
+    assert not filter_snapshot(snapshot, ann).volumes
+    assert not can_view_backup(snapshot, ann, name, (), at=1)
+
+
+@pytest.mark.parametrize("evidence", ["label", "record"])
+@pytest.mark.parametrize(
+    ("name", "source", "service_name"),
+    [
+        ("shop_old_db", "shop_old_db", "shop_peek"),
+        ("shop_custom", "shop_custom", "shop_peek"),
+        ("shop_old_db.2", "shop_old_db", "shop_peek"),
+        ("shop_old_db1", "shop_old_db{{.Task.Slot}}", "shop_peek"),
+        ("shop_old_db", 'shop_ol{{"d_db"}}', "shop_peek"),
+        ("shop_old_db", "{{.Service.Name}}_db", "shop_old"),
+        ("shop_old_app.1_data", "", "shop_old_app"),
+    ],
+)
+def test_only_the_owner_can_mount_a_volume(name: str, source: str, service_name: str, evidence: str) -> None:
+    foreign = with_owner(name, "shop_old", evidence)
+    with raises_code(Forbidden, "restricted_option", reason="foreign_volume"):
+        check_mount(foreign, source, service_name)
+    check_mount(foreign, "shop_o{{.Task.Slot}}")
+    check_mount(with_owner(name, "shop", evidence), source, service_name)
+
+
+def test_backup_keeps_its_owner_after_the_volume_is_removed() -> None:
+    snapshot = swarm()
+    ann = scope(snapshot, "ann")
+    assert can_view_backup(snapshot, ann, "shop_old_db", ("shop",), at=1)
+    assert not can_view_backup(snapshot, ann, "shop_old_db", ("shop_old",), at=1)
+    command = replace(restore("shop_data"), source="shop_old_db", source_stacks=("shop_old",))
+    with raises_code(NotFound, "not_found"):
+        authorize_command(snapshot, ann, command)
+
+
+def test_backup_without_a_recorded_owner_must_be_from_the_current_volume_if_its_name_is_ambiguous() -> None:
+    snapshot = apply_changes(swarm(), Put(object=Volume(id="shop_pg_data", primary_node="n2")), at=10)
+    ann = scope(snapshot, "ann")
+    assert can_view_backup(snapshot, ann, "shop_removed", None, at=1)
+    assert can_view_backup(snapshot, ann, "shop_pg_data", None, at=11)
+    assert not can_view_backup(snapshot, ann, "shop_pg_data", None, at=9)
+    assert not can_view_backup(snapshot, ann, "shop_old_db", None, at=11)

@@ -175,3 +175,16 @@ async def test_wait_ends_if_the_restored_task_exits(
     monkeypatch.setattr(Session, "client", SimpleNamespace(get=get))
     with pytest.raises(CliError, match="bad page") if is_error else nullcontext():
         wait_for_service(session, "shop_db", is_required=True)
+
+
+def test_unlabeled_volume_stays_with_the_stack_that_used_it():
+    world = Shop(shop())
+    world.deploy(
+        db("shop_eu_db", name="shop_eu_app", labels={STACK_LABEL: "shop_eu"}, replicas=1, sticky="true"),
+        STATELESS,
+        "s2",
+    )
+    assert {name: volume.stacks for name, volume in world.now.volumes.items()} == {
+        "shop_data": (),
+        "shop_eu_db": ("shop_eu",),
+    }

@@ -33,7 +33,7 @@ class RestoreWorld(World):
 
     def back_up(self, name, at, cluster_id="", **fields):
         backup = VolumeBackup(id=f"{name}@{at}", at=at, **fields)
-        self.available.append(RepositoryBackup(name, cluster_id or self.now.cluster_id, backup))
+        self.available.append(RepositoryBackup(name, cluster_id or self.now.cluster_id, backup, stacks=()))
 
     def select(self, **fields):
         return select_service_backups(
