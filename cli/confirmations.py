@@ -15,6 +15,7 @@ from deploy.pending import PendingDeployment, RenderedStack
 from deploy.plan import (
     DRIFT,
     LOST_VARIABLES,
+    OTHER_SERVICES,
     REPLICA_OUTAGE,
     SHARED_VOLUME,
     UNREACHABLE_DATA,
@@ -25,6 +26,7 @@ from deploy.plan import (
 _PROMPTS = {
     UNUSED_DATA: ("Continue without this data?", "use --yes to continue without this data"),
     REPLICA_OUTAGE: ("Scale down anyway?", "use --yes to scale down anyway"),
+    OTHER_SERVICES: ("Continue?", "name those services too, or use --yes to confirm"),
     DRIFT: ("Continue?", "use --yes to confirm"),
     LOST_VARIABLES: (
         "Continue without these variables?",

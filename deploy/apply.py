@@ -28,7 +28,17 @@ from cluster.api.features import DEPLOYMENTS
 from deploy.data import AmbiguousData
 from deploy.manifest import Manifest
 from deploy.pending import PendingDeployment, RenderedStack, upload
-from deploy.plan import CREATE, REMOVE, ApplyRequest, ApplyResult, Plan, PlanRequest, PlanStep, Precondition
+from deploy.plan import (
+    CREATE,
+    REMOVE,
+    ApplyRequest,
+    ApplyResult,
+    Plan,
+    PlanRequest,
+    PlanStep,
+    Precondition,
+    Rejection,
+)
 from stack_specs.plan_note import PlanNote
 
 RETRY_TIMEOUT = 30.0
@@ -98,6 +108,9 @@ def plan_deployment(
     if rendered.files is not None and plan.steps:
         notes = (PlanNote(path=("volumes",), text=text) for text in rendered.files.iter_notes())
         plan = replace(plan, notes=(*notes, *plan.notes))
+    if rendered.files is not None and (obstacle := rendered.files.find_obstacle()):
+        rejection = Rejection(code="files_undeliverable", message=obstacle, reason=obstacle)
+        plan = replace(plan, rejection=plan.rejection or rejection)
     return PendingDeployment(rendered, plan, choices, fallback)
 
 
@@ -183,9 +196,8 @@ def apply_deployment(
                 raise CliError(describe_conflict(context, manifest.stack)) from error
             raise
 
-    upload(context, pending)
     request = ApplyRequest(
-        manifest=manifest,
+        manifest=upload(context, pending),
         choices=pending.choices,
         digests=plan.digests,
         confirmations=tuple(confirmations),

@@ -27,11 +27,11 @@ from deploy.planner.api import HttpApi
 from deploy.planner.commit import list_requests
 from deploy.planner.existing import ExistingStack
 from deploy.planner.plan import PlannedDeployment, plan_deployment
-from deploy.planner.prepare import PreparedStack, find_changed_files
+from deploy.planner.prepare import PreparedStack
 from deploy.planner.steps import describe_network_conflict
 from deploy.removal import STACK_OBJECT_KINDS, remove_objects
 from stack_specs.errors import StackError
-from stack_specs.requests import Request, StackRequests, bind_ids
+from stack_specs.requests import Request, bind_ids
 
 ROTATION_DELAY = 30
 """Seconds before services in other stacks pick up a rotated secret or config.
@@ -148,13 +148,6 @@ def _apply(
         session.report_warnings(response)
         service_ids.append(str(service["ID"]))
     return service_ids
-
-
-def rotate_changed_files(session: ClientContext, plan: StackRequests) -> None:
-    """Update the plan's secrets and configs whose data changed. Services get the new data when they start."""
-    for kind, request, file in [*find_changed_files(session, plan)]:
-        session.report_progress(f"Updating {kind} {request.name}")
-        session.report_warnings(_update(session, kind, request, file, query=_ROTATE_QUERY))
 
 
 def _update(

@@ -5,10 +5,13 @@ manifest, never on the command that produced it. A manifest contains secret data
 it is never stored, logged or returned.
 """
 
-from collections.abc import Mapping
-from typing import Literal
+from collections.abc import Iterable, Mapping
+from typing import Any, Literal
+
+from msgspec.structs import replace
 
 from cluster.api.deployments import DeploymentOptions
+from cluster.api.file_deliveries import TreeUpdate
 from cluster.api.values import Value
 from deploy.data import DataRequirements
 from stack_specs.errors import FieldError, StackError, format_key_path
@@ -98,6 +101,15 @@ class Manifest(Value, frozen=True, kw_only=True):
     """Notes from rendering, which the plan repeats."""
     locations: Mapping[str, Location] = {}
     """Source locations by key path, such as "services.web.image". Optional."""
+    trees: tuple[TreeUpdate, ...] = ()
+    """The files of a project's writable mounts. To apply the manifest, they must have been uploaded."""
+    restarted: Mapping[str, dict[str, Any]] = {}
+    """Makes this a restart, which changes only files: the new specs of deployed services, by full name.
+
+    They are used only if a file changes. The stored stack file stays as it is.
+    """
+    restarted_versions: Mapping[str, int] = {}
+    """The versions of the services that those specs are based on."""
 
     def __repr__(self) -> str:
         return f"Manifest(stack={self.stack!r})"
@@ -119,3 +131,21 @@ class Manifest(Value, frozen=True, kw_only=True):
             problem=error.problem,
             remedy=error.remedy,
         )
+
+
+def select_files(requests: StackRequests, specs: Iterable[Mapping[str, Any]]) -> StackRequests:
+    """Drop the secrets and configs that none of the service specs uses."""
+    containers = [spec["TaskTemplate"].get("ContainerSpec") or {} for spec in specs]
+    secrets, configs = (
+        {
+            reference[f"{kind}Name"]
+            for container in containers
+            for reference in container.get(f"{kind}s") or ()
+        }
+        for kind in ("Secret", "Config")
+    )
+    return replace(
+        requests,
+        secrets=tuple(request for request in requests.secrets if request.name in secrets),
+        configs=tuple(request for request in requests.configs if request.name in configs),
+    )

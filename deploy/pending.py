@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
+from msgspec.structs import replace
+
 from client.context import ClientContext
 from deploy.manifest import Manifest
 from deploy.plan import Plan
@@ -34,10 +36,17 @@ class PendingDeployment(NamedTuple):
     def manifest(self) -> Manifest:
         return self.rendered.manifest
 
+    @property
+    def is_outdated(self) -> bool:
+        """True if another deployment was committed after the project's files were compared."""
+        compared = None if self.rendered.files is None else self.rendered.files.stack_version
+        return bool(self.plan.steps) and compared not in (None, self.plan.precondition.stack_version)
 
-def upload(context: ClientContext, pending: PendingDeployment) -> None:
-    """Upload the project files that the tasks mount."""
-    if pending.rendered.files is not None:
-        # Take only the node from the plan, so that a daemon cannot request an arbitrary local directory.
-        seeds = {name: node_id for name, (node_id, _) in pending.plan.placement.seeds.items()}
-        pending.rendered.files.upload(context, pending.manifest, seeds)
+
+def upload(context: ClientContext, pending: PendingDeployment) -> Manifest:
+    """Upload the project files that the tasks mount, and return the manifest that commits them."""
+    if pending.rendered.files is None:
+        return pending.manifest
+    # Take only the node from the plan, so that a daemon cannot request an arbitrary local directory.
+    seeds = {name: node_id for name, (node_id, _) in pending.plan.placement.seeds.items()}
+    return replace(pending.manifest, trees=pending.rendered.files.upload(context, pending.manifest, seeds))

@@ -35,6 +35,8 @@ REPLICA_OUTAGE = "replica_outage"
 """Scaling down removes the primary or the majority of a stateful service."""
 PRUNE_ALL = "prune_all"
 """The manifest has none of the deployed services, so pruning removes all of them."""
+OTHER_SERVICES = "other_services"
+"""A changed secret, config or file also reaches a running service that is not selected."""
 OVERRIDE_GIT = "override_git"
 """The stack is synced from Git, so the next commit overwrites this deployment."""
 

@@ -129,6 +129,7 @@ from manager.secrets.secret_consumers import (
     parse_webhook_secret,
 )
 from manager.store.backup_policies import get_backup_policy
+from manager.store.file_deliveries import is_awaiting_files
 from manager.store.frames import encode as snapshot_frames
 from manager.store.manifest import build_manifest
 from manager.store.peers import build_peer
@@ -330,6 +331,7 @@ __all__ = [
     "infer_stack",
     "interrupts_control_plane",
     "is_at_max_replicas",
+    "is_awaiting_files",
     "is_canary",
     "is_held_only_by_history",
     "is_mounted",

@@ -10,7 +10,7 @@ import pytest
 from integration.test_cluster_upgrade_from import extract_commit
 from testkit import node_disk
 from testkit.api_client import send_request
-from testkit.assertions import fails_with
+from testkit.assertions import fails_with, mentions
 from testkit.cluster_rig import REPOSITORY
 from testkit.commands import run
 from testkit.netlab import run_parallel
@@ -81,6 +81,53 @@ def test_files_are_shared_and_updated_from_two_checkouts(remote):
     assert "shop_" not in remote.cluster.daemons["w1"].docker("volume", "ls", "-q")
 
 
+def test_checkout_changes_only_the_services_and_files_that_it_names(remote):
+    ann, script = remote.checkout("gil/notes"), "sh /app/main.sh && exec sleep 10000"
+    services = {
+        "web": {**ON_WORKER, "command": ["sh", "-c", script], "user": "33", "volumes": [".:/app"]},
+        "db": {**ON_WORKER, "volumes": ["./key:/key:ro", "./dist:/dist:ro", "./pub:/pub:ro", "./data:/data"]},
+    }
+    services = {name: {**service, "secrets": ["pw"]} for name, service in services.items()}
+    compose = json.dumps({"name": "notes", "services": services, "secrets": {"pw": {"file": "../pw"}}})
+    ann.write({"compose.yaml": compose, ".gitignore": ".env\nkey\ndist\npub/built", "../pw": "live"})
+    ann.write({"main.sh": "true", "lib/old": "o", "data/.gitkeep": "", "pub/index": "i1"})
+    ann.write({".env": "production", "key": "k", "dist/a": "d", "pub/built/a": "b"})
+    commit = "git add -A && git -c user.name=t -c user.email=t@t commit -qm change"
+    run(("sh", "-c", f"cd {ann.directory} && git init -q && {commit}"))
+    output = ann("up", "-d")
+    assert mentions(output, "includes", "./.env", "./key")
+    assert mentions(output, "--no-deps --user 0 --entrypoint chown web -R 33 /app")
+    ann("run", "--no-deps", "--user", "0", "--entrypoint", "chown", "web", "-R", "33", "/app")
+    ann.shell("web", "test ! -e /app/.git; printf w >/app/lib/written")
+    containers, probe = ann("ps", "-q"), "cat /app/.env /app/main.sh /app/lib/* /run/secrets/pw"
+
+    bob = remote.checkout("hal/notes")
+    run(("sh", "-c", f"umask 077 && git clone -q {ann.directory} {bob.directory}"))
+    bob.write({".env": "development", "../pw": "live"})
+    assert mentions(bob("up", "-d"), "./.env", "--yes")
+    bob.write({"../pw": "dev", "main.sh": "syntax (error", "lib/new": "n"})
+    (bob.directory / "lib/old").unlink()
+    output = bob("run", "--quiet", "--no-deps", "web", "sh", "-c", f"{probe}; printf r >/app/data/run")
+    assert "productionsyntax (errornwdev" in output
+    with fails_with("also reach db", "--yes"):
+        bob("restart", "web")
+    assert ann("ps", "-q") == containers
+    assert ann.shell("web", probe) == "productiontrueowlive"
+    assert ann.shell("db", "cat /key /dist/a /pub/built/a /data/run") == "kdbr"
+    assert "notes_pw-run" not in remote.manager.shoal("secret", "ls")
+
+    bob.write({"../pw": "live"})
+    with fails_with("web"):
+        bob("restart", "web")
+    remote.manager.shoal("stack", "rollback", "notes")
+    bob("restart", "web")
+    assert ann.shell("web", probe) == "productiontrueowlive"
+    with fails_with("rollback", "succeeded"):
+        bob("up", "-d", "--force-recreate", "--rollback-on-failure", "web")
+    assert ann.shell("web", probe) == "productiontrueowlive"
+    ann("down", "-v", "--yes")
+
+
 @pytest.mark.soak
 def test_files_on_podman(archive):
     if reason := podman_skip_reason():
@@ -106,9 +153,10 @@ def test_data_survives_an_outer_mount_a_move_and_a_rollback(remote):
     assert "conflict" not in shoal("up", "-d")
     assert shoal.shell("app", "test ! -e /code/install; cat /code/code /site/index") == "c2s2"
     remote.manager.shoal("stack", "rollback", "--detach=false", "wiki")
-    assert shoal.shell("app", "cat /code/code /site/index") == "c2s1"
+    assert shoal.shell("app", "cat /code/code /site/index") == "c1s1"
+    shoal("up", "-d")
     shoal.write({"lib/y": "z"})
-    shoal("restart", "db")
+    shoal("restart", "--yes", "db")
     assert shoal.shell("db", "cat /lib2/* /db/table") == "xzrow"
 
     # A mounted subdirectory that has become a link must not show the node's files.

@@ -28,6 +28,7 @@ from client.errors import CliError, SilentExit
 from client.flags import values
 from client.flags.parser import SWITCH, TEXT, UINT, Flag, Flags, ParsedArguments
 from cluster.api.images import directory_image_tag
+from cluster.api.project_data import is_tree_volume
 from compose_specs.project import Project
 from deploy.apply import fetch_last_deploy
 from deploy.planner.exited_services import filter_services_to_restart, has_exited
@@ -82,7 +83,7 @@ def _load_local_and_deployed(session: Session, flags: Flags) -> tuple[Project | 
                 session, local_project, fetch_last_deploy(session, name)
             ):
                 local_project = None
-        if local_project is None and any(map(_has_copied_files, project.services.values())):
+        if local_project is None and any(map(_has_project_files, project.services.values())):
             session.warn(
                 f"! File changes were not applied: Compose files for project {name} not found. Specify them "
                 "with -f FILE"
@@ -93,11 +94,12 @@ def _load_local_and_deployed(session: Session, flags: Flags) -> tuple[Project | 
     return local_project, fetch_deployed_project(session, local_project.model.name)
 
 
-def _has_copied_files(service: Json) -> bool:
-    """Return True if the service mounts configs, secrets or directories copied from the project."""
+def _has_project_files(service: Json) -> bool:
+    """Return True if the service mounts configs, secrets or directories that come from the project."""
     container = service["Spec"]["TaskTemplate"].get("ContainerSpec") or {}
-    directories = (directory_image_tag(str(mount.get("Source"))) for mount in container.get("Mounts") or ())
-    return bool(container.get("Configs") or container.get("Secrets") or any(directories))
+    sources = [str(mount.get("Source")) for mount in container.get("Mounts") or ()]
+    has_directories = any(directory_image_tag(source) or is_tree_volume(source) for source in sources)
+    return bool(container.get("Configs") or container.get("Secrets") or has_directories)
 
 
 # -- stop and start ------------------------------------------------------------------------------------------
@@ -128,8 +130,11 @@ def _start(session: Session, parsed: ParsedArguments) -> None:
     services = lifecycle.with_dependencies(project, _select_services(project, parsed.args))
     specs = _fetch_start_specs(session, project, services)
     starting = {name: spec for name, spec in specs.items() if spec != services[name]["Spec"]}
-    specs |= _apply_file_edits(session, local_project, starting)
-    _update_and_wait(session, parsed, project, "Starting", specs)
+    if (
+        _deploy_file_edits(session, parsed, project, "Starting", starting, local_project=local_project)
+        is None
+    ):
+        _update_and_wait(session, parsed, project, "Starting", specs)
 
 
 def _fetch_start_specs(
@@ -167,22 +172,24 @@ def _restart(session: Session, parsed: ParsedArguments) -> None:
         )
 
 
-def _apply_file_edits(
-    session: Session, local_project: Project | None, specs: dict[str, dict[str, Any]]
-) -> dict[str, dict[str, Any]]:
-    """Update the specs with the current contents of the files that they mount.
+def _deploy_file_edits(
+    session: Session,
+    parsed: ParsedArguments,
+    project: DeployedProject,
+    action: str,
+    specs: Mapping[str, dict[str, Any]],
+    *,
+    local_project: Project | None,
+) -> bool | None:
+    """If the services' local files have changed, commit them together with the specs, and wait.
 
-    On error, warns and returns the specs unchanged, so that the services still start.
+    Return None if nothing was committed, and otherwise False if interrupted by Ctrl+C.
     """
-    if local_project is None or not specs:
-        return specs
-    from cli.project.refresh_files import refresh_mounted_files  # noqa: PLC0415 - only needed when starting services
+    if local_project is None or not any(_has_project_files(project.services[name]) for name in specs):
+        return None
+    from cli.project.restart import restart_with_files  # noqa: PLC0415 - only needed for services with files
 
-    try:
-        return refresh_mounted_files(session, local_project, specs)
-    except CliError as error:
-        session.warn(f"! File changes were not applied: {error}")
-        return specs
+    return restart_with_files(session, parsed.flags, local_project, project, specs, action=action)
 
 
 def _restart_services(
@@ -197,7 +204,11 @@ def _restart_services(
     This keeps a service's dependencies running while it shuts down.
     """
     specs = {name: lifecycle.build_restarted_spec(project.services[name]["Spec"]) for name in names}
-    specs = _apply_file_edits(session, local_project, specs)
+    is_complete = _deploy_file_edits(
+        session, parsed, project, "Restarting", specs, local_project=local_project
+    )
+    if is_complete is not None:
+        return is_complete
     return all(
         _update_and_wait(session, parsed, project, "Restarting", {name: specs[name] for name in batch})
         for batch in reversed(lifecycle.plan_stop_order(project, specs))
@@ -403,6 +414,7 @@ start = Command(
             hidden=True,
         ),
         Flag("wait-timeout", UINT, "Maximum time to wait, in seconds"),
+        YES,
     ),
 )
 restart = Command(
@@ -414,6 +426,7 @@ restart = Command(
         *PROJECT_FLAGS,
         Flag("no-deps", SWITCH, "Do not restart services linked through `depends_on`"),
         TIMEOUT_FLAG._replace(hidden=True),
+        YES,
     ),
 )
 scale = Command(

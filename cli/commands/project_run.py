@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import signal
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from io import StringIO
 from secrets import token_hex
 from typing import Any, NoReturn
@@ -20,11 +20,11 @@ from cli.commands.project import PROJECT_FLAGS, load_project
 from cli.confirmations import check_data_location, check_plan, confirm_plan
 from cli.framework.command import Command
 from cli.project.identity import confirm_same_project
-from cli.project.rollout import deploy_and_wait
+from cli.project.rollout import INCIDENTAL_PROMPTS, deploy_and_wait
 from cli.project.run_streams import run_attached
 from cli.session import Session
 from client.connection.client import Json
-from client.errors import SilentExit
+from client.errors import ApiError, SilentExit
 from client.flags import values
 from client.flags.key_values import ENV, LABELS
 from client.flags.parser import LIST, SWITCH, TEXT, Flag, Flags, ParsedArguments
@@ -39,7 +39,6 @@ from deploy.plan import UNREACHABLE_DATA
 from deploy.project import one_off
 from deploy.project.built_images import ensure_images
 from deploy.project.deployed import RUN_OF, check_manager
-from deploy.project.files.resolve import prepare_files
 from deploy.project.published_images import use_published_images
 from deploy.project.render import COMPOSE_POLICIES, UpOptions
 from stack_specs.convert import ServiceRequest
@@ -64,17 +63,18 @@ def _run(session: Session, parsed: ParsedArguments) -> None:
         out=discarded_output if flags.is_enabled("quiet") else session.err, err=session.err
     )
     try:
-        # Before the builds, which can take minutes.
-        for warning in prepare_files(status_session, project).iter_warnings():
-            session.warn_once(f"! {warning}")
         project, images = ensure_images(status_session, project, (name,) if flags.is_enabled("build") else ())
         _start_dependencies(status_session, project, name, images, flags)
         variables = _read_environment(session, flags)
         transform = make_one_off_transform(
             flags, command, variables, tty=tty, start_on_attach=start_on_attach
         )
-        spec, headers = _prepare_run(status_session, project, images, name, transform)
-        service = session.client.post("/services/create", spec, headers=headers)
+        spec, headers, copies = _prepare_run(status_session, project, images, name, transform)
+        try:
+            service = session.client.post("/services/create", spec, headers=headers)
+        except ApiError:
+            one_off.remove_copies(session, copies)
+            raise
         status_session.report_warnings(service)
     finally:
         status_session.close()
@@ -97,6 +97,7 @@ def _run(session: Session, parsed: ParsedArguments) -> None:
     finally:
         # A completed job persists until it is removed.
         session.client.delete(f"/services/{service['ID']}")
+        one_off.remove_copies(session, copies)
     if exit_code:
         raise SilentExit(exit_code)
 
@@ -124,7 +125,10 @@ def _start_dependencies(
 ) -> None:
     """Start the service's dependencies and create the project's networks."""
     dependencies = () if flags.is_enabled("no-deps") else project.model.services.keys() - {name}
-    deploy_and_wait(session, project, images, UpOptions(replace(COMPOSE_POLICIES, only=tuple(dependencies))))
+    options = UpOptions(replace(COMPOSE_POLICIES, only=tuple(dependencies)))
+    deploy_and_wait(
+        session, project, images, options, prompts=() if flags.is_enabled("yes") else INCIDENTAL_PROMPTS
+    )
 
 
 def _prepare_run(
@@ -133,8 +137,8 @@ def _prepare_run(
     images: dict[str, str],
     name: str,
     transform: Callable[[ServiceRequest], ServiceRequest],
-) -> tuple[Json, Mapping[str, str]]:
-    """Prepare the nodes for a one-off copy of a service, and return its spec and request headers."""
+) -> one_off.OneOff:
+    """Prepare the nodes for a one-off copy of a service, and return its request."""
     pending = one_off.plan_one_off(session, project, images, name)
     check_data_location(pending.plan)
     check_plan(session, pending.plan)
@@ -142,7 +146,7 @@ def _prepare_run(
         # Warn that the command writes to another node, since users expect the files locally.
         if name in note.services and pending.manifest.data.local_node_id not in note.nodes:
             session.warn(f"! {note}")
-    # `run` has no --yes, so always prompt if an unreachable node may hold the data.
+    # Even with --yes, a one-off command must not silently work on empty data.
     confirm_plan(session, pending.plan, (UNREACHABLE_DATA,))
     return one_off.prepare_one_off(session, pending, transform)
 
@@ -271,6 +275,7 @@ run = Command(
         Flag("use-aliases", SWITCH, "Apply the service's network aliases to the container"),
         Flag("user", TEXT, "User and optional group to run as (name or ID)", short="u"),
         Flag("workdir", TEXT, "Working directory for the command", short="w"),
+        Flag("yes", SWITCH, "Confirm changes to dependencies that reach other services", short="y"),
     ),
     interspersed=False,
     hints={

@@ -18,7 +18,7 @@ from cli.commands.project import PROJECT_FLAGS, confirm_project, load_project, r
 from cli.commands.project_lifecycle import TIMEOUT_FLAG, parse_scale_argument, warn_timeout_ignored
 from cli.commands.project_logs import LOG_FLAGS, parse_log_options
 from cli.commands.stack_gitops import ROLLBACK_FLAG
-from cli.confirmations import ALL_PROMPTS, check_plan, confirm_plan, plan_with_primary_node
+from cli.confirmations import ALL_PROMPTS
 from cli.framework.command import Command
 from cli.project import failures, rollout
 from cli.project.data_loss import confirm_data_loss
@@ -37,7 +37,9 @@ from cluster.api.features import PROJECT_FILES
 from compose_specs.project import Project
 from compose_specs.swarm.resources import external_networks
 from deploy.manifest import ResolveImage
-from deploy.project import build, built_images, change_summary, removal
+from deploy.pending import PendingDeployment, RenderedStack
+from deploy.plan import ApplyResult, Plan
+from deploy.project import build, built_images, removal
 from deploy.project.build_tags import Holds, has_build_tag
 from deploy.project.deployed import (
     DeployedProject,
@@ -46,7 +48,7 @@ from deploy.project.deployed import (
     fetch_deployed_project,
     fetch_project_tasks,
 )
-from deploy.project.files.resolve import prepare_files
+from deploy.project.files.resolve import Selection, prepare_files
 from deploy.project.published_images import is_pullable, share_builds, use_published_images
 from deploy.project.render import COMPOSE_POLICIES, UpOptions, render_project
 
@@ -88,32 +90,12 @@ def _build_and_deploy(session: Session, parsed: ParsedArguments, observer: UpObs
             session, external_networks(project.model), assume_yes=flags.is_enabled("yes")
         )
 
-    # Plan
-    options = _build_up_options(session, project, parsed)
-    # Before the builds, which can take minutes.
-    files = prepare_files(session, project, recreated=options.policies.recreate)
-    deployed = _select_images(session, project, flags)
-    if flags.is_enabled("dry-run"):
-        deployed = preview_external_networks(session, deployed)
-    images = _build_images(session, deployed, options.policies.only, flags, holds)
-    if flags.is_enabled("dry-run") and not all(map(has_build_tag, images.values())):
-        # An image that has not been built yet cannot be pulled.
-        options = options._replace(policies=replace(options.policies, resolve_image="never"))
-    rendered = render_project(session, deployed, images, options, files=files)
-    pending = plan_with_primary_node(session, rendered, options.preferred_node)
-    observer.on_planned(pending.plan)
-    for line in change_summary.format_project_plan(pending.plan):
-        session.print_line(line)
-    check_plan(session, pending.plan)
-    if flags.is_enabled("dry-run"):
-        return
-
-    # Apply
-    confirmations = confirm_plan(session, pending.plan, () if flags.is_enabled("yes") else ALL_PROMPTS)
     is_attached = not flags.has_any("detach", "wait")
     # Use the cluster's clock, which timestamps the logs and may differ from the local one.
     started_at = str(session.client.get("/info").get("SystemTime") or "") if is_attached else ""
-    result = rollout.apply_plan(session, pending, confirmations)
+    pending, result = _build_and_commit(session, project, parsed, observer, holds)
+    if result is None:
+        return
 
     # Skip the startup wait if the command is waiting for a container to exit, because an exit is then not a
     # failure.
@@ -135,6 +117,44 @@ def _build_and_deploy(session: Session, parsed: ParsedArguments, observer: UpObs
             _show_logs(session, project, parsed, exit_condition, started_at)
     elif is_attached:
         _show_logs(session, project, parsed, exit_condition, started_at)
+
+
+def _build_and_commit(
+    session: Session, project: Project, parsed: ParsedArguments, observer: UpObserver, holds: Holds
+) -> tuple[PendingDeployment, ApplyResult | None]:
+    """The result is None for a dry run."""
+    flags = parsed.flags
+    options = _build_up_options(session, project, parsed)
+    is_dry_run, assume_yes = flags.is_enabled("dry-run"), flags.is_enabled("yes")
+    confirm = rollout.make_file_prompt(session, assume_yes=assume_yes, can_ask=not is_dry_run)
+    selection = Selection(options.policies.only, recreated=options.policies.recreate, confirm=confirm)
+    # Before the builds, which can take minutes.
+    prepared = [prepare_files(session, project, selection)]
+    if obstacle := prepared[0].find_obstacle():
+        raise CliError(obstacle)
+    deployed = _select_images(session, project, flags)
+    if flags.is_enabled("dry-run"):
+        deployed = preview_external_networks(session, deployed)
+    images = _build_images(session, deployed, options.policies.only, flags, holds)
+    if flags.is_enabled("dry-run") and not all(map(has_build_tag, images.values())):
+        # An image that has not been built yet cannot be pulled.
+        options = options._replace(policies=replace(options.policies, resolve_image="never"))
+
+    def render() -> RenderedStack:
+        files = prepared.pop() if prepared else prepare_files(session, project, selection)
+        return render_project(session, deployed, images, options, files=files)
+
+    def should_apply(plan: Plan) -> bool:
+        observer.on_planned(plan)
+        return not is_dry_run
+
+    return rollout.deploy(
+        session,
+        render,
+        prompts=() if assume_yes else ALL_PROMPTS,
+        primary_node=options.preferred_node,
+        should_apply=should_apply,
+    )
 
 
 def _deploy_from_git(session: Session, parsed: ParsedArguments) -> None:

@@ -1,50 +1,132 @@
-"""Applies a project's plan and waits for the rollout, for `up`, `project run` and `project watch`."""
+"""The one way in which a command changes a project's images, secrets, configs or files.
+
+`deploy` prints the plan, asks for its confirmations, and commits it as a revision. `up`, `project run`,
+`start`, `restart` and `watch` differ only in the manifest that they render.
+"""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
+from functools import cache
 
-from cli.confirmations import check_plan, confirm_plan, plan_with_primary_node
+from cli.confirmations import ALL_PROMPTS, check_plan, confirm_plan, plan_with_primary_node
 from cli.project import failures
 from cli.services.convergence import warn_about_problems
 from cli.services.stack_rollout import wait_for_stack
 from cli.session import Session
 from client.errors import ApiError, CliError, ConvergenceError
+from cluster.text.escape import escape_control_chars
 from compose_specs.project import Project
 from deploy.apply import apply_deployment, describe_conflict
-from deploy.pending import PendingDeployment, upload
-from deploy.plan import REPLICA_OUTAGE, UNREACHABLE_DATA, UNUSED_DATA, ApplyResult, Plan
+from deploy.pending import PendingDeployment, RenderedStack, upload
+from deploy.plan import OTHER_SERVICES, REPLICA_OUTAGE, UNREACHABLE_DATA, UNUSED_DATA, ApplyResult, Plan
 from deploy.progress import Target, WaitOptions
+from deploy.project.change_summary import format_project_plan
+from deploy.project.files.resolve import Selection, prepare_files
+from deploy.project.files.scan import FileChanged
 from deploy.project.render import UpOptions, render_project
 
-
-def deploy_and_wait(
-    session: Session, project: Project, images: Mapping[str, str], options: UpOptions
-) -> None:
-    """Deploy the project without showing the plan, and wait for its services to start."""
-    pending = plan_with_primary_node(
-        session, render_project(session, project, images, options), options.preferred_node
-    )
-    if pending.plan.has_changes or pending.plan.rejection is not None:
-        check_plan(session, pending.plan)
-        confirmations = confirm_plan(session, pending.plan, (UNREACHABLE_DATA, UNUSED_DATA, REPLICA_OUTAGE))
-        wait_for_rollout(session, pending, apply_plan(session, pending, confirmations))
+INCIDENTAL_PROMPTS = (UNREACHABLE_DATA, UNUSED_DATA, REPLICA_OUTAGE, OTHER_SERVICES)
+"""The prompts of a command that deploys only on its way to something else."""
+_MAX_ATTEMPTS = 3
 
 
-def apply_plan(session: Session, pending: PendingDeployment, confirmations: Collection[str]) -> ApplyResult:
+def deploy(
+    session: Session,
+    render: Callable[[], RenderedStack],
+    *,
+    prompts: Collection[str] = ALL_PROMPTS,
+    primary_node: str | None = None,
+    is_incidental: bool = False,
+    should_apply: Callable[[Plan], bool] = lambda _: True,
+) -> tuple[PendingDeployment, ApplyResult | None]:
+    """Plan, show, confirm and commit a project, without waiting. The result is None if nothing was applied.
+
+    `render` reads the local files. It is called again if they, or the deployed ones, change before the
+    commit. With `is_incidental`, a plan without changes is not applied, and only its warnings are shown.
+    """
+    stack = ""
+    for attempt in range(1, _MAX_ATTEMPTS + 1):
+        pending = plan_with_primary_node(session, render(), primary_node)
+        plan, files, stack = pending.plan, pending.rendered.files, pending.plan.stack
+        if pending.is_outdated:
+            continue
+        has_changes = plan.has_changes or (not is_incidental and files is not None and files.needs_revision)
+        if is_incidental and not has_changes and plan.rejection is None:
+            for warning in () if files is None else files.iter_warnings():
+                session.warn_once(f"! {warning}")
+            upload(session, pending)  # an older node takes files without a revision
+            return pending, None
+        is_wanted = should_apply(plan)
+        for line in format_project_plan(plan):
+            session.print_line(line)
+        check_plan(session, plan)
+        if not is_wanted:
+            return pending, None
+        try:
+            return pending, _apply(
+                session, pending, confirm_plan(session, plan, prompts), has_changes=has_changes
+            )
+        except FileChanged as error:
+            if attempt == _MAX_ATTEMPTS:
+                raise
+            session.warn(f"{error.problem}, so the plan is made again")
+    raise CliError(describe_conflict(session, stack))
+
+
+def _apply(
+    session: Session, pending: PendingDeployment, confirmations: Collection[str], *, has_changes: bool
+) -> ApplyResult:
     """Apply the plan if it changes anything or follows a failure. Raises CliError if it is stale."""
     plan = pending.plan
     places_data = plan.placement.volumes or plan.placement.directories
-    if plan.has_changes or plan.is_file_changed or plan.follows_failure or places_data:
+    if has_changes or plan.is_file_changed or plan.follows_failure or places_data:
         try:
             return apply_deployment(session, pending, confirmations, plan.precondition)
         except ApiError as error:
             if error.has_code("plan_stale"):
                 raise CliError(describe_conflict(session, plan.stack)) from error
             raise
-    upload(session, pending)  # files can change while the services do not
+    upload(session, pending)  # the nodes note which files this checkout has
     return ApplyResult(services={service.name: service.id for service in plan.services})
+
+
+def deploy_and_wait(
+    session: Session,
+    project: Project,
+    images: Mapping[str, str],
+    options: UpOptions,
+    *,
+    prompts: Collection[str],
+) -> None:
+    """Deploy the services that another command needs, and wait for them to start. Protected files stay."""
+    selection = Selection(options.policies.only)
+
+    def render() -> RenderedStack:
+        return render_project(
+            session, project, images, options, files=prepare_files(session, project, selection)
+        )
+
+    pending, result = deploy(session, render, prompts=prompts, is_incidental=True)
+    if result is not None:
+        wait_for_rollout(session, pending, result)
+
+
+def make_file_prompt(session: Session, *, assume_yes: bool, can_ask: bool = True) -> Callable[[str], bool]:
+    """Return `Selection.confirm`. Without a terminal, the answer is no, and the command continues."""
+
+    @cache
+    def confirm(reason: str) -> bool:
+        if assume_yes or not (can_ask and session.is_terminal):
+            return assume_yes
+        session.out.write(f"{escape_control_chars(reason)}. Change the deployed files? [y/N] ")
+        session.out.flush()
+        answer = session.stdin.readline().strip().lower()
+        session.close()  # the connection may have timed out during the prompt
+        return answer in (b"y", b"yes")
+
+    return confirm
 
 
 def wait_for_rollout(

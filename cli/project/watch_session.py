@@ -18,6 +18,7 @@ from client.builder.context import read_dockerignore
 from client.errors import CliError
 from compose_specs.model import Build
 from compose_specs.project import Project
+from deploy.plan import REPLICA_OUTAGE, UNREACHABLE_DATA, UNUSED_DATA
 from deploy.project import build, built_images
 from deploy.project.build_tags import Holds
 from deploy.project.published_images import use_published_images
@@ -57,7 +58,14 @@ def create_project_watcher(session: Session, project: Project) -> ProjectWatcher
         # Force a recreate: the service must restart even if the image is unchanged.
         options = UpOptions(replace(COMPOSE_POLICIES, only=(name,), recreate=(name,)))
         try:
-            deploy_and_wait(session, updated_project, {name: image}, options)
+            # Watching publishes every edit, so it does not ask about services that share the files.
+            deploy_and_wait(
+                session,
+                updated_project,
+                {name: image},
+                options,
+                prompts=(UNREACHABLE_DATA, UNUSED_DATA, REPLICA_OUTAGE),
+            )
         except ServicesNotRunning as error:
             session.warn(error.cause)
 

@@ -16,6 +16,7 @@ from cluster.api.cluster_backups import RepositoryAccess
 from cluster.api.cluster_spec import ClusterSpec
 from cluster.api.deployments import DeploymentOptions
 from cluster.api.extensions import Extensions
+from cluster.api.file_deliveries import TreeUpdate
 from cluster.api.gitops import GitOpsState
 from cluster.api.ids import Id
 from cluster.api.maintenance import DEFAULT_STEP_TIMEOUT
@@ -628,10 +629,14 @@ class DeployStack(_Command, frozen=True, kw_only=True, tag=21):
 
     Older clients omit it, and restart dependent services themselves.
     """
+    trees: tuple[TreeUpdate, ...] = ()
+    """The project's files. Volumes that are not listed keep their version."""
 
     def audit_args(self) -> AuditArgs:
         # Only the file is stored, after a service change or when a removed stack reappears.
-        action = "stack file" if self.services is not None and not self.parts else "stack deploy"
+        action = (
+            "stack file" if self.services is not None and not (self.parts or self.trees) else "stack deploy"
+        )
         return action, ObjectRef(Kind.STACK, self.spec.name)
 
 
@@ -646,6 +651,11 @@ class RollbackStack(_Command, frozen=True, kw_only=True, tag=41):
     """For a Git stack, the reason to record for the abandoned commit."""
     images: Mapping[str, str] = {}
     """The original image IDs of the services whose tags have moved, by service name."""
+    files: Mapping[str, tuple[str, ...] | None] = {}
+    """By volume, the mounted subpaths that change, or None if its node lacks the revision's files.
+
+    A volume is absent if its node did not respond.
+    """
 
     def audit_args(self) -> AuditArgs:
         action = f"stack rollback --to {self.to}" if self.to else "stack rollback"

@@ -76,6 +76,8 @@ class ChangeSummary(Value, frozen=True, kw_only=True):
     created: tuple[str, ...] = ()
     updated: tuple[str, ...] = ()
     removed: tuple[str, ...] = ()
+    files: tuple[str, ...] = ()
+    """Those of the updated services whose writable mounts changed."""
 
 
 class Revision(Value, frozen=True, kw_only=True, tag="revision", tag_field="t"):
@@ -104,6 +106,8 @@ class Revision(Value, frozen=True, kw_only=True, tag="revision", tag_field="t"):
     summary: ChangeSummary = ChangeSummary()
     files: tuple[FileVersion, ...] = ()
     images: tuple[str, ...] = ()
+    trees: Mapping[str, str] = {}
+    """The version of the project's files in each volume. See `cluster.api.file_deliveries`."""
     content: bytes = b""
     """The stack file, services and networks, packed by `manager.store.revisions`. May contain passwords."""
 
@@ -153,6 +157,8 @@ class Deployment(Value, frozen=True, kw_only=True, tag="deployment", tag_field="
     """Services that can still fail the deployment after its success. See `manager.deployments.probation`."""
     observed_images: Mapping[str, ObservedImage] = {}
     """The images of the services that have no digest, by service name. Recorded by the next deploy."""
+    observed_trees: Mapping[str, str] = {}
+    """The versions that `Revision.trees` lacks because it predates them. Recorded by the next deploy."""
 
 
 def revision_id(stack: str, number: int) -> Id:

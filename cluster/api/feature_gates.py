@@ -261,6 +261,8 @@ def _feature_for_volume_command(command: SetVolumePrimary | MoveVolume | BackUpV
 
 
 def _feature_for_deploy(command: DeployStack) -> Feature:
+    if command.trees:
+        return features.FILE_REVISIONS
     if command.deployment is not None or any(isinstance(part, SetVolumePrimary) for part in command.parts):
         return features.DEPLOYMENTS
     match command.spec:
@@ -443,6 +445,8 @@ def _feature_for_volume(volume: Volume) -> Feature:
         return features.SKIPPED_BACKUPS
     if volume.stacks:
         return features.VOLUME_STACKS
+    if volume.delivery is not None:
+        return features.FILE_REVISIONS
     if volume.backup_policy is not None:
         return features.BACKUP_POLICIES
     if volume.restore_signal is not None or (volume.restore is not None and volume.restore.service_name):

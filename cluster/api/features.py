@@ -326,8 +326,8 @@ RATE_LIMITS = Feature(14, "setting the rate limit of a service")
 AFFINITY_INDEXES = Feature(14, "session affinity to several tasks in one slot")
 """Task.affinity_index. Implicit: it is set only if every node supports it."""
 FILE_REVISIONS = Feature(15, "recording a project's writable files in its revisions")
-"""Staged uploads, Volume.delivery and Revision.trees. Implicit: below this level, an upload changes the volume
-at once, and a rollback does not undo it.
+"""Staged uploads, Volume.delivery and Revision.trees. Implicit: below this level, an upload changes the
+volume at once, and a rollback does not undo it.
 """
 SKIPPED_BACKUPS = Feature(15, "recording the backups that a cluster restore skipped")
 """Volume.skipped_backup. An older manager would drop it."""

@@ -20,6 +20,7 @@ from cluster.api.endpoint import DataKey, NetworkAttachment
 from cluster.api.exit_reasons import NODE_INITIATED_EXITS, START_FAILED, UNHEALTHY
 from cluster.api.extensions import Device, DeviceRequest, Extensions
 from cluster.api.fencing import NodeOutage
+from cluster.api.file_deliveries import FileDelivery
 from cluster.api.gitops import GitOpsState
 from cluster.api.hooks import Hook, HookRun
 from cluster.api.ids import Id
@@ -613,6 +614,8 @@ class Volume(Value, frozen=True, kw_only=True, tag="volume", tag_field="t"):
     """Set if the data of a stateful replica derives from a restore of its service or of the cluster."""
     skipped_backup: SkippedBackup | None = None
     """Set in a restored cluster until the user restores that backup."""
+    delivery: FileDelivery | None = None
+    """Set until the volume has the files of its project's current revision."""
 
 
 class Certificate(Value, frozen=True, kw_only=True, tag="certificate", tag_field="t"):

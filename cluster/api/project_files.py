@@ -2,7 +2,8 @@
 
 A tree's entries are divided into buckets by path, and each file into blocks. The client sends the digests of
 all buckets, then the entries of those that differ from the previous upload, then the blocks that the node
-lacks. Every request is complete in itself, so nodes keep no session.
+lacks. Every request is complete in itself, so nodes keep no session. An upload to a volume in use takes
+effect only with its revision; see `cluster.api.file_deliveries`.
 """
 
 import hashlib
@@ -14,11 +15,14 @@ from typing import IO, Annotated, Literal
 import msgspec
 
 from cluster.api.errors import InvalidArgument
+from cluster.api.file_deliveries import Digest
 from cluster.api.images import directory_image_repository
 from cluster.api.values import Value
 
 MAX_TREE_BYTES = 10 * 10**9
 MAX_TREE_ENTRIES = 250_000
+MAX_HISTORY_BYTES = 10**9
+"""For each volume, the size of the earlier file contents that its node keeps for rollbacks."""
 MAX_LISTING_BYTES = 128 * 1024 * 1024
 BLOCK_SIZE = 256 * 1024
 _DIGEST_SIZE = 16
@@ -66,6 +70,14 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """None stands for whoever owns the checkout, which differs between computers."""
         return None if self.flags & OWNED else (self.uid, self.gid)
 
+    @property
+    def is_revisioned(self) -> bool:
+        """True if a rollback restores it."""
+        return not self.flags & (IGNORED | HELD)
+
+    def has_same_content(self, other: "Entry") -> bool:
+        return (self.kind, self.size, self.content) == (other.kind, other.size, other.content)
+
 
 Entries = Mapping[bytes, Entry]
 Signature = Callable[[Entry], tuple[object, ...]]
@@ -85,7 +97,39 @@ class Listing(Value, frozen=True, kw_only=True):
     checkout: Annotated[str, msgspec.Meta(max_length=32)] = ""
     """Identifies the local copy of the project."""
     mount_points: tuple[bytes, ...] = ()
-    """Paths that must exist in the volume. Nothing outside them is deleted."""
+    """Paths that must exist in the volume."""
+    selected: tuple[bytes, ...] | None = None
+    """The mount points of the selected services, by default all. Nothing outside them changes."""
+    excluded: tuple[bytes, ...] = ()
+    """Paths whose deployed version stays, apart from any selected ones inside them."""
+    hidden: tuple[bytes, ...] = ()
+    """For immutable content, paths that older clients uploaded although no container needs them."""
+    umask: int = 0
+    """For immutable content, the permission bits that older clients left out for this checkout."""
+    is_confirmed: bool = False
+    """True if the user allows the changes in `Comparison.protected`."""
+    mode: Literal["apply", "stage", "overlay"] = "apply"
+    """Change the volume at once, or with a revision, or only add mount points for a one-off container."""
+
+    def build_filter(self) -> Callable[[bytes], bool]:
+        """Return a function that tells whether the upload may change a path of the volume."""
+        selected = self.mount_points if self.selected is None else self.selected
+        rules = dict.fromkeys(self.excluded, False) | dict.fromkeys(selected, True)
+
+        def is_selected(path: bytes) -> bool:
+            while path and path not in rules:
+                path = get_parent(path)
+            return rules.get(path, False)
+
+        return is_selected
+
+
+class Overlay(Value, frozen=True, kw_only=True):
+    """The mounts that show a checkout's files to a one-off container. See `worker.project_files.overlay`."""
+
+    copied: tuple[Entry, ...] = ()
+    shared: tuple[Entry, ...] = ()
+    """Children of copied directories that are mounted from the volume."""
 
 
 class Comparison(Value, frozen=True, kw_only=True):
@@ -101,11 +145,30 @@ class Comparison(Value, frozen=True, kw_only=True):
     copied: int = 0
     replaced: tuple[bytes, ...] = ()
     deleted: tuple[bytes, ...] = ()
+    added: tuple[bytes, ...] = ()
+    chmodded: tuple[bytes, ...] = ()
+    """Paths that only get another mode or owner."""
     conflicts: tuple[bytes, ...] = ()
+    blocked: tuple[bytes, ...] = ()
+    """The conflicts in edits to files that Git tracks. The deployment must not proceed."""
+    protected: tuple[bytes, ...] = ()
+    """Files that stay as they are unless the user confirms their replacement or deletion."""
+    irreversible: tuple[bytes, ...] = ()
+    """Replaced or deleted files that are too large to keep for a rollback."""
+    held: tuple[bytes, ...] = ()
+    """Local databases that no earlier comparison has reported."""
+    needs_revision: bool = False
+    """False if the upload changes nothing but the node's bookkeeping."""
+    version: Digest = ""
+    upload: Digest = ""
+    previous: Digest = ""
+    """See `TreeUpdate` for these three."""
+    overlay: Overlay = Overlay()
     kept: tuple[bytes, ...] = ()
-    """Files that the checkout lacks, but may not delete."""
+    """Files that the checkout lacks, but may not delete. Each is reported once."""
     error: str = ""
     """Why the volume could not be compared."""
+    code: str = ""
     can_retry: bool = False
 
 
@@ -169,6 +232,11 @@ def complete_listing(listing: Listing, base: Entries, sign: Signature) -> tuple[
     sent = {get_bucket(entry.path) for entry in listing.entries}
     omitted = listing.buckets.keys() - sent
     entries = {path: entry for path, entry in base.items() if get_bucket(path) in omitted}
+    if listing.selected is not None:
+        is_selected = listing.build_filter()
+        above = {parent for path in listing.selected for parent in iter_ancestors(path)}
+        above |= {*listing.excluded}.intersection(listing.mount_points)
+        entries = {path: entry for path, entry in entries.items() if path in above or is_selected(path)}
     entries |= {entry.path: entry for entry in listing.entries}
     digests = hash_buckets(entries.values(), sign)
     if any(digests[number] != listing.buckets.get(number) for number in sent):

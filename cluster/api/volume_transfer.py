@@ -19,6 +19,7 @@ node.
 import msgspec
 from msgspec import Struct
 
+from cluster.api.file_deliveries import DeliveryRequest
 from cluster.api.ids import Id
 from cluster.api.volume_backups import BackupStore
 
@@ -43,6 +44,8 @@ OP_PULL = "pull"
 """Pull the image of a task that will move with the volume. Responds with `OperationResult`."""
 OP_EXEC = "run"
 """Run a command in the container of a task that uses the volume. Responds with `OperationResult`."""
+OP_DELIVER_FILES, OP_PREVIEW_FILES = "deliver-files", "preview-files"
+"""Apply a revision's project files, or only compare them. Responds with `DeliveryResult`."""
 
 
 class VolumeRequest(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
@@ -99,6 +102,9 @@ class VolumeRequest(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=T
     size: int = 0
     data_subset: str = ""
     """For OP_VERIFY: a part of the repository's data, such as `2/8`."""
+    delivery: DeliveryRequest | None = None
+    is_history: bool = False
+    """For OP_SEND, OP_RECEIVE and OP_FLUSH: copy the history of a project's files instead of the volume."""
 
 
 # -- responses -----------------------------------------------------------------------------------------------

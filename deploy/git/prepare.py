@@ -49,16 +49,16 @@ def _prepare(context: ClientContext, job: PrepareJob, holds: Holds) -> PreparedC
         return PreparedCommit(refusal=refusal, preview=_format_preview(pending, builds))
     if refusal:
         return PreparedCommit(refusal=refusal, is_image_missing=bool(missing_image))
-    requests = None
+    manifest, requests = pending.manifest, None
     if pending.fallback is None:
-        upload(context, pending)
+        manifest = upload(context, pending)
     else:
         from deploy import fallback  # noqa: PLC0415 - imports the planner
         from deploy.planner.commit import list_requests  # noqa: PLC0415
 
         fallback.prepare_nodes(context, pending)
         requests = tuple(list_requests(pending.fallback, pending.manifest))
-    return PreparedCommit(manifest=pending.manifest, digests=pending.plan.digests, requests=requests)
+    return PreparedCommit(manifest=manifest, digests=pending.plan.digests, requests=requests)
 
 
 def _render(context: ClientContext, job: PrepareJob, holds: Holds) -> tuple[RenderedStack, Sequence[str]]:

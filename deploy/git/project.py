@@ -38,7 +38,7 @@ from deploy.manifest import Location
 from deploy.pending import RenderedStack
 from deploy.project import build, built_images
 from deploy.project.build_tags import Holds, has_build_tag
-from deploy.project.files.resolve import prepare_files
+from deploy.project.files.resolve import Selection, prepare_files
 from deploy.project.published_images import use_published_images
 from deploy.project.relative_binds import check_relative_binds
 from deploy.project.render import COMPOSE_POLICIES, UpOptions, render_project
@@ -161,7 +161,7 @@ def build_commit_project(
     warnings = check_submodules(project, root, files.submodules)
     for warning in warnings:
         context.warn_once(warning)
-    mounted = prepare_files(context, project, root=root)
+    mounted = prepare_files(context, project, Selection(confirm=lambda _: True), root=root)
     for transfer in () if job.is_preview else mounted.transfers:
         # Nothing would upload the files later if the commit counted as deployed.
         if transfer.comparison.can_retry and not transfer.source.is_empty:

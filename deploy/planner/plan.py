@@ -5,6 +5,7 @@
     policies        select services, and reuse deployed values
     prepare         pin images, bind IDs, and dry-run the requests on the managers
     steps           diff the requests against the deployed objects
+    reach           add the other services that changed files reach
     confirmations   list what the user must accept
 
 Every entry point deploys through `plan_deployment`. It normally runs on a manager.
@@ -39,7 +40,7 @@ from deploy.plan import (
     Rejection,
     ResolvedImage,
 )
-from deploy.planner import confirmations, images, policies, prepare
+from deploy.planner import confirmations, images, policies, prepare, reach
 from deploy.planner.api import PlanError, PlannerApi, is_transient
 from deploy.planner.existing import ExistingStack, fetch_repository_url, fetch_stack, fetch_stored_file
 from deploy.planner.exited_services import find_exited_services, find_failed_updates
@@ -86,7 +87,8 @@ def plan_deployment(
             validate_manifest(manifest)
         # Read the file first. If a deploy intervenes, its version is then outdated and the commit fails.
         stored_file = fetch_stored_file(api, manifest.stack)
-        existing = policies.exclude_untouched(manifest, fetch_stack(api, manifest.stack))
+        whole_stack = fetch_stack(api, manifest.stack)
+        existing = policies.exclude_untouched(manifest, whole_stack)
         manifest = policies.keep_empty_arguments(manifest, stored_file, existing)
         manifest = publish_host_ports(api, manifest, existing.services)
         requests = manifest.objects.services
@@ -99,9 +101,10 @@ def plan_deployment(
             required = tuple(confirmations.confirm_placement(placement))
             return PlannedDeployment(Plan(stack=manifest.stack, placement=placement, confirmations=required))
         with _rejecting(manifest, code="invalid_manifest"):
-            return _plan_placed(
+            planned = _plan_placed(
                 api, manifest, stored_file, existing, placement, lookups=ImageLookups(api, digests)
             )
+        return planned._replace(plan=_add_reach(manifest, planned, whole_stack.services))
     except _Rejected as error:
         return PlannedDeployment(Plan(stack=manifest.stack, rejection=error.rejection))
 
@@ -188,6 +191,21 @@ def _plan_placed(
         follows_failure=bool(stored_file.get("LastDeployFailed")),
     )
     return PlannedDeployment(plan, prepared, existing)
+
+
+def _add_reach(manifest: Manifest, planned: PlannedDeployment, deployed: Mapping[str, Json]) -> Plan:
+    plan = planned.plan
+    if manifest.restarted:
+        plan = replace(
+            plan, services=tuple(reach.describe_restarted(manifest, deployed)), is_file_changed=False
+        )
+    selected = {service.name for service in plan.services}
+    steps, required = reach.add_reached_services(
+        manifest, plan.steps, deployed, selected, planned.prepared.rotated
+    )
+    # A stack file has always updated its orphans' secrets without asking.
+    required = required if manifest.file.is_project else []
+    return replace(plan, steps=tuple(steps), confirmations=(*plan.confirmations, *required))
 
 
 # -- requests ------------------------------------------------------------------------------------------------

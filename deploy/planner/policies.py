@@ -26,6 +26,7 @@ from stack_specs.requests import ServiceRequest, StackRequests, copy_body
 def exclude_untouched(manifest: Manifest, existing: ExistingStack) -> ExistingStack:
     """Exclude the untouched services and one-off `run` services, so that pruning spares them."""
     untouched = {scope_name(manifest.stack, key) for key in manifest.policies.untouched}
+    untouched |= existing.services.keys() if manifest.restarted else set()
     untouched -= {request.name for request in manifest.objects.services}
     services = {
         name: service

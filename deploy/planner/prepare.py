@@ -13,13 +13,12 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from client.connection.client import Json
-from client.context import ClientContext
 from client.errors import ApiError
 from client.images import auto_updates, digests
 from client.services import extensions, feature_gate
 from deploy.manifest import Manifest, ResolveImage
 from deploy.plan import Confirmation, Rejection
-from deploy.planner.api import HttpApi, PlanError, PlannerApi, is_transient
+from deploy.planner.api import PlanError, PlannerApi, is_transient
 from deploy.planner.existing import ExistingStack
 from deploy.planner.images import ImageLookups
 from stack_specs.names import STACK_IMAGE_LABEL
@@ -105,26 +104,6 @@ def prepare_stack(
     )
     bind_plan_ids(prepared)  # raises if a service references a missing secret or config
     return prepared
-
-
-def find_changed_files(session: ClientContext, plan: StackRequests) -> Iterator[tuple[str, Request, Json]]:
-    """Yield (kind, request, existing object) for each secret or config in use whose data changed."""
-    api = HttpApi(session)
-    secrets, configs = (_names_in_use(plan, kind) for kind in ("Secret", "Config"))
-    plan = replace(
-        plan,
-        secrets=tuple(request for request in plan.secrets if request.name in secrets),
-        configs=tuple(request for request in plan.configs if request.name in configs),
-    )
-    files = {
-        "secret": _fetch_existing_files(api, "secret", plan.secrets, ()),
-        "config": _fetch_existing_files(api, "config", plan.configs, ()),
-    }
-    requests: dict[tuple[str, str], Request] = {}
-    requests |= {("secret", request.name): request for request in plan.secrets}
-    requests |= {("config", request.name): request for request in plan.configs}
-    for kind, name in _find_rotated(api, plan, files):
-        yield kind, requests[kind, name], files[kind][name]
 
 
 class _ServiceDraft(NamedTuple):

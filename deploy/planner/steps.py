@@ -282,7 +282,7 @@ def _plan_service_step(
     held_back = {
         (file["Kind"], file["Name"]) for file in existing.held_back if file["Service"] == request.name
     }
-    if new_data := list(_rotation_changes(after, rotated | held_back)):
+    if new_data := list_rotation_changes(after, rotated | held_back):
         differences += new_data
         if any("Job" in mode for mode in after["Mode"]):
             note = "new data applies from the next task"
@@ -307,14 +307,16 @@ def _plan_service_step(
     )
 
 
-def _rotation_changes(spec: Mapping[str, Any], rotated: Set[tuple[str, str]]) -> Iterator[FieldChange]:
-    """Yield a change for each rotated secret or config that the service uses."""
+def list_rotation_changes(spec: Mapping[str, Any], rotated: Set[tuple[str, str]]) -> list[FieldChange]:
+    """Return a change for each rotated secret or config that the service uses."""
     container = (spec.get("TaskTemplate") or {}).get("ContainerSpec") or {}
-    for kind, field in (("secret", "Secret"), ("config", "Config")):
-        names_in_use = [str(reference[f"{field}Name"]) for reference in container.get(f"{field}s") or ()]
-        for name in dict.fromkeys(names_in_use):
-            if (kind, name) in rotated:
-                yield FieldChange(f"{kind} {name}", "(content)", "(new content)")
+    used = (
+        (field.lower(), str(reference[f"{field}Name"]))
+        for field in ("Secret", "Config")
+        for reference in container.get(f"{field}s") or ()
+    )
+    changed = (file for file in dict.fromkeys(used) if file in rotated)
+    return [FieldChange(f"{kind} {name}", "(content)", "(new content)") for kind, name in changed]
 
 
 def _replicas(spec: Mapping[str, Any]) -> int:

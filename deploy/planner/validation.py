@@ -113,6 +113,10 @@ def validate_manifest(manifest: Manifest) -> None:
         for request in requests:
             if problem := _find_problem(manifest.stack, request, shape):
                 raise _invalid(f"{kind} {request.name}: {problem}")
+    for name, spec in manifest.restarted.items():
+        problem = "a restart has no other services" if objects.services else ""
+        if problem := problem or _find_problem(manifest.stack, Request(name=name, body=spec), _Service):
+            raise _invalid(f"service {name}: {problem}")
     for names in ([s.name for s in objects.services], [s.stack_name for s in objects.services]):
         for name, count in Counter(names).items():
             if count > 1:

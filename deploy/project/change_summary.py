@@ -20,7 +20,7 @@ def format_project_plan(plan: Plan) -> Iterator[str]:
     if plan.steps:
         yield from format_plan(
             plan.stack,
-            [step for step in plan.steps if step.kind != "service" or step.name not in plan.orphans],
+            [step for step in plan.steps if step.name not in plan.orphans or step.action != KEEP],
             plan.notes,
         )
     if plan.orphans:

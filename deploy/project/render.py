@@ -23,11 +23,11 @@ from compose_specs.swarm.host_paths import EmbeddedFile, normalize_bind_sources
 from compose_specs.swarm.project import ConversionContext, ConvertedProject, convert_project
 from compose_specs.swarm.resources import FileReader
 from deploy.apply import with_registry_auth
-from deploy.manifest import LOCATED_KEYS, Location, Manifest, Policies, StackFile
+from deploy.manifest import LOCATED_KEYS, Location, Manifest, Policies, StackFile, select_files
 from deploy.pending import RenderedStack
 from deploy.project import mount_sources
 from deploy.project.deployed import format_project_location
-from deploy.project.files.resolve import ProjectFiles, prepare_files
+from deploy.project.files.resolve import ProjectFiles, Selection, prepare_files
 from deploy.stack_source import InvalidStackError, find_used_variables, redact_variables
 from stack_specs.errors import FieldError, StackError, format_key_path
 from stack_specs.file_data import iter_encryption_warnings
@@ -78,7 +78,8 @@ def render_project(
     name = project.model.name
     # The console and GitOps have at most a temporary copy of the directory, which tasks must not mount.
     is_local = options.source is DeploymentSource.CLI
-    files = files or prepare_files(context, project, root="/" if is_local else "")
+    only = options.policies.only
+    files = files or prepare_files(context, project, Selection(only), root="/" if is_local else "")
     project = apply_up_options(project, options.scale)
     resolved = files.apply(project)
     local_node_id = files.local_node_id
@@ -89,9 +90,12 @@ def render_project(
     converted = convert_with_images(resolved, images, read, files.embedded)
     for warning in iter_encryption_warnings(converted.requests):
         context.warn(f"WARNING: {warning}")
+    objects = converted.requests
+    if only is not None:
+        objects = select_files(objects, (item.body for item in objects.services if item.stack_name in only))
     manifest = Manifest(
         stack=name,
-        objects=converted.requests,
+        objects=objects,
         file=_build_stack_file(project, converted, is_local=is_local),
         policies=replace(
             options.policies, untouched=tuple(project.disabled), reuse_mounts=files.reused_targets
@@ -105,6 +109,7 @@ def render_project(
         data=mount_sources.describe_data(resolved, local_node_id, files.origins),
         notes=converted.notes,
         locations=_locate_keys(project),
+        trees=files.list_updates(),
     )
     # The nodes do the pulling, so they need the user's registry credentials.
     return RenderedStack(with_registry_auth(context, manifest), files)

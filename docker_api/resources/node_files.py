@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from contextlib import asynccontextmanager, closing, contextmanager
 from typing import IO
 
+from cluster.aio.clock import SystemClock
 from cluster.api.errors import FailedPrecondition, Internal, TooLarge
 from cluster.api.images import DIRECTORY_IMAGE_LABEL, directory_image_repository
 from cluster.api.project_files import (
@@ -19,10 +20,12 @@ from cluster.api.project_files import (
     Entries,
     Listing,
     complete_listing,
+    get_parent,
+    hash_buckets,
     name_content_image,
     sign_immutable,
 )
-from cluster.api.specs import STACK_LABEL
+from cluster.api.specs import SECOND, STACK_LABEL
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from docker_api.http.routing import Route
 from docker_api.resources.shared_images import SharedImages
@@ -64,7 +67,7 @@ async def compare_volume(engine: EngineClient, name: str, listing: Listing) -> C
 async def update_volume(
     engine: EngineClient, name: str, body: AsyncIterator[bytes], *, new_in: str
 ) -> Comparison:
-    """Apply an upload. `new_in` is the stack of a volume without data. No other volume is ever created."""
+    """Stage or apply an upload. `new_in` is the stack of a volume without data, the only kind created."""
     volumes = DockerVolumes(engine)
     volume = await volumes.find(name)
     if volume is None and new_in:
@@ -74,7 +77,8 @@ async def update_volume(
         spool = await _receive(body, os.path.dirname(path))
         is_unused = bool(new_in) and not await volumes.list_users(name)
         # The thread finishes even if the client disconnects.
-        return await asyncio.to_thread(_open_volume(path).apply, spool, is_unused=is_unused)
+        now = SystemClock().wall() / SECOND  # compared with the times of files
+        return await asyncio.to_thread(_open_volume(path).receive, spool, is_unused=is_unused, now=now)
 
 
 async def _locate_data(engine: EngineClient, name: str, volume: LocalVolume | None) -> str:
@@ -118,11 +122,13 @@ class ContentImages:
         local, unknown = await asyncio.to_thread(complete_listing, listing, base, sign_immutable)
         if unknown:
             return Comparison(unknown_buckets=unknown)
-        if len(base) > 0 and await asyncio.to_thread(content.is_equivalent, local, base):
+        image, local = await asyncio.to_thread(_add_kept, stack, listing, local, base)
+        if len(base) > 0 and await asyncio.to_thread(content.is_equivalent, local, base, listing):
             return Comparison(image=base_image, is_current=True)
+        comparison = await asyncio.to_thread(_compare_content, image, listing, local, base)
         if await self._is_available(image):
-            return Comparison(image=image, is_current=True)
-        return await asyncio.to_thread(_compare_content, image, local, base)
+            return Comparison(image=image, is_current=True, deleted=comparison.deleted)
+        return comparison
 
     async def upload(self, stack: str, body: AsyncIterator[bytes]) -> Comparison:
         with (
@@ -131,16 +137,19 @@ class ContentImages:
         ):
             listing = await asyncio.to_thread(spool.parse)
             image = name_content_image(stack, listing.buckets)
-            if await self._store.find(image) is None:
-                await self._assemble(stack, image, listing, spool)
+            if listing.excluded or await self._store.find(image) is None:
+                image = await self._assemble(stack, listing, spool)
         return Comparison(image=image)
 
-    async def _assemble(self, stack: str, image: str, listing: Listing, spool: Spool) -> None:
+    async def _assemble(self, stack: str, listing: Listing, spool: Spool) -> str:
         base_image = await self._find_base(stack, listing)
         base = await self._list(base_image)
         local, unknown = await asyncio.to_thread(complete_listing, listing, base, sign_immutable)
         if unknown:
             raise UploadOutdated
+        image, local = await asyncio.to_thread(_add_kept, stack, listing, local, base)
+        if await self._store.find(image) is not None:
+            return image
         entries = await asyncio.to_thread(content.reuse_unchanged, local, base)
         if base and (missing := await asyncio.to_thread(spool.find_missing, entries.values())):
             async with self._export(base_image) as saved:
@@ -156,6 +165,7 @@ class ContentImages:
         # The label lets deployments and `down` garbage-collect the image.
         await self._store.import_layer(stream_layer(), image, f"{DIRECTORY_IMAGE_LABEL}={stack}")
         self._remember(image, entries)
+        return image
 
     async def _find_base(self, stack: str, listing: Listing) -> str:
         repository, _, tag = listing.base_image.partition(":")
@@ -193,14 +203,29 @@ class ContentImages:
             yield saved
 
 
-def _compare_content(image: str, local: Entries, base: Entries) -> Comparison:
+def _add_kept(stack: str, listing: Listing, local: Entries, base: Entries) -> tuple[str, Entries]:
+    """Return the name and the entries of the image, which has the deployed version of the excluded paths."""
+    if not listing.excluded:
+        return name_content_image(stack, listing.buckets), local
+    entries = content.add_kept(local, base, listing.excluded)
+    return name_content_image(stack, hash_buckets(entries.values(), sign_immutable)), entries
+
+
+def _compare_content(image: str, listing: Listing, local: Entries, base: Entries) -> Comparison:
     files = [entry for entry in local.values() if entry.kind != "directory"]
     changed = [
         entry for entry in files if entry.path not in base or entry.content != base[entry.path].content
     ]
     blocks = {block for entry in files for block in entry.blocks}
     blocks -= {block for entry in base.values() for block in entry.blocks}
-    return Comparison(image=image, blocks=tuple(blocks), copied=len(changed))
+    missing = content.omit_hidden(base, listing).keys() - local.keys()
+    return Comparison(
+        image=image,
+        blocks=tuple(blocks),
+        copied=len(changed),
+        added=tuple(entry.path for entry in changed if entry.path not in base),
+        deleted=tuple(sorted(path for path in missing if get_parent(path) not in missing)),
+    )
 
 
 # -- temporary files -----------------------------------------------------------------------------------------

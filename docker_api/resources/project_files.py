@@ -11,8 +11,9 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
+from cluster.aio.clock import Clock, SystemClock
 from cluster.api.commands import SetVolumePrimary
-from cluster.api.deployments import MAX_DEPLOY_BYTES
+from cluster.api.deployments import MAX_DEPLOY_BYTES, DeploymentSource
 from cluster.api.errors import (
     Conflict,
     FeatureLevelTooLow,
@@ -21,7 +22,7 @@ from cluster.api.errors import (
     ShoalError,
     Unavailable,
 )
-from cluster.api.features import FILE_UPLOADS
+from cluster.api.features import FILE_REVISIONS, FILE_UPLOADS, Feature
 from cluster.api.ids import Id
 from cluster.api.project_data import format_tree_claim, is_tree_volume
 from cluster.api.project_files import MAX_LISTING_BYTES, Comparison, Listing
@@ -39,6 +40,7 @@ from docker_api.manager_facade import (
     check_volume_idle,
     get_node_name,
     has_stale_copy,
+    is_awaiting_files,
     place_task_groups,
 )
 from docker_api.resources.interfaces import Swarm
@@ -52,6 +54,8 @@ from engine.docker.responses import StreamingResponse
 
 MAX_CONCURRENT_COMPARISONS = 4
 """Per request. Each occupies one of the daemon's threads."""
+DELIVERY_WAIT, _DELIVERY_POLL_INTERVAL = 60.0, 0.05
+"""Seconds that a comparison waits for the files of an earlier deployment to arrive."""
 _MAX_PATH_LENGTH = 4096
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,254}")
 
@@ -68,6 +72,7 @@ class ProjectFileHandlers:
     ) -> None:
         """`swarm` is unfiltered. `member` is None for administrators."""
         self._swarm, self._nodes, self._images, self._member = swarm, nodes, images, member
+        self._clock: Clock = SystemClock()
         self._claims: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     def routes(self) -> Sequence[Route]:
@@ -105,7 +110,10 @@ class ProjectFileHandlers:
             {
                 "Services": services,
                 "Volumes": volumes,
-                "CanUpload": _is_supported(snapshot),
+                "CanUpload": _is_supported(snapshot, FILE_UPLOADS),
+                "CanStage": _is_supported(snapshot, FILE_REVISIONS),
+                "StackVersion": snapshot.stacks[stack].version if stack in snapshot.stacks else 0,
+                "RolledBack": _list_rolled_back(snapshot, stack),
                 "NodeID": self._swarm.node_id if self._member is None else "",
             }
         )
@@ -121,8 +129,10 @@ class ProjectFileHandlers:
                     return await self._images.compare(stack, listing)
                 try:
                     return await self._compare_volume(snapshot, stack, listing)
-                except ShoalError as error:  # the rest of the project can still be deployed
-                    return Comparison(error=str(error), can_retry=isinstance(error, Unavailable))
+                except ShoalError as error:
+                    return Comparison(
+                        error=str(error), code=error.code, can_retry=isinstance(error, Unavailable)
+                    )
 
         listings = await request.json(list[Listing], max_bytes=MAX_LISTING_BYTES)
         return json_response(await asyncio.gather(*map(compare_one, listings)))
@@ -130,8 +140,18 @@ class ProjectFileHandlers:
     async def _compare_volume(self, snapshot: Snapshot, stack: str, listing: Listing) -> Comparison:
         name = listing.volume
         self._authorize_volume(snapshot, stack, name)
-        node_id = _get_holder(snapshot, name)
-        client = self._connect(snapshot, node_id)
+        deadline = self._clock.monotonic() + DELIVERY_WAIT
+        while True:
+            node_id = _get_holder(snapshot, name)
+            client = self._connect(snapshot, node_id)
+            if not is_awaiting_files(snapshot.volumes.get(name)):
+                break
+            if self._clock.monotonic() > deadline:
+                raise Unavailable(
+                    f"volume {name} is still receiving the files of an earlier deployment", code="volume_busy"
+                )
+            await self._clock.sleep(_DELIVERY_POLL_INTERVAL)
+            snapshot = await self._swarm.read()
         if node_id == self._swarm.node_id:
             return await compare_volume(client, name, listing)
         reply = await client.request_checked("POST", f"/shoal/volumes/{name}/files/compare", json=listing)
@@ -224,10 +244,20 @@ class ProjectFileHandlers:
             check_volume_access(snapshot, self._member, name)
 
 
-def _is_supported(snapshot: Snapshot) -> bool:
+def _is_supported(snapshot: Snapshot, feature: Feature) -> bool:
     ready = (node for node in snapshot.nodes.values() if node.status.state is NodeState.READY)
     levels = [snapshot.feature_level, *(node.description.feature_level for node in ready)]
-    return min(levels) >= FILE_UPLOADS.level
+    return min(levels) >= feature.level
+
+
+def _list_rolled_back(snapshot: Snapshot, stack: str) -> list[str]:
+    """Return the services whose last change was a rollback."""
+    is_rolled_back: dict[str, bool] = {}
+    for revision in snapshot.revisions_of(stack):
+        if revision.options.source is not DeploymentSource.DRIFT:
+            names = (*revision.summary.created, *revision.summary.updated)
+            is_rolled_back |= dict.fromkeys(names, bool(revision.options.rollback_to))
+    return sorted(name for name, value in is_rolled_back.items() if value)
 
 
 def _get_holder(snapshot: Snapshot, name: str) -> Id:

@@ -19,8 +19,10 @@ from cluster.api.commands import CreateService, DeployCommand, DeployStack, SetV
 from cluster.api.deployments import MAX_DEPLOY_BYTES, DeploymentOptions, DeploymentSource, Revision
 from cluster.api.errors import Conflict, Forbidden, InvalidArgument, OutOfSequence, ShoalError, TooLarge
 from cluster.api.extensions import Extensions
-from cluster.api.ids import Id
-from cluster.api.specs import StackSpec
+from cluster.api.ids import Id, IdGenerator
+from cluster.api.images import directory_image_tag
+from cluster.api.objects import DeployedService, Stack
+from cluster.api.specs import ServiceSpec, StackSpec
 from deploy.manifest import Manifest
 from deploy.plan import (
     AMBIGUOUS_DATA,
@@ -43,6 +45,7 @@ from docker_api.manager_facade import (
     Scope,
     Snapshot,
     check_stack_access,
+    decompress_services,
     get_stack_file_size,
     iter_shortage_warnings,
 )
@@ -50,7 +53,7 @@ from docker_api.resources.data_locations import DataLocationsResource
 from docker_api.resources.existing_volumes import VolumeAdopter
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.planner_api import PlannerThreads, ReadOnlyRoutes
-from docker_api.resources.requests import describe_requester
+from docker_api.resources.requests import convert_json, describe_requester
 from docker_api.resources.shared_images import SharedImages
 from docker_api.resources.stack_check import DeployRequest
 from docker_api.resources.stack_deploys import build_deploy_commands
@@ -163,6 +166,7 @@ class StackDeployer:
         if plan.rejection is not None:
             raise _rejection_error(plan.rejection)
         _check_confirmations(plan, request.confirmations)
+        _check_trees(manifest)
 
         from deploy.planner.commit import list_apply_warnings, list_requests  # noqa: PLC0415 - see `_plan`
 
@@ -175,7 +179,15 @@ class StackDeployer:
             await self._resolve_service(part, manifest, snapshot, warnings)
             for part in await asyncio.to_thread(build_commands)
         ]
-        spec = _build_stack_spec(snapshot, manifest, author)
+        spec, baseline = _build_stack_spec(snapshot, manifest, author), None
+        primaries = await self._place_data(manifest, plan, parts)
+        if manifest.restarted and plan.stack in snapshot.stacks:
+            restarts = [*_build_restarts(snapshot, manifest, plan, self._swarm.generate_id)]
+            spec, baseline = (
+                snapshot.stacks[plan.stack].spec,
+                _update_baseline(snapshot.stacks[plan.stack], restarts),
+            )
+            parts += restarts
         if get_stack_file_size(spec) >= MAX_STACK_FILE_BYTES:
             spec = replace(spec, text="", variables={})
             warnings.append(
@@ -187,7 +199,9 @@ class StackDeployer:
         command = DeployStack(
             request_id=request_id,
             spec=spec,
-            parts=(*await self._place_data(manifest, plan, parts), *parts),
+            services=baseline,
+            parts=(*primaries, *parts),
+            trees=tuple(tree for tree in manifest.trees if tree.version),
             version=_get_version(snapshot, plan.stack),
             deployment=replace(manifest.options, restart_only=selected),
         )
@@ -336,6 +350,36 @@ def _build_stack_spec(snapshot: Snapshot, manifest: Manifest, author: str) -> St
     )
 
 
+def _build_restarts(
+    snapshot: Snapshot, manifest: Manifest, plan: Plan, generate_id: IdGenerator
+) -> Iterator[UpdateService]:
+    for step in plan.steps:
+        if step.kind == "service" and step.name in manifest.restarted and step.id in snapshot.services:
+            yield UpdateService(
+                request_id=generate_id(),
+                id=step.id,
+                version=manifest.restarted_versions.get(step.name, snapshot.services[step.id].version),
+                spec=convert_json(manifest.restarted[step.name], ServiceSpec),
+                registry_auth_from="spec",
+            )
+
+
+def _update_baseline(stack: Stack, restarts: Sequence[UpdateService]) -> dict[str, DeployedService]:
+    """Return the services as the stored file defines them, with their new files. Other drift stays drift."""
+    services = dict(decompress_services(stack))
+    for restart in restarts:
+        if (service := services.get(restart.spec.name)) is None:
+            continue
+        new = {mount.target: mount for mount in restart.spec.task_template.container.mounts}
+        container = service.spec.task_template.container
+        mounts = (new.get(m.target, m) if directory_image_tag(m.source) else m for m in container.mounts)
+        template = replace(
+            service.spec.task_template, container_spec=replace(container, mounts=tuple(mounts))
+        )
+        services[restart.spec.name] = replace(service, spec=replace(service.spec, task_template=template))
+    return services
+
+
 # -- checks --------------------------------------------------------------------------------------------------
 def _check_client_options(options: DeploymentOptions) -> None:
     """Keep clients from recording a revision as the work of the managers."""
@@ -346,6 +390,16 @@ def _check_client_options(options: DeploymentOptions) -> None:
             code="invalid_value",
             field="Manifest.Options",
         )
+
+
+def _check_trees(manifest: Manifest) -> None:
+    for tree in manifest.trees:
+        if tree.is_rollback or (tree.services and not tree.version):
+            raise InvalidArgument(
+                f"invalid files for volume {tree.volume}: upload them first, and use the result",
+                code="invalid_value",
+                field="Manifest.Trees",
+            )
 
 
 def _check_confirmations(plan: Plan, accepted: Sequence[str]) -> None:

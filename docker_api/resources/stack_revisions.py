@@ -121,7 +121,10 @@ class StackRevisionHandlers:
             if base is None and revision.number > 1:
                 return _summary_to_steps(revision)
             old = RevisionContent() if base is None else unpack_content(base)
-            return diff_contents(snapshot, old, unpack_content(revision))
+            is_predecessor = base is not None and base.number == revision.number - 1
+            return diff_contents(
+                snapshot, old, unpack_content(revision), revision if is_predecessor else None
+            )
 
         steps = await asyncio.to_thread(compare)
         return json_response(
@@ -151,7 +154,7 @@ class StackRevisionHandlers:
         )
         command = RollbackStack(request_id=request_id, name=stack, to=to)
         checked = await (check_no_images if repeated else self._create_image_check())(cluster, command)
-        command = replace(command, images=checked.pins)
+        command = checked.complete(command)
         scoped = AsUser(person=self._user, command=command) if self._user else command
         is_stateful = any(service.extensions.stateful for service in before.services_of_stack(stack).values())
         if is_stateful and not body.dry_run and request.query.get_bool("rejectOutage"):
@@ -169,7 +172,7 @@ class StackRevisionHandlers:
         if revision is not None:
             previous = before.revisions.get(revision_id(stack, revision.number - 1)) if repeated else None
             old = capture_stack(before, stack) if previous is None else unpack_content(previous)
-            steps = await asyncio.to_thread(diff_contents, before, old, unpack_content(revision))
+            steps = await asyncio.to_thread(diff_contents, before, old, unpack_content(revision), revision)
         return _rollback_response(
             after, stack, to, revision=revision, steps=steps, warnings=(*checked.warnings, *warnings)
         )
@@ -321,13 +324,16 @@ def deployment_to_json(snapshot: Snapshot, revision: Revision, unfiltered: Snaps
 
 
 # -- diffs ---------------------------------------------------------------------------------------------------
-def diff_contents(snapshot: Snapshot, old: RevisionContent, new: RevisionContent) -> list[Json]:
-    """Return the steps that lead from one state of a stack to another."""
+def diff_contents(
+    snapshot: Snapshot, old: RevisionContent, new: RevisionContent, revision: Revision | None = None
+) -> list[Json]:
+    """Return the steps that lead from one state of a stack to another, which `revision` may have made."""
+    files = () if revision is None else revision.summary.files
     is_secret = make_secret_predicate(secret.spec.data for secret in snapshot.secrets.values())
     steps = [
         _build_step("network", name, "create") for name in sorted(new.networks.keys() - old.networks.keys())
     ]
-    for name in list_changed_services(snapshot, new.spec.name, old.services, new.services):
+    for name in sorted({*list_changed_services(snapshot, new.spec.name, old.services, new.services), *files}):
         before, after = old.services.get(name), new.services.get(name)
         if after is None:
             steps.append(_build_step("service", name, "remove"))
@@ -342,6 +348,9 @@ def diff_contents(snapshot: Snapshot, old: RevisionContent, new: RevisionContent
             is_restart = should_restart_tasks(fields) or (
                 len(changes) > len(fields) and not after.extensions.files_in_place
             )
+            if name in files:
+                changes.append(FieldChange("mounted files", "(content)", "(new content)"))
+                is_restart |= before.spec.task_template.force_update != after.spec.task_template.force_update
             steps.append(_build_step("service", name, "update", changes, restarts=is_restart))
     if old.spec.text and not is_same_file(old.spec, new.spec):
         steps.append(_build_step("file", new.spec.name, "update"))

@@ -65,7 +65,7 @@ class AdmittedActions:
         rollback = RollbackStack(
             request_id=self._generate_id(), name=status.stack, to=to, reason=status.message
         )
-        rollback = replace(rollback, images=(await self._check_images(snapshot, rollback)).pins)
+        rollback = (await self._check_images(snapshot, rollback)).complete(rollback)
         user = revision.team_member or revision.administrator
         scope = get_user_scope(snapshot.cluster, user)
         is_member = bool(user) and (scope is None or not scope.is_admin)

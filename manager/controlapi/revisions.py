@@ -35,6 +35,7 @@ from manager.deployments.progress import get_service_progress
 from manager.deployments.rollout import plan_rollout
 from manager.orchestrator.autoscaled_replicas import resolve_replica_count
 from manager.orchestrator.working_version import is_unproven
+from manager.store.file_deliveries import get_tree_versions, iter_tree_mounts
 from manager.store.image_versions import get_spec_image
 from manager.store.revisions import RevisionContent, has_failed, is_revisioned, pack_content, unpack_content
 from manager.store.secret_versions import get_file_references, with_latest_versions
@@ -89,6 +90,7 @@ def record_revisions(before: Snapshot, after: Snapshot, command: DeployStack, au
         _get_states(before, stack) != _get_states(after, stack)
         or old.services != new.services
         or not is_same_file(old.spec, new.spec)
+        or any(tree.needs_delivery for tree in command.trees)
     )
     if is_file_only or options.rollback_to:
         # The services may have reached the new state ahead of this command.
@@ -99,15 +101,21 @@ def record_revisions(before: Snapshot, after: Snapshot, command: DeployStack, au
     if retried is None:
         return []
 
+    old_trees = {tree.volume: tree.previous for tree in command.trees if tree.previous}
+    old_trees |= {tree.volume: tree.version for tree in command.trees if not tree.needs_delivery}
+    old_trees |= get_tree_versions(before, latest and latest.revision)
     added: list[HistoryEntry] = []
     number = 1 if latest is None else latest.revision.number + 1
     if drift and not is_file_only and (latest is not None or is_changed):
-        added.append(_record_drift(before, number, old, _summarize(recorded.services, old.services, drift)))
+        entry = _record_drift(before, number, old, _summarize(recorded.services, old.services, drift))
+        added.append(entry._replace(revision=replace(entry.revision, trees=old_trees)))
         number += 1
     base = old.services if added else recorded.services
     summary = _summarize(base, new.services, list_changed_services(after, stack, base, new.services))
+    summary = _with_changed_files(summary, command, new.services)
     revision = replace(
         _build_revision(number, new, summary, options),
+        trees=old_trees | {tree.volume: tree.version for tree in command.trees},
         request_id=command.request_id,
         author=author.name or command.spec.author,
         team_member=author.team_member,
@@ -117,6 +125,10 @@ def record_revisions(before: Snapshot, after: Snapshot, command: DeployStack, au
     previous = None if latest is None else before.deployments[latest.revision.id]
     rollout = plan_rollout(before, after, stack, previous, options)
     watched = {**retried, **rollout.services}
+    for service in list_stack_services(after, stack):
+        # New files do not run a job again, so its old result says nothing about them.
+        if service.spec.name in summary.files and service.job_status is None:
+            watched[service.spec.name] = service.id
     target = before.revisions.get(revision_id(stack, options.rollback_to))
     if target is not None and not should_migrate(before, target):
         for name in list_one_shot_services(new.services.values()) - list_skipped_jobs(before, target):
@@ -136,7 +148,7 @@ def record_revisions(before: Snapshot, after: Snapshot, command: DeployStack, au
     )
     added.append(HistoryEntry(revision, deployment))
 
-    changes: list[Change] = [] if previous is None else [*_supersede(before, previous, number)]
+    changes: list[Change] = [] if previous is None else [*_supersede(before, previous, number, old_trees)]
     changes += [Put(object=item) for entry in added for item in entry]
     # The revision also records the services that needed no change, so a concurrent update must not escape it.
     changes += [
@@ -184,11 +196,18 @@ def _get_states(snapshot: Snapshot, stack: str) -> dict[str, object]:
     }
 
 
-def _supersede(snapshot: Snapshot, previous: Deployment, successor: int) -> Iterator[Change]:
+def _supersede(
+    snapshot: Snapshot, previous: Deployment, successor: int, trees: Mapping[str, str]
+) -> Iterator[Change]:
     """Yield the change that hands the previous deployment's unfinished work to its successor."""
     observed = observe_images(snapshot, snapshot.revisions[previous.id])
     ended = end_probation(snapshot, previous)
     ended = replace(ended, observed_images=observed, pending_restarts=(), pending_image_cleanup=False)
+    revision = snapshot.revisions[previous.id]
+    unrecorded = trees.keys() - revision.trees.keys()
+    services = unpack_content(revision).services.values() if unrecorded else ()
+    mounted = {name for service in services for name, _ in iter_tree_mounts(service.spec)}
+    ended = replace(ended, observed_trees={name: trees[name] for name in sorted(unrecorded & mounted)})
     if previous.state is DeploymentState.RUNNING:
         message = f"superseded by revision {successor}"
         ended = replace(ended, state=DeploymentState.SUPERSEDED, code="superseded", message=message)
@@ -313,6 +332,12 @@ def _summarize(old: Services, new: Services, changed: Sequence[str]) -> ChangeSu
         updated=tuple(name for name in changed if name in old and name in new),
         removed=tuple(name for name in changed if name not in new),
     )
+
+
+def _with_changed_files(summary: ChangeSummary, command: DeployStack, services: Services) -> ChangeSummary:
+    files = {name for tree in command.trees for name in tree.services if name in services}
+    files.difference_update(summary.created)
+    return replace(summary, updated=tuple(sorted({*summary.updated, *files})), files=tuple(sorted(files)))
 
 
 # -- drift ---------------------------------------------------------------------------------------------------

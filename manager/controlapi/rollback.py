@@ -1,12 +1,12 @@
 """Stack rollback: the deploy that restores an earlier revision. Pure.
 
 A rollback is admitted like any other deploy, so it is subject to the caller's current permissions and quota.
-It restores services, secret and config versions, and the stored file. It never touches volumes, and never
-removes a network, secret or config.
+It restores services, secret and config versions, the stored file, and the project files that Shoal uploaded
+to volumes. It never touches other data, and never removes a network, secret or config.
 """
 
 import hashlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Set
 from graphlib import TopologicalSorter
 from itertools import count
 from typing import NamedTuple
@@ -37,7 +37,8 @@ from cluster.api.errors import FailedPrecondition
 from cluster.api.gitops import IMAGE_MISSING, Commit, GitOpsState
 from cluster.api.ids import Id, IdGenerator, id_from_bytes
 from cluster.api.images import FROM_NODES_AUTO
-from cluster.api.objects import Config, DeployedService, Secret
+from cluster.api.objects import Config, DeployedService, Secret, Service
+from cluster.api.project_data import STOPPED_REPLICAS
 from cluster.api.specs import STACK_LABEL, service_mode
 from cluster.api.states import Kind
 from manager.controlapi.references import list_dependencies
@@ -51,6 +52,7 @@ from manager.controlapi.revisions import (
     list_stack_services,
     with_runtime_state,
 )
+from manager.controlapi.rollback_files import plan_tree_updates
 from manager.deployments.migrations import list_one_shot_services, list_skipped_jobs, should_migrate
 from manager.deployments.probation import end_probation
 from manager.secrets.secret_consumers import iter_secret_consumers
@@ -82,10 +84,13 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
         return id_from_bytes(hashlib.sha256(f"{request.request_id}/{next(counter)}".encode()).digest())
 
     warnings: list[str] = []
+    trees = tuple(plan_tree_updates(snapshot, target, request.files))
+    # A process may have loaded the abandoned files, or have crashed because of them.
+    stale = {name for tree in trees for name in tree.services if _can_restart(snapshot, name)}
     parts = (
         *_restore_networks(snapshot, target, content, generate_id),
         *_restore_files(snapshot, target, rotated, generate_id, warnings),
-        *_restore_services(snapshot, target, services, generate_id, warnings),
+        *_restore_services(snapshot, target, services, stale, generate_id, warnings=warnings),
     )
     if snapshot.stacks[request.name].spec.is_project and not content.spec.is_project:
         warnings.append(
@@ -108,6 +113,7 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
         spec=replace(content.spec, directory=snapshot.stacks[request.name].spec.directory),
         services=content.baseline,
         parts=parts,
+        trees=trees,
         following=following,
         deployment=DeploymentOptions(
             source=DeploymentSource.ROLLBACK,
@@ -118,6 +124,14 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
         ),
     )
     return Rollback(command, target, tuple(warnings))
+
+
+def _can_restart(snapshot: Snapshot, name: str) -> bool:
+    """Return False for a stopped service, and for a job, which would run again."""
+    service = snapshot.get_by_name(Kind.SERVICE, name)
+    if not isinstance(service, Service) or STOPPED_REPLICAS in service.spec.labels:
+        return False
+    return service.job_status is None and service.runs is None
 
 
 def find_rollback_target(snapshot: Snapshot, stack: str, number: int = 0) -> Revision:
@@ -317,10 +331,12 @@ def _restore_services(
     snapshot: Snapshot,
     target: Revision,
     services: Mapping[str, DeployedService],
+    stale: Set[str],
     generate_id: IdGenerator,
+    *,
     warnings: list[str],
 ) -> Iterator[DeployCommand]:
-    """Yield commands for the services that differ. Removals come first, to release ports and hostnames."""
+    """Yield commands for the services that differ or are `stale`. Removals go first, to free their ports."""
     stack, skipped = target.stack, list_skipped_jobs(snapshot, target)
     one_shots = list_one_shot_services(services.values())
     live = {service.spec.name: service for service in list_stack_services(snapshot, stack)}
@@ -335,7 +351,7 @@ def _restore_services(
             yield RemoveService(id=live.pop(name).id, request_id=generate_id())
 
     # Updates precede creations, because they may also release ports.
-    names = [name for name in _sort_by_dependencies(services) if name in changed]
+    names = [name for name in _sort_by_dependencies(services) if name in changed or name in stale]
     for name in sorted(names, key=lambda name: name not in live):
         service, auth = services[name], credentials.get(get_repository(services[name].spec), "")
         if name in skipped:
@@ -355,11 +371,15 @@ def _restore_services(
                 restore=True,
             )
             continue
+        spec = with_runtime_state(snapshot, service, live[name]).spec
+        if name in stale:
+            template = replace(spec.task_template, force_update=spec.task_template.force_update + 1)
+            spec = replace(spec, task_template=template)
         yield UpdateService(
             request_id=generate_id(),
             id=live[name].id,
             version=live[name].version,
-            spec=with_runtime_state(snapshot, service, live[name]).spec,
+            spec=spec,
             extensions=service.extensions,
             registry_auth=auth,
             rollback=True,

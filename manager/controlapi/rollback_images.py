@@ -11,6 +11,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from cluster.aio.clock import Clock
 from cluster.api.commands import CreateService, RollbackStack, UpdateService
 from cluster.api.deployments import ObservedImage
@@ -19,6 +21,7 @@ from cluster.api.ids import Id
 from cluster.api.images import FROM_NODES, FROM_NODES_AUTO, ImageOffer, directory_image_tag, image_digest
 from cluster.api.states import NodeState
 from manager.controlapi.rollback import Rollback, build_rollback, unavailable_error
+from manager.controlapi.rollback_files import AskNode, ChangedMounts, preview_files
 from manager.deployments.images import observe_images
 from manager.deployments.migrations import list_skipped_jobs
 from manager.store.revisions import unpack_content
@@ -38,6 +41,10 @@ class ImageCheck(NamedTuple):
     pins: Mapping[str, str] = {}
     """See `RollbackStack.images`."""
     warnings: tuple[str, ...] = ()
+    files: ChangedMounts = {}
+
+    def complete(self, command: RollbackStack) -> RollbackStack:
+        return replace(command, images=self.pins, files=self.files)
 
 
 CheckImages = Callable[[Snapshot, RollbackStack], Awaitable[ImageCheck]]
@@ -60,8 +67,11 @@ class _Requirement(NamedTuple):
 class RollbackImages:
     """Caches its lookups, so an instance must serve only one request."""
 
-    def __init__(self, inspect: InspectImage, resolve: ResolveImage, clock: Clock) -> None:
-        self._inspect, self._resolve, self._clock = inspect, resolve, clock
+    def __init__(
+        self, inspect: InspectImage, resolve: ResolveImage, clock: Clock, ask_node: AskNode | None = None
+    ) -> None:
+        """`ask_node` previews the rollback of a project's files."""
+        self._inspect, self._resolve, self._clock, self._ask_node = inspect, resolve, clock, ask_node
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_IMAGES)
         self._image_ids: dict[tuple[str, Id], str | None] = {}
         self._digests: dict[tuple[str, str], str | ShoalError] = {}
@@ -100,7 +110,11 @@ class RollbackImages:
                     f"of service {item.service} {problem}. Load the image on a node, choose another "
                     "revision, or deploy that revision's files again",
                 )
-        return ImageCheck(pins, tuple(sorted(warnings)))
+        files: ChangedMounts = {}
+        if self._ask_node is not None:
+            files, notes = await preview_files(snapshot, rollback.target, self._ask_node, self._clock)
+            warnings += notes
+        return ImageCheck(pins, tuple(sorted(warnings)), files)
 
     async def _explain_absence(self, item: _Requirement, reference: str) -> str:
         """Return why an image that no node has is unavailable, or "" if it can be pulled."""

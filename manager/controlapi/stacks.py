@@ -20,9 +20,11 @@ from cluster.api.commands import (
 )
 from cluster.api.errors import FailedPrecondition, InvalidArgument, NotFound, OutOfSequence
 from cluster.api.features import DEPLOYMENTS
+from cluster.api.file_deliveries import FileDelivery
 from cluster.api.gitops import MIN_POLL_INTERVAL, Commit, GitLocation, Repository, validate_git_location
 from cluster.api.ids import Id
-from cluster.api.objects import DeployedService, Service, Stack
+from cluster.api.objects import DeployedService, Service, Stack, Volume
+from cluster.api.project_data import is_tree_volume
 from cluster.api.specs import SECOND, STACK_LABEL, StackSpec
 from cluster.api.states import Kind
 from manager.controlapi.admission import Admission, admit_update
@@ -35,6 +37,7 @@ from manager.controlapi.revisions import (
 )
 from manager.controlapi.rollback import build_rollback
 from manager.controlapi.service_warnings import is_warning_resolved
+from manager.controlapi.volumes import check_volume_idle
 from manager.deployments.migrations import list_skipped_jobs, set_migration_state, should_migrate
 from manager.secrets.secret_consumers import iter_repository_consumers, require_valid_secret
 from manager.store.apply import apply_change_set
@@ -66,6 +69,7 @@ def deploy_stack(snapshot: Snapshot, command: DeployStack, admit: Admit, author:
 
     commit = "" if command.following is None else command.following.deployed.id
     next_snapshot, changes, warnings = _admit_parts(snapshot, command.parts, admit, commit)
+    changes = _add_deliveries(snapshot, command, changes)
     services = _collect_services(next_snapshot, spec.name) if command.services is None else command.services
     # A manual deploy does not disconnect the stack from its repository.
     gitops = command.following or (None if before is None else before.gitops)
@@ -105,6 +109,31 @@ def roll_back_stack(snapshot: Snapshot, command: RollbackStack, admit: Admit, au
 
     admission = deploy_stack(snapshot, rollback.command, admit_part, author)
     return replace(admission, warnings=(*rollback.warnings, *admission.warnings))
+
+
+def _add_deliveries(snapshot: Snapshot, command: DeployStack, changes: Sequence[Change]) -> list[Change]:
+    """Add the changes that send the revision's files to their volumes."""
+    stack = command.spec.name
+    puts = {put.object.id: put for put in changes if isinstance(put, Put) and isinstance(put.object, Volume)}
+    deliveries: dict[str, Change] = {}
+    for tree in command.trees:
+        volume = snapshot.volumes.get(tree.volume)
+        if not is_tree_volume(tree.volume, stack) or (tree.needs_delivery and volume is None):
+            raise InvalidArgument(
+                f"volume {tree.volume} does not hold files of project {stack}",
+                code="invalid_value",
+                field="Trees",
+            )
+        if volume is None or not tree.needs_delivery:
+            continue
+        if tree.upload:
+            check_volume_idle(snapshot, volume)
+        # The deploy may also set the volume's primary node.
+        updated = puts[volume.id].object if volume.id in puts else volume
+        delivery = FileDelivery(stack=stack, version=tree.version, upload=tree.upload)
+        deliveries[volume.id] = Put(object=replace(updated, delivery=delivery), base=volume.version)
+    replaced = [puts[name] for name in deliveries if name in puts]
+    return [*(change for change in changes if change not in replaced), *deliveries.values()]
 
 
 def _is_stored(snapshot: Snapshot, stack: Stack) -> bool:

@@ -43,7 +43,7 @@ def choose_rollback(snapshot: Snapshot, deployment: Deployment) -> RollbackChoic
 
 
 def _is_same_release(first: Revision, second: Revision) -> bool:
-    """Return True if the revisions have the same services, secrets and configs."""
+    """Return True if the revisions have the same services, secrets, configs and files."""
     first_services, second_services = (
         {
             name: _strip_automatic_changes(service.spec, service.extensions)
@@ -51,7 +51,7 @@ def _is_same_release(first: Revision, second: Revision) -> bool:
         }
         for revision in (first, second)
     )
-    return first_services == second_services and first.files == second.files
+    return first_services == second_services and (first.files, first.trees) == (second.files, second.trees)
 
 
 def mark_commit_rejected(snapshot: Snapshot, failed: Deployment) -> list[Change]:

@@ -112,7 +112,9 @@ class DeploymentController:
 
     def _has_relevant_change(self, snapshot: Snapshot) -> bool:
         """Return True if a watched table changed. Snapshots share unchanged tables by identity."""
-        tables = ("deployments", "services", "tasks", "nodes") if self._watches else ("deployments",)
+        tables = (
+            ("deployments", "services", "tasks", "nodes", "volumes") if self._watches else ("deployments",)
+        )
         if any(getattr(snapshot, table) is not getattr(self._seen, table) for table in tables):
             return True
         self._seen = snapshot  # exclude irrelevant changes from the next delta
@@ -245,7 +247,8 @@ def _is_unfinished(deployment: Deployment) -> bool:
 
 def _find_affected_stacks(before: Snapshot, after: Snapshot, changes: Changes) -> set[str]:
     tasks = (after.tasks.get(task_id) or before.tasks.get(task_id) for task_id in changes.tasks)
-    stacks = set()
+    volumes = (snapshot.volumes.get(name) for name in changes.volumes for snapshot in (before, after))
+    stacks = {volume.delivery.stack for volume in volumes if volume is not None and volume.delivery}
     for service_id in {*changes.services, *(task.service_id for task in tasks if task is not None)}:
         for snapshot in (before, after):
             service = snapshot.services.get(service_id)

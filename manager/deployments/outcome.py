@@ -24,9 +24,11 @@ from manager.orchestrator.dependencies import find_all_dependencies
 from manager.orchestrator.policies import get_verification_period
 from manager.orchestrator.update_deadline import format_timeout, get_progress_timeout, has_running_job
 from manager.orchestrator.volatile_state import ClockReading
+from manager.store.file_deliveries import find_failed_delivery, is_awaiting_files
 from manager.store.snapshot import Snapshot
 
 MAX_MESSAGE_LENGTH = 1000
+DELIVERY_FAILED = "file_delivery_failed"
 NEVER = float("inf")
 
 
@@ -68,6 +70,8 @@ def plan_step(snapshot: Snapshot, deployment: Deployment, timers: RolloutTimers,
     }
     _observe(progress, timers, now.monotonic)
     is_running = deployment.state is DeploymentState.RUNNING
+    if is_running and (error := find_failed_delivery(snapshot, revision)):
+        return Step(deployment=mark_failed(deployment, DELIVERY_FAILED, error))
     for service in progress.values():
         if is_running and service.state is ProgressState.FAILED:
             return Step(
@@ -81,6 +85,9 @@ def plan_step(snapshot: Snapshot, deployment: Deployment, timers: RolloutTimers,
     if due := _select_due_restarts(snapshot, deployment, unsettled):
         return _restart_dependents(snapshot, deployment, due)
     if is_running and not unsettled:
+        for name in revision.trees:
+            if is_awaiting_files(snapshot.volumes.get(name)):  # no running service mounts it
+                return _await_delivery(deployment, revision, name, timers, now)
         done = replace(deployment, state=DeploymentState.SUCCESSFUL, deadline=0, pending_restarts=())
         return Step(deployment=replace(done, probation=_select_for_probation(snapshot, deployment)))
     wake_at = min((stable_at[name] for name in unsettled), default=NEVER)
@@ -88,6 +95,16 @@ def plan_step(snapshot: Snapshot, deployment: Deployment, timers: RolloutTimers,
         return Step(deployment=deployment, wake_at=wake_at)
     step = _enforce_deadline(snapshot, deployment, progress, timers, now)
     return replace(step, wake_at=min(step.wake_at, wake_at))
+
+
+def _await_delivery(
+    deployment: Deployment, revision: Revision, volume: str, timers: RolloutTimers, now: ClockReading
+) -> Step:
+    timeout = revision.options.progress_deadline / SECOND
+    if now.monotonic < timers.last_progress_at + timeout:
+        return Step(deployment=deployment, wake_at=timers.last_progress_at + timeout)
+    message = f"the files did not reach volume {volume} within {format_timeout(timeout)}"
+    return Step(deployment=mark_failed(deployment, DELIVERY_FAILED, message))
 
 
 def mark_failed(deployment: Deployment, code: str, message: str) -> Deployment:

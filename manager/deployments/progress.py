@@ -48,6 +48,7 @@ from manager.orchestrator.policies import (
 from manager.orchestrator.sidecars import explain_missing_sidecar_tasks, get_sidecar_template
 from manager.orchestrator.volatile_state import QUICK_FAILURE_WINDOW
 from manager.store.disruption import describe_decision
+from manager.store.file_deliveries import is_awaiting_files, iter_tree_mounts
 from manager.store.indexes import Slot, slot_of
 from manager.store.secret_versions import with_latest_versions
 from manager.store.sidecars import find_main_service, is_orphaned_sidecar
@@ -140,6 +141,9 @@ def get_service_progress(
     # A new secret or config version reaches the service in a later change set, and may repair it.
     if not is_job and with_latest_versions(snapshot, service.spec, service) != service.spec:
         return replace(progress, message="waiting for new secret or config versions")
+    for volume, _ in iter_tree_mounts(service.spec):
+        if is_awaiting_files(snapshot.volumes.get(volume)):
+            return replace(progress, message=f"waiting for the new files in volume {volume}")
     if interrupted := _check_update_status(snapshot, service, progress, since):
         return interrupted
     for replica in replicas:

@@ -19,6 +19,7 @@ from cluster.api.objects import Task, Volume
 from cluster.api.states import Availability, Kind, NodeState, TaskState
 from cluster.api.sticky_paths import describe_volume
 from cluster.api.volumes import RestorePhase, VolumeClaim
+from manager.store.file_deliveries import is_awaiting_files
 from manager.store.identity import is_on_down_node
 from manager.store.replicas import has_replica_volumes
 from manager.store.sidecars import find_sidecars
@@ -96,6 +97,12 @@ class VolumeAffinityResolver:
                 return VolumeAffinity(
                     blocked_reason=(f"{describe_volume(volume.id)} {_describe_hold(self._snapshot, volume)}")
                 )
+            # A node that is down is the better explanation, and keeps the task from starting as well.
+            if is_awaiting_files(volume) and not describe_node_unavailability(
+                self._snapshot, volume.primary_node
+            ):
+                reason = f"waiting for the new files in {describe_volume(volume.id)}"
+                return VolumeAffinity(blocked_reason=reason, is_routine_wait=True)
 
         # All of a task's volumes must be on the same node.
         by_primary_node = {volume.primary_node: volume for volume in volumes if self._is_bound(volume)}

@@ -27,7 +27,7 @@ from cluster.api.objects import Stack
 from cluster.api.specs import SECOND, StackSpec
 from cluster.text.escape import escape_control_chars
 from deploy.git.messages import PreparedCommit
-from deploy.plan import DRIFT, PRUNE_ALL, SHARED_VOLUME, ApplyRequest
+from deploy.plan import DRIFT, OTHER_SERVICES, PRUNE_ALL, SHARED_VOLUME, ApplyRequest
 from docker_api.manager_facade import Snapshot
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.stack_check import DeployRequest
@@ -63,7 +63,7 @@ MAX_BACKOFF = 900.0
 MAX_IMAGE_BACKOFF = 60.0
 """Maximum seconds between attempts to deploy a commit whose image is missing."""
 MAX_WARNINGS = 10
-_IMPLIED_CONFIRMATIONS = (DRIFT, PRUNE_ALL, SHARED_VOLUME)
+_IMPLIED_CONFIRMATIONS = (DRIFT, OTHER_SERVICES, PRUNE_ALL, SHARED_VOLUME)
 """The repository is the source of truth. `explain_total_removal` guards against pruning everything."""
 
 

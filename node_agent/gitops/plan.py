@@ -47,6 +47,7 @@ def hash_manifest(manifest: Manifest) -> str:
         {request.name: request.body for request in objects.networks},
         {request.name: request.body for request in objects.secrets},
         {request.name: request.body for request in objects.configs},
+        *(tree.upload for tree in manifest.trees if tree.upload),
     )
     return hashlib.sha256(msgspec.json.encode(content, order="deterministic")).hexdigest()
 

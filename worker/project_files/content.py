@@ -3,13 +3,23 @@
 import json
 import os
 import tarfile
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import IO
 
 from msgspec.structs import replace
 
 from cluster.api.images import DIRECTORY_IMAGE_SUBPATH
-from cluster.api.project_files import OWNED, Entries, Entry, hash_block, read_blocks, sign_immutable
+from cluster.api.project_files import (
+    OWNED,
+    Entries,
+    Entry,
+    Listing,
+    get_parent,
+    hash_block,
+    iter_ancestors,
+    read_blocks,
+    sign_immutable,
+)
 from worker.project_files.spool import Spool
 
 _CHECKOUT_USER, _OTHER_USER = "shoal-checkout", "shoal-other"
@@ -66,12 +76,41 @@ def reuse_unchanged(local: Entries, base: Entries) -> Entries:
     return entries
 
 
-def is_equivalent(local: Entries, base: Entries) -> bool:
-    """Return True if an image with another name, such as one from 1.0.0, has the local content."""
+def add_kept(local: Entries, base: Entries, kept: Collection[bytes]) -> Entries:
+    """Add the deployed contents of those `kept` paths that the checkout lacks."""
+    directories = {path for path, entry in local.items() if entry.kind == "directory"}
+    roots = {path for path in kept if path not in local and get_parent(path) in directories}
+    return {
+        **{p: entry for p, entry in base.items() if not roots.isdisjoint((p, *iter_ancestors(p)))},
+        **local,
+    }
+
+
+def omit_hidden(entries: Entries, listing: Listing) -> Entries:
+    hidden = {*listing.hidden}
+    return {
+        path: entry
+        for path, entry in entries.items()
+        if b".git" not in path.split(b"/") and hidden.isdisjoint((path, *iter_ancestors(path)))
+    }
+
+
+def is_equivalent(local: Entries, base: Entries, listing: Listing) -> bool:
+    """Return True if an image with another name, such as one from an older client, has the local content."""
+    if not local.keys() & listing.hidden <= base.keys():
+        return False  # a mount point is missing
+    local, base = omit_hidden(local, listing), omit_hidden(base, listing)
+
+    def is_same(ours: Entry, theirs: Entry) -> bool:
+        return sign_immutable(ours) == sign_immutable(theirs) or (
+            sign_immutable(replace(ours, flags=0)) == sign_immutable(replace(theirs, flags=0))
+        )
+
+    def apply_umask(entry: Entry) -> Entry:
+        return replace(entry, mode=entry.mode & ~listing.umask)
+
     return local.keys() == base.keys() and all(
-        sign_immutable(entry) == sign_immutable(base[path])
-        or sign_immutable(replace(entry, flags=0)) == sign_immutable(replace(base[path], flags=0))
-        for path, entry in local.items()
+        is_same(entry, base[path]) or is_same(apply_umask(entry), base[path]) for path, entry in local.items()
     )
 
 

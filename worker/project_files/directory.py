@@ -3,22 +3,29 @@
 Symlinks are never followed, and a path is replaced or deleted only if it is still as it was inspected.
 
 Uploaded versions are marked in an extended attribute, which containers cannot see. A file has its own mark,
-and a directory has those of its first children. Unlike the record, marks survive moves and backups.
+and a directory has those of its first children. Unlike the record, marks are part of backups.
 """
 
 import ctypes
 import errno
 import os
 import stat
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import islice
+from pathlib import Path
+
+from msgspec.structs import replace
 
 from cluster.api.project_files import DATABASE_MARKERS, HELD, Entry, get_parent, hash_block, read_blocks
 from cluster.system.beneath import format_descriptor_path, open_beneath
 
 _MARKS = "trusted.shoal.uploaded"
+_ORIGIN = "trusted.shoal.origin"
+"""A file's flags in one byte, followed by the checkout that uploaded it."""
 _MARK_SIZE = 8
+_INCOMPLETE = b"overwriting"
+"""The mark of a file that an upload has begun to change in place."""
 _MAX_MARKS = 256
 """ext4 has 4 KiB for all attributes of a file."""
 _MAX_SYNCED_FILES = 100
@@ -80,8 +87,31 @@ class VolumeDirectory:
 
     # -- marks -----------------------------------------------------------------------------------------------
     def is_marked(self, entry: Entry) -> bool:
-        mark = _compute_mark(entry)
-        return any(mark in (self._read_marks(path) or b"") for path in (get_parent(entry.path), entry.path))
+        mark, own = _compute_mark(entry), self._read_marks(entry.path) or b""
+        return mark in own or own == _INCOMPLETE or mark in (self._read_marks(get_parent(entry.path)) or b"")
+
+    def is_incomplete(self, path: bytes) -> bool:
+        return self._read_marks(path) == _INCOMPLETE
+
+    def iter_uploaded(self) -> Iterator[tuple[Entry, str]]:
+        """Search the volume for the files that are still as uploaded. Yield each with its checkout."""
+        pending = [b""]
+        while pending:
+            path = pending.pop()
+            entry = self.inspect(path)
+            if entry is not None and entry.kind == "directory":
+                pending += self.list_children(path)
+            elif entry is not None and self._read_marks(path):
+                entry = self.inspect(path, entry.size)
+                origin = self._read_marks(path, _ORIGIN) or b"\0"
+                if entry is not None and self.is_marked(entry):
+                    yield replace(entry, flags=origin[0]), origin[1:].decode(errors="replace")
+
+    def mark_origin(self, entry: Entry, checkout: str) -> None:
+        with suppress(OSError), open_beneath(self._root, entry.path) as descriptor:
+            os.setxattr(
+                format_descriptor_path(descriptor), _ORIGIN, bytes([entry.flags & 0xFF]) + checkout.encode()
+            )
 
     def has_all_marks(self, directory: bytes) -> bool:
         marks = self._read_marks(directory)
@@ -92,9 +122,9 @@ class VolumeDirectory:
             return os.fstat(descriptor).st_mtime_ns % 10**9 == 0
         return False
 
-    def _read_marks(self, path: bytes) -> bytes | None:
+    def _read_marks(self, path: bytes, name: str = _MARKS) -> bytes | None:
         with suppress(OSError), open_beneath(self._root, path) as descriptor:
-            return os.getxattr(format_descriptor_path(descriptor), _MARKS)
+            return os.getxattr(format_descriptor_path(descriptor), name)
         return None
 
     def mark_children(self, path: bytes, children: Iterable[Entry]) -> None:
@@ -138,6 +168,7 @@ class VolumeDirectory:
                 raise ChangedConcurrently
             self._check_unchanged(entry.path, status)
             path = format_descriptor_path(descriptor)
+            _begin_overwrite(path, status.st_size, entry.size)
             self._fill(os.open(path, os.O_WRONLY), entry, data)
 
     def set_metadata(self, entry: Entry) -> None:
@@ -174,12 +205,7 @@ class VolumeDirectory:
     def flush(self) -> None:
         """Make the contents of all written files durable."""
         if self._written > _MAX_SYNCED_FILES:
-            descriptor = os.open(self._root, os.O_RDONLY)
-            try:
-                if ctypes.CDLL(None, use_errno=True).syncfs(descriptor):
-                    raise OSError(code := ctypes.get_errno(), os.strerror(code))
-            finally:
-                os.close(descriptor)
+            _sync(Path(self._root), whole_filesystem=True)
 
     def _set_access(self, file: int | str, entry: Entry) -> None:
         os.chown(file, entry.uid + self._uid, entry.gid + self._gid)
@@ -204,6 +230,45 @@ class VolumeDirectory:
             if error.errno in _RACES:
                 raise ChangedConcurrently from error
             raise
+
+
+def sync_files(paths: Sequence[Path]) -> None:
+    """Make new files durable."""
+    if len(paths) > _MAX_SYNCED_FILES:
+        _sync(paths[0], whole_filesystem=True)
+        return
+    for path in (*paths, *{path.parent for path in paths}):
+        _sync(path, whole_filesystem=False)
+
+
+def _sync(path: Path, *, whole_filesystem: bool) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        if not whole_filesystem:
+            os.fsync(descriptor)
+        elif ctypes.CDLL(None, use_errno=True).syncfs(descriptor):
+            raise OSError(code := ctypes.get_errno(), os.strerror(code))
+    finally:
+        os.close(descriptor)
+
+
+def _begin_overwrite(path: str, old_size: int, size: int) -> None:
+    """Mark the file as incomplete. On a full disk, fail while it still has its old content."""
+    with open(path, "r+b") as file:
+        old_mark = b""
+        with suppress(OSError):
+            old_mark = os.getxattr(path, _MARKS)
+        with suppress(OSError):
+            os.setxattr(path, _MARKS, _INCOMPLETE)
+        try:
+            if size:
+                os.posix_fallocate(file.fileno(), 0, size)
+        except OSError as error:
+            if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
+                file.truncate(old_size)
+                with suppress(OSError):
+                    os.setxattr(path, _MARKS, old_mark)
+                raise
 
 
 def _stat(parent: int, name: bytes) -> os.stat_result | None:

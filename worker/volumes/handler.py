@@ -1,7 +1,8 @@
 """Handles managers' volume requests on this node: transfers, replication, backups and removal.
 
 Two invariants protect the data even if a manager is wrong about whether a volume is in use:
-- A volume that a running container uses is never written to.
+- A volume that a running container uses is never written to, except by a delivery of project files, which
+  leaves whatever a container wrote.
 - A volume has one writer at a time, and requests from a deposed leader are rejected. A new write request
   cancels the previous one and waits for its rsync to exit.
 """
@@ -31,6 +32,7 @@ from cluster.api.errors import (
     describe_error,
     error_code,
 )
+from cluster.api.file_deliveries import DeliveryResult
 from cluster.api.ids import Id
 from cluster.api.specs import SECOND
 from cluster.api.sticky_paths import describe_volume, is_host_path
@@ -47,11 +49,13 @@ from cluster.api.volume_backups import (
 )
 from cluster.api.volume_transfer import (
     OP_COMMIT_STAGED,
+    OP_DELIVER_FILES,
     OP_EXEC,
     OP_FIND_MISSING,
     OP_FLUSH,
     OP_INSPECT,
     OP_PREPARE,
+    OP_PREVIEW_FILES,
     OP_PULL,
     OP_RECEIVE,
     OP_RECEIVE_STAGED,
@@ -67,6 +71,8 @@ from cluster.api.volume_transfer import (
     VolumeRequest,
 )
 from worker.interfaces import CopyOptions, DirectoryCopier, Engine, LocalVolume, VolumeStore
+from worker.project_files.handler import deliver_files
+from worker.project_files.volume import UploadedVolume
 from worker.subprocesses import run_subprocess
 from worker.volumes.backup.handler import BackupRequestHandler
 from worker.volumes.file_swap import VolumeFiles
@@ -102,6 +108,7 @@ _WRITE_OPERATIONS = (
 _RSYNC_OPERATIONS = (OP_SEND, OP_SEND_SNAPSHOT, OP_RECEIVE, OP_RECEIVE_STAGED)
 """Operations whose stream carries rsync's protocol. A separate request fetches their result."""
 
+_Response = VolumeInfo | MissingVolumes | DeliveryResult | OperationResult
 OperationHandler = Callable[[VolumeRequest, MemoryStream], Coroutine[Any, Any, OperationResult | None]]
 """Serves one request over its stream. Handlers that write to the volume return their result."""
 
@@ -147,6 +154,8 @@ class VolumeRequestHandler:
             OP_EXEC: partial(self._handle_unary, self._exec),
             OP_FIND_MISSING: partial(self._handle_unary, self._find_missing),
             OP_PULL: partial(self._handle_unary, self._pull),
+            OP_DELIVER_FILES: partial(self._handle_unary, partial(deliver_files, store, engine, clock)),
+            OP_PREVIEW_FILES: partial(self._handle_unary, partial(deliver_files, store, engine, clock)),
             OP_BACKUP: backups.run_with_progress,
             OP_RESTORE: backups.run_with_progress,
             OP_LIST_BACKUPS: backups.list_backups,
@@ -170,7 +179,7 @@ class VolumeRequestHandler:
                 operation=request.operation,
             )
         self._check_term(request)
-        self._terms[request.name] = request.term
+        self._terms[request.name] = max(request.term, self._terms.get(request.name, 0))
 
         # Before writing, cancel any earlier writer and check that no container uses the volume.
         is_write = request.operation in _WRITE_OPERATIONS and not request.command
@@ -194,8 +203,8 @@ class VolumeRequestHandler:
             await run_shielded(asyncio.wait([handler_task]))
 
     def _check_term(self, request: VolumeRequest) -> None:
-        """Raise Conflict if the request is from an earlier leader term."""
-        if request.term < self._terms.get(request.name, 0):
+        """Raise Conflict if the request is from an earlier leader term. Any manager may ask for a preview."""
+        if request.term < self._terms.get(request.name, 0) and request.operation != OP_PREVIEW_FILES:
             raise Conflict("request rejected: the leader has changed", code="leader_changed")
 
     async def _cancel_writer(self, name: str) -> None:
@@ -224,6 +233,10 @@ class VolumeRequestHandler:
             raise NotFound(f"{describe_volume(name)} not found", code="not_found", kind="volume", name=name)
         return volume.path
 
+    async def _find_transfer_path(self, request: VolumeRequest) -> str:
+        path = await self._find_volume_path(request.name)
+        return await asyncio.to_thread(UploadedVolume(path).prepare_history) if request.is_history else path
+
     # -- transfers -------------------------------------------------------------------------------------------
     async def _send(self, request: VolumeRequest, stream: MemoryStream) -> None:
         """Send the volume to the peer node."""
@@ -234,7 +247,7 @@ class VolumeRequestHandler:
 
         result = _CANCELED
         try:
-            directory = await self._find_volume_path(request.name)
+            directory = await self._find_transfer_path(request)
             if not request.require_idle:
                 # Flush, so that later writes through mmap update file timestamps.
                 await self._copier.flush(directory)
@@ -265,7 +278,7 @@ class VolumeRequestHandler:
         """Overwrite the volume with the peer node's contents, and return the result."""
         try:
             await self._copier.receive(
-                await self._find_volume_path(request.name), stream, _build_copy_options(request)
+                await self._find_transfer_path(request), stream, _build_copy_options(request)
             )
             return OperationResult()
         except (ShoalError, OSError) as error:
@@ -368,12 +381,12 @@ class VolumeRequestHandler:
     # -- unary operations ------------------------------------------------------------------------------------
     async def _handle_unary(
         self,
-        handler: Callable[[VolumeRequest], Awaitable[VolumeInfo | MissingVolumes | OperationResult]],
+        handler: Callable[[VolumeRequest], Awaitable[_Response]],
         request: VolumeRequest,
         stream: MemoryStream,
     ) -> None:
         """Wait for the manager's confirmation, then run the handler and send its response or error."""
-        response: VolumeInfo | MissingVolumes | OperationResult
+        response: _Response
         try:
             if await JsonLineReader(stream).read_message(Proceed) is None:
                 return
@@ -384,7 +397,7 @@ class VolumeRequestHandler:
             if request.operation in (OP_INSPECT, OP_PREPARE):
                 response = VolumeInfo(problem=describe_error(error))
             else:
-                response = _error_result(error)  # also decodes as `MissingVolumes`
+                response = _error_result(error)  # also decodes as the other responses
         with suppress(ConnectionError):  # the manager may have disconnected
             await stream.send(encode_json_line(response))
         stream.write_eof()
@@ -491,7 +504,7 @@ class VolumeRequestHandler:
         if (result := await self._wait_received(request.name)).error:
             return result
         directory = await self._find_volume_path(request.name)
-        if request.since:
+        if request.since and not request.is_history:
             await self._copier.invalidate_mtimes(directory, request.since / 1e9)
         await self._copier.flush(directory)
         return OperationResult()

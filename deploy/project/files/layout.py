@@ -10,12 +10,14 @@ from __future__ import annotations
 
 import hashlib
 import posixpath
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from enum import Enum
 from itertools import permutations
 from typing import NamedTuple
 
+from cluster.api.file_deliveries import format_paths
 from cluster.api.project_data import DIRECTORY_LABEL
+from cluster.api.project_files import Entry, hash_buckets, name_content_image, sign_immutable
 from cluster.api.sticky_paths import is_subpath
 from cluster.api.system_paths import is_system_path
 from deploy.project.files.sources import Bind, Source
@@ -25,7 +27,6 @@ from deploy.project.files.stores import Locate, Store, find_host_path, find_volu
 SOURCE_LABEL = "shoal.folder-source"
 """Label of a mount whose source is a symlink into its tree, for clients that lack the link."""
 _MAX_NAME_LENGTH = 200
-_MAX_LISTED = 5
 
 
 class Copy(Enum):
@@ -72,10 +73,10 @@ def plan_layout(
         overlapping = [writer for writer in writers if _overlaps(bind.source.real, writer.source.real)]
         if overlapping or any(_is_host_writer(path, bind.source) for path in host_writers):
             if bind.service not in recreated and _keeps_copy(bind, overlapping, stores, cluster):
-                mounts[bind] = _select_copy(bind.source)
+                mounts[bind] = _select_copy(bind, cluster)
                 outdated += [bind.source.label] if any(writer.is_enabled for writer in overlapping) else []
         elif _is_copied(bind, writers, stores, cluster, host_paths[bind]):
-            mounts[bind] = _select_copy(bind.source)
+            mounts[bind] = _select_copy(bind, cluster)
 
     # Outer sources come first, and a directory precedes the links to it.
     remaining = sorted((bind for bind in binds if bind not in mounts), key=_rank_root)
@@ -104,12 +105,6 @@ def plan_layout(
     return Layout(mounts, notes)
 
 
-def format_paths(paths: Iterable[str]) -> str:
-    unique = [*dict.fromkeys(paths)]
-    more = f" and {len(unique) - _MAX_LISTED} more" if len(unique) > _MAX_LISTED else ""
-    return ", ".join(unique[:_MAX_LISTED]) + more
-
-
 def add_path_digest(name: str, path: str, max_length: int) -> str:
     """Return a name that no other path has."""
     digest = hashlib.sha256(path.encode(errors="surrogateescape")).hexdigest()[:12]
@@ -121,9 +116,13 @@ def _overlaps(first: str, second: str) -> bool:
 
 
 # -- immutable content ---------------------------------------------------------------------------------------
-def _select_copy(source: Source) -> Copy:
+def _select_copy(bind: Bind, cluster: ClusterFiles) -> Copy:
+    source, deployed = bind.source, cluster.get_mount(bind)
     if source.kind == "unknown":
         return Copy.DEPLOYED
+    if source.kind == "missing" and deployed.is_copy:
+        empty = name_content_image(cluster.project, hash_buckets([Entry(b"")], sign_immutable))
+        return Copy.IMAGE if deployed.source == empty else Copy.DEPLOYED
     return Copy.EMBEDDED if source.kind == "file" and source.is_small else Copy.IMAGE
 
 
@@ -137,7 +136,7 @@ def _is_copied(
     """Return True if a source that no service writes to becomes immutable content."""
     source, deployed = bind.source, cluster.get_mount(bind)
     is_on_node = bool(host_path or cluster.local_node_id)
-    if deployed.is_copy and (cluster.can_upload or source.is_small or source.kind == "unknown"):
+    if deployed.is_copy and (cluster.can_upload or source.is_small or source.kind in ("unknown", "missing")):
         return not cluster.local_node_id or source.is_small or not host_path
     # A volume may have what a former writer left.
     for store in stores:
@@ -247,7 +246,7 @@ def _check_mount(bind: Bind, place: Copy | Shared, cluster: ClusterFiles) -> Non
         needs_upload, exists = place is Copy.IMAGE and source.kind == "file", False
     if source.kind == "special":
         raise bind.make_error("is a socket, pipe or device", "specify an absolute path on a node")
-    if source.kind == "missing" and not bind.can_create and not exists:
+    if source.kind == "missing" and not bind.can_create and not exists and place is not Copy.DEPLOYED:
         raise bind.make_error("does not exist, and `create_host_path` is false", "create it")
     if needs_upload and not cluster.can_upload:
         raise bind.make_error(

@@ -2,55 +2,50 @@
 
 files = prepare_files(context, project)     # before the builds; writes nothing
 resolved = files.apply(project)
-files.upload(context, manifest, seeds)
+updates = files.upload(context, manifest, seeds)     # no running service sees this until they are committed
 """
 
 from __future__ import annotations
 
-import hashlib
 import os
 import posixpath
 import re
-import socket
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, cached_property
+from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
 from client import inputs
 from client.context import ClientContext
 from client.errors import ApiError, CliError
-from cluster.api.images import DIRECTORY_IMAGE_SUBPATH
+from cluster.api.file_deliveries import TreeUpdate, format_paths
+from cluster.api.images import DIRECTORY_IMAGE_SUBPATH, directory_image_repository
 from cluster.api.project_data import DIRECTORY_LABEL
 from cluster.api.project_files import (
     OWNED,
-    TRACKED,
     Entry,
     Listing,
-    hash_buckets,
     iter_ancestors,
     name_content_image,
     sign_immutable,
-    sign_writable,
 )
 from cluster.api.sticky_paths import is_subpath
 from compose_specs.model import ImageOptions, Mount, Volume, VolumeOptions
 from compose_specs.project import Project
 from compose_specs.swarm.host_paths import EMBEDDED_MOUNT, EmbeddedFile
 from deploy.manifest import Manifest
-from deploy.project.files import archives, sync
+from deploy.project.files import archives, git, notes, overlay, sync, trees
 from deploy.project.files.layout import (
     SOURCE_LABEL,
     Copy,
     Layout,
     Shared,
     add_path_digest,
-    format_paths,
     get_tree_path,
     plan_layout,
 )
-from deploy.project.files.scan import LocalTree, TreeTooLarge, add_git_flags, read_git_flags, scan_tree
 from deploy.project.files.sources import Bind, Checkout, Source
 from deploy.project.files.state import ClusterFiles, fetch_cluster_files, format_files_path
 from deploy.project.files.stores import Store
@@ -59,60 +54,78 @@ from deploy.stack_source import InvalidStackError
 from stack_specs.errors import FieldError
 
 _MAX_CONFIG_NAME_LENGTH = 64
-_FILE_NAME = "file"
-"""The name of a single file in its content image."""
-_TOO_LARGE_REMEDY = "mount a smaller directory, or copy the files to a node and specify their absolute path"
+
+
+class Selection(NamedTuple):
+    """The services whose files a command takes, and what it does with them."""
+
+    only: Collection[str] | None = None
+    """None for all enabled services."""
+    purpose: Literal["deploy", "restart", "run"] = "deploy"
+    """A restart takes only the files of deployed mounts. A one-off container gets its own copy."""
+    recreated: Sequence[str] = ()
+    confirm: Callable[[str], bool] = lambda _: False
+    """Asks whether to change files that are protected for the given reason."""
 
 
 def prepare_files(
-    context: ClientContext, project: Project, *, root: str = "/", recreated: Sequence[str] = ()
+    context: ClientContext, project: Project, selection: Selection | None = None, *, root: str = "/"
 ) -> ProjectFiles:
     """Lay out the project's mounts and compare their files with the cluster. Raises CliError.
 
     Only files below `root` are read. It is the repository for GitOps, and empty for the console.
     """
-    checkout, name = Checkout(project, root), project.model.name
+    checkout, name, selection = Checkout(project, root), project.model.name, selection or Selection()
     binds = [*checkout.iter_binds()]
-    if not any(bind.is_enabled for bind in binds):
-        return ProjectFiles(checkout, ClusterFiles(name), Layout({}))
+    if selection.purpose != "restart" and not any(bind.is_enabled for bind in binds):
+        return ProjectFiles(checkout, ClusterFiles(name), Layout({}), selection)
     cluster = fetch_cluster_files(context, name, binds, is_local=root == "/")
     host_writers = checkout.list_host_writers() if cluster.local_node_id else ()
     try:
         layout = plan_layout(
-            binds, cluster, cache(checkout.locate), host_writers=host_writers, recreated=recreated
+            binds, cluster, cache(checkout.locate), host_writers=host_writers, recreated=selection.recreated
         )
-        files = ProjectFiles(checkout, cluster, layout, recreated)
+        files = ProjectFiles(checkout, cluster, layout, selection)
     except FieldError as error:
         raise InvalidStackError(project.locate_error(error)) from error
-    sync.compare(context, name, files.transfers)
+    files.compare(context)
     return files
 
 
 class ProjectFiles:
-    """The local files of the enabled services, as they were read on construction."""
+    """The local files of the selected services, as they were read on construction."""
 
     def __init__(
-        self, checkout: Checkout, cluster: ClusterFiles, layout: Layout, recreated: Sequence[str] = ()
+        self, checkout: Checkout, cluster: ClusterFiles, layout: Layout, selection: Selection
     ) -> None:
-        self._checkout, self._cluster, self._layout = checkout, cluster, layout
+        self._checkout, self._cluster, self._layout, self._selection = checkout, cluster, layout, selection
         self._mounts = {bind: place for bind, place in layout.mounts.items() if bind.is_enabled}
-        self._notes = [*layout.notes]
         self._images: dict[Bind, Transfer | archives.DirectoryArchive | str] = {}
-        self._scan = cache(scan_tree)
+        self._copies: dict[str, tuple[Transfer, Transfer]] = {}
+        """For a one-off container, each volume that differs and the image that covers it."""
+        chosen = {*(checkout.project.model.services if selection.only is None else selection.only)}
+        self.rolled_back = {
+            key
+            for key in chosen
+            if selection.purpose == "restart" and f"{cluster.project}_{key}" in cluster.rolled_back
+        }
+        """Services whose restart must not bring back the files that a rollback abandoned."""
+        self.selected = chosen - self.rolled_back
         self.local_node_id = cluster.local_node_id if self._mounts else None
         """None if the cluster was not asked."""
+        self.stack_version = cluster.stack_version
         self.transfers: list[Transfer] = []
         self.embedded: dict[tuple[str, str], EmbeddedFile] = {}
         self.reused_targets: dict[str, tuple[str, ...]] = {}
         self.volumes: dict[str, Source] = {}
         """The source of each volume that an upload can create."""
-        stores: dict[Store, Bind] = {}
+        stores: dict[Store, None] = {}
         for bind, place in self._mounts.items():
             if checkout.root and bind.source.kind == "unknown" and not cluster.get_mount(bind).kind:
                 raise bind.make_error("is outside the repository", "specify an absolute path on a node")
             match place:
                 case Copy.EMBEDDED:
-                    self._embed(bind, is_recreated=bind.service in recreated)
+                    self._embed(bind, is_recreated=bind.service in selection.recreated)
                 case Copy.IMAGE:
                     self._images[bind] = self._prepare_image(bind)
                 case Copy.DEPLOYED:
@@ -121,14 +134,24 @@ class ProjectFiles:
                         bind.target,
                     )
                 case Shared(store=store) if store.is_volume and bind.copies != "node":
-                    stores.setdefault(store, bind)
-        for store, bind in stores.items():
-            self._prepare_volume(store, bind)
-        self._scan.cache_clear()
+                    stores[store] = None
+        for store in stores:
+            self._prepare_volume(store)
+
+    def _is_selected(self, bind: Bind) -> bool:
+        is_new = self._selection.purpose == "restart" and not self._cluster.get_mount(bind).kind
+        return bind.is_enabled and bind.service in self.selected and not is_new
 
     @property
     def has_images(self) -> bool:
         return bool(self._images)
+
+    @property
+    def needs_revision(self) -> bool:
+        """True if the upload changes the files in a volume, which must then be committed."""
+        return self._cluster.can_stage and any(
+            t.is_seed or t.comparison.needs_revision for t in self.transfers
+        )
 
     @property
     def origins(self) -> dict[str, str]:
@@ -139,20 +162,129 @@ class ProjectFiles:
             if isinstance(place, Shared) and place.store.name == bind.source.absolute
         }
 
+    # -- comparing -------------------------------------------------------------------------------------------
+    def compare(self, context: ClientContext) -> None:
+        project, is_run = self._cluster.project, self._selection.purpose == "run"
+        sync.compare(context, project, self.transfers)
+        volumes = [transfer for transfer in self.transfers if transfer.listing.volume]
+        again = [t for t in self.transfers if t not in volumes and trees.keep_missing(self._checkout, t)]
+        if not is_run and (reason := notes.describe_protected(volumes)) and self._selection.confirm(reason):
+            for transfer in (transfer for transfer in volumes if transfer.comparison.protected):
+                transfer.listing = replace(transfer.listing, is_confirmed=True)
+                again.append(transfer)
+        for transfer in volumes if is_run else ():
+            if transfer.comparison.overlay.copied:
+                self._copies[transfer.listing.volume] = transfer, overlay.list_copy(transfer)
+                again.append(self._copies[transfer.listing.volume][1])
+        sync.compare(context, project, again)
+
+    def find_obstacle(self) -> str:
+        """Return why an edit cannot be delivered, or an empty string."""
+        for transfer in self.transfers:
+            comparison = transfer.comparison
+            # Such an engine has never taken edits, and the plan says so.
+            if comparison.error and transfer.entries and comparison.code != "volume_not_local":
+                return (
+                    f"cannot update {transfer.source.label}: {comparison.error}. No changes were made. To "
+                    "deploy only the services that do not mount it, name them"
+                )
+            if comparison.blocked and self._selection.purpose != "run":
+                problem = notes.describe_conflicts(transfer, comparison.blocked)
+                if {*comparison.blocked} <= {*comparison.protected}:
+                    problem = f"{notes.describe_protected([transfer])}. To replace it, use --yes"
+                return f"{problem}. No changes were made"
+        return ""
+
+    def list_updates(self) -> tuple[TreeUpdate, ...]:
+        """Return the version that each volume has or gets. Before the upload, only `services` is final."""
+        return tuple(
+            TreeUpdate(
+                volume=transfer.listing.volume,
+                version=transfer.comparison.version,
+                upload=transfer.comparison.upload,
+                previous=transfer.comparison.previous,
+                services=self._list_reached(transfer),
+            )
+            for transfer in self.transfers
+            if self._cluster.can_stage and transfer.listing.volume and self._selection.purpose != "run"
+            if transfer.comparison.version or transfer.comparison.needs_revision
+        )
+
+    def _list_reached(self, transfer: Transfer) -> tuple[str, ...]:
+        """Return the deployed services that mount a path which the upload changes."""
+        result = transfer.comparison
+        paths = (*result.added, *result.replaced, *result.deleted, *result.chmodded)
+        changed = {os.fsdecode(above) for path in paths for above in (path, *iter_ancestors(path))}
+        mounts = self._cluster.mounts.items()
+        name = transfer.listing.volume
+        return tuple(
+            sorted({key[0] for key, mount in mounts if mount.source == name and mount.subpath in changed})
+        )
+
+    # -- describing ------------------------------------------------------------------------------------------
     def iter_notes(self) -> Iterator[str]:
-        yield from sync.describe_changes(self.transfers)
+        if self._selection.purpose == "run":
+            yield from self._describe_copies()
+        changing = [t for t in self.transfers if t.listing.mode != "overlay" or t.is_seed]
+        yield from notes.describe_changes(changing, self._list_new_ignored())
+        if not self._cluster.can_stage and any(t.tree.is_live and t.is_pending for t in changing):
+            yield "a rollback does not restore the files in volumes until all nodes are upgraded"
         yield from self.iter_warnings()
 
     def iter_warnings(self) -> Iterator[str]:
-        """Describe where containers will not see the local files."""
-        yield from sync.describe_omissions(self.transfers)
-        yield from self._notes
+        """Describe where containers will not see the local files, or cannot use them."""
+        if self._selection.purpose != "run":
+            yield from notes.describe_omissions(self.transfers)
+        yield from self._layout.notes
         sources = [t.source for t in self.transfers if t.is_pending and not t.listing.volume]
         if missing := [source.label for source in sources if source.kind == "missing"]:
             yield f"missing read-only paths are mounted as empty directories: {format_paths(missing)}"
+        reused = (
+            bind for bind, place in self._mounts.items() if place is Copy.DEPLOYED and self._is_selected(bind)
+        )
+        if missing := [bind.source.label for bind in reused if bind.source.kind == "missing"]:
+            yield f"keeps the deployed {format_paths(missing)}, which this checkout lacks"
         stale = [s.label for name, s in self.volumes.items() if self._has_data(name) and not s.is_empty]
         if stale and not self._cluster.can_upload:
             yield f"local changes to {format_paths(stale)} are not copied until all nodes are upgraded"
+        for transfer in self.transfers:
+            for bind, path in transfer.mounts.items():
+                is_new = transfer.is_seed or path in transfer.comparison.added
+                if transfer.listing.volume and is_new and not bind.read_only:
+                    user = self._checkout.project.model.services[bind.service].user
+                    yield from filter(
+                        None,
+                        [notes.describe_denied_write(bind, user, transfer.entries.get(path, Entry(path)))],
+                    )
+
+    def _describe_copies(self) -> Iterator[str]:
+        names = (
+            name
+            for volume, _ in self._copies.values()
+            for name in volume.name_paths(overlay.list_read_only(volume))
+        )
+        if paths := format_paths(names):
+            yield (
+                f"the container gets its own read-only copy of {paths}, because the deployed files differ. "
+                "To write there, deploy them first"
+            )
+        shared = [
+            name for name, source in self.volumes.items() if self._has_data(name) and not source.is_empty
+        ]
+        if shared and not self._cluster.can_stage:
+            yield "the container sees the deployed files in its volumes until all nodes are upgraded"
+
+    def _list_new_ignored(self) -> list[str]:
+        """Return the ignored files that become configs or secrets for the first time."""
+        sources = {
+            os.fsencode(bind.source.path): bind.source.label
+            for bind, place in self._mounts.items()
+            if place is Copy.EMBEDDED and self._is_selected(bind) and not bind.source.is_outside
+            if not self._cluster.get_mount(bind).kind and self._checkout.root == "/"
+        }
+        return [
+            sources[path] for path in sorted(git.filter_ignored(self._checkout.project.directory, sources))
+        ]
 
     # -- reading ---------------------------------------------------------------------------------------------
     def _embed(self, bind: Bind, *, is_recreated: bool) -> None:
@@ -162,11 +294,17 @@ class ProjectFiles:
             raise bind.make_error(f"cannot be read: {error.strerror}", "check its permissions") from error
         flags = OWNED * (status.st_uid == self._checkout.owner)
         entry = Entry(b"", "file", status.st_mode & 0o7777, status.st_uid, status.st_gid, flags=flags)
+        on_disk, (directory, name) = entry, os.path.split(bind.source.real)
+        if not entry.mode & 0o004 and self._checkout.root == "/" and (umask := git.find_umask(directory)):
+            is_ignored = git.filter_ignored(directory, [os.fsencode(name)])
+            entry = entry if is_ignored else git.undo_umask(entry, umask)
         # Another user's checkout of the same file must not restart the service.
         if (file := self._cluster.get_mount(bind).file) and not is_recreated:
             with suppress(KeyError, ValueError):
                 deployed = replace(entry, mode=file["Mode"], uid=int(file["UID"]), gid=int(file["GID"]))
-                entry = deployed if sign_immutable(deployed) == sign_immutable(entry) else entry
+                entry = (
+                    deployed if sign_immutable(deployed) in map(sign_immutable, (entry, on_disk)) else entry
+                )
         self.embedded[bind.service, bind.target] = EmbeddedFile(
             name=self._config_names[bind.source.path],
             data=data,
@@ -195,39 +333,39 @@ class ProjectFiles:
 
     def _prepare_image(self, bind: Bind) -> Transfer | archives.DirectoryArchive | str:
         source, deployed, project = bind.source, self._cluster.get_mount(bind), self._cluster.project
+        base_image = deployed.source if deployed.kind == "content" else ""
+        if not self._is_selected(bind):
+            return base_image or f"{directory_image_repository(project)}:unselected"
         for other, image in self._images.items():
-            if other.source == source and self._cluster.get_mount(other).source == deployed.source:
+            is_same = other.source == source and self._cluster.get_mount(other).source == deployed.source
+            if is_same and self._is_selected(other):
                 return image
-        tree = LocalTree(source.real, self._checkout.owner, _FILE_NAME.encode() * (source.kind == "file"))
         if source.kind == "file":
             inputs.track(inputs.TREE, source.absolute)
-        try:
-            entries = {**self._scan(tree)}
-        except TreeTooLarge as error:
-            raise bind.make_error(str(error), _TOO_LARGE_REMEDY) from error
+        places = self._layout.mounts.items()
         # Compose creates missing sources, which may be mount points in this directory.
-        for other, place in self._layout.mounts.items():
-            if (
-                place is Copy.IMAGE
-                and other.source.kind == "missing"
-                and is_subpath(other.source.real, source.real)
-            ):
-                missing = os.fsencode(other.source.real.removeprefix(source.real).lstrip("/"))
-                for path in (missing, *iter_ancestors(missing)):
-                    entries.setdefault(path, Entry(path))
-        base_image = deployed.source if deployed.kind == "content" else ""
-        listing = Listing(buckets=hash_buckets(entries.values(), sign_immutable), base_image=base_image)
+        missing = {
+            os.fsencode(other.source.real.removeprefix(source.real).lstrip("/")): place
+            for other, place in places
+            if other.source.kind == "missing" and is_subpath(other.source.real, source.real)
+        }
+        binds = [bind, *(other for other, place in places if other.source == source and place is Copy.IMAGE)]
+        empty = [path for path, place in missing.items() if place is Copy.IMAGE]
+        transfer = trees.list_content(self._checkout, binds, empty, base_image)
+        reused = (path for path, place in missing.items() if place is Copy.DEPLOYED)
+        lacking = {own for path in reused for own in (path, *iter_ancestors(path))} - transfer.entries.keys()
+        transfer.unfetched = (*transfer.unfetched, *lacking)
         if self._cluster.can_upload:
-            self.transfers.append(Transfer(source, tree, entries, listing))
-            return self.transfers[-1]
-        if base_image == name_content_image(project, listing.buckets):
+            self.transfers.append(transfer)
+            return transfer
+        if base_image == name_content_image(project, transfer.listing.buckets):
             return base_image
         return archives.DirectoryArchive(project, source.absolute)
 
-    def _prepare_volume(self, store: Store, bind: Bind) -> None:
-        places = [place for place in self._layout.mounts.values() if isinstance(place, Shared)]
-        own = [place for place in places if place.store.name == store.name]
-        if any(place.store.root.real != store.root.real for place in own):
+    def _prepare_volume(self, store: Store) -> None:
+        places = {bind: place for bind, place in self._layout.mounts.items() if isinstance(place, Shared)}
+        own = {bind: place for bind, place in places.items() if place.store.name == store.name}
+        if any(place.store.root.real != store.root.real for place in own.values()):
             return  # merged by 1.0.0, so neither directory describes it
         source, exists = store.root, store.root.kind in ("file", "directory")
         if store.name in self.volumes or not (exists or self._cluster.can_upload):
@@ -235,44 +373,50 @@ class ProjectFiles:
         self.volumes[store.name] = source
         if exists:
             inputs.mark_untracked()  # the result depends on the files in the volume
-        if not self._cluster.can_upload:
+        mounts = {bind: os.fsencode(place.subpath) for bind, place in own.items()}
+        selected = {bind: path for bind, path in mounts.items() if self._is_selected(bind)}
+        is_live, is_run = self._has_data(store.name), self._selection.purpose == "run"
+        if (
+            not self._cluster.can_upload
+            or not selected
+            or (is_run and is_live and not self._cluster.can_stage)
+        ):
             return
-        mounted = {os.fsencode(place.subpath) for place in own}
         nested = {
             os.fsencode(store.get_subpath(other.root.real))
-            for other, _ in (() if store.is_legacy else places)
+            for other, _ in (() if store.is_legacy else places.values())
             if is_subpath(other.root.real, source.real) and not other.is_file and other.root.kind != "file"
         } - {b""}
-        file_name = os.fsencode(store.get_subpath(source.real))
-        is_live = self._has_data(store.name)
-        tree = LocalTree(source.real, self._checkout.owner, file_name, mounted, nested, True, is_live)
-        try:
-            entries = scan_tree(tree) if exists else {}
-        except TreeTooLarge as error:
-            if not is_live:
-                raise bind._replace(source=source).make_error(str(error), _TOO_LARGE_REMEDY) from error
-            self._notes.append(f"local changes to {source.label} are not copied: it {error}")
-            return
-        if self._checkout.root != "/":
-            entries = add_git_flags(entries, dict.fromkeys(entries, TRACKED))
-        elif len(entries) <= 1:  # there are no files, so Git need not run
-            entries = add_git_flags(entries, {})
-        elif (flags := read_git_flags(source.real, is_file=store.is_file)) is not None:
-            entries = add_git_flags(entries, flags)
-        listing = Listing(
-            buckets=hash_buckets(entries.values(), sign_writable),
-            volume=store.name,
-            checkout=_identify_checkout(self._checkout.project.directory) if exists else "",
-            mount_points=tuple(sorted(mounted | nested)),
+        in_use = {
+            os.fsencode(mount.subpath)
+            for mount in self._cluster.mounts.values()
+            if mount.source == store.name
+        }
+        listing = Listing(volume=store.name)
+        if self._cluster.can_stage:
+            # Without a deployed service, nothing but the one-off container sees the volume.
+            mode: Literal["apply", "stage", "overlay"] = (
+                "stage" if not is_run else "overlay" if in_use else "apply"
+            )
+            listing = replace(listing, mount_points=tuple(in_use), mode=mode)
+        transfer = trees.list_volume(
+            self._checkout,
+            source,
+            listing,
+            mounts,
+            selected,
+            nested=nested,
+            file_name=os.fsencode(store.get_subpath(source.real)),
+            is_live=is_live,
         )
         # Once it is mounted only as part of an outer tree, nothing else would tell where it belongs.
-        stores = {place.store for place in places if place.store.is_volume} - {store}
-        needs_claim = (
+        stores = {place.store for place in places.values() if place.store.is_volume} - {store}
+        transfer.needs_claim = (
             store.is_legacy
             and any(is_subpath(source.real, other.root.real) and not other.is_legacy for other in stores)
             and not any(is_subpath(other.root.real, source.real) for other in stores)
         )
-        self.transfers.append(Transfer(source, tree, entries, listing, needs_claim=needs_claim))
+        self.transfers.append(transfer)
 
     def _has_data(self, name: str) -> bool:
         return any(volume.name == name and volume.has_data for volume in self._cluster.volumes)
@@ -290,7 +434,12 @@ class ProjectFiles:
                 if bind is None:
                     mounts.append(mount)
                 elif self._mounts[bind] is not Copy.DEPLOYED:
-                    mounts.append(self._convert(replace(mount, read_only=bind.read_only), bind, volumes))
+                    converted = self._convert(replace(mount, read_only=bind.read_only), bind, volumes)
+                    if converted.source in self._copies and self._is_selected(bind):
+                        volume, copy = self._copies[converted.source]
+                        mounts += overlay.iter_mounts(converted, bind, volume, copy.comparison.image)
+                    else:
+                        mounts.append(converted)
             services[name] = replace(service, volumes=tuple(mounts))
         return replace(project, model=replace(project.model, services=services, volumes=volumes))
 
@@ -302,7 +451,7 @@ class ProjectFiles:
             image = self._images[bind]
             if not isinstance(image, str):
                 image = image.comparison.image if isinstance(image, Transfer) else image.image
-            subpath = DIRECTORY_IMAGE_SUBPATH + f"/{_FILE_NAME}" * (bind.source.kind == "file")
+            subpath = DIRECTORY_IMAGE_SUBPATH + f"/{trees.FILE_NAME}" * (bind.source.kind == "file")
             return replace(mount, type="image", source=image, bind=None, image=ImageOptions(subpath=subpath))
         store, deployed = place.store, self._cluster.get_mount(bind)
         if not store.is_volume:
@@ -320,21 +469,30 @@ class ProjectFiles:
         return replace(mount, type="volume", source=store.name, bind=None, volume=options)
 
     # -- uploading -------------------------------------------------------------------------------------------
-    def upload(self, context: ClientContext, manifest: Manifest | None, seeds: Mapping[str, str]) -> None:
-        """Upload what has changed. `seeds` has the nodes for new volumes, which require a `manifest`."""
+    def upload(
+        self, context: ClientContext, manifest: Manifest, seeds: Mapping[str, str]
+    ) -> tuple[TreeUpdate, ...]:
+        """Upload what has changed, and return what to commit. `seeds` has the nodes for new volumes."""
         project = self._cluster.project
         for image in dict.fromkeys(self._images.values()):
             if isinstance(image, archives.DirectoryArchive):
                 archives.upload_directory(context, image)
         for name in () if self._cluster.can_upload else self.volumes.keys() & seeds.keys():
             archives.seed_volume(context, project, name, self.volumes[name].absolute, seeds[name])
-        # Running containers see changes to live volumes, so those wait until everything else has arrived.
-        for transfer in sorted(self.transfers, key=lambda transfer: transfer.tree.is_live):
+        # Older nodes change a live volume at once, so those wait until everything else has arrived.
+        transfers = (*self.transfers, *(copy for _, copy in self._copies.values()))
+        for transfer in sorted(transfers, key=lambda transfer: transfer.tree.is_live):
+            planned = transfer.comparison
             if transfer.is_pending and not transfer.is_seed:
                 sync.upload(context, project, transfer)
-            elif transfer.is_pending and manifest is not None:
+            elif transfer.is_pending:
                 name = transfer.listing.volume
                 _seed(context, project, transfer, seeds.get(name) or _select_node(context, manifest, name))
+            if conflicts := [path for path in transfer.comparison.conflicts if path not in planned.conflicts]:
+                context.warn_once(f"! {notes.describe_conflicts(transfer, conflicts)}")
+        if obstacle := self.find_obstacle():
+            raise CliError(obstacle)
+        return self.list_updates()
 
 
 def _seed(context: ClientContext, project: str, transfer: Transfer, node_id: str) -> None:
@@ -363,8 +521,3 @@ def _select_node(context: ClientContext, manifest: Manifest, volume: str) -> str
     if not result["NodeID"]:
         raise CliError(f"cannot select a node for volume {volume}: {result['Error']}")
     return str(result["NodeID"])
-
-
-def _identify_checkout(directory: str) -> str:
-    identity = (socket.gethostname(), directory, os.stat(directory).st_ino)
-    return hashlib.sha256(ascii(identity).encode()).hexdigest()[:12]

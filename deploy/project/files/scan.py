@@ -9,40 +9,51 @@ from __future__ import annotations
 import os
 import re
 import stat
-import subprocess
-from collections.abc import Collection, Iterator, Mapping
-from contextlib import suppress
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from client.builder.dockerignore import IgnoreMatcher
 from client.errors import CliError
+from client.util.humanize import format_decimal_size
 from cluster.api.project_files import (
     BINARY,
     DATABASE_MARKERS,
     HELD,
-    IGNORED,
     MAX_TREE_BYTES,
     MAX_TREE_ENTRIES,
     OWNED,
-    TRACKED,
     Entries,
     Entry,
     hash_block,
     iter_ancestors,
     read_blocks,
 )
+from deploy.project.files.sources import format_project_path
 
+_RECOVERY_FILE = re.compile(rb'(?s).{0,8}\{\s*"ClusterID"\s*:.*"Key"\s*:\s*"AGE-SECRET-KEY-')
+"""The key to all backups of a cluster. The guide has users write it to their current directory."""
 _DATABASE_HEADERS = (b"SQLite format 3\0", b"\x37\x7f\x06", b"REDIS00")
 """SQLite, its write-ahead log, and Redis."""
 _DATABASE_FILE = re.compile(rb"(\.(aof|mdb|duckdb|mv\.db)|(db|sqlite3?)-(wal|shm|journal))$")
 
 
 class TreeTooLarge(Exception):
-    def __init__(self) -> None:
+    def __init__(self, largest: Sequence[str]) -> None:
         super().__init__(
-            f"exceeds the upload limit of {MAX_TREE_BYTES // 10**9} GB or {MAX_TREE_ENTRIES:,} files"
+            f"exceeds the upload limit of {MAX_TREE_BYTES // 10**9} GB or {MAX_TREE_ENTRIES:,} files, mostly "
+            f"because of {', '.join(largest)}"
         )
+
+
+class FileChanged(CliError):
+    """A file was saved after it had been compared with the cluster."""
+
+    def __init__(self, path: bytes) -> None:
+        self.problem = f"{os.fsdecode(path)} changed during the deployment"
+        super().__init__(f"{self.problem}. Rerun the command")
 
 
 class LocalTree(NamedTuple):
@@ -53,35 +64,79 @@ class LocalTree(NamedTuple):
     """If `root` is a file, its name in the tree."""
     included: Collection[bytes] = (b"",)
     """The mounted paths. Nothing else leaves this computer."""
-    excluded: Collection[bytes] = ()
+    nested: Collection[bytes] = ()
     """Directories whose contents belong to other trees."""
     is_writable: bool = False
     is_live: bool = False
     """True if the cluster has the volume. Databases and unreadable paths are then listed without contents."""
+    hidden: Set[bytes] = frozenset()
+    """Paths that other mounts cover. They are listed as empty mount points."""
+    patterns: IgnoreMatcher | None = None
+    """The project's exclusions."""
+    prefix: str = "."
+    """The path of the root in the project."""
+    spellings: Mapping[bytes, bytes] = {}
+    """See `GitTree.spellings`."""
 
     def locate(self, path: bytes) -> bytes:
         root = os.fsencode(self.root)
-        return root if self.file_name or not path else root + b"/" + path
+        return root if self.file_name or not path else root + b"/" + self.spellings.get(path, path)
+
+    def get_project_path(self, path: bytes) -> str:
+        return os.path.normpath(os.path.join(self.prefix, "" if self.file_name else os.fsdecode(path)))
+
+    def is_excluded(self, path: bytes, *, is_directory: bool = False) -> bool:
+        if self.patterns is None or not self.patterns.is_excluded(name := self.get_project_path(path)):
+            return False
+        return not (is_directory and self.patterns.may_include_descendants(name))
 
 
-def scan_tree(tree: LocalTree) -> dict[bytes, Entry]:
-    """Return the entries, without sockets, pipes and devices. Raises TreeTooLarge or CliError."""
-    entries, size = {}, 0
+class Scan(NamedTuple):
+    entries: Entries
+    skipped: Sequence[bytes] = ()
+    """Paths that exist, but must not leave this computer."""
+    recovery_files: Sequence[bytes] = ()
+
+
+def scan_tree(tree: LocalTree) -> Scan:
+    """List the tree, without sockets, pipes and devices. Raises TreeTooLarge or CliError."""
+    entries, size = dict[bytes, Entry](), 0
+    skipped, recovery_files = list[bytes](), list[bytes]()
     try:
-        for entry in _walk(tree):
+        for entry in _walk(tree, skipped):
             entries[entry.path] = entry
             size += entry.size
             if size > MAX_TREE_BYTES or len(entries) > MAX_TREE_ENTRIES:
-                raise TreeTooLarge
-        for path, entry in entries.items():
-            if entry.kind == "file":
-                entries[path] = _hash_file(tree, entry)
+                raise TreeTooLarge(_name_largest(tree, entries, by_size=size > MAX_TREE_BYTES))
+        for path, entry in [*entries.items()]:
+            if entry.kind != "file" or path in tree.hidden:
+                continue
+            if (hashed := _hash_file(tree, entry)) is None:
+                recovery_files.append(entries.pop(path).path)
+            else:
+                entries[path] = hashed
     except OSError as error:
         raise _build_read_error(error) from error
-    return {b"": Entry(b""), **entries} if tree.file_name else entries
+    root = {b"": Entry(b"")} if tree.file_name else {}
+    return Scan(root | entries, (*skipped, *recovery_files), recovery_files)
 
 
-def _walk(tree: LocalTree) -> Iterator[Entry]:
+def _name_largest(tree: LocalTree, entries: Entries, *, by_size: bool) -> list[str]:
+    """Name the innermost paths that hold much of what has been seen so far."""
+    totals = Counter[bytes]()
+    for entry in entries.values():
+        for path in (entry.path, *iter_ancestors(entry.path)):
+            totals[path] += entry.size if by_size else 1
+    large = {path for path, total in totals.items() if total * 4 > totals[b""]}
+    large -= {above for path in large for above in iter_ancestors(path)}
+    return [
+        f"{format_project_path(tree.get_project_path(path))} "
+        + (f"({format_decimal_size(totals[path])})" if by_size else f"({totals[path]:,} files or more)")
+        for path in sorted(large, key=lambda path: -totals[path])
+    ]
+
+
+def _walk(tree: LocalTree, skipped: list[bytes]) -> Iterator[Entry]:
     needed = {path for included in tree.included for path in (included, *iter_ancestors(included))}
     pending = [(tree.file_name, False, 0)]
     while pending:
@@ -94,13 +149,21 @@ def _walk(tree: LocalTree) -> Iterator[Entry]:
         entry = Entry(
             path, "directory", stat.S_IMODE(status.st_mode), status.st_uid, status.st_gid, flags=flags
         )
-        if stat.S_ISREG(status.st_mode):
+        is_excluded = tree.is_excluded(path, is_directory=stat.S_ISDIR(status.st_mode))
+        if path in tree.hidden and path not in needed:
+            if not stat.S_ISLNK(status.st_mode):
+                yield entry if stat.S_ISDIR(status.st_mode) else replace(entry, kind="file")
+        elif is_excluded or (os.path.basename(path) == b".git" and path not in needed):
+            skipped.append(path)
+            if not path and not tree.is_writable:
+                yield Entry(path)
+        elif stat.S_ISREG(status.st_mode):
             yield replace(entry, kind="file", size=status.st_size, mtime=max(int(status.st_mtime), 0))
         elif stat.S_ISLNK(status.st_mode):
             yield replace(entry, kind="link", mode=0o777, content=os.readlink(tree.locate(path)))
         elif stat.S_ISDIR(status.st_mode):
             try:
-                names = [] if path in tree.excluded else os.listdir(tree.locate(path))
+                names = [] if path in tree.nested else os.listdir(tree.locate(path))
             except PermissionError:
                 if not tree.is_live:
                     raise
@@ -110,7 +173,7 @@ def _walk(tree: LocalTree) -> Iterator[Entry]:
             if tree.is_writable and path.endswith(b"__pycache__"):
                 names = []  # both sides regenerate these, so they would always conflict
             yield replace(entry, flags=flags | held)
-            is_mounted = is_mounted or path in tree.included
+            is_mounted = (is_mounted and path not in tree.hidden) or path in tree.included
             children = (os.path.join(path, name) for name in names)
             pending += ((child, is_mounted, held) for child in children if is_mounted or child in needed)
 
@@ -120,13 +183,17 @@ def _is_database(names: Collection[bytes]) -> bool:
     return is_leveldb or not DATABASE_MARKERS.isdisjoint(names)
 
 
-def _hash_file(tree: LocalTree, entry: Entry) -> Entry:
+def _hash_file(tree: LocalTree, entry: Entry) -> Entry | None:
+    """Return None for a recovery file, unless it is mounted by itself."""
+    is_source = bool(tree.file_name) or entry.path in tree.included
     held = replace(entry, size=0, flags=entry.flags | HELD)
     digests, size, flags = [], 0, entry.flags
     flags |= HELD if tree.is_writable and _DATABASE_FILE.search(entry.path) else 0
     try:
         with open(tree.locate(entry.path), "rb") as file:
             for block in filter(None, read_blocks(file, entry.size)):
+                if not size and not is_source and _RECOVERY_FILE.match(block):
+                    return None
                 if tree.is_writable and not size:
                     flags |= HELD * block.startswith(_DATABASE_HEADERS) | BINARY * (b"\0" in block)
                 if tree.is_live and flags & HELD:
@@ -138,27 +205,6 @@ def _hash_file(tree: LocalTree, entry: Entry) -> Entry:
             raise
         return held
     return replace(entry, size=size, content=b"".join(digests), flags=flags)
-
-
-def read_git_flags(source: str, *, is_file: bool = False) -> Mapping[bytes, int] | None:
-    """Return the flags of the paths that Git does not ignore, or None outside a repository."""
-    directory, name = os.path.split(source) if is_file else (source, ".")
-    listing = ("ls-files", "-zt", "--cached", "--others", "--exclude-standard", "--", name)
-    with suppress(OSError, subprocess.CalledProcessError):
-        command = ("git", "-C", directory, "-c", "core.fsmonitor=", *listing)
-        output = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=True).stdout
-        flags: dict[bytes, int] = {}
-        for line in output.split(b"\0")[:-1]:
-            for path in (line[2:], *iter_ancestors(line[2:])):
-                flags[path] = flags.get(path, 0) | (0 if line.startswith(b"?") else TRACKED)
-        return flags
-    return None
-
-
-def add_git_flags(entries: Entries, flags: Mapping[bytes, int]) -> dict[bytes, Entry]:
-    return {
-        path: replace(entry, flags=entry.flags | flags.get(path, IGNORED)) for path, entry in entries.items()
-    }
 
 
 def iter_blocks(tree: LocalTree, entries: Entries, digests: Collection[bytes]) -> Iterator[bytes]:
@@ -173,13 +219,20 @@ def iter_blocks(tree: LocalTree, entries: Entries, digests: Collection[bytes]) -
                     if digest not in wanted:
                         continue
                     if hash_block(block) != digest:
-                        name = os.fsdecode(tree.locate(entry.path))
-                        raise CliError(f"{name} changed during the deployment. Rerun the command")
+                        raise FileChanged(tree.locate(entry.path))
                     wanted.remove(digest)
                     yield block
+        except FileNotFoundError as error:
+            raise FileChanged(tree.locate(entry.path)) from error
         except OSError as error:
             raise _build_read_error(error) from error
 
 
 def _build_read_error(error: OSError) -> CliError:
-    return CliError(f"cannot read {os.fsdecode(error.filename or 'a mounted file')}: {error.strerror}")
+    message = f"cannot read {os.fsdecode(error.filename or 'a mounted file')}: {error.strerror}"
+    if isinstance(error, PermissionError):
+        message += (
+            ". To upload it, deploy as a user who can read it. To leave it on this computer, list it under "
+            "`x-shoal: {exclude: [...]}` in the Compose file"
+        )
+    return CliError(message)

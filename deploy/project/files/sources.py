@@ -10,6 +10,7 @@ from functools import cached_property
 from typing import Literal, NamedTuple
 
 from client import inputs
+from client.builder.dockerignore import IgnoreMatcher
 from cluster.api.sticky_paths import is_subpath
 from cluster.api.system_paths import is_system_path
 from compose_specs.model import Service
@@ -79,7 +80,10 @@ class Checkout:
     def iter_binds(self) -> Iterator[Bind]:
         sources: dict[tuple[str, bool], Source] = {}
         for name, service in self._services.items():
-            targets = tuple(mount.target for mount in service.volumes)
+            targets = (
+                *(mount.target for mount in service.volumes),
+                *(entry.partition(":")[0] for entry in service.tmpfs),
+            )
             for mount in bind_mounts(service):
                 absolute = os.path.normpath(mount.source)
                 if not (path := self.identify(absolute)):
@@ -140,6 +144,20 @@ class Checkout:
         return -1
 
     @cached_property
+    def exclusions(self) -> IgnoreMatcher | None:
+        """The patterns of the paths that are never uploaded. Raises FieldError."""
+        options = self.project.model.extensions.get("x-shoal")
+        if not isinstance(options, dict) or (patterns := options.get("exclude")) is None:
+            return None
+        remedy = "use a list of patterns as in .dockerignore, such as [node_modules, '**/*.dump']"
+        if not isinstance(patterns, list) or not all(isinstance(pattern, str) for pattern in patterns):
+            raise FieldError(("x-shoal", "exclude"), "is not a list of strings", remedy)
+        try:
+            return IgnoreMatcher(map(str, patterns))
+        except ValueError as error:
+            raise FieldError(("x-shoal", "exclude"), str(error), remedy) from error
+
+    @cached_property
     def _text(self) -> str:
         return self.project.source_text()
 
@@ -173,14 +191,15 @@ def _is_empty(directory: str) -> bool:
 
 
 def _is_small(root: str) -> bool:
-    size = 0
-    for directory, _, names in os.walk(root):
-        for name in names:
-            with suppress(OSError):
-                size += os.lstat(os.path.join(directory, name)).st_size
-        if size > MAX_SMALL_DIRECTORY_BYTES:
-            return False
-    return True
+    size, pending = 0, [root]
+    while pending and size <= MAX_SMALL_DIRECTORY_BYTES:
+        with suppress(OSError), os.scandir(pending.pop()) as entries:
+            for entry in entries:
+                if entry.is_dir(follow_symlinks=False):
+                    pending.append(entry.path)
+                else:
+                    size += entry.stat(follow_symlinks=False).st_size
+    return size <= MAX_SMALL_DIRECTORY_BYTES
 
 
 def _get_copies(service: Service) -> Literal["", "node", "replica"]:

@@ -56,6 +56,12 @@ class ClusterFiles(NamedTuple):
     """Paths outside the project directory at which a node has, or may have, data."""
     last_file: str = ""
     """The deployed Compose file, if 1.0.0 may have merged directories."""
+    can_stage: bool = False
+    """False if a daemon is too old to record a volume's files in revisions."""
+    stack_version: int | None = None
+    """Identifies the deployment that these facts are from."""
+    rolled_back: Set[str] = frozenset()
+    """Full names of the services whose last change was a rollback."""
 
     def get_mount(self, bind: Bind) -> DeployedMount:
         return self.mounts.get((f"{self.project}_{bind.service}", bind.target), DeployedMount())
@@ -97,6 +103,9 @@ def fetch_cluster_files(
             for volume in body["Volumes"]
         ],
         can_upload=body["CanUpload"],
+        can_stage=body.get("CanStage", False),
+        stack_version=body.get("StackVersion"),
+        rolled_back=frozenset(body.get("RolledBack", ())),
         local_node_id=body["NodeID"] if is_local and context.endpoint.address.startswith("unix://") else "",
     )
     names = Counter(format_volume_name(project, path) for path in {bind.source.path for bind in binds})

@@ -1,4 +1,4 @@
-"""Compares local trees with the cluster, describes the difference, and uploads it.
+"""Compares local trees with the cluster, and uploads the difference.
 
 `cluster.api.project_files` describes the protocol. Comparing writes nothing, and covers all trees at once.
 """
@@ -6,8 +6,9 @@
 from __future__ import annotations
 
 import os
+import posixpath
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import msgspec
@@ -17,11 +18,9 @@ from client.connection.client import Query
 from client.context import ClientContext
 from client.errors import ApiError, CliError
 from client.util.humanize import format_decimal_size
-from cluster.api.project_files import BLOCK_SIZE, HELD, Comparison, Entries, Listing, get_bucket
-from cluster.text.humanize import format_count
-from deploy.project.files.layout import format_paths
+from cluster.api.project_files import BLOCK_SIZE, Comparison, Entries, Listing, get_bucket, iter_ancestors
 from deploy.project.files.scan import LocalTree, iter_blocks
-from deploy.project.files.sources import Source
+from deploy.project.files.sources import Bind, Source
 from deploy.project.files.state import format_files_path
 
 _MAX_EAGER_ENTRIES = 50
@@ -38,9 +37,17 @@ class Transfer:
     tree: LocalTree
     entries: Entries
     listing: Listing
+    mounts: Mapping[Bind, bytes] = field(default_factory=dict)
+    """The selected services' mounts, each with its path in the tree."""
     comparison: Comparison = field(default_factory=Comparison)
     needs_claim: bool = False
     """True if the cluster must record the path of a volume from 1.0.0."""
+    is_in_git: bool = False
+    unfetched: Sequence[bytes] = ()
+    """See `GitTree.unfetched`."""
+    recovery_files: Sequence[bytes] = ()
+    kept: Sequence[bytes] = ()
+    """The paths that a new image takes from the deployed one."""
 
     @property
     def is_seed(self) -> bool:
@@ -60,6 +67,15 @@ class Transfer:
             if block in wanted
         }
         return sum(sizes.values())
+
+    def locate_in_container(self, path: bytes) -> str:
+        """Return a place where a service can write to the path, as SERVICE:PATH, or an empty string."""
+        writable = (item for item in self.mounts.items() if not item[0].read_only)
+        for bind, subpath in sorted(writable, key=lambda item: -len(item[1])):
+            if subpath in (path, *iter_ancestors(path)):
+                target = f"{bind.target}/{os.fsdecode(path.removeprefix(subpath))}"
+                return f"{bind.service}:{posixpath.normpath(target)}"
+        return ""
 
     def name_paths(self, paths: Iterable[bytes]) -> Iterator[str]:
         for path in paths:
@@ -81,7 +97,9 @@ def compare(context: ClientContext, project: str, transfers: Sequence[Transfer])
         if transfer.is_seed:
             blocks = tuple({block for entry in entries for block in entry.blocks})
             transfer.comparison = Comparison(
-                blocks=blocks, copied=sum(e.kind != "directory" for e in entries)
+                blocks=blocks,
+                copied=sum(e.kind != "directory" for e in entries),
+                added=tuple(transfer.entries),
             )
     pending = [transfer for transfer in transfers if not transfer.is_seed]
     for attempt in range(_MAX_ATTEMPTS):
@@ -100,61 +118,12 @@ def compare(context: ClientContext, project: str, transfers: Sequence[Transfer])
     raise CliError("the daemon did not accept the list of the project's files")
 
 
-def describe_changes(transfers: Sequence[Transfer]) -> Iterator[str]:
-    """Yield the plan's notes: at most one of each kind, however many trees there are."""
-    sizes = {transfer: transfer.measure() for transfer in transfers if transfer.comparison.copied}
-    if sizes:
-        # Files from outside the project directory are the least expected.
-        ranked = sorted(sizes, key=lambda transfer: (not transfer.source.is_outside, -sizes[transfer]))
-        count = format_count(sum(transfer.comparison.copied for transfer in sizes), "file")
-        paths = format_paths(transfer.source.label for transfer in ranked)
-        replaced = format_paths(path for one in ranked for path in one.name_paths(one.comparison.replaced))
-        text = f"uploads {count} ({format_decimal_size(sum(sizes.values()))}) from {paths}"
-        yield f"{text}, replacing {replaced}" if replaced else text
-    if deleted := [
-        path for transfer in transfers for path in transfer.name_paths(transfer.comparison.deleted)
-    ]:
-        yield f"deletes {format_paths(deleted)}, which this checkout no longer has"
-
-
-def describe_omissions(transfers: Sequence[Transfer]) -> Iterator[str]:
-    conflicts, kept, held = list[str](), list[str](), list[str]()
-    errors: dict[str, list[str]] = {}
-    for transfer in transfers:
-        comparison = transfer.comparison
-        conflicts += transfer.name_paths(comparison.conflicts)
-        kept += transfer.name_paths(path for path in comparison.kept if b"/.git/" not in b"/" + path)
-        if transfer.tree.is_live:
-            held += transfer.name_paths(sorted(e.path for e in transfer.entries.values() if e.flags & HELD))
-        if comparison.error:
-            errors.setdefault(comparison.error, []).append(transfer.source.label)
-    if conflicts:
-        yield _describe_conflicts(conflicts)
-    if kept:
-        yield f"keeps {format_paths(kept)}, which this checkout lacks. Delete unwanted files in a container"
-    if held:
-        yield f"local databases and unreadable files are not copied: {format_paths(held)}"
-    for error, labels in errors.items():
-        yield f"local changes to {format_paths(labels)} are not copied: {error}"
-
-
-def _describe_conflicts(paths: Sequence[str]) -> str:
-    return (
-        f"conflict in {format_paths(paths)}: the cluster keeps its version, which a container may have "
-        "changed. To resolve it, copy either version over the other with `shoal project cp`. To overwrite "
-        "a single-file mount, run `shoal project exec -T SERVICE tee PATH <FILE >/dev/null`"
-    )
-
-
 def upload(context: ClientContext, project: str, transfer: Transfer, node_id: str = "") -> None:
-    """Apply a compared transfer. `node_id` is the node for a new volume. Raises CliError."""
+    """Send a compared transfer, and store the result as its comparison. `node_id` is for a new volume."""
     claim = transfer.source.path if transfer.is_seed or transfer.needs_claim else ""
     query = {"volume": transfer.listing.volume, "path": claim, "node": node_id}
-    reported = {*transfer.comparison.conflicts}
     result = _send(context, project, transfer, query, _MAX_ATTEMPTS)
-    if conflicts := [path for path in result.conflicts if path not in reported]:
-        context.warn_once(f"! {_describe_conflicts([*transfer.name_paths(conflicts)])}")
-    transfer.comparison = Comparison(is_current=True, image=result.image)
+    transfer.comparison, transfer.needs_claim = replace(result, is_current=True), False
 
 
 def _send(

@@ -14,7 +14,10 @@ from cluster.aio.memory_stream import memory_stream_pair
 from cluster.aio.supervise import wait_first
 from cluster.api.contracts import NodePair
 from cluster.api.errors import FailedPrecondition, ShoalError, Unavailable
+from cluster.api.features import FILE_REVISIONS
+from cluster.api.file_deliveries import DeliveryResult
 from cluster.api.ids import Id
+from cluster.api.project_data import is_tree_volume
 from cluster.api.volume_transfer import (
     OP_FLUSH,
     OP_RECEIVE,
@@ -108,6 +111,9 @@ class VolumeTransferClient:
                 f"node {self._node_name(node_id)}: {result.error}", node=self._node_name(node_id)
             )
 
+    async def deliver_files(self, node_id: Id, request: VolumeRequest) -> DeliveryResult:
+        return await self._call(node_id, request, DeliveryResult)
+
     async def pull_image(self, node_id: Id, request: VolumeRequest, *, from_nodes: bool) -> None:
         """Pre-pull an image on a node. Raises NodeOperationError or Unavailable."""
         try:
@@ -130,6 +136,19 @@ class VolumeTransferClient:
 
         Raises FailedPrecondition if the target is out of space, NodeOperationError or Unavailable.
         """
+        await self._copy_history(request, source, target)
+        return await self._copy(request, source, target, on_progress)
+
+    async def _copy_history(self, request: VolumeRequest, source: Id, target: Id) -> None:
+        """Copy the earlier versions of a project's files, which later uploads and rollbacks need."""
+        nodes = map(self._store.snapshot.nodes.get, (source, target))
+        is_supported = all(node and node.description.feature_level >= FILE_REVISIONS.level for node in nodes)
+        if is_tree_volume(request.name) and is_supported:
+            await self._copy(replace(request, is_history=True), source, target, lambda _: None)
+
+    async def _copy(
+        self, request: VolumeRequest, source: Id, target: Id, on_progress: Callable[[CopyProgress], None]
+    ) -> CopyProgress:
         pair = NodePair(
             source=source,
             target=target,
@@ -153,6 +172,7 @@ class VolumeTransferClient:
 
         Returns the source's final report. Raises the same errors as `copy`.
         """
+        await self._copy_history(request, source, target)
         source_request, target_request = (
             replace(request, operation=OP_SEND_SNAPSHOT),
             replace(request, operation=OP_RECEIVE_STAGED),

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from client.context import ClientContext
-from cluster.api.deployments import DeploymentOptions
+from cluster.api.deployments import DeploymentOptions, DeploymentSource
 from cluster.api.objects import Network
 from cluster.api.specs import NetworkSpec
 from deploy.apply import apply_deployment, plan_deployment, report_plan_warnings
@@ -34,7 +34,7 @@ def render(path):
     env = dict(line.split("=", 1) for line in env_file.read_text().splitlines()) if env_file.exists() else {}
     paths = [str(file) for file in (path, path.with_name("override.yml")) if file.exists()]
     files = StackFiles(paths, lambda name: Path(name).read_bytes(), str(path.parent))
-    return render_stack("app", files, env, Policies(), DeploymentOptions())
+    return render_stack("app", files, env, Policies(), DeploymentOptions(source=DeploymentSource.CLI))
 
 
 def find_externals(objects):

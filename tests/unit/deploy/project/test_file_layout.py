@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from client.errors import CliError
+from cluster.api.project_files import name_content_image
 from compose_specs.files import ProjectOptions
 from compose_specs.project_loader import read_project
 from deploy.project.files.resolve import prepare_files
@@ -29,7 +30,8 @@ class Daemon:
 
     def post(self, path, body):
         self.requests += 1
-        return [] if path == "/shoal/data" else [{"Image": "shoal-folder/shop:1"} for _ in body]
+        listings = () if path == "/shoal/data" else body
+        return [{"Image": name_content_image("shop", listing.get("Buckets", {}))} for listing in listings]
 
     def up(self, *mounts, address="ssh://node", root="/", **keys):
         """Deploy a service for each mount, and return what each of them gets."""

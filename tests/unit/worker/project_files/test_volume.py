@@ -4,62 +4,17 @@ import os
 import shutil
 import subprocess
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
 from client.errors import CliError
 from cluster.api.errors import ShoalError
 from cluster.api.project_files import BLOCK_SIZE, Entry, Listing, hash_buckets, sign_writable
-from deploy.project.files.scan import LocalTree, add_git_flags, iter_blocks, read_git_flags, scan_tree
 from testkit.assertions import raises_code
+from tests.unit.worker.project_files.rig import Site, read, write
 from worker.project_files.directory import ChangedConcurrently, VolumeDirectory
-from worker.project_files.spool import Spool
-from worker.project_files.volume import UploadedVolume
 
 SQLITE = "SQLite format 3\0"
-
-
-def write(root, files):
-    for name, text in files.items():
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).write_text(text)
-
-
-def read(root):
-    return {str(path.relative_to(root)): path.read_text() for path in root.rglob("*") if path.is_file()}
-
-
-class Site:
-    def __init__(self, root):
-        self.local, self.data = root / "local", root / "volume" / "_data"
-        self.data.mkdir(parents=True)
-        self.volume, self.is_live, self.sent = UploadedVolume(str(self.data)), False, 0
-
-    def up(self, files={}, *, checkout="ann", mounted=(b"",), meanwhile=lambda: None, cut=None):  # noqa: B006
-        write(self.local, files)
-        tree = LocalTree(
-            str(self.local), os.getuid(), included=mounted, is_writable=True, is_live=self.is_live
-        )
-        entries = scan_tree(tree)
-        if (self.local / ".git").exists():
-            entries = add_git_flags(entries, read_git_flags(str(self.local)))
-        buckets = hash_buckets(entries.values(), sign_writable)
-        listing = Listing(
-            buckets=buckets, entries=(*entries.values(),), checkout=checkout, mount_points=mounted
-        )
-        blocks = [block for entry in entries.values() for block in entry.blocks]
-        if self.is_live:
-            if (comparison := self.volume.compare(listing)).is_current:
-                return comparison
-            blocks = comparison.blocks
-        meanwhile()
-        data = b"".join(len(block).to_bytes(4) + block for block in iter_blocks(tree, entries, blocks))
-        spool = Spool(str(self.data.parent))
-        spool.write(msgspec.json.encode(listing) + b"\n" + data[:cut])
-        result = self.volume.apply(spool, is_unused=not self.is_live)
-        self.is_live, self.sent = True, len(data)
-        return result
 
 
 @pytest.fixture

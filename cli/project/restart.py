@@ -1,0 +1,59 @@
+"""Deploys the local files of the services that `project restart` or `project start` names."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from cli.project import rollout
+from cli.session import Session
+from client.flags.parser import Flags
+from client.services.feature_gate import fetch_feature_level
+from cluster.api.features import FILE_REVISIONS
+from compose_specs.project import Project
+from deploy.pending import RenderedStack
+from deploy.project.deployed import DeployedProject
+from deploy.project.files.resolve import Selection, prepare_files
+from deploy.project.restart import Spec, render_restart
+from deploy.stack_source import InvalidStackError
+
+
+def restart_with_files(
+    session: Session,
+    flags: Flags,
+    project: Project,
+    deployed: DeployedProject,
+    specs: Mapping[str, Spec],
+    *,
+    action: str,
+) -> bool | None:
+    """Return None if there is no file to deploy. Otherwise wait, and return False after Ctrl+C."""
+    if fetch_feature_level(session.client) < FILE_REVISIONS.level:
+        session.warn("! File changes are not applied until all managers are upgraded. Run `shoal up` instead")
+        return None
+    assume_yes = flags.is_enabled("yes")
+    selection = Selection(
+        specs.keys(), "restart", confirm=rollout.make_file_prompt(session, assume_yes=assume_yes)
+    )
+
+    def render() -> RenderedStack:
+        files = prepare_files(session, project, selection)
+        if files.rolled_back:
+            session.warn_once(
+                f"! {', '.join(sorted(files.rolled_back))}: the files stay as the last rollback left them. "
+                "To deploy the local ones, run `shoal up`"
+            )
+        return render_restart(project, files, deployed.services, specs)
+
+    try:
+        pending, result = rollout.deploy(
+            session, render, prompts=() if assume_yes else rollout.INCIDENTAL_PROMPTS, is_incidental=True
+        )
+    except InvalidStackError as error:
+        # A checkout that lacks a secret, for example, can still restart the service.
+        session.warn(f"! File changes were not applied: {error}")
+        return None
+    if result is None:
+        return None
+    session.print_line(f"{action} {', '.join(specs)}")
+    session.out.flush()
+    return rollout.wait_for_rollout(session, pending, result, flags.number("wait-timeout"))

@@ -1,0 +1,27 @@
+"""Serves the leader's requests to deliver a revision's files to a volume on this node."""
+
+import asyncio
+
+from cluster.aio.clock import Clock
+from cluster.api.errors import InvalidArgument, NotFound
+from cluster.api.file_deliveries import DeliveryResult
+from cluster.api.specs import SECOND
+from cluster.api.volume_transfer import OP_DELIVER_FILES, VolumeRequest
+from worker.interfaces import Engine, VolumeStore
+from worker.project_files.volume import UploadedVolume
+
+
+async def deliver_files(
+    store: VolumeStore, engine: Engine, clock: Clock, request: VolumeRequest
+) -> DeliveryResult:
+    """Serve OP_DELIVER_FILES or OP_PREVIEW_FILES."""
+    if request.delivery is None:
+        raise InvalidArgument("the request names no files", code="missing_field", field="delivery")
+    found = await store.find(request.name)
+    if found is None:
+        raise NotFound(f"volume {request.name} not found", kind="volume", name=request.name)
+    volume = UploadedVolume(found.path, (await engine.info()).container_root)
+    # The thread finishes even if the leader disconnects.
+    if request.operation == OP_DELIVER_FILES:
+        return await asyncio.to_thread(volume.deliver, request.delivery, clock.wall() / SECOND)
+    return await asyncio.to_thread(volume.preview, request.delivery)
