@@ -365,6 +365,7 @@ def test_concurrent_builds_deploy_their_own_results(shoal, site, buildkit):
     try:
         with ThreadPoolExecutor() as pool:
             list(pool.map(up, checkouts))
+        assert "Would build web, worker\n" in up("staging", "--dry-run")
         before = {name: observe(name) for name in checkouts}
         assert {name: [*before[name].values()] for name in before} == {name: [name] * 2 for name in before}
         # The classic builder now has two cached results of the slow step, and may choose the other one.
