@@ -340,6 +340,8 @@ def _down(session: Session, parsed: ParsedArguments) -> None:
                     "--profile '*'"
                 )
             volumes = [volume for volume in volumes if volume.name in active]
+        if local_project is not None:
+            volumes = removal.add_nested_paths(volumes, local_project)
         # Confirm before stopping anything, so that declining has no effect.
         confirm_data_loss(session, volumes, assume_yes=flags.is_enabled("yes"))
 

@@ -16,15 +16,24 @@ def confirm_data_loss(session: Session, volumes: Sequence[NodeVolume], *, assume
     check_replicas_reachable(session, volumes)
     if assume_yes or not any(volume.size for volume in volumes):
         return
-    descriptions = []
-    for volume in volumes:
-        size = humanize.format_decimal_size(max(volume.size, 0), digits=3)
-        source = f", the cluster's only copy of {volume.source}" if volume.source else ""
-        descriptions.append(escape_control_chars(f"{volume.name} ({size} on {volume.node}{source})"))
-    summary = ", ".join(descriptions)
     confirm_destructive_action(
         session,
-        f"This will delete all data in {summary}",
+        f"This will delete all data in {describe_volumes(volumes)}",
         "Continue?",
         non_interactive_hint="use --yes to confirm",
     )
+
+
+def describe_volumes(volumes: Sequence[NodeVolume]) -> str:
+    """List each volume once, with its copies and the project files that it holds."""
+    descriptions = []
+    for name in dict.fromkeys(volume.name for volume in volumes):
+        copies = [volume for volume in volumes if volume.name == name]
+        text = " and ".join(
+            f"{humanize.format_decimal_size(max(copy.size, 0), digits=3)} on {copy.node}" for copy in copies
+        )
+        if files := next((copy for copy in copies if copy.source), None):
+            text += f", the cluster's only {'copy' if len(copies) == 1 else 'copies'} of {files.source}"
+            text += f", including {', '.join(files.nested)}" if files.nested else ""
+        descriptions.append(escape_control_chars(f"{name} ({text})"))
+    return ", ".join(descriptions)

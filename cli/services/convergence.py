@@ -92,7 +92,7 @@ def explain_failure(client: Client, row: Progress) -> str:
     if row.update_state.endswith("paused"):
         return f"service {'update' if row.update_state == 'paused' else 'rollback'} paused: {message}"
     if row.is_rolled_back and row.update_state == "rollback_completed":
-        return f"service {row.id} was rolled back: {message}"
+        return f"service {row.name or row.id} was rolled back: {message}"
     if row.code == PROGRESS_DEADLINE_EXCEEDED:
         return f"the rollout {row.message}. It continues in the background"
     return row.message

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -57,6 +58,8 @@ class NodeVolume(NamedTuple):
     size: int
     source: str = ""
     """The project files that it holds, such as ./data."""
+    nested: tuple[str, ...] = ()
+    """The paths inside `source` that services mount separately."""
 
 
 def get_declared_volume_names(project: Project) -> set[str]:
@@ -117,6 +120,19 @@ def fetch_project_volumes(session: ClientContext, project: str, names: Collectio
                 source = _describe_source(project, volume["Name"], trees)
                 node_volumes.append(NodeVolume(str(volume["Name"]), node, size, source))
     return node_volumes
+
+
+def add_nested_paths(volumes: Sequence[NodeVolume], project: Project) -> list[NodeVolume]:
+    """Add the writable paths that each volume holds besides its source, such as ./data/db in that of `.`."""
+    checkout = Checkout(project)
+    roots = {volume.source: checkout.locate(os.path.normpath(volume.source)).real for volume in volumes}
+    nested: dict[str, set[str]] = {source: set() for source in roots}
+    for bind in checkout.iter_binds():
+        holders = [source for source, root in roots.items() if source and is_subpath(bind.source.real, root)]
+        if holders and not bind.read_only:
+            holder = max(holders, key=lambda source: len(roots[source]))
+            nested[holder] |= {bind.source.label} - {holder}
+    return [volume._replace(nested=tuple(sorted(nested[volume.source]))) for volume in volumes]
 
 
 def _expand_slots(names: Iterable[str], candidates: Iterable[str]) -> set[str]:

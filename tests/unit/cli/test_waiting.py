@@ -124,7 +124,7 @@ def test_stack_status_fails_for_a_service_that_broke_after_its_deployment(shoal,
 def test_only_a_requested_rollback_succeeds(shoal, name):
     shoal(f"{CREATE} {name} --update-failure-action rollback web")
     output = shoal(f"service update --image broken --update-monitor 1h {name}", code=2)
-    assert mentions(output, "was rolled back", "non-zero exit")
+    assert mentions(output, f"service {name} was rolled back", "non-zero exit")
     assert "rollback_completed" in shoal(f"service inspect {name}")
     shoal(f"service update --image web:2 {name}")
     assert "converged" in shoal(f"service rollback {name}")

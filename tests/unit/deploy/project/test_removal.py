@@ -7,17 +7,19 @@ from typing import Any, cast
 
 import pytest
 
-from cli.project.data_loss import confirm_data_loss
+from cli.project.data_loss import confirm_data_loss, describe_volumes
 from cli.session import Session
 from client.errors import ApiError, CliError
 from cluster.api.states import NODE_LEFT_MESSAGE
 from deploy.project.removal import (
     NodeVolume,
+    add_nested_paths,
     filter_anonymous_volumes,
     remove_service_volumes,
     remove_volumes,
 )
 from testkit.assertions import GoldenTable
+from tests.unit.deploy.project.test_build_flags import project_with
 
 GOLDEN = GoldenTable("cli_messages")
 
@@ -108,3 +110,18 @@ def test_no_replica_volume_is_deleted_while_another_is_unreachable() -> None:
     confirm_data_loss(session, volumes, assume_yes=True)
     with pytest.raises(CliError, match=r"volume forget data\.2"):
         confirm_data_loss(session, volumes[:1], assume_yes=True)
+
+
+def test_volume_is_described_once_with_its_copies_and_mounted_paths(tmp_path):
+    mounts = "['.:/app', './data/db:/db', './conf:/conf:ro', './logs/web:/logs']"
+    project = project_with(tmp_path, ".", f"  db: {{image: db, volumes: {mounts}}}")
+    volumes = [
+        *(NodeVolume("p_folder-.", node, 1, ".") for node in ("m1", "w1")),
+        NodeVolume("p_folder-logs", "m1", 2, "./logs"),
+        NodeVolume("p_cache", "m1", 3),
+    ]
+    assert describe_volumes(add_nested_paths(volumes, project)) == (
+        "p_folder-. (1B on m1 and 1B on w1, the cluster's only copies of ., including ./data/db), "
+        "p_folder-logs (2B on m1, the cluster's only copy of ./logs, including ./logs/web), "
+        "p_cache (3B on m1)"
+    )
