@@ -365,7 +365,7 @@ def test_concurrent_builds_deploy_their_own_results(shoal, site, buildkit):
     try:
         with ThreadPoolExecutor() as pool:
             list(pool.map(up, checkouts))
-        assert "Would build web, worker\n" in up("staging", "--dry-run")
+        assert "Would build web, worker" in up("staging", "--dry-run").splitlines()
         before = {name: observe(name) for name in checkouts}
         assert {name: [*before[name].values()] for name in before} == {name: [name] * 2 for name in before}
         # The classic builder now has two cached results of the slow step, and may choose the other one.
@@ -396,10 +396,11 @@ def test_other_jobs_neither_replace_nor_remove_the_builds_of_a_slow_job(shoal, s
     slow = check_out(shoal, f"slow{buildkit}", services, files)
     fast = check_out(shoal, "fast", {"base": services["base"]}, files)
     up = ("up", "-d", "-p", "jobs")
-    # Give the leader something to clean up.
-    site.node.import_image(
-        f"jobs-old:{'0' * 12}", busybox_archive(shoal.directory), f"LABEL {STACK_LABEL}=jobs"
-    )
+    # Give the leader an image to clean up, and one whose tags it must leave alone.
+    archive = busybox_archive(shoal.directory)
+    for name in ("jobs-kept:1", f"jobs-old:{'0' * 12}"):
+        site.node.import_image(name, archive, f"LABEL {STACK_LABEL}=jobs name={name}")
+    site.node.shoal("tag", "jobs-kept:1", "jobs-kept:2")
     with ThreadPoolExecutor() as pool:
         job = pool.submit(slow, *up, DOCKER_BUILDKIT=buildkit)
         try:
@@ -409,6 +410,7 @@ def test_other_jobs_neither_replace_nor_remove_the_builds_of_a_slow_job(shoal, s
                     fast.write({"code": f"fast {version} {buildkit}"})
                     fast(*up, DOCKER_BUILDKIT=buildkit)
                 wait_until(lambda: not site.node.shoal("image", "ls", "-q", "jobs-old"), what="the cleanup")
+                assert len(site.node.get("/images/jobs-kept:1/json")["RepoTags"]) == 2
             finally:
                 connect = "import socket; socket.socket().connect_ex(('127.0.0.1', 7999))"
                 site.node.host.run(sys.executable, "-c", connect)

@@ -52,7 +52,7 @@ async def prune_for_manager(client: EngineClient, request: ApiRequest) -> ApiRes
     if not (names := request.query.get_all(ONLY_PARAMETER)):
         return await prune_images(client, request)
     await remove_unused_mount_volumes(client)
-    removed = []
+    removed: list[object] = []
     for name in names:
         reply = await client.request("DELETE", f"/images/{quote(name, safe='/:@')}")
         removed += reply.json() or () if reply.ok else ()
