@@ -152,6 +152,7 @@ from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import AuditRecord, Changes, Snapshot
 from manager.store.stack_compression import decompress_services
 from manager.store.stateful_volumes import describe_unrelated_volume
+from manager.store.update_order import find_stop_first_path
 from manager.store.volume_data import is_held_only_by_history, is_mounted
 from manager.store.volume_stacks import get_volume_stacks
 from manager.store.volumes import (
@@ -286,6 +287,7 @@ __all__ = [
     "find_rollback_cause",
     "find_rollback_target",
     "find_shared_volumes",
+    "find_stop_first_path",
     "find_uncovered_data",
     "find_unplaced_services",
     "find_unused_data",

@@ -29,7 +29,6 @@ from cluster.text.escape import escape_control_chars
 from deploy.data import PlacementPlan
 from deploy.manifest import Manifest
 from deploy.plan import (
-    CREATE,
     KEEP,
     REJECTED,
     UPDATE,
@@ -52,7 +51,7 @@ from deploy.planner.prepare import PreparedStack
 from deploy.planner.steps import compute_steps, get_desired_task_count
 from deploy.planner.unpinned_volumes import exclude_stateful, warn_about_unpinned
 from deploy.planner.validation import validate_manifest
-from deploy.planner.web_defaults import apply_web_defaults
+from deploy.planner.web_defaults import apply_web_defaults, describe_rollout
 from stack_specs.errors import FieldError, StackError, format_field_error
 from stack_specs.requests import MissingReferenceError, ServiceRequest, StackRequests, copy_body
 from stack_specs.reruns import add_rerun_labels
@@ -152,9 +151,9 @@ def _plan_placed(
         replace(step, note=notes[step.name]) if step.kind == "service" and step.name in notes else step
         for step in steps
     ]
-    steps = [_mention_defaults(step, defaults) for step in steps]
 
     checked = prepare.dry_run(api, prepared, existing, prune=policy.prune, strict=policy.strict)
+    steps = [describe_rollout(step, defaults, checked.stop_first_volumes) for step in steps]
     warnings = [*prepared.warnings, *map(escape_control_chars, checked.warnings)]
     if not manifest.data.project:  # a project pins all of its volumes
         created = (s for s in exclude_stateful(pinned) if s.name not in existing.services)
@@ -323,12 +322,6 @@ def _build_steps(
         is_project=manifest.file.is_project,
     )
     return [*map(adjust, steps)]
-
-
-def _mention_defaults(step: PlanStep, defaults: Mapping[str, str]) -> PlanStep:
-    if step.kind != "service" or step.action not in (CREATE, UPDATE) or step.name not in defaults:
-        return step
-    return replace(step, note="; ".join(filter(None, (step.note, defaults[step.name]))))
 
 
 def _describe_services(

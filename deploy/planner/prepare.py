@@ -201,6 +201,8 @@ class DryRun(NamedTuple):
     shared_volumes: Sequence[Json] = ()
     """The findings among the warnings that are about volumes with several writers."""
     confirmations: Sequence[Confirmation] = ()
+    stop_first_volumes: Mapping[str, str] = {}
+    """By service name, the path of an image's VOLUME that overrides the start-first order."""
 
 
 def dry_run(
@@ -224,9 +226,11 @@ def dry_run(
             raise
         return DryRun()  # Docker or an older daemon
 
-    rejections, warnings = [], []
+    rejections, warnings, stop_first_volumes = [], [], {}
     for finding in findings:
-        if not finding.get("Warning") or (strict and finding.get("Stops")):
+        if path := finding.get("StopFirstVolume"):
+            stop_first_volumes[bodies[finding["Request"]]["Spec"]["Name"]] = path
+        elif not finding.get("Warning") or (strict and finding.get("Stops")):
             rejections.append(finding)
         else:
             warnings.append(finding["Message"])
@@ -240,7 +244,11 @@ def dry_run(
         if finding.get("Confirmation")
     ]
     return DryRun(
-        rejection, warnings, [finding for finding in findings if finding.get("SharedVolume")], confirmations
+        rejection,
+        warnings,
+        [finding for finding in findings if finding.get("SharedVolume")],
+        confirmations,
+        stop_first_volumes,
     )
 
 

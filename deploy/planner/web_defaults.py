@@ -12,6 +12,8 @@ from msgspec.structs import replace
 
 from client.errors import ApiError
 from cluster.api.sidecars import parse_main_service
+from cluster.text.escape import escape_control_chars
+from deploy.plan import CREATE, UPDATE, PlanStep
 from deploy.planner.api import PlannerApi, is_transient
 from deploy.planner.prepare import CHECK_PATH
 from stack_specs.requests import ServiceRequest, copy_body
@@ -22,18 +24,37 @@ _START_FIRST = "start-first"
 
 def apply_web_defaults(
     api: PlannerApi, services: Sequence[ServiceRequest]
-) -> tuple[list[ServiceRequest], dict[str, str]]:
-    """Return a project's services with the defaults, and a note for the plan by service name."""
+) -> tuple[list[ServiceRequest], dict[str, list[str]]]:
+    """Return a project's services with the defaults, and the phrases for those by service name."""
     candidates = [request for request in services if _is_stateless_web_service(request)]
     if not candidates or not _fetch_is_enabled(api):
         return [*services], {}
     main_services = {_get_main_service(request) for request in services}
     completed, notes = {}, {}
     for request in candidates:
-        completed[request.name], applied = _add_defaults(request, main_services)
-        if applied:
-            notes[request.name] = f"web defaults: {', '.join(applied)}"
+        completed[request.name], notes[request.name] = _add_defaults(request, main_services)
     return [completed.get(request.name, request) for request in services], notes
+
+
+def describe_rollout(
+    step: PlanStep, defaults: Mapping[str, Sequence[str]], stop_first_volumes: Mapping[str, str]
+) -> PlanStep:
+    """Add a service's defaults to its step, with the order in which its tasks will really be replaced.
+
+    Only the nodes can inspect an image, so its volumes are unknown until a task has been created.
+    """
+    if step.kind != "service" or step.action not in (CREATE, UPDATE):
+        return step
+    applied, notes = [*defaults.get(step.name, ())], [step.note]
+    if path := stop_first_volumes.get(step.name):
+        if step.restart_count or _START_FIRST in applied:
+            notes.append(f"stop-first because its image has VOLUME {escape_control_chars(path)}")
+        applied = [phrase for phrase in applied if phrase != _START_FIRST]
+    elif step.action == CREATE and _START_FIRST in applied:
+        applied[applied.index(_START_FIRST)] += " unless its image has a VOLUME"
+    if applied:
+        notes.append(f"web defaults: {', '.join(applied)}")
+    return replace(step, note="; ".join(filter(None, notes)))
 
 
 def _fetch_is_enabled(api: PlannerApi) -> bool:

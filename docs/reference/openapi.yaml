@@ -2740,6 +2740,7 @@ components:
         Stops: {type: boolean, description: 'The service would stop, because no node can run its new tasks.'}
         SharedVolume: {type: boolean, description: The change adds writers to a volume.}
         Confirmation: {type: string, description: 'Code of the confirmation that a plan requires, if any.'}
+        StopFirstVolume: {type: string, description: Path of an image's VOLUME that overrides start-first order.}
         EndsExclusiveUse: {type: boolean, description: That volume had a single writer.}
     ManifestObject:
       type: object

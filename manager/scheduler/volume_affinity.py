@@ -34,6 +34,7 @@ from manager.store.volumes import (
     has_fixed_primary,
     has_stale_copy,
     is_volume_blocked,
+    predates_image_volumes,
 )
 
 
@@ -214,7 +215,11 @@ class VolumeAffinityResolver:
             else:
                 # The tasks of a removed service are marked for removal only after a short delay.
                 must_stop_first = not other.is_desired or other.service_id not in self._snapshot.services
-            if must_stop_first and not needed.isdisjoint(get_pinned_volumes(self._snapshot, other)):
+            if (
+                must_stop_first
+                and not needed.isdisjoint(get_pinned_volumes(self._snapshot, other))
+                and not predates_image_volumes(self._snapshot, other)
+            ):
                 return other
         return None
 

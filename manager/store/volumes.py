@@ -16,6 +16,7 @@ Host paths that the service lists (`cluster.api.sticky_paths`) and anonymous vol
 (`manager.store.replicas`) pin tasks in the same way. Every local volume of a stateful service is sticky.
 """
 
+import posixpath
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
@@ -45,7 +46,7 @@ from cluster.api.volumes import (
     StaleCopy,
 )
 from cluster.template.values import Struct
-from manager.store.indexes import TemplateKey
+from manager.store.indexes import Slot, TemplateKey, slot_of
 from manager.store.replicas import (
     get_anonymous_volumes,
     get_replica_mounts,
@@ -159,6 +160,24 @@ def is_slot_pinned(snapshot: Snapshot, service: Service, slot: int) -> bool:
     if template is None or not may_be_pinned(snapshot, template, service.id):
         return False
     return bool(get_slot_pinned_volumes(snapshot, template, service.id, slot))
+
+
+def get_image_volumes(snapshot: Snapshot, template: Template, slot: Slot) -> dict[str, str]:
+    """Return the replica's known volumes that an image's VOLUME instruction created, by mount target."""
+    mounted = {posixpath.normpath(mount.target) for mount in template.spec.container.mounts}
+    volumes = get_anonymous_volumes(snapshot, template, slot)
+    return {target: name for target, name in volumes.items() if target not in mounted}
+
+
+def predates_image_volumes(snapshot: Snapshot, task: Task) -> bool:
+    """Return True if a running task mounts none of its slot's volumes, because only another image has any."""
+    service, template = snapshot.services.get(task.service_id), snapshot.template_of(task)
+    if service is None or task.state is not TaskState.RUNNING or task.status.anonymous_volumes:
+        return False
+    if template.spec.container.image == service.spec.task_template.container.image:
+        return False
+    image_volumes = get_image_volumes(snapshot, template, slot_of(task)).values()
+    return {*get_pinned_volumes(snapshot, task)} <= {*image_volumes}
 
 
 def find_canary_conflict(snapshot: Snapshot, service: Service) -> str:

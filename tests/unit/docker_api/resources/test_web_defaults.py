@@ -4,9 +4,12 @@ import json
 
 import pytest
 
+from cluster.api.changes import Put
 from cluster.api.cluster_spec import WEB_DEFAULTS_LABEL, ClusterSpec
-from cluster.api.objects import Network
+from cluster.api.objects import Network, Task
+from cluster.api.reports import ContainerStatus, TaskStatus
 from cluster.api.specs import NetworkSpec, UpdateConfig
+from cluster.api.states import TaskState
 from testkit.assertions import mentions
 from tests.unit.docker_api.resources.plan_rig import plan_rig, project_manifest, stack_manifest
 
@@ -66,6 +69,27 @@ async def test_defaults_are_planned_applied_and_stable(tmp_path, keys, expected)
         assert get_settings(rig) == expected
         again = await rig.plan(manifest)
         assert (again.has_changes, again.confirmations, get_note(again)) == (False, (), "")
+
+
+@pytest.mark.parametrize("keys", [{}, {"x-shoal": {}, "deploy": {"update_config": {"order": "start-first"}}}])
+async def test_plan_says_stop_first_if_the_image_has_a_volume(tmp_path, keys):
+    async with plan_rig(tmp_path, INGRESS, spec=ENABLED) as rig:
+        await rig.apply(project_manifest(write_file(keys)))
+        service = rig.service("web")
+        status = TaskStatus(
+            state=TaskState.RUNNING,
+            container=ContainerStatus(container_id="c"),
+            anonymous_volumes={"/data": "shop_web.1_data"},
+        )
+        task = Task(
+            id="t", service_id=service.id, template_version=service.template_version, slot=1, status=status
+        )
+        await rig.swarm.proposer.propose([Put(object=task)])
+        unchanged = await rig.plan(project_manifest(write_file(keys)))
+        assert (get_note(unchanged), unchanged.warnings) == ("", ())
+        note = get_note(await rig.plan(project_manifest(write_file({**keys, "image": "app:2"}))))
+        assert mentions(note, "stop-first", "/data")
+        assert "start-first" not in note
 
 
 async def test_main_service_of_a_sidecar_stays_stop_first(tmp_path):

@@ -36,6 +36,7 @@ from manager.dispatcher.service_endpoints import build_service_endpoint
 from manager.orchestrator.canaries import update_canary_state
 from manager.store.frames import SnapshotRestorer, encode
 from manager.store.replicas import adopt_hostnames, get_replica_mounts
+from manager.store.update_order import find_stop_first_path
 from manager.store.volumes import VolumeUsers
 from manager.volumes.listing import list_volumes
 from manager.volumes.plan import reconcile_volumes
@@ -271,8 +272,36 @@ def test_a_start_first_update_gives_no_volume_two_writers(mode):
     world.create(db(**mode))
     first = world.replicas()
     world.update(db("postgres:2", update_config=UpdateConfig(order="start-first"), **mode))
+    assert find_stop_first_path(world.now, world.now.services["s1"]) == "/data"
     check_one_writer(world)
     assert world.replicas() == first
+    assert set(world.images()) == {"postgres:2"}
+
+
+@pytest.mark.parametrize("mode", [{}, {"mode": ServiceMode(global_=GlobalMode())}])
+def test_update_that_adds_an_image_volume_stays_start_first(mode):
+    config = UpdateConfig(order="start-first", failure_action="continue")
+    world = Project()
+    world.create(db("plain", **mode))
+    world.settle()
+    old = world.running()
+    create_container = world.create_container
+    world.create_container = lambda task: replace(create_container(task), ready=False)
+    world.update(db(update_config=config, **mode))
+    assert not find_stop_first_path(world.now, world.now.services["s1"])
+    for _ in range(2):
+        for task in world.running():
+            if task not in old:
+                world.do(TaskChange(id=task.id, status=replace(task.status, state=TaskState.FAILED)))
+        world.wait(10)
+        assert [task for task in world.wanted() if task.is_ready] == old
+        assert len(world.running()) == 2 * len(old)
+
+    # The unready tasks have the volume, so the next update must not overlap with them.
+    world.update(db("postgres:2", update_config=config, **mode))
+    assert find_stop_first_path(world.now, world.now.services["s1"]) == "/data"
+    world.create_container = create_container
+    world.wait(30)
     assert set(world.images()) == {"postgres:2"}
 
 
