@@ -5,6 +5,7 @@ shows its logs, and keeps its data.
 import os
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -13,6 +14,7 @@ import pytest
 from testkit.assertions import fails_with, mentions
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.commands import CommandFailed
+from testkit.traffic import Traffic
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -86,6 +88,40 @@ def test_a_project_lives_as_on_one_host(shop: Path, shoal: Shoal) -> None:
     shop.write_text(SHOP)
     shoal("up", "-d")
     assert shoal("exec", "web", "cat", "/data/file") == "kept"
+
+
+def test_host_port_answers_on_every_node_while_its_container_port_changes(
+    cluster: Cluster, manager: Daemon, shop: Path, shoal: Shoal
+) -> None:
+    text = """
+    name: pshop
+    services:
+      web:
+        image: shoal-lab
+        command: sh -c 'echo PORT >index.html; sleep 1; exec httpd -f -p PORT'
+        stop_grace_period: 0s
+        ports: [{target: PORT, published: 18437, mode: host}]
+        deploy: {update_config: {order: start-first, monitor: 1s}}
+    """
+    shop.write_text(text.replace("PORT", "80"))
+    shoal("up", "-d")
+    addresses = [daemon.address for daemon in cluster.daemons.values()]
+    with Traffic(
+        manager.host, addresses, port=18437, target="/", keep_alive_clients=0, one_shot_clients=1, pause=0.1
+    ) as traffic:
+
+        def wait_for_answers(body: str) -> None:
+            wait_until(
+                lambda: {item.via for item in traffic.answered if item.body == body} == {*addresses},
+                what="every node answers",
+            )
+
+        wait_for_answers("80\n")
+        started = time.monotonic()
+        shop.write_text(text.replace("PORT", "81"))
+        shoal("up", "-d")
+        wait_for_answers("81\n")
+    assert [item for item in traffic.failures if item.at > started] == []
 
 
 def test_an_unchanged_project_skips_the_loader_until_its_image_changes(

@@ -124,6 +124,10 @@ class DataKey(Value, frozen=True, kw_only=True):
 
 
 # -- Services ------------------------------------------------------------------------------------------------
+def format_port_key(protocol: str, published_port: int) -> str:
+    return f"{published_port}/{protocol or 'tcp'}"
+
+
 class Backend(Value, frozen=True, kw_only=True):
     """A service's task, listed from address allocation until removal.
 
@@ -155,6 +159,10 @@ class Backend(Value, frozen=True, kw_only=True):
     """See `cluster.api.roles`. Several backends can claim to be the primary."""
     affinity_index: int = 0
     """See `Task.affinity_index`."""
+    target_ports: Mapping[str, int] = {}
+    """The container ports of an outdated task that differ from the service's, keyed by `format_port_key`.
+    Only the task's own node needs them. An older one uses the service's ports.
+    """
 
 
 class ServiceNetwork(Value, frozen=True, kw_only=True):

@@ -10,7 +10,15 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.api.addresses import derive_ipv6
-from cluster.api.endpoint import CLIENT_IP, Backend, OverlayNetwork, Peer, ServiceEndpoint, ServiceNetwork
+from cluster.api.endpoint import (
+    CLIENT_IP,
+    Backend,
+    OverlayNetwork,
+    Peer,
+    ServiceEndpoint,
+    ServiceNetwork,
+    format_port_key,
+)
 from cluster.api.ids import Id
 from cluster.api.roles import PRIMARY, ROLE_SUFFIXES
 from cluster.api.specs import PortConfig
@@ -458,6 +466,9 @@ def _build_published_ports(
                 for backend, destination in _iter_destinations(nodes, ready, addresses)
             }
 
+    outdated = [
+        backend for backend in service.backends if backend.target_ports and backend.task_id in addresses
+    ]
     draining = _find_draining_addresses(service, local_backends)
     remote = _compute_node_weights(nodes, ready)
     non_mesh_nodes = _find_non_mesh_nodes(nodes, ready)
@@ -483,9 +494,21 @@ def _build_published_ports(
             ipv6=ipv6,
             web=port.published_port in web_ports,
             sticky_slots=sticky_slots if port.published_port in web_ports else {},
+            old_targets=_find_old_targets(port, outdated, addresses),
         )
         for port in ports
     )
+
+
+def _find_old_targets(
+    port: PortConfig, backends: Iterable[Backend], addresses: Mapping[Id, str]
+) -> dict[str, int]:
+    key = format_port_key(port.protocol, port.published_port)
+    return {
+        addresses[backend.task_id]: backend.target_ports[key]
+        for backend in backends
+        if key in backend.target_ports
+    }
 
 
 def _find_draining_addresses(

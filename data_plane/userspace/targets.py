@@ -61,7 +61,7 @@ class TargetSelector:
         for candidate in rank_candidates(port, request.client, from_peer=request.from_peer, rng=self._rng):
             primary = port.find_primary(candidate.address)
             if candidate.is_local:
-                yield Target(candidate.address, port.target, primary=primary)
+                yield Target(candidate.address, port.get_target(candidate.address), primary=primary)
             elif candidate.address in self.plan.kernel_peers:
                 # A kernel datapath node accepts connections on the published port itself.
                 yield Target(candidate.address, port.port, source=self.plan.local_address, primary=primary)

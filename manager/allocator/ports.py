@@ -46,17 +46,23 @@ class PortAllocator:
             self._allocated = checkpoint
             raise
 
-    def allocate_web_ports(self, service: Service, targets: Iterable[int]) -> Mapping[int, int]:
+    def allocate_web_ports(
+        self, service: Service, targets: Iterable[int], moves: Mapping[int, int] = {}
+    ) -> Mapping[int, int]:
         """Map each HTTP ingress target port to a port on 127.0.0.1, preserving existing assignments.
 
-        Raises PortUnavailable if no port is free.
+        `moves` maps a target to the one that it replaces and whose port it takes over, so that nodes need not
+        switch at the same moment. Raises PortUnavailable if no port is free.
         """
         current: Mapping[int, int] = {}
         if service.endpoint is not None and service.endpoint.web is not None:
             current = service.endpoint.web.ports
         ports: dict[int, int] = {}
-        for target in sorted(set(targets)):
+        targets = set(targets)
+        for target in sorted(targets):
             number = current.get(target, 0)
+            if not number and target in moves and moves[target] not in targets:
+                number = current.get(moves[target], 0)
             # Reuse the current port to avoid breaking connections.
             if not number or not self._can_reuse(("tcp", number), service):
                 number = self._find_free_web_port(service, target)

@@ -30,6 +30,7 @@ from manager.store.indexes import slot_of
 from manager.store.replicas import expand_for_task, format_replica_name, get_project_id
 from manager.store.roles import get_role
 from manager.store.snapshot import Snapshot
+from manager.web.port_moves import get_backend_ports
 
 
 def build_service_endpoint(snapshot: Snapshot, service_id: Id) -> ServiceEndpoint | None:
@@ -167,7 +168,7 @@ def task_to_backend(snapshot: Snapshot, task: Task, service_name: str) -> Backen
     """
     if not is_backend(task):
         return None
-    template = snapshot.template_of(task)
+    template, service = snapshot.template_of(task), snapshot.services.get(task.service_id)
     project = get_project_id(snapshot, template)
     names = _container_names(snapshot, task, template, project)
     is_started = task.state >= TaskState.STARTING
@@ -189,6 +190,7 @@ def task_to_backend(snapshot: Snapshot, task: Task, service_name: str) -> Backen
         addresses=get_routed_addresses(snapshot, task),
         container_name=f"{service_name}.{task.slot or task.node_id}.{task.id}",
         container_id="" if task.status.container is None else task.status.container.container_id,
+        target_ports={} if service is None else get_backend_ports(snapshot, service, task),
     )
 
 

@@ -13,6 +13,7 @@ from manager.orchestrator.dependencies import creation_order
 from manager.orchestrator.drift import list_equivalent_versions
 from manager.store.snapshot import Snapshot
 from manager.store.update_order import is_rolling_back
+from manager.web.port_moves import find_task_moves
 
 
 def build_port_history(snapshot: Snapshot, service: Service) -> PortHistory | None:
@@ -33,8 +34,13 @@ def build_port_history(snapshot: Snapshot, service: Service) -> PortHistory | No
         served = own  # an earlier version cannot open a port that a later one introduced
     else:
         predecessors = [task for task in tasks if task.template_version in serving_versions] or tasks
-        inherited = max(predecessors, key=creation_order).port_history or PortHistory()
+        newest = max(predecessors, key=creation_order)
+        inherited = newest.port_history or PortHistory()
         served = _find_common_ports(predecessors) or (() if serving_versions else inherited.served)
+        # A published port that was in use remains so after its container port changes.
+        moved = find_task_moves(snapshot, service, newest).published.items()
+        targets = (port.target_port for port, old in moved if old in served and port.protocol == "tcp")
+        served = tuple(sorted({*served, *targets}))
     return PortHistory(served=served, same_version=own) if served or own else None
 
 

@@ -1,6 +1,7 @@
 """What a node's kernel must hold, decided from what the node knows."""
 
 import msgspec
+from msgspec.structs import replace
 
 from cluster.api.endpoint import (
     Backend,
@@ -26,7 +27,7 @@ from data_plane.plan.node_state import (
     with_view,
     without_task,
 )
-from data_plane.plan.published_ports import PublishedPort
+from data_plane.plan.published_ports import PublishedPort, build_balancing_chains
 from data_plane.plan.service_state import NO_SERVICES, ServiceState, ServiceTracker
 from data_plane.plan.tables import render_update
 from data_plane.plan.vip import VipBackends, VipTranslation, build_vip_translation
@@ -236,6 +237,17 @@ def test_a_published_port_leads_to_local_tasks_and_to_other_nodes_by_weight() ->
     (port,) = published(known(web, tasks=(local("a"),)))
     assert (port.protocol, port.port, port.target) == ("tcp", 8080, 80)
     assert (port.local, dict(port.remote)) == (("10.0.1.2",), {"10.96.0.2": 2})
+
+
+def test_outdated_task_is_reached_on_its_old_port() -> None:
+    old = replace(backend("a", 1, net="10.0.1.2"), target_ports={"8080/tcp": 80})
+    ports = tuple(PortConfig(published_port=number, target_port=81) for number in (8080, 9090))
+    web = service(old, backend("b", 1, net="10.0.1.3"), ports=ports)
+    tasks = (local("a"), replace(local("b"), addresses={NET.network_id: "10.0.1.3"}))
+    chains = build_balancing_chains(published(known(web, tasks=tasks)), 1)
+    for stage in "nl":
+        assert "{ 0 : 10.0.1.2 . 80, 1 : 10.0.1.3 . 81 }" in chains[f"{stage}_tcp_8080"].rules[1]
+        assert "{ 0 : 10.0.1.2 . 81, 1 : 10.0.1.3 . 81 }" in chains[f"{stage}_tcp_9090"].rules[1]
 
 
 def test_a_task_that_ended_here_is_out_until_the_managers_know_of_it_too() -> None:
