@@ -49,6 +49,7 @@ def overwrite_mounted_file(client: Client, container_id: str, file: MountedFile)
         content = open(file.source, "rb")  # noqa: SIM115 - closed below
     except OSError as error:
         raise CliError(f"cannot read {file.source}: {error.strerror or error}") from error
+    output = ""
     with content:
         # In a container without capabilities, root can't write to the files of the container's own user.
         for user in ("0", ""):

@@ -282,6 +282,8 @@ def test_a_start_first_update_gives_no_volume_two_writers(mode):
 def test_update_that_adds_an_image_volume_stays_start_first(mode):
     config = UpdateConfig(order="start-first", failure_action="continue")
     world = Project()
+    for node_id in ("n2", "n3"):  # the old and the new task share the volume's node
+        world.change_node(node_id, availability=Availability.DRAIN)
     world.create(db("plain", **mode))
     world.settle()
     old = world.running()
@@ -296,6 +298,12 @@ def test_update_that_adds_an_image_volume_stays_start_first(mode):
         world.wait(10)
         assert [task for task in world.wanted() if task.is_ready] == old
         assert len(world.running()) == 2 * len(old)
+
+    # A second attempt finds the volume already recorded.
+    for image in ("plain", "postgres"):
+        world.update(db(image, update_config=config, **mode))
+        world.wait(10)
+    assert len(world.running()) == 2 * len(old)
 
     # The unready tasks have the volume, so the next update must not overlap with them.
     world.update(db("postgres:2", update_config=config, **mode))
