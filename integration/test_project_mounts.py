@@ -69,7 +69,7 @@ def test_files_are_shared_and_updated_from_two_checkouts(remote):
 
     bob.shell("app", "printf i3 >/init.sql")
     bob.write({"site/index": "s2", "init.sql": "i4"})
-    assert "conflict in ./init.sql" in bob("up", "--dry-run")
+    assert "conflict in ./conf/b, ./init.sql" in bob("up", "--dry-run")
     bob("cp", f"{bob.directory}/init.sql", "app:/init.sql")
     assert bob.shell("app", "cat /init.sql") == "i4"
     bob("cp", f"{bob.directory}/conf/b", "app:/conf/b")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import posixpath
+import threading
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import BinaryIO, NamedTuple
@@ -78,19 +79,26 @@ def _run_dd(
         "AttachStderr": True,
     }
     exec_id = client.post(f"/containers/{container_id}/exec", request)["Id"]
-    output, is_complete = b"", False
+    output, is_complete = b"", threading.Event()
     with client.hijack(f"/exec/{exec_id}/start", {"Detach": False, "Tty": False}) as stream:
-        # A process that fails closes the stream. Its output and its exit code have the reason.
-        with suppress(OSError):
-            for chunk in iter_chunks(content):
-                stream.send(chunk)
-            is_complete = True
-        with suppress(OSError):
-            stream.write_eof()
+
+        def send() -> None:
+            with suppress(OSError):
+                for chunk in iter_chunks(content):
+                    stream.send(chunk)
+                is_complete.set()
+            with suppress(OSError):
+                stream.write_eof()
+
+        # If the process fails, nothing reads its input, and only the end of its output shows that.
+        sender = threading.Thread(target=send, daemon=True)
+        sender.start()
         with suppress(CliError, OSError):
             for _, text in iter_frames(stream):
                 output += text
+        stream.shutdown()
+        sender.join()
     state = client.get(f"/exec/{exec_id}/json")
-    if state.get("Running") or (not is_complete and not state["ExitCode"]):
+    if state.get("Running") or (not is_complete.is_set() and not state["ExitCode"]):
         return None, ""
     return state["ExitCode"], output.decode("utf-8", "replace").strip().partition("\n")[0]
