@@ -141,7 +141,9 @@ def wait_for_rollout(
     keys = {service.name: service.key for service in plan.services}
 
     def wait(targets: Mapping[str, Target], options: WaitOptions) -> bool:
-        by_key = {keys[name]: target for name, target in targets.items()}
+        by_key = {
+            keys.get(name, name.removeprefix(f"{plan.stack}_")): target for name, target in targets.items()
+        }
         return failures.wait_until_running(session, plan.stack, by_key, options)
 
     if pending.fallback is None:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from cli.session import Session
 from client.errors import CliError
 from deploy.pending import PendingDeployment
-from deploy.plan import KEEP, ApplyResult
+from deploy.plan import KEEP, OTHER_SERVICES, ApplyResult
 from deploy.progress import Target, WaitOptions
 from deploy.wait import ServicesFailed, wait_for_outcome
 
@@ -30,6 +30,13 @@ def wait_for_stack(
         )
         for service in plan.services
         if service.name in result.services
+    }
+    # The files can reach services that the command did not select.
+    reached = (key for item in plan.confirmations if item.code == OTHER_SERVICES for key in item.names)
+    targets |= {
+        name: Target(result.services[name], 0)
+        for key in reached
+        if (name := f"{plan.stack}_{key}") in result.services
     }
     options = WaitOptions(deadline)
     if pending.fallback is None:

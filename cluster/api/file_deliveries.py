@@ -40,8 +40,8 @@ class FileDelivery(Value, frozen=True, kw_only=True):
     """Committed files that the volume's node has yet to apply, or could not."""
 
     stack: str
-    version: Digest = ""
-    upload: Digest = ""
+    version: str = ""
+    upload: str = ""
     """Empty to restore `version`."""
     error: str = ""
     failed_at: int = 0

@@ -954,7 +954,7 @@ paths:
       x-role: deploy
       responses:
         '200':
-          description: An object with `Services`, `Volumes`, `CanUpload` and `NodeID`.
+          description: An object with `Services`, `Volumes`, `CanUpload`, `CanStage`, `StackVersion`, `RolledBack` and `NodeID`.
           content: {application/json: {schema: {type: object}}}
         default: {$ref: '#/components/responses/Error'}
     post:
@@ -2102,7 +2102,7 @@ paths:
     parameters: [{$ref: '#/components/parameters/name'}]
     post:
       operationId: uploadLocalFiles
-      summary: Apply an upload to a volume on this node
+      summary: Stage or apply an upload to a volume on this node
       tags: [node-to-node]
       parameters: [{name: stack, in: query, schema: {type: string}, description: Set for a new volume.}]
       requestBody:
@@ -2824,6 +2824,24 @@ components:
         Data: {type: object, description: The volumes and host paths that a Compose project mounts.}
         Notes: {type: array, items: {type: object}}
         Locations: {type: object, description: File and line by key path.}
+        Trees:
+          type: array
+          description: A project's files in volumes. The digests come from the responses to their uploads.
+          items:
+            type: object
+            required: [Volume]
+            properties:
+              Volume: {type: string}
+              Version: {type: string}
+              Upload: {type: string, description: The staged upload that the deployment delivers.}
+              Previous: {type: string}
+              Services: {type: array, items: {type: string}, description: The services that see a change.}
+        Restarted:
+          type: object
+          description: >-
+            Makes the deployment a restart, which changes only files. It has the new specs of deployed services,
+            by full name, and they are used only if a file changes.
+        RestartedVersions: {type: object, additionalProperties: {type: integer}}
     PlanRequest:
       type: object
       required: [Manifest]
@@ -2894,7 +2912,7 @@ components:
             properties:
               Code:
                 enum: [drift, lost_variables, ambiguous_data, unreachable_data, shared_volume, unused_data, replica_outage,
-                  prune_all, override_git]
+                  prune_all, other_services, override_git]
                 description: '`ambiguous_data` requires an entry in the request''s `Choices`.'
               Message: {type: string}
               Names: {type: array, items: {type: string}}

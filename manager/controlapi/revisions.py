@@ -233,7 +233,7 @@ def capture_stack(
     services, networks = {}, {}
     for service in list_stack_services(snapshot, stack):
         # New secret and config versions may reach the service only after the deploy.
-        current = _as_started(with_latest_versions(snapshot, service.spec, service))
+        current = as_started(with_latest_versions(snapshot, service.spec, service))
         services[current.name] = DeployedService(
             spec=with_network_names(snapshot, replace(current, networks=())), extensions=service.extensions
         )
@@ -259,7 +259,7 @@ def with_network_names(snapshot: Snapshot, spec: ServiceSpec) -> ServiceSpec:
     return replace(spec, task_template=replace(spec.task_template, networks=tuple(networks)))
 
 
-def _as_started(spec: ServiceSpec) -> ServiceSpec:
+def as_started(spec: ServiceSpec) -> ServiceSpec:
     """Undo a project's `stop`, which is not a state that anyone would roll back to."""
     labels = dict(spec.labels)
     replicas = labels.pop(STOPPED_REPLICAS, "")

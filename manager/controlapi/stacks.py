@@ -30,6 +30,7 @@ from cluster.api.states import Kind
 from manager.controlapi.admission import Admission, admit_update
 from manager.controlapi.revisions import (
     Author,
+    as_started,
     list_changed_services,
     record_revisions,
     retain_registry_auth,
@@ -150,10 +151,10 @@ def _is_stored(snapshot: Snapshot, stack: Stack) -> bool:
 
 
 def _collect_services(snapshot: Snapshot, stack: str) -> dict[str, DeployedService]:
-    """Return the stack's services, keyed by name."""
+    """Return the stack's services, keyed by name. Starting a stopped one later is no manual change."""
     return {
         service.spec.name: DeployedService(
-            spec=with_network_names(snapshot, service.spec), extensions=service.extensions
+            spec=with_network_names(snapshot, as_started(service.spec)), extensions=service.extensions
         )
         for service in snapshot.services_of_stack(stack).values()
     }

@@ -21,6 +21,7 @@ from cluster.api.features import (
     DEFAULT_LIMITS,
     DEFERRED_COMMITS,
     DEPLOYMENTS,
+    FILE_REVISIONS,
     HTTP2_BACKENDS,
     HTTP_REDIRECTS,
     PROBE_HOSTS,
@@ -63,6 +64,8 @@ MEMBERS: dict[str, Feature | None] = {
     "command-30 user": REVISION_ADMINISTRATORS,
     **dict.fromkeys(("command-10 force", "command-13 force"), None),
     "command-41 images": REVISION_DETAILS,
+    "command-21 trees": FILE_REVISIONS,
+    "command-41 files": None,  # it is empty unless a revision has files, which needs the newer leader
     "GitOpsState rejection_code": DEFERRED_COMMITS,
     "command-31 trust": BACKUP_MAINTENANCE,
     "WebRoute protocol": HTTP2_BACKENDS,

@@ -338,13 +338,20 @@ class _Merge:
         """Return the entry with what this checkout may not change about the uploaded one."""
         if base.flags & IGNORED and base.kind != "directory" and not entry.flags & TRACKED:
             entry = replace(entry, flags=entry.flags | IGNORED)  # also for a copy without .git
+        is_group_writable = (
+            entry.flags & IGNORED and entry.mode in _GIT_MODES and base.mode == entry.mode | 0o020
+        )
         if base.kind != entry.kind or self._old.uploaders.get(entry.path) == self._listing.checkout:
-            return entry
+            return replace(entry, mode=base.mode) if is_group_writable else entry
         if entry.flags & IGNORED and base.has_same_content(entry):
             flags = entry.flags & ~OWNED | base.flags & OWNED
             return replace(entry, mode=base.mode, uid=base.uid, gid=base.gid, flags=flags)
         # Git knows only the executable bit, so a standard mode does not undo another checkout's chmod.
-        if entry.flags & TRACKED and entry.mode in _GIT_MODES and not self._has_legacy_mode(base, entry):
+        if (
+            entry.flags & (TRACKED | IGNORED)
+            and entry.mode in _GIT_MODES
+            and not self._has_legacy_mode(base, entry)
+        ):
             return replace(entry, mode=_with_executable_bit(base.mode, entry.mode))
         return entry
 
@@ -482,7 +489,11 @@ def _record_checkout(record: Record, local: Entries, checkout: str) -> None:
             record.checkouts[path] = (*known, checkout)[-_MAX_CHECKOUTS:]
         has_special_mode = entry.flags & TRACKED and entry.kind != "link" and entry.mode not in _GIT_MODES
         uploaded = record.entries.get(path) if has_special_mode or entry.flags & IGNORED else None
-        if uploaded is not None and uploaded.has_same_content(entry) and uploaded.mode == entry.mode:
+        if (
+            uploaded is not None
+            and uploaded.has_same_content(entry)
+            and (entry.flags & IGNORED or uploaded.mode == entry.mode)
+        ):
             record.uploaders.setdefault(path, checkout)
     record.uploaders = {path: name for path, name in record.uploaders.items() if path in record.entries}
     record.reported &= record.entries.keys()

@@ -413,8 +413,9 @@ def _omit_parents(paths: list[bytes]) -> set[bytes]:
 
 
 def _list_blocked(changes: Changes, local: Entries) -> list[bytes]:
-    conflicts = {*changes.conflicts} - changes.record.disputed
-    return sorted(path for path in conflicts if path in local and local[path].flags & TRACKED)
+    entries = {path: local.get(path) or changes.record.entries.get(path) for path in changes.conflicts}
+    tracked = {path for path, entry in entries.items() if entry is not None and entry.flags & TRACKED}
+    return sorted(tracked - changes.record.disputed)
 
 
 def _check_complete(changes: Changes, local: Entries, missing: set[bytes]) -> None:

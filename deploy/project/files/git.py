@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import stat
 import subprocess
 import unicodedata
@@ -13,9 +14,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.api.project_files import IGNORED, TRACKED, Entries, Entry, get_parent, iter_ancestors
+from cluster.api.project_files import HELD, IGNORED, TRACKED, Entries, Entry, get_parent, iter_ancestors
 
 STANDARD_UMASK = 0o022
+_KEY_FILE = re.compile(rb"(.*/)?(id_[a-z0-9]+|acme\.json|\.pgpass|.*\.(key|pem))")
+"""Programs refuse such a file if others can read it, so its mode is deliberate whatever the umask."""
 
 
 class GitTree(NamedTuple):
@@ -58,7 +61,8 @@ def read_git_tree(source: str, entries: Entries, *, is_file: bool = False) -> Gi
         entry = replace(
             entries[path], path=own, flags=entries[path].flags | flags.get(own, flags.get(path, IGNORED))
         )
-        described[own] = undo_umask(entry, umask) if entry.is_revisioned else entry
+        is_private = entry.flags & HELD or (entry.flags & IGNORED and (is_file or _KEY_FILE.fullmatch(own)))
+        described[own] = entry if is_private else undo_umask(entry, umask)
     parents = {*map(get_parent, filter(None, entries))}
     unfetched = {path for path in listed if path in entries and entries[path].kind == "directory"} - parents
     unfetched |= {

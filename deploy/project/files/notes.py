@@ -89,7 +89,13 @@ def describe_conflicts(transfer: Transfer, paths: Sequence[bytes]) -> str:
         f"conflict in {format_paths(transfer.name_paths(paths))}: a container changed the cluster's version"
     )
     for path in paths:
-        if path in transfer.entries and (location := transfer.locate_in_container(path)):
+        service, _, target = (location := transfer.locate_in_container(path)).partition(":")
+        if location and path not in transfer.entries:
+            return (
+                f"{text}. To delete it, run `shoal project exec {quote(service)} rm -r {quote(target)}`. "
+                f"To keep it, {EXCLUDE_HINT}"
+            )
+        if location:
             (local,) = transfer.name_paths([path])
             return (
                 f"{text}. To overwrite it, run `shoal project cp {quote(local)} {quote(location)}`. To keep "

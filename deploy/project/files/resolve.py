@@ -168,6 +168,7 @@ class ProjectFiles:
         sync.compare(context, project, self.transfers)
         volumes = [transfer for transfer in self.transfers if transfer.listing.volume]
         again = [t for t in self.transfers if t not in volumes and trees.keep_missing(self._checkout, t)]
+        again += filter(trees.keep_excluded, volumes)
         if not is_run and (reason := notes.describe_protected(volumes)) and self._selection.confirm(reason):
             for transfer in (transfer for transfer in volumes if transfer.comparison.protected):
                 transfer.listing = replace(transfer.listing, is_confirmed=True)
@@ -176,7 +177,7 @@ class ProjectFiles:
             if transfer.comparison.overlay.copied:
                 self._copies[transfer.listing.volume] = transfer, overlay.list_copy(transfer)
                 again.append(self._copies[transfer.listing.volume][1])
-        sync.compare(context, project, again)
+        sync.compare(context, project, [*dict.fromkeys(again)])
 
     def find_obstacle(self) -> str:
         """Return why an edit cannot be delivered, or an empty string."""

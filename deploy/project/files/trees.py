@@ -89,6 +89,14 @@ def keep_missing(checkout: Checkout, transfer: Transfer) -> bool:
     return bool(kept)
 
 
+def keep_excluded(transfer: Transfer) -> bool:
+    """Leave excluded paths alone although the checkout lacks them. Return True if there are any."""
+    paths = (*transfer.comparison.deleted, *transfer.comparison.conflicts)
+    excluded = [path for path in paths if transfer.tree.is_excluded(path)]
+    transfer.listing = replace(transfer.listing, excluded=(*transfer.listing.excluded, *excluded))
+    return bool(excluded)
+
+
 def list_volume(
     checkout: Checkout,
     source: Source,

@@ -15,7 +15,7 @@ from cluster.api.specs import SecretSpec
 from cluster.api.states import NodeState, TaskState
 from manager.controlapi.control import admit
 from manager.controlapi.revisions import find_pending_drift
-from manager.controlapi.rollback_images import RollbackImages
+from manager.controlapi.rollback_images import ImageCheck, RollbackImages
 from manager.deployments.images import list_node_local_images
 from testkit.assertions import mentions, raises_code
 from tests.unit.manager.controlapi.stack_rig import LABELS, StackRig, spec
@@ -146,7 +146,7 @@ def release_twice(rig, image):
 async def test_image_must_be_on_a_node_or_in_its_registry(rig):
     image = f"app:1@sha256:{0:064}"
     release_twice(rig, image)
-    assert await check_images(rig, {image: "sha256:old"}, {}) == ({}, ())
+    assert await check_images(rig, {image: "sha256:old"}, {}) == ImageCheck()
     assert await check_images(rig, {}, {image: "sha256:digest"}) == ({}, ())
     assert (await check_images(rig, None, {})).warnings
     with raises_code(FailedPrecondition, "rollback_unavailable", kind="image", name=image):
@@ -158,7 +158,7 @@ async def test_service_is_pinned_only_if_its_tag_has_moved(rig):
     assert "sha256:old" in list_node_local_images(rig.now)
     original = dict.fromkeys(("sha256:old", "app:1", "app:1@sha256:first"), "sha256:old")
     pins = {"shop_web": "sha256:old"}
-    assert await check_images(rig, original, {}) == ({}, ())
+    assert await check_images(rig, original, {}) == ImageCheck()
     assert await check_images(rig, original, {"app:1": "sha256:first"}) == ({}, ())
     assert (await check_images(rig, original, {"app:1": "sha256:second"})).pins == pins
     assert (await check_images(rig, {**original, "app:1": "sha256:new"}, {})).pins == pins

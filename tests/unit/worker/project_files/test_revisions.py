@@ -75,6 +75,8 @@ def test_edit_to_a_tracked_file_that_a_container_changed_delivers_nothing(site):
     with raises_code(ShoalError, "file_conflict"):
         site.deliver(upload=staged.upload)
     assert site.up().blocked == (b"main.py",)
+    (site.local / "main.py").unlink()
+    assert site.up().blocked == (b"main.py",)
     assert read(site.data) == CODE | {"main.py": "c"}
 
 
@@ -120,6 +122,7 @@ def test_umask_and_owner_of_a_checkout_change_nothing(site, umasks):
     git(site.local, f"chmod +x main.py; {COMMIT}")
     site.clone("ann", umasks[0])
     (site.local / "lib").chmod(0o777)
+    git(site.local, "echo 1 >.env", umasks[0])
     site.up()
     site.clone("ci", umasks[1])
     site.local.chmod(0o700)
@@ -132,6 +135,9 @@ def test_umask_and_owner_of_a_checkout_change_nothing(site, umasks):
         0o777,
         0o644,
     ]
+    git(site.local, "echo 2 >.env", umasks[1])
+    assert site.up(checkout="ci", is_confirmed=True).replaced == (b".env",)
+    assert mode(site.data / ".env") == 0o644
     (site.local / "lib/a").chmod(0o604)
     assert site.up(checkout="ci").chmodded == (b"lib/a",)
 
