@@ -52,7 +52,7 @@ def describe_omissions(transfers: Sequence[Transfer]) -> Iterator[str]:
             yield describe_conflicts(transfer, conflicts)
     if protected := describe_protected(transfers):
         yield f"{protected}. The deployed files stay. To change them, use --yes"
-    if kept := _name(transfers, lambda transfer: (*transfer.comparison.kept, *transfer.kept)):
+    if kept := _name(transfers, _iter_kept):
         yield f"keeps the deployed {kept}, which this checkout lacks"
     if held := _name(transfers, lambda transfer: transfer.comparison.held):
         yield f"local databases and unreadable files are not copied: {held}"
@@ -133,6 +133,13 @@ def _iter_private(transfer: Transfer) -> Iterator[bytes]:
             yield min((path, *(above for above in iter_ancestors(path) if above in ignored)), key=len)
         elif _is_env_file(path) and not transfer.is_in_git:
             yield path
+
+
+def _iter_kept(transfer: Transfer) -> Iterator[bytes]:
+    """An older node also reports the files that are left out on purpose."""
+    excluded = {*transfer.listing.excluded}
+    yield from (path for path in transfer.comparison.kept if excluded.isdisjoint((path, *iter_ancestors(path))))
+    yield from transfer.kept
 
 
 def _iter_replaced_ignored(transfer: Transfer) -> Iterator[bytes]:

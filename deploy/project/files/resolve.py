@@ -228,7 +228,8 @@ class ProjectFiles:
             yield from self._describe_copies()
         changing = [t for t in self.transfers if t.listing.mode != "overlay" or t.is_seed]
         yield from notes.describe_changes(changing, self._list_new_ignored())
-        if not self._cluster.can_stage and any(t.tree.is_live and t.is_pending for t in changing):
+        is_edited = any(t.tree.is_live and (t.comparison.copied or t.comparison.deleted) for t in changing)
+        if is_edited and not self._cluster.can_stage:
             yield "a rollback does not restore the files in volumes until all nodes are upgraded"
         yield from self.iter_warnings()
 

@@ -33,6 +33,8 @@ from cluster.api.project_files import (
 )
 from deploy.project.files.sources import format_project_path
 
+MAX_READ_ONLY_DEPTH = 256
+"""An image with much deeper paths takes minutes to import."""
 _RECOVERY_FILE = re.compile(rb'(?s).{0,8}\{\s*"ClusterID"\s*:.*"Key"\s*:\s*"AGE-SECRET-KEY-')
 """The key to all backups of a cluster. The guide has users write it to their current directory."""
 _DATABASE_HEADERS = (b"SQLite format 3\0", b"\x37\x7f\x06", b"REDIS00")
@@ -106,6 +108,11 @@ def scan_tree(tree: LocalTree) -> Scan:
         for entry in _walk(tree, skipped):
             entries[entry.path] = entry
             size += entry.size
+            if not tree.is_writable and entry.path.count(b"/") > MAX_READ_ONLY_DEPTH:
+                raise CliError(
+                    f"cannot mount {format_project_path(tree.prefix)} read-only: it is more than "
+                    f"{MAX_READ_ONLY_DEPTH} directories deep. Remove `:ro`, or mount a smaller directory"
+                )
             if size > MAX_TREE_BYTES or len(entries) > MAX_TREE_ENTRIES:
                 raise TreeTooLarge(_name_largest(tree, entries, by_size=size > MAX_TREE_BYTES))
         for path, entry in [*entries.items()]:

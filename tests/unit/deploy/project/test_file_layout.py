@@ -1,6 +1,8 @@
 """Two mounts share files exactly if their sources do, and existing data stays mounted."""
 
 import json
+import shutil
+import subprocess
 from types import SimpleNamespace
 
 import pytest
@@ -128,3 +130,20 @@ def test_mounts_that_would_be_empty_are_rejected(daemon):
     daemon.can_upload = False
     with pytest.raises(CliError, match="older version"):
         daemon.up("./f:/a")
+
+
+def test_checkout_without_a_read_only_source_keeps_the_deployed_one(daemon):
+    daemon.up("./f:/a:ro", "./web:/b:ro", "./none:/c:ro")
+    (daemon.directory / "f").unlink()
+    shutil.rmtree(daemon.directory / "web")
+    assert daemon.up("./f:/a:ro", "./web:/b:ro", "./none:/c:ro") == ["", "", "image"]
+    assert daemon.files.reused_targets == {"s0": ("/a",), "s1": ("/b",)}
+
+
+def test_very_deep_read_only_directory_is_rejected(daemon):
+    subprocess.run(("mkdir", "-p", "web/" + "d/" * 1200), cwd=daemon.directory, check=True)
+    try:
+        with pytest.raises(CliError, match="directories deep"):
+            daemon.up("./web:/a:ro")
+    finally:
+        subprocess.run(("rm", "-r", "web"), cwd=daemon.directory, check=True)  # too deep for shutil

@@ -147,7 +147,7 @@ async def test_image_must_be_on_a_node_or_in_its_registry(rig):
     image = f"app:1@sha256:{0:064}"
     release_twice(rig, image)
     assert await check_images(rig, {image: "sha256:old"}, {}) == ImageCheck()
-    assert await check_images(rig, {}, {image: "sha256:digest"}) == ({}, ())
+    assert await check_images(rig, {}, {image: "sha256:digest"}) == ImageCheck()
     assert (await check_images(rig, None, {})).warnings
     with raises_code(FailedPrecondition, "rollback_unavailable", kind="image", name=image):
         await check_images(rig, {}, {})
@@ -159,7 +159,7 @@ async def test_service_is_pinned_only_if_its_tag_has_moved(rig):
     original = dict.fromkeys(("sha256:old", "app:1", "app:1@sha256:first"), "sha256:old")
     pins = {"shop_web": "sha256:old"}
     assert await check_images(rig, original, {}) == ImageCheck()
-    assert await check_images(rig, original, {"app:1": "sha256:first"}) == ({}, ())
+    assert await check_images(rig, original, {"app:1": "sha256:first"}) == ImageCheck()
     assert (await check_images(rig, original, {"app:1": "sha256:second"})).pins == pins
     assert (await check_images(rig, {**original, "app:1": "sha256:new"}, {})).pins == pins
     with raises_code(FailedPrecondition, "rollback_unavailable", kind="image"):
