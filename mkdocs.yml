@@ -51,6 +51,7 @@ nav:
           - guides/migrate-from-swarm.md
       - Deploy:
           - guides/compose.md
+          - guides/project-files.md
           - guides/build-images.md
           - guides/secret-stores.md
           - guides/ci.md
