@@ -15,7 +15,7 @@ import pytest
 
 from integration.apps.image_builder import build_images, read_tagged_name
 from testkit import leftovers
-from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
+from testkit.cluster_rig import REPOSITORY, SHOALD, Cluster, Daemon
 from testkit.commands import output
 from testkit.netlab import Host, engine_skip_reason, run_parallel
 from testkit.registry import REGISTRY, push, serve_registry
@@ -119,12 +119,13 @@ def start_rig(
     managers: int = 1,
     workers: int = 2,
     flags: Sequence[str] = (),
+    program: Sequence[str] = SHOALD,
 ) -> Iterator[Rig]:
     """Start nodes without images. Projects find the images under `${REGISTRY}`."""
     if reason := engine_skip_reason():
         pytest.skip(reason)
     archives = build_images(images)
-    with Cluster(tag, directory, network="10.97.0") as cluster:
+    with Cluster(tag, directory, network="10.97.0", program=program) as cluster:
         manager = cluster.bring_up(*flags, managers=managers, workers=workers)
         manager.set_heartbeat("20s")  # a busy machine or a daemon restart must not lose a node
         outside = cluster.client()
