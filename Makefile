@@ -13,7 +13,7 @@ PYTHONS ?= 3.13 3.14
 ON_ENGINE = $(if $(ENGINE),export PATH="$(CURDIR)/.engines/$(ENGINE)/bin:$$PATH" SHOAL_TEST_ENGINE=$(ENGINE);)
 unexport PYTHONDONTWRITEBYTECODE  # see conftest.py
 
-.PHONY: help setup engines other-engines lint format docs test js-tools beside-lint beside-fast test-fast test-newest test-pythons test-integration test-newest-engine test-apps test-guides test-rollouts test-vm safety-lists sim chaos soak test-upgrade release-check demo console-demo console-picture console-pages bench clients deb dist clean
+.PHONY: help setup engines other-engines lint format docs test js-tools beside-lint beside-fast test-fast test-newest test-pythons test-integration test-newest-engine test-apps test-week test-guides test-rollouts test-vm safety-lists sim chaos soak test-upgrade release-check demo console-demo console-picture console-pages bench clients deb dist clean
 
 help:  ## List the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 20
@@ -81,12 +81,16 @@ endif
 test-newest-engine:  ## Run the integration tests on the newest packaged Docker, with the containerd image store (root)
 	@$(MAKE) --no-print-directory test-integration ENGINE=$(NEWEST_ENGINE)
 
-test-apps chaos: ENGINE := $(or $(ENGINE),$(NEWEST_ENGINE))
+test-apps test-week chaos: ENGINE := $(or $(ENGINE),$(NEWEST_ENGINE))
 
 test-apps: setup-apps  ## Test real applications, and compare with Docker Compose (root) [APP_SEEDS=1-20]
 	@packaging/engines.sh 28 $(ENGINE) compose buildx rclone
 	@$(PY) -m integration.apps.image_builder >/dev/null
 	$(ON_ENGINE) APP_SEEDS=$(APP_SEEDS) $(PY) -m pytest -q integration/apps
+
+test-week: setup-test  ## Play a team's week on a project, which is a part of test-apps (root) [APP_SEEDS=1-30]
+	@packaging/engines.sh 28 $(ENGINE)
+	$(ON_ENGINE) APP_SEEDS=$(APP_SEEDS) $(PY) -m pytest -q integration/apps/test_week.py
 
 test-guides: setup-test setup-apps setup-postgres  ## Follow the guides in sequence on one cluster (root)
 	@packaging/engines.sh rclone sops

@@ -8,6 +8,8 @@ from functools import partial
 import pytest
 
 from integration.test_cluster_upgrade_from import extract_commit
+from integration.week.player import play_week, prepare_cluster
+from integration.week.steps import SHORT_SEED
 from testkit import node_disk
 from testkit.api_client import send_request
 from testkit.assertions import fails_with, mentions
@@ -126,6 +128,11 @@ def test_checkout_changes_only_the_services_and_files_that_it_names(remote):
         bob("up", "-d", "--force-recreate", "--rollback-on-failure", "web")
     assert ann.shell("web", probe) == "productiontrueowlive"
     ann("down", "-v", "--yes")
+
+
+def test_commands_of_a_short_week_change_only_what_they_name(remote, tmp_path):
+    prepare_cluster(remote, tmp_path)
+    play_week(remote, SHORT_SEED)
 
 
 @pytest.mark.soak

@@ -19,6 +19,7 @@ import sys
 import tempfile
 import threading
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from functools import cache
 from pathlib import Path
 
@@ -29,6 +30,7 @@ import compose_specs
 import deploy
 import stack_specs
 from cli.main import main
+from cluster.kernel.netns import enter_netns
 from testkit.waits import is_listening, wait_until
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -41,8 +43,9 @@ def shoal(
     timeout: float = 300,
     env: Mapping[str, str] | None = None,
     cwd: Path | None = None,
+    namespace: Path | None = None,
 ) -> subprocess.CompletedProcess[bytes]:
-    """Run a `shoal` command to completion."""
+    """Run a `shoal` command to completion. `namespace` is the network namespace of a lab host."""
     with (
         tempfile.TemporaryDirectory(prefix="shoal-cli-") as directory,
         socket.socket(socket.AF_UNIX) as connection,
@@ -57,6 +60,7 @@ def shoal(
                 "env": dict(env or os.environ),
                 "folder": str(cwd or Path.cwd()),
                 "ends": list(map(str, stdio_paths)),
+                "namespace": str(namespace or ""),
             }
             stream.write(json.dumps(request) + "\n")
             stream.flush()
@@ -103,7 +107,9 @@ class _CommandHandler(socketserver.StreamRequestHandler):
             self.wfile.write(b"%d\n" % _run(**json.loads(request)))
 
 
-def _run(arguments: Sequence[str], env: Mapping[str, str], folder: str, ends: Sequence[str]) -> int:
+def _run(
+    arguments: Sequence[str], env: Mapping[str, str], folder: str, ends: Sequence[str], namespace: str
+) -> int:
     for fd, path in enumerate(ends):
         os.dup2(os.open(path, os.O_WRONLY | os.O_CREAT if fd else os.O_RDONLY), fd)
     os.environ.clear()
@@ -111,7 +117,8 @@ def _run(arguments: Sequence[str], env: Mapping[str, str], folder: str, ends: Se
     os.chdir(folder)
     sys.argv = ["shoal", *arguments]
     try:
-        main()
+        with enter_netns(Path(namespace)) if namespace else nullcontext():
+            main()
     except SystemExit as error:
         return int(error.code or 0)
     finally:

@@ -1,0 +1,292 @@
+"""Turns a seed into a week's steps. Pure.
+
+A week is a shuffled list of episodes, such as "deploy, then roll back". Every week has the essential ones.
+tests/unit/testkit/test_week.py checks that each command of the CLI is either played or listed in EXCUSED.
+"""
+
+import random
+from collections.abc import Callable, Iterator, Sequence
+from typing import Literal, NamedTuple, get_args
+
+from integration.week.application import SERVICES, Application, with_dependencies
+
+SEEDS = range(1, 31)
+"""The seeds of `make test-apps`."""
+SHORT_SEED = 0
+"""The seed of `make test`. It has only the essential episodes."""
+DEVELOPERS = ("ann", "bob")
+TEAM = (*DEVELOPERS, "ci")
+
+_GITOPS = "controls a stack that the cluster deploys from Git, which has no checkout"
+_STACK_FILE = "reads stack files, not Compose projects"
+_REGISTRY = "only exchanges images with a registry"
+_BLOCKS = "changes nothing, and runs until it is interrupted or a container exits"
+_READS_CONTAINER = "only reads a container's file system"
+EXCUSED = {
+    "project attach": _BLOCKS,
+    "project commit": _READS_CONTAINER,
+    "project events": _BLOCKS,
+    "project export": _READS_CONTAINER,
+    "project port": "changes nothing, and needs a published port",
+    "project port-forward": _BLOCKS,
+    "project pull": _REGISTRY,
+    "project push": _REGISTRY,
+    "project wait": _BLOCKS,
+    "project watch": "copies files without a plan, which is its purpose. See test_project_watch.py",
+    "stack config": _STACK_FILE,
+    "stack deploy": _STACK_FILE,
+    "stack diff": _STACK_FILE,
+    "stack pause": _GITOPS,
+    "stack sync": _GITOPS,
+    "stack unfollow": _GITOPS,
+    "stack unpause": _GITOPS,
+}
+VIEWS = {
+    **dict.fromkeys(("project config", "project images", "project logs", "project ls", "project ps"), ()),
+    **dict.fromkeys(("project top", "project version", "project volumes"), ()),
+    **dict.fromkeys(("stack history", "stack logs", "stack ls", "stack ps", "stack services"), ()),
+    "project stats": ("--no-stream",),
+    "stack status": (),
+}
+"""The commands that must change nothing, with their flags."""
+
+EditKind = Literal[
+    "main", "code", "add", "delete", "settings", "static", "schema", "conf", "release",
+    "secret", "env", "test data", "dist", "commit", "pull",
+]  # fmt: skip
+WriteKind = Literal["upload", "row", "settings", "install", "code", "env"]
+
+
+class Edit(NamedTuple):
+    """A developer changes their checkout."""
+
+    who: str
+    kind: EditKind
+
+
+class Command(NamedTuple):
+    who: str
+    name: str
+    services: tuple[str, ...] = ()
+    flags: tuple[str, ...] = ()
+    insists: bool = False
+    """If the command is rejected, the user resolves the conflicts or adds --yes, and repeats it."""
+
+    @property
+    def verb(self) -> str:
+        return self.name.split()[-1]
+
+    @property
+    def selection(self) -> frozenset[str]:
+        """The services that the command may change without a confirmation."""
+        named = frozenset(self.services or SERVICES)
+        if self.verb in ("up", "start", "run") and "--no-deps" not in self.flags:
+            return with_dependencies(named) - (named if self.verb == "run" else frozenset())
+        return frozenset() if self.verb == "run" else named
+
+
+class Write(NamedTuple):
+    """A container changes a file."""
+
+    command: Command
+    kind: WriteKind
+
+
+class VolumeOperation(NamedTuple):
+    command: Command
+    volume: str
+
+
+class BadRelease(NamedTuple):
+    """A deployment with a syntax error, and its rollback."""
+
+    up: Command
+    rollback: Command | None
+    """None if the cluster rolls back by itself."""
+
+
+class Race(NamedTuple):
+    """Two commands at the same time."""
+
+    first: Command
+    second: Command
+
+
+Step = Edit | Command | Write | VolumeOperation | BadRelease | Race
+
+
+def list_commands(step: Step) -> list[Command]:
+    return [step] if isinstance(step, Command) else [part for part in step if isinstance(part, Command)]
+
+
+def generate_week(seed: int) -> tuple[Application, list[Step]]:
+    app = Application(f"week{seed}", "src" if seed % 2 else ".", migrations=300 if seed % 5 == 1 else 1)
+    episodes = _Episodes(random.Random(seed), app)
+    chosen = [*episodes.essential]
+    if seed != SHORT_SEED:
+        # In turn, so that a few seeds cover all of them.
+        chosen += [episodes.optional[(seed * 5 + n) % len(episodes.optional)] for n in range(5)]
+    episodes.rng.shuffle(chosen)
+    steps = [Command("ann", "up"), Write(Command("ann", "project exec"), "row")]
+    for episode in chosen:
+        steps += episode()
+    return app, [*steps, Command("ci", "up", insists=True)]
+
+
+class _Episodes:
+    def __init__(self, rng: random.Random, app: Application) -> None:
+        self.rng, self._app = rng, app
+        self.essential: Sequence[Callable[[], Iterator[Step]]] = (
+            self._restart_another_service, self._run_with_local_secret, self._move, self._restore,
+            self._release_syntax_error, self._roll_back, self._race,
+        )  # fmt: skip
+        self.optional: Sequence[Callable[[], Iterator[Step]]] = (
+            self._deploy_some, self._stop_and_start, self._run, self._conflict, self._take_down, self._look,
+            self._deploy_some, self._remove_service, self._roll_back_further, self._operate, self._run,
+        )  # fmt: skip
+
+    # -- parts -----------------------------------------------------------------------------------------------
+    def _maybe(self, *items: str, chance: float = 0.5) -> tuple[str, ...]:
+        return items if self.rng.random() < chance else ()
+
+    def _work(self, who: str, *kinds: EditKind) -> Iterator[Step]:
+        """Make these edits and some random ones. CI gets them from a developer's commit."""
+        author = self.rng.choice(DEVELOPERS) if who == "ci" else who
+        edits = (*self._maybe("pull", chance=0.4), *self.rng.sample(get_args(EditKind), 2), *kinds)
+        for kind in (*edits, *self._maybe("commit", chance=1 if who == "ci" else 0.3)):
+            yield Edit(author, kind)
+
+    def _write(self, *kinds: WriteKind) -> Write:
+        kind = self.rng.choice(kinds or ("upload", "row", "upload", "row", *get_args(WriteKind)))
+        name = "project cp" if kind == "upload" and self.rng.random() < 0.5 else "project exec"
+        return Write(Command(self.rng.choice(DEVELOPERS), name), kind)
+
+    def _up(self, who: str) -> Command:
+        name = self.rng.choice(("up", "project up"))
+        return Command(who, name, flags=self._maybe("--yes", chance=0.25), insists=True)
+
+    def _select(self, who: str, name: str) -> Command:
+        services = tuple(self.rng.sample(SERVICES, self.rng.choice((1, 1, 2))))
+        flags = (*self._maybe("--yes", chance=0.3), *self._maybe("--no-deps", chance=0.4))
+        return Command(who, name, services, flags, insists=self.rng.random() < 0.5)
+
+    def _operate_volume(self, verb: str, volume: str) -> VolumeOperation:
+        return VolumeOperation(Command(self.rng.choice(DEVELOPERS), f"volume {verb}"), volume)
+
+    # -- essential episodes ----------------------------------------------------------------------------------
+    def _restart_another_service(self) -> Iterator[Step]:
+        who = self.rng.choice(DEVELOPERS)
+        yield from self._work(who, "code", "delete")
+        yield Command(who, "project restart", (self.rng.choice(("cache", "db", "proxy")),))
+
+    def _run_with_local_secret(self) -> Iterator[Step]:
+        who = self.rng.choice(DEVELOPERS)
+        yield from self._work(who, "secret", "code", "add")
+        yield Command(who, "project run", ("web",), ("--no-deps",))
+
+    def _move(self) -> Iterator[Step]:
+        who = self.rng.choice(TEAM)
+        yield self._write()
+        yield self._operate_volume("move", self._app.code)
+        yield from self._work(who, "delete", "add")
+        yield self._up(who)
+
+    def _restore(self) -> Iterator[Step]:
+        volume, who = self.rng.choice((self._app.code, *self._app.volumes)), self.rng.choice(TEAM)
+        yield self._operate_volume("backup", volume)
+        yield from self._work(who, "add", "delete", "schema")
+        yield self._up(who)
+        yield self._operate_volume("restore", volume)
+        if self.rng.random() < 0.3:
+            yield Command(who, "stack rollback")
+        yield self._up(self.rng.choice((who, *TEAM)))
+
+    def _release_syntax_error(self) -> Iterator[Step]:
+        who = self.rng.choice(TEAM)
+        yield from self._work(who, "add", "delete")
+        if self.rng.random() < 0.6:
+            yield BadRelease(Command(who, "up", flags=("--rollback-on-failure",)), None)
+        else:
+            yield BadRelease(Command(who, "up"), Command(self.rng.choice(TEAM), "stack rollback"))
+
+    def _roll_back(self) -> Iterator[Step]:
+        yield from self._work("bob", "code", "add", "delete", "env", *self._maybe("secret", "settings"))
+        yield Command("bob", "up", insists=True)
+        yield self._write()
+        if self.rng.random() < 0.2:
+            yield self._operate_volume("move", self.rng.choice(self._app.volumes))
+        yield Command(self.rng.choice(TEAM), "stack rollback")
+        if self.rng.random() < 0.5:
+            yield Command("bob", "project restart", ("web",))
+
+    def _race(self) -> Iterator[Step]:
+        first, second = self.rng.sample(TEAM, 2)
+        for who in (first, second):
+            yield from self._work(who, "code", *self._maybe("main", "release"))
+        other = self._up(second) if self.rng.random() < 0.7 else self._select(second, "up")
+        yield Race(self._up(first), other)
+
+    # -- optional episodes -----------------------------------------------------------------------------------
+    def _deploy_some(self) -> Iterator[Step]:
+        who = self.rng.choice(TEAM)
+        yield from self._work(
+            who, *self.rng.sample(("secret", "static", "schema", "conf", "main", "release"), 3)
+        )
+        yield self._select(who, self.rng.choice(("up", "project restart")))
+
+    def _stop_and_start(self) -> Iterator[Step]:
+        who, services = self.rng.choice(TEAM), self._maybe(self.rng.choice(SERVICES), chance=0.8)
+        yield Command(self.rng.choice(TEAM), "project stop", services)
+        if services and services != ("db",):  # without db, a new container of web would wait
+            yield from self._deploy_some()
+        yield from self._work(who, "main", "static", "schema")
+        yield Command(who, "project start", services, insists=True)
+
+    def _run(self) -> Iterator[Step]:
+        who, service = self.rng.choice(TEAM), self.rng.choice(("web", "web", "db", "proxy"))
+        yield from self._work(who, "conf", "main", "delete", *self._maybe("schema"), *self._maybe("secret"))
+        flags = (*self._maybe("--yes", chance=0.4), *(self._maybe("--build") if service == "web" else ()))
+        yield Command(who, "project run", (service,), flags)
+
+    def _conflict(self) -> Iterator[Step]:
+        who = self.rng.choice(TEAM)
+        yield self._write("settings")
+        yield self._write("code", "env", "install")
+        yield from self._work(who, "settings", "env", "code")
+        yield self._up(who)
+
+    def _take_down(self) -> Iterator[Step]:
+        who = self.rng.choice(TEAM)
+        yield self._write()
+        yield Command(self.rng.choice(TEAM), self.rng.choice(("down", "project down", "stack rm")))
+        yield from self._work(who, "delete")
+        yield self._up(who)
+
+    def _remove_service(self) -> Iterator[Step]:
+        name, flags = self.rng.choice((("down", ()), ("project rm", ("--stop", "--force"))))
+        yield Command(self.rng.choice(TEAM), name, (self.rng.choice(("web", "proxy", "cache")),), flags)
+        yield self._up(self.rng.choice(TEAM))
+
+    def _roll_back_further(self) -> Iterator[Step]:
+        who = self.rng.choice(TEAM)
+        yield Command(who, "stack rollback", flags=self._maybe("--to", chance=0.7))
+        yield from self._work(who, "main")
+        yield self._select(who, "project restart")
+        yield Command(who, "project run", ("web",), ("--no-deps",))
+        yield self._up(who)
+
+    def _look(self) -> Iterator[Step]:
+        who = self.rng.choice(DEVELOPERS)
+        yield from self._work(who, "main", "secret", "delete")
+        yield Command(who, "up", flags=("--dry-run",))
+        yield Command(who, "project build")
+        for name in self.rng.sample(sorted(VIEWS), 5):
+            yield Command(who, name, flags=VIEWS[name])
+
+    def _operate(self) -> Iterator[Step]:
+        who, service = self.rng.choice(DEVELOPERS), (self.rng.choice(SERVICES),)
+        yield from self._work(who, "code", "secret", "release")
+        yield Command(who, "project scale", ("cache",))
+        yield Command(who, "project kill", service, ("--signal", "SIGHUP"))
+        yield Command(who, "project pause", service)
+        yield Command(who, "project unpause", service)
