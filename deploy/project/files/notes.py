@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import posixpath
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from shlex import quote
 
 from client.util.humanize import format_decimal_size
@@ -47,9 +47,9 @@ def describe_changes(transfers: Sequence[Transfer], ignored_files: Iterable[str]
 
 
 def describe_omissions(transfers: Sequence[Transfer]) -> Iterator[str]:
-    for transfer in transfers:
-        if conflicts := [p for p in transfer.comparison.conflicts if p not in transfer.comparison.protected]:
-            yield describe_conflicts(transfer, conflicts)
+    conflicts = {t: sorted({*t.comparison.conflicts}.difference(t.comparison.protected)) for t in transfers}
+    if any(conflicts.values()):
+        yield describe_conflicts(conflicts)
     if protected := describe_protected(transfers):
         yield f"{protected}. The deployed files stay. To change them, use --yes"
     if kept := _name(transfers, _iter_kept):
@@ -84,11 +84,12 @@ def describe_protected(transfers: Sequence[Transfer]) -> str:
     return "; ".join(filter(None, problems))
 
 
-def describe_conflicts(transfer: Transfer, paths: Sequence[bytes]) -> str:
+def describe_conflicts(conflicts: Mapping[Transfer, Sequence[bytes]]) -> str:
+    """Name all conflicts, with the command that resolves the first."""
     text = (
-        f"conflict in {format_paths(transfer.name_paths(paths))}: a container changed the cluster's version"
+        f"conflict in {_name([*conflicts], conflicts.__getitem__)}: a container changed the cluster's version"
     )
-    for path in paths:
+    for transfer, path in ((transfer, path) for transfer, paths in conflicts.items() for path in paths):
         service, _, target = (location := transfer.locate_in_container(path)).partition(":")
         if location and path not in transfer.entries:
             return (
@@ -138,7 +139,9 @@ def _iter_private(transfer: Transfer) -> Iterator[bytes]:
 def _iter_kept(transfer: Transfer) -> Iterator[bytes]:
     """An older node also reports the files that are left out on purpose."""
     excluded = {*transfer.listing.excluded}
-    yield from (path for path in transfer.comparison.kept if excluded.isdisjoint((path, *iter_ancestors(path))))
+    yield from (
+        path for path in transfer.comparison.kept if excluded.isdisjoint((path, *iter_ancestors(path)))
+    )
     yield from transfer.kept
 
 

@@ -190,7 +190,7 @@ class ProjectFiles:
                     "deploy only the services that do not mount it, name them"
                 )
             if comparison.blocked and self._selection.purpose != "run":
-                problem = notes.describe_conflicts(transfer, comparison.blocked)
+                problem = notes.describe_conflicts({transfer: comparison.blocked})
                 if {*comparison.blocked} <= {*comparison.protected}:
                     problem = f"{notes.describe_protected([transfer])}. To replace it, use --yes"
                 return f"{problem}. No changes were made"
@@ -491,7 +491,7 @@ class ProjectFiles:
                 name = transfer.listing.volume
                 _seed(context, project, transfer, seeds.get(name) or _select_node(context, manifest, name))
             if conflicts := [path for path in transfer.comparison.conflicts if path not in planned.conflicts]:
-                context.warn_once(f"! {notes.describe_conflicts(transfer, conflicts)}")
+                context.warn_once(f"! {notes.describe_conflicts({transfer: conflicts})}")
         if obstacle := self.find_obstacle():
             raise CliError(obstacle)
         return self.list_updates()
