@@ -38,6 +38,15 @@ def clone(remote, checkout, user):
     return remote.checkout(f"{user}/{checkout.directory.name}")
 
 
+def upgrade(remote):
+    for daemon in remote.cluster.daemons.values():
+        node_disk.keep_namespace(remote.cluster.folder / "disks", daemon.name, daemon.engine_pid)
+        daemon.stop()
+        daemon.source = REPOSITORY
+        daemon.start()
+    wait_until(lambda: remote.manager.get("/shoal/stacks/any/files")["CanStage"], what="the upgrade ends")
+
+
 def test_files_are_shared_and_updated_from_two_checkouts(remote):
     ann = remote.checkout("ann/shop")
     ann.write({"conf/a": "a1", "conf/b": "b1", "init.sql": "i1", "site/index": "s1", "../up.ini": "u1"})
@@ -230,14 +239,7 @@ def test_project_of_the_first_release_keeps_its_data_and_containers(archive, tmp
         containers = old("ps", "-q")
         assert "until all nodes are upgraded" in new("up", "-d")
 
-        for daemon in remote.cluster.daemons.values():
-            node_disk.keep_namespace(remote.cluster.folder / "disks", daemon.name, daemon.engine_pid)
-            daemon.stop()
-            daemon.source = REPOSITORY
-            daemon.start()
-        wait_until(
-            lambda: remote.manager.get("/shoal/stacks/blog/files")["CanUpload"], what="the upgrade ends"
-        )
+        upgrade(remote)
         colleague = clone(remote, new, "bob")
         for client in (new, old, colleague):
             output = client("up", "-d")
@@ -262,6 +264,36 @@ def test_project_of_the_first_release_keeps_its_data_and_containers(archive, tmp
         new.define(ON_WORKER, app=[f"{remote.home}/ann/posts:/m/1"])
         new("up", "-d", "--yes")
         assert new.shell("app", "ls /m/1") == "1"
+
+
+@pytest.mark.soak
+def test_project_of_the_previous_release_keeps_its_containers_and_rolls_back(archive, tmp_path):
+    source = extract_commit("639618d", tmp_path / "old")
+    with start_remote_cluster("pmprev", archive, source) as remote:
+        old, new = remote.checkout("ann/blog", source), remote.checkout("ann/blog")
+        old.write(
+            {"app/main": "1", "app/old": "o", "app/.env": "e1", "app/cache/a": "a", ".gitignore": ".env"}
+        )
+        port = {"target": 80, "published": 8080, "mode": "host"}
+        service = {key: value for key, value in ON_WORKER.items() if key not in ("network_mode", "deploy")}
+        old.define(service | {"ports": [port]}, app=["./app:/app", "/app/cache", "./site:/site:ro"])
+        old.write({"site/index": "s"})
+        script = "git init -q site && git -C site add -A && git init -q && git add app && chmod -R go= site"
+        run(("sh", "-c", f"cd {old.directory} && {script}"))
+        old("up", "-d")
+        old.shell("app", "printf w >/app/written")
+        containers = old("ps", "-q")
+
+        upgrade(remote)
+        for client in (new, old, new):
+            output = client("up", "-d")
+            assert client("ps", "-q") == containers, output
+        new.write({"app/main": "2", "app/.env": "e2"})
+        (new.directory / "app/old").unlink()
+        new("up", "-d")
+        assert new.shell("app", "cat /app/main /app/.env; test ! -e /app/old") == "2e2"
+        remote.manager.shoal("stack", "rollback", "blog")
+        assert new.shell("app", "cat /app/main /app/old /app/.env /app/written") == "1oe2w"
 
 
 @pytest.mark.soak

@@ -126,7 +126,7 @@ class Rig:
         await self.control.execute(None, command)
 
     async def deploy(
-        self, *services, parts=(), is_project=True, user="", admin="", following=None, **options
+        self, *services, parts=(), trees=(), is_project=True, user="", admin="", following=None, **options
     ):
         commands = list(parts)
         for spec, extensions in services:
@@ -139,6 +139,7 @@ class Rig:
             request_id=self.generate_id(),
             spec=StackSpec(name="shop", text="services: {}", is_project=is_project),
             parts=tuple(commands),
+            trees=trees,
             following=following,
             deployment=options.get("deployment")
             or DeploymentOptions(**{"restart_dependents": True, **options}),
