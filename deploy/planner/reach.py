@@ -48,6 +48,8 @@ def add_reached_services(
             step = replace(
                 step, note="", restart_count=get_desired_task_count(service) if is_restarted else 0
             )
+        elif step.action == KEEP and not step.note and _is_running(service):
+            step = replace(step, note="no restart")
         if name not in selected:
             step = replace(step, note="not selected, but shares the files")
             others += [name.removeprefix(f"{manifest.stack}_")] * _is_running(service)

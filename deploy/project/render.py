@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from client import inputs
 from client.context import ClientContext
 from cluster.api.deployments import DeploymentOptions, DeploymentSource
+from cluster.api.file_deliveries import format_paths
 from compose_specs.model import Deploy, Service
 from compose_specs.project import Project
 from compose_specs.swarm.host_paths import EmbeddedFile, normalize_bind_sources
@@ -31,6 +32,7 @@ from deploy.project.files.resolve import ProjectFiles, Selection, prepare_files
 from deploy.stack_source import InvalidStackError, find_used_variables, redact_variables
 from stack_specs.errors import FieldError, StackError, format_key_path
 from stack_specs.file_data import iter_encryption_warnings
+from stack_specs.plan_note import PlanNote
 
 _COMPLETED_CONDITION = "service_completed_successfully"
 
@@ -93,6 +95,10 @@ def render_project(
     objects = converted.requests
     if only is not None:
         objects = select_files(objects, (item.body for item in objects.services if item.stack_name in only))
+    notes = converted.notes
+    if options.rollback_on_failure and (paths := format_paths(files.mounted_in_place)):
+        text = f"a rollback cannot restore the files in {paths}, which are mounted in place on a node"
+        notes += (PlanNote(path=("volumes",), text=text),)
     manifest = Manifest(
         stack=name,
         objects=objects,
@@ -107,7 +113,7 @@ def render_project(
             remove_old_images=True,
         ),
         data=mount_sources.describe_data(resolved, local_node_id, files.origins),
-        notes=converted.notes,
+        notes=notes,
         locations=_locate_keys(project),
         trees=files.list_updates(),
     )

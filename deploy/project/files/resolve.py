@@ -154,6 +154,16 @@ class ProjectFiles:
         )
 
     @property
+    def mounted_in_place(self) -> list[str]:
+        """The sources with files that tasks mount from a node's own disk."""
+        shared = (
+            bind
+            for bind, place in self._mounts.items()
+            if isinstance(place, Shared) and not place.store.is_volume
+        )
+        return [bind.source.label for bind in shared if self._is_selected(bind) and not bind.source.is_empty]
+
+    @property
     def origins(self) -> dict[str, str]:
         """The project path of each of the `volumes`, and of each path that is mounted in place."""
         return {name: source.path for name, source in self.volumes.items()} | {
@@ -400,7 +410,7 @@ class ProjectFiles:
             mode: Literal["apply", "stage", "overlay"] = (
                 "stage" if not is_run else "overlay" if in_use else "apply"
             )
-            listing = replace(listing, mount_points=tuple(in_use), mode=mode)
+            listing = replace(listing, mount_points=tuple(in_use.intersection(mounts.values())), mode=mode)
         transfer = trees.list_volume(
             self._checkout,
             source,
