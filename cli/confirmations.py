@@ -26,7 +26,10 @@ from deploy.plan import (
 _PROMPTS = {
     UNUSED_DATA: ("Continue without this data?", "use --yes to continue without this data"),
     REPLICA_OUTAGE: ("Scale down anyway?", "use --yes to scale down anyway"),
-    OTHER_SERVICES: ("Continue?", "name those services too, or use --yes to confirm"),
+    OTHER_SERVICES: (
+        "Continue?",
+        "name those services too, or use --yes to confirm. With `run`, use --no-deps to leave them alone",
+    ),
     DRIFT: ("Continue?", "use --yes to confirm"),
     LOST_VARIABLES: (
         "Continue without these variables?",

@@ -80,11 +80,11 @@ def test_files_are_shared_and_updated_from_two_checkouts(remote):
 
     bob.shell("app", "printf i3 >/init.sql")
     bob.write({"site/index": "s2", "init.sql": "i4"})
-    assert "conflict in ./conf/b, ./init.sql" in bob("up", "--dry-run")
+    assert "shoal up -d --overwrite ./conf/b --overwrite ./init.sql" in bob("up", "--dry-run")
     bob("cp", f"{bob.directory}/init.sql", "app:/init.sql")
     assert bob.shell("app", "cat /init.sql") == "i4"
-    bob("cp", f"{bob.directory}/conf/b", "app:/conf/b")
-    assert "conflict" not in bob("up", "-d")
+    assert "conflict" not in bob("up", "-d", "--overwrite", "./conf/b")
+    assert bob.shell("app", "cat /conf/b") == "b3"
     assert bob.shell("site", "cat /site/* /up.ini /empty") == "s2t1u1"
     with fails_with("only copy of ./conf"):
         bob("down", "-v")
@@ -98,10 +98,13 @@ def test_checkout_changes_only_the_services_and_files_that_it_names(remote):
         "web": {**ON_WORKER, "command": ["sh", "-c", script], "user": "33", "volumes": [".:/app"]},
         "db": {**ON_WORKER, "volumes": ["./key:/key:ro", "./dist:/dist:ro", "./pub:/pub:ro", "./data:/data"]},
     }
-    services = {name: {**service, "secrets": ["pw"]} for name, service in services.items()}
-    compose = json.dumps({"name": "notes", "services": services, "secrets": {"pw": {"file": "../pw"}}})
+    services = {name: {**service, "secrets": ["pw", "env"]} for name, service in services.items()}
+    services["web"]["depends_on"] = {"migrate": {"condition": "service_completed_successfully"}}
+    services["migrate"] = {**ON_WORKER, "command": "sh -c 'ls /app/steps >/app/ran'", "volumes": [".:/app"]}
+    secrets = {"pw": {"file": "../pw"}, "env": {"file": ".env"}}
+    compose = json.dumps({"name": "notes", "services": services, "secrets": secrets})
     ann.write({"compose.yaml": compose, ".gitignore": ".env\nkey\ndist\npub/built", "../pw": "live"})
-    ann.write({"main.sh": "true", "lib/old": "o", "data/.gitkeep": "", "pub/index": "i1"})
+    ann.write({"main.sh": "true", "lib/old": "o", "data/.gitkeep": "", "steps/1": "", "pub/index": "i1"})
     ann.write({".env": "production", "key": "k", "dist/a": "d", "pub/built/a": "b"})
     commit = "git add -A && git -c user.name=t -c user.email=t@t commit -qm change"
     run(("sh", "-c", f"cd {ann.directory} && git init -q && {commit}"))
@@ -124,7 +127,7 @@ def test_checkout_changes_only_the_services_and_files_that_it_names(remote):
         bob("restart", "web")
     assert ann("ps", "-q") == containers
     assert ann.shell("web", probe) == "productiontrueowlive"
-    assert ann.shell("db", "cat /key /dist/a /pub/built/a /data/run") == "kdbr"
+    assert ann.shell("db", "cat /key /dist/a /pub/built/a /data/run /run/secrets/env") == "kdbrproduction"
     assert "notes_pw-run" not in remote.manager.shoal("secret", "ls")
 
     bob.write({"../pw": "live"})
@@ -134,8 +137,11 @@ def test_checkout_changes_only_the_services_and_files_that_it_names(remote):
     bob("restart", "web")
     assert ann.shell("web", probe) == "productiontrueowlive"
     with fails_with("rollback", "succeeded"):
-        bob("up", "-d", "--force-recreate", "--rollback-on-failure", "web")
+        bob("up", "-d", "--rollback-on-failure", "web")
     assert ann.shell("web", probe) == "productiontrueowlive"
+    ann.write({"steps/2": "", "new/file": ""})
+    ann("up", "-d")
+    assert ann.shell("web", "touch /app/new/written; xargs </app/ran") == "1 2"
     ann("down", "-v", "--yes")
 
 

@@ -127,7 +127,12 @@ def _build_and_commit(
     options = _build_up_options(session, project, parsed)
     is_dry_run, assume_yes = flags.is_enabled("dry-run"), flags.is_enabled("yes")
     confirm = rollout.make_file_prompt(session, assume_yes=assume_yes, can_ask=not is_dry_run)
-    selection = Selection(options.policies.only, recreated=options.policies.recreate, confirm=confirm)
+    selection = Selection(
+        options.policies.only,
+        recreated=options.policies.recreate,
+        overwritten=flags.get_list("overwrite"),
+        confirm=confirm,
+    )
     # Before the builds, which can take minutes.
     prepared = [prepare_files(session, project, selection)]
     if obstacle := prepared[0].find_obstacle():
@@ -160,10 +165,12 @@ def _build_and_commit(
 def _deploy_from_git(session: Session, parsed: ParsedArguments) -> None:
     """Configure the cluster to sync the project from a Git repository."""
     flags = parsed.flags
-    if parsed.args or flags.has_any("file", "env-file", "profile", "watch", "scale", "primary-node"):
+    if parsed.args or flags.has_any(
+        "file", "env-file", "profile", "watch", "scale", "primary-node", "overwrite"
+    ):
         raise CliError(
             "--git deploys the entire project from the repository. Omit service names, --file, --env-file, "
-            "--profile, --watch, --scale and --primary-node"
+            "--profile, --watch, --scale, --primary-node and --overwrite"
         )
     check_manager(session)
     require_feature_level(session.client, PROJECT_FILES.level, "does not support GitOps for Compose projects")
@@ -417,6 +424,7 @@ up = Command(
         Flag("no-build", SWITCH, "Skip building and use previously built images"),
         Flag("no-deps", SWITCH, "Do not start service dependencies"),
         Flag("no-recreate", SWITCH, "Do not update services that are already running"),
+        Flag("overwrite", LIST, "Mounted files whose changes by containers are discarded", complete="file"),
         Flag(
             "pull",
             TEXT,

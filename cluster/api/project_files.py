@@ -108,6 +108,8 @@ class Listing(Value, frozen=True, kw_only=True):
     """For immutable content, the permission bits that older clients left out for this checkout."""
     is_confirmed: bool = False
     """True if the user allows the changes in `Comparison.protected`."""
+    overwritten: tuple[bytes, ...] = ()
+    """Paths at which the user discards whatever a container did."""
     mode: Literal["apply", "stage", "overlay"] = "apply"
     """Change the volume at once, or with a revision, or only add mount points for a one-off container."""
 

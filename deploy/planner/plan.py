@@ -135,7 +135,7 @@ def _plan_placed(
         pinned = images.use_pulled_images(api, pinned, existing, stored_file.get("DeployedAt") or "")
     prepared = prepared._replace(plan=replace(prepared.plan, services=tuple(pinned)))
     restarts = _find_restarts(api, manifest, prepared, existing)
-    recreated = {*policy.recreate, *restarts}
+    recreated = {*policy.recreate, *restarts, *reach.find_stale(manifest, pinned, existing.services)}
     prepared = prepared._replace(
         plan=replace(prepared.plan, services=policies.force_recreate(pinned, existing, recreated))
     )

@@ -11,12 +11,14 @@ from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 from msgspec.structs import replace
 
 from client.connection.client import Json
+from cluster.api.deployments import DeploymentSource
 from cluster.api.project_data import STOPPED_REPLICAS
 from cluster.api.replicas import RUN_OF
 from deploy.manifest import Manifest
 from deploy.plan import KEEP, OTHER_SERVICES, UPDATE, Confirmation, PlannedService, PlanStep
 from deploy.planner.steps import get_desired_task_count, list_rotation_changes
 from stack_specs.difference import FieldChange
+from stack_specs.requests import ServiceRequest
 
 FILES_CHANGE = FieldChange("Files", "(content)", "(new content)")
 
@@ -64,6 +66,25 @@ def add_reached_services(
             )
     result = [by_name.pop(step.name) if step.kind == "service" else step for step in steps]
     return [*result, *by_name.values()], [*_confirm(others)]
+
+
+def find_stale(
+    manifest: Manifest, services: Sequence[ServiceRequest], deployed: Mapping[str, Json]
+) -> set[str]:
+    """Return the keys of the selected services that get new tasks only because a writable mount changes.
+
+    A migration must run again. And code can be rolled back on failure only if a new process tries it. A Git
+    sync always has that option, so there it is no request for a restart.
+    """
+    changed = {name.removeprefix(f"{manifest.stack}_") for tree in manifest.trees for name in tree.services}
+    is_tried = manifest.options.rollback_on_failure and manifest.options.source is not DeploymentSource.GIT
+    return {
+        request.stack_name
+        for request in services
+        if request.name in deployed and not (deployed[request.name].get("Shoal") or {}).get("Runs")
+        if (request.awaited_by and not changed.isdisjoint((request.stack_name, *request.awaited_by)))
+        or (is_tried and request.stack_name in changed and _is_running(deployed[request.name]))
+    }
 
 
 def describe_restarted(manifest: Manifest, deployed: Mapping[str, Json]) -> Iterator[PlannedService]:

@@ -92,7 +92,7 @@ def render_project(
     converted = convert_with_images(resolved, images, read, files.embedded)
     for warning in iter_encryption_warnings(converted.requests):
         context.warn(f"WARNING: {warning}")
-    objects = converted.requests
+    objects = files.omit_protected(converted.requests)
     if only is not None:
         objects = select_files(objects, (item.body for item in objects.services if item.stack_name in only))
     notes = converted.notes

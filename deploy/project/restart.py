@@ -36,7 +36,7 @@ def render_restart(
         for request in requests.services
         if request.stack_name in files.selected
     }
-    used = select_files(requests, (specs[key] for key in local))
+    used = select_files(files.omit_protected(requests), (specs[key] for key in local))
     manifest = Manifest(
         stack=stack,
         objects=StackRequests(secrets=used.secrets, configs=used.configs),

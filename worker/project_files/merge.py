@@ -1,6 +1,7 @@
 """Three-way merge of a checkout, or of an earlier version, into a volume that containers write to.
 
-Invariant: a path is replaced or deleted only while the volume has a version of it that Shoal uploaded.
+Invariant: a path is replaced or deleted only while the volume has a version of it that Shoal uploaded, unless
+the user names it.
 
 The base is the record of what was uploaded, and only the selected paths that differ from it are examined. If
 a container has changed such a path, it is a conflict. A conflict leaves the record unchanged, so it is found
@@ -26,6 +27,7 @@ from cluster.api.project_files import (
     HELD,
     IGNORED,
     MAX_HISTORY_BYTES,
+    MAX_TREE_BYTES,
     OWNED,
     TRACKED,
     Entries,
@@ -138,7 +140,8 @@ def plan_merge(record: Record | None, local: Entries, listing: Listing, volume: 
     if record is None or listing.is_confirmed or all(record.entries[path].flags & TRACKED for path in lost):
         return changes
     # Neither Git nor a rollback could bring these files back.
-    untracked = [path for path in changes.removals if not record.entries[path].flags & TRACKED]
+    uploaded = record.entries.keys() & changes.removals
+    untracked = [path for path in sorted(uploaded) if not record.entries[path].flags & TRACKED]
     changes = _Merge(record, local, replace(listing, excluded=(*listing.excluded, *untracked)), volume).run()
     changes.protected += (path for path in untracked if record.entries[path].kind != "directory")
     return changes
@@ -198,11 +201,16 @@ class _Merge:
         self._changes = Changes(self._new)
         self._removed, self._created = set[bytes](), set[bytes]()
         self._replaced: dict[bytes, Entry] = {}
+        self._discarded: dict[bytes, Entry | None] = {}
+        self._owners: dict[bytes, Entry | None] = {}
+        """For each directory with new entries, itself if a container has changed its owner."""
         self._contested = set[bytes]()
         """Directories in which both sides changed a binary file."""
         self._owner = next((entry for entry in self._old.entries.values() if entry.flags & OWNED), None)
 
     def run(self) -> Changes:
+        for path in filter(self._is_selected, self._list_overwritten()):
+            self._discard(path)
         self._plan_removals()
         for path in sorted(self._local.keys() | self._required):
             entry, is_selected = self._local.get(path), self._is_selected(path)
@@ -223,27 +231,62 @@ class _Merge:
         _record_checkout(self._new, {} if self._target else selected, self._listing.checkout)
         return self._changes
 
+    def _list_overwritten(self) -> list[bytes]:
+        """Return the named paths, the checkout's files in them, and the deleted directories above them."""
+        named = {*self._listing.overwritten}
+        inner = (
+            {path for path in self._local if not named.isdisjoint(iter_ancestors(path))} if named else set()
+        )
+        above = {parent for path in named for parent in iter_ancestors(path)}
+        return sorted(named | inner | {path for path in above if self._volume.inspect(path) is None})
+
+    def _discard(self, path: bytes) -> None:
+        """Treat what the volume has at a path as uploaded. A directory in the way is deleted completely."""
+        entry = self._local.get(path)
+        if path in self._removed or self._is_in_database(path) or (entry and entry.flags & HELD):
+            return
+        if entry is None and path not in self._old.entries:
+            return  # Shoal never uploaded it, so it is data
+        current = self._volume.inspect(path, MAX_TREE_BYTES)
+        self._discarded[path] = current
+        if current is None or (entry is not None and entry.kind == current.kind):
+            return
+        doomed = [path] * (entry is None and path not in self._required)
+        pending = [*self._volume.list_children(path)] if current.kind == "directory" else []
+        while pending:
+            doomed.append(child := pending.pop())
+            if (found := self._volume.inspect(child)) is not None and found.kind == "directory":
+                pending += self._volume.list_children(child)
+        for child in sorted(doomed, reverse=True):
+            self._changes.removals.append(child)
+            self._removed.add(child)
+            self._new.entries.pop(child, None)
+
     def _list_mount_points(self, directory: bytes) -> list[bytes]:
         return [point for point in self._listing.mount_points if directory in iter_ancestors(point)]
 
     # -- paths that the checkout lacks -----------------------------------------------------------------------
     def _plan_removals(self) -> None:
-        present = (self._target.entries if self._target else self._local).keys() | self._required
+        present = (
+            (self._target.entries if self._target else self._local).keys() | self._required | self._removed
+        )
         missing = sorted(filter(self._is_selected, self._old.entries.keys() - present), reverse=True)
         if not missing:
             return
         sources = {*filter(self._is_selected, self._listing.mount_points)}
         absent = sources - self._local.keys()
-        absent |= {path for path, entry in self._local.items() if entry.flags & HELD}
+        held = {path for path, entry in self._local.items() if entry.flags & HELD}
+        is_in_repository = self._local.get(b"", Entry(b"")).flags & TRACKED
         # Repositories keep an empty directory with a placeholder such as .gitkeep.
         emptied = sources - {get_parent(path) for path in self._local if path and not _is_hidden(path)}
         for path in missing:
             base, above = self._old.entries[path], {*iter_ancestors(path)}
-            is_lacking = not self._target and (
-                above & absent or (above & emptied and not base.flags & TRACKED)
-            )
+            if base.flags & TRACKED:
+                is_lacking = above & held or (above & absent and not is_in_repository)
+            else:
+                is_lacking = above & held or above & absent or above & emptied
             had_it = self._listing.checkout in self._old.checkouts.get(path, ())
-            if is_lacking or base.flags & HELD or self._is_in_database(path):
+            if (is_lacking and not self._target) or base.flags & HELD or self._is_in_database(path):
                 if had_it:  # or the first new file in the directory would delete the others
                     others = (name for name in self._old.checkouts[path] if name != self._listing.checkout)
                     self._new.checkouts[path] = tuple(others)
@@ -311,7 +354,7 @@ class _Merge:
             self._add_conflict(entry)
             return
         elif current is None:
-            self._write(entry)
+            self._write(self._with_directory_owner(entry))
         elif self._is_protected(base or entry, entry):
             self._changes.protected.append(path)
             if entry.flags & TRACKED:
@@ -327,6 +370,10 @@ class _Merge:
 
     def _find_base(self, entry: Entry) -> Entry | None:
         path, base = entry.path, self._old.entries.get(entry.path)
+        if path in self._discarded:
+            self._new.disputed.discard(path)
+            self._new.adopted.pop(path, None)
+            return (current := self._discarded[path]) and replace(current, flags=entry.flags)
         if entry.kind == "file" and (path in self._old.pending or path in self._required):
             current = self._volume.inspect(path, entry.size + _HASH_MARGIN)
             is_written = current is not None and path in self._old.pending and self._volume.is_marked(current)
@@ -355,6 +402,15 @@ class _Merge:
             return replace(entry, mode=_with_executable_bit(base.mode, entry.mode))
         return entry
 
+    def _with_directory_owner(self, entry: Entry) -> Entry:
+        """Give a new entry the owner of its directory, if a container has changed that."""
+        if (parent := get_parent(entry.path)) not in self._owners:
+            base, current = self._old.entries.get(parent), self._volume.inspect(parent)
+            is_changed = base and current and (base.uid, base.gid) != (current.uid, current.gid)
+            self._owners[parent] = current if is_changed else None
+        owner = self._owners[entry.path] = self._owners[parent]
+        return replace(entry, uid=owner.uid, gid=owner.gid) if owner and entry.flags & OWNED else entry
+
     def _has_legacy_mode(self, base: Entry, entry: Entry) -> bool:
         """Return True if an older client uploaded the effect of umask 002, or of `mktemp -d`."""
         is_private_root = not base.path and base.mode == 0o700
@@ -363,19 +419,25 @@ class _Merge:
     def _is_protected(self, base: Entry, entry: Entry) -> bool:
         is_ignored = (base.flags | entry.flags) & IGNORED and base.kind != "directory"
         is_ours = self._old.uploaders.get(entry.path) == self._listing.checkout
-        return bool(is_ignored) and not is_ours and not self._listing.is_confirmed
+        is_confirmed = self._listing.is_confirmed or entry.path in self._discarded
+        return bool(is_ignored) and not is_ours and not is_confirmed
 
     def _can_write(self, base: Entry | None, entry: Entry, current: Entry | None) -> bool:
         path, parent = entry.path, get_parent(entry.path)
         if current is None:
             is_known = self._has_record or (self._old.is_recovered and entry.flags & TRACKED)
-            if not (is_known or parent in self._created or self._volume.has_all_marks(parent)):
+            if not (
+                is_known
+                or path in self._discarded
+                or parent in self._created
+                or self._volume.has_all_marks(parent)
+            ):
                 self._new.disputed.add(path)
             return base is None and path not in self._new.disputed and self._has_parent(path)
         is_uploaded = (base is not None and base.has_same_content(current)) or self._volume.is_marked(current)
         if current.kind == "directory":
             return (is_uploaded or path in self._required) and self._becomes_empty(path)
-        if (adoption := self._old.adopted.get(path)) is not None:
+        if (adoption := self._new.adopted.get(path)) is not None:
             is_newer = entry.flags & TRACKED and entry.content != adoption.replaced and not self._target
             return is_uploaded and bool(is_newer or self._listing.checkout in adoption.checkouts)
         return is_uploaded
@@ -404,7 +466,7 @@ class _Merge:
     def _hold_contested(self) -> None:
         """Leave the binary files around a binary conflict alone. They may form an unknown database."""
         changes = self._changes
-        candidates = (*changes.writes, *(self._old.entries[path] for path in changes.removals))
+        candidates = (*changes.writes, *filter(None, map(self._old.entries.get, changes.removals)))
         held = {
             entry.path
             for entry in candidates

@@ -15,6 +15,8 @@ from deploy.project.files.sources import Bind
 from deploy.project.files.sync import Transfer
 
 EXCLUDE_HINT = "list it under `x-shoal: {exclude: [...]}` in the Compose file"
+_MAX_OVERWRITTEN = 5
+"""The command discards only the paths that the note names."""
 
 
 def describe_changes(transfers: Sequence[Transfer], ignored_files: Iterable[str] = ()) -> Iterator[str]:
@@ -32,7 +34,7 @@ def describe_changes(transfers: Sequence[Transfer], ignored_files: Iterable[str]
     if private:
         private.sort(key=lambda name: not _is_env_file(os.fsencode(name)))
         yield (
-            f"includes {format_paths(private)}, which Git does not track. To keep a path on this computer, "
+            f"includes ignored or .env files: {format_paths(private)}. To keep a path on this computer, "
             f"{EXCLUDE_HINT}"
         )
     if deleted := _name(transfers, lambda transfer: transfer.comparison.deleted):
@@ -85,24 +87,13 @@ def describe_protected(transfers: Sequence[Transfer]) -> str:
 
 
 def describe_conflicts(conflicts: Mapping[Transfer, Sequence[bytes]]) -> str:
-    """Name all conflicts, with the command that resolves the first."""
-    text = (
-        f"conflict in {_name([*conflicts], conflicts.__getitem__)}: a container changed the cluster's version"
+    names = [name for transfer, paths in conflicts.items() for name in transfer.name_paths(paths)]
+    others = "".join(f" --overwrite {quote(name)}" for name in names[1:_MAX_OVERWRITTEN])
+    return (
+        f"conflict in {format_paths(names)}: a container changed the cluster's version. To discard that, run "
+        f"`shoal up -d --overwrite {quote(names[0])}{others}`. To keep it, copy it here with "
+        "`shoal project cp`"
     )
-    for transfer, path in ((transfer, path) for transfer, paths in conflicts.items() for path in paths):
-        service, _, target = (location := transfer.locate_in_container(path)).partition(":")
-        if location and path not in transfer.entries:
-            return (
-                f"{text}. To delete it, run `shoal project exec {quote(service)} rm -r {quote(target)}`. "
-                f"To keep it, {EXCLUDE_HINT}"
-            )
-        if location:
-            (local,) = transfer.name_paths([path])
-            return (
-                f"{text}. To overwrite it, run `shoal project cp {quote(local)} {quote(location)}`. To keep "
-                "it, swap the arguments"
-            )
-    return text
 
 
 def describe_denied_write(bind: Bind, user: str, entry: Entry) -> str:

@@ -52,6 +52,7 @@ from deploy.project.files.stores import Store
 from deploy.project.files.sync import Transfer
 from deploy.stack_source import InvalidStackError
 from stack_specs.errors import FieldError
+from stack_specs.requests import StackRequests
 
 _MAX_CONFIG_NAME_LENGTH = 64
 
@@ -64,6 +65,8 @@ class Selection(NamedTuple):
     purpose: Literal["deploy", "restart", "run"] = "deploy"
     """A restart takes only the files of deployed mounts. A one-off container gets its own copy."""
     recreated: Sequence[str] = ()
+    overwritten: Sequence[str] = ()
+    """Paths in the project at which a container's changes are discarded."""
     confirm: Callable[[str], bool] = lambda _: False
     """Asks whether to change files that are protected for the given reason."""
 
@@ -175,8 +178,23 @@ class ProjectFiles:
     # -- comparing -------------------------------------------------------------------------------------------
     def compare(self, context: ClientContext) -> None:
         project, is_run = self._cluster.project, self._selection.purpose == "run"
-        sync.compare(context, project, self.transfers)
         volumes = [transfer for transfer in self.transfers if transfer.listing.volume]
+        for name in self._selection.overwritten:
+            found = {
+                t: path for t in volumes if (path := t.find_path(name)) and t.listing.build_filter()(path)
+            }
+            if not found or not self._cluster.can_stage:
+                cause = (
+                    "no selected service has it in an uploaded volume"
+                    if not found
+                    else "upgrade all nodes first"
+                )
+                raise CliError(f"cannot overwrite {name}: {cause}")
+            for transfer, path in found.items():
+                transfer.listing = replace(
+                    transfer.listing, overwritten=(*transfer.listing.overwritten, path)
+                )
+        sync.compare(context, project, self.transfers)
         again = [t for t in self.transfers if t not in volumes and trees.keep_missing(self._checkout, t)]
         again += filter(trees.keep_excluded, volumes)
         if not is_run and (reason := notes.describe_protected(volumes)) and self._selection.confirm(reason):
@@ -205,6 +223,25 @@ class ProjectFiles:
                     problem = f"{notes.describe_protected([transfer])}. To replace it, use --yes"
                 return f"{problem}. No changes were made"
         return ""
+
+    def omit_protected(self, requests: StackRequests) -> StackRequests:
+        """Keep the deployed secrets and configs whose files the user has declined to replace in a volume."""
+        paths = {os.fsdecode(t.tree.locate(path)) for t in self.transfers for path in t.comparison.protected}
+        if not paths or self._selection.purpose == "run":
+            return requests
+        model, deployed = (
+            self._checkout.project.model,
+            {mount.source for mount in self._cluster.mounts.values()},
+        )
+        secrets, configs = (
+            {item.name for item in items if item.file and os.path.realpath(item.file) in paths} & deployed
+            for items in (model.secrets.values(), model.configs.values())
+        )
+        return replace(
+            requests,
+            secrets=tuple(request for request in requests.secrets if request.name not in secrets),
+            configs=tuple(request for request in requests.configs if request.name not in configs),
+        )
 
     def list_updates(self) -> tuple[TreeUpdate, ...]:
         """Return the version that each volume has or gets. Before the upload, only `services` is final."""

@@ -18,7 +18,7 @@ from client.connection.client import Query
 from client.context import ClientContext
 from client.errors import ApiError, CliError
 from client.util.humanize import format_decimal_size
-from cluster.api.project_files import BLOCK_SIZE, Comparison, Entries, Listing, get_bucket, iter_ancestors
+from cluster.api.project_files import BLOCK_SIZE, Comparison, Entries, Listing, get_bucket
 from deploy.project.files.scan import LocalTree, iter_blocks
 from deploy.project.files.sources import Bind, Source
 from deploy.project.files.state import format_files_path
@@ -68,14 +68,13 @@ class Transfer:
         }
         return sum(sizes.values())
 
-    def locate_in_container(self, path: bytes) -> str:
-        """Return a place where a service can write to the path, as SERVICE:PATH, or an empty string."""
-        writable = (item for item in self.mounts.items() if not item[0].read_only)
-        for bind, subpath in sorted(writable, key=lambda item: -len(item[1])):
-            if subpath in (path, *iter_ancestors(path)):
-                target = f"{bind.target}/{os.fsdecode(path.removeprefix(subpath))}"
-                return f"{bind.service}:{posixpath.normpath(target)}"
-        return ""
+    def find_path(self, name: str) -> bytes | None:
+        """Return the tree's path for a path in the project, or None if that is outside the tree."""
+        name, root = posixpath.normpath(name), posixpath.normpath(self.source.path)
+        if name == root:
+            return self.tree.file_name
+        relative = posixpath.relpath(f"/project/{name}", f"/project/{root}")
+        return None if self.tree.file_name or relative.partition("/")[0] == ".." else os.fsencode(relative)
 
     def name_paths(self, paths: Iterable[bytes]) -> Iterator[str]:
         for path in paths:

@@ -7,7 +7,7 @@ from cluster.api.extensions import Extensions
 from cluster.api.objects import Template
 from cluster.api.specs import ServiceSpec
 from deploy.project.changed_keys import to_compose_keys
-from manager.orchestrator.drift import _normalize_template
+from manager.store.template_equivalence import normalize_template
 from manager.store.templates import build_task_template
 from stack_specs.difference import TASK_TEMPLATE_PATHS
 
@@ -17,7 +17,7 @@ OPTIONS = [field for field in msgspec.structs.fields(Extensions) if field.name i
 @pytest.mark.parametrize("field", OPTIONS, ids=lambda field: field.name)
 def test_preview_and_orchestrator_agree_on_restarts(field):
     before, after = (
-        _normalize_template(build_task_template(ServiceSpec(), extensions))
+        normalize_template(build_task_template(ServiceSpec(), extensions))
         for extensions in (Extensions(), Extensions(**{field.name: "changed"}))
     )
     assert f"Shoal.{field.encode_name}.".startswith(TASK_TEMPLATE_PATHS) == (before != after)

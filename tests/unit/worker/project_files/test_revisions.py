@@ -80,6 +80,24 @@ def test_edit_to_a_tracked_file_that_a_container_changed_delivers_nothing(site):
     assert read(site.data) == CODE | {"main.py": "c"}
 
 
+def test_overwrite_discards_only_the_named_changes_of_containers(site):
+    site.up({"pkg/a": "1", "gone/a": "1"})
+    write(site.data, {"main.py": "c", "lib/a": "c", "lib/b": "c", "lib/data": "c", "pkg/sub/cache": "c"})
+    shutil.rmtree(site.data / "gone")
+    git(site.local, "echo 2 >main.py; git rm -q lib/b; rm -r pkg; echo 2 >pkg; git add -A")
+    assert (blocked := site.up().blocked) == (b"lib/b", b"main.py", b"pkg")
+    assert not site.up(overwritten=(*blocked, b"gone/a", b"lib/data")).conflicts
+    expected = {"main.py": "2\n", "pkg": "2\n", "gone/a": "1", "lib/a": "c", "lib/data": "c"}
+    assert read(site.data) == {".gitignore": CODE[".gitignore"], **expected}
+    assert site.up().is_current
+
+
+def test_tracked_directory_is_deleted_although_it_is_a_mount_source(site):
+    site.up(mounted=(b"", b"lib"))
+    git(site.local, "git rm -qr lib")
+    assert site.up(mounted=(b"", b"lib")).deleted == (b"lib/a", b"lib/b")
+
+
 def test_history_is_bounded_and_says_what_it_cannot_restore(site, monkeypatch):
     for module in (merge, volume_module):
         monkeypatch.setattr(module, "MAX_HISTORY_BYTES", 100)
