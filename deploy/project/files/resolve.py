@@ -79,7 +79,10 @@ def prepare_files(
     Only files below `root` are read. It is the repository for GitOps, and empty for the console.
     """
     checkout, name, selection = Checkout(project, root), project.model.name, selection or Selection()
-    binds = [*checkout.iter_binds()]
+    try:
+        binds = [*checkout.iter_binds()]
+    except FieldError as error:
+        raise InvalidStackError(project.locate_error(error)) from error
     if selection.purpose != "restart" and not any(bind.is_enabled for bind in binds):
         return ProjectFiles(checkout, ClusterFiles(name), Layout({}), selection)
     cluster = fetch_cluster_files(context, name, binds, is_local=root == "/")
@@ -296,15 +299,15 @@ class ProjectFiles:
         stale = [s.label for name, s in self.volumes.items() if self._has_data(name) and not s.is_empty]
         if stale and not self._cluster.can_upload:
             yield f"local changes to {format_paths(stale)} are not copied until all nodes are upgraded"
+        denied: dict[tuple[str, str], str] = {}
         for transfer in self.transfers:
             for bind, path in transfer.mounts.items():
                 is_new = transfer.is_seed or path in transfer.comparison.added
                 if transfer.listing.volume and is_new and not bind.read_only:
                     user = self._checkout.project.model.services[bind.service].user
-                    yield from filter(
-                        None,
-                        [notes.describe_denied_write(bind, user, transfer.entries.get(path, Entry(path)))],
-                    )
+                    note = notes.describe_denied_write(bind, user, transfer.entries.get(path, Entry(path)))
+                    denied.setdefault((bind.source.path, user), note)
+        yield from filter(None, denied.values())
 
     def _describe_copies(self) -> Iterator[str]:
         names = (

@@ -174,6 +174,8 @@ class Checkout:
             status = os.stat(real)
         except OSError:
             return Source(path, absolute, real, "missing")
+        if stat.S_ISREG(status.st_mode) and self.exclusions and self.exclusions.is_excluded(path):
+            return Source(path, absolute, real, "missing")
         if stat.S_ISREG(status.st_mode):
             limit = MAX_CONFIG_SIZE if status.st_mode & stat.S_IROTH else MAX_SECRET_SIZE
             return Source(path, absolute, real, "file", is_empty=False, is_small=0 < status.st_size <= limit)

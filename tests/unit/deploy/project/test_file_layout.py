@@ -35,10 +35,10 @@ class Daemon:
         listings = () if path == "/shoal/data" else body
         return [{"Image": name_content_image("shop", listing.get("Buckets", {}))} for listing in listings]
 
-    def up(self, *mounts, address="ssh://node", root="/", **keys):
+    def up(self, *mounts, address="ssh://node", root="/", exclude=None, **keys):
         """Deploy a service for each mount, and return what each of them gets."""
         services = {f"s{n}": {"image": "a", "volumes": [mount], **keys} for n, mount in enumerate(mounts)}
-        text = json.dumps({"services": services}).encode()
+        text = json.dumps({"services": services, "x-shoal": {"exclude": exclude}}).encode()
         project = read_project(
             ProjectOptions(files=("compose.yaml",), name="shop"),
             files=SimpleNamespace(read=lambda _: text, is_file=lambda path: path.endswith("compose.yaml")),
@@ -147,3 +147,10 @@ def test_very_deep_read_only_directory_is_rejected(daemon):
             daemon.up("./web:/a:ro")
     finally:
         subprocess.run(("rm", "-r", "web"), cwd=daemon.directory, check=True)  # too deep for shutil
+
+
+def test_excluded_files_are_not_read_even_if_they_are_a_source(daemon):
+    assert daemon.up("./f:/a:ro", "./web:/b:ro", exclude=["f", "**/acme"]) == ["image", "image"]
+    assert [sorted(transfer.entries) for transfer in daemon.files.transfers] == [[b""], [b"", b"f"]]
+    with pytest.raises(CliError, match=r"x-shoal\.exclude"):
+        daemon.up("./f:/a:ro", exclude="f")
