@@ -44,7 +44,7 @@ from docker_api.resources.gitops import GitOpsResource
 from docker_api.resources.gitops_preview import GitOpsPreviewResource
 from docker_api.resources.live_events import LiveEvents
 from docker_api.resources.networks import NetworksResource
-from docker_api.resources.node_files import ContentImages
+from docker_api.resources.node_files import ContentImages, ReusedImages
 from docker_api.resources.node_resources import NodeResourceHandlers
 from docker_api.resources.nodes import NodeHandlers
 from docker_api.resources.passwords import PasswordVerifier
@@ -192,7 +192,7 @@ async def _serve(
 
     # Node lifecycle, restored from the state directory
     freezes, start_gate = FreezeTracker(clock), StartGate()
-    engine_images = EngineImages(client)
+    engine_images, reused_images = EngineImages(client), ReusedImages(clock)
     dependencies = NodeDependencies(
         state=state,
         storage_verifier=startup.verifier,
@@ -200,10 +200,13 @@ async def _serve(
         images=engine.images,
         engine_images=engine_images,
         image_ledger=ImageLedger(config.data / "images.json", engine_images.list_ids, clock),
+        reused_images=reused_images,
         networks=engine.networks,
         volumes=volumes,
         run_command=ExecRunner(client, clock).run,
-        open_engine_api=ScopedProxy(client, build_node_data_routes(client), freezes, start_gate),
+        open_engine_api=ScopedProxy(
+            client, build_node_data_routes(client), freezes, start_gate, reused_images=reused_images
+        ),
         standstills=freezes,
         start_gate=start_gate,
         data_plane=data_plane,
@@ -332,7 +335,9 @@ def _build_api_loops(
     lists = NodeResourceHandlers(swarm, client, clock)
     passwords = PasswordVerifier(swarm, clock, machine.generate_token_secret)
     data_locations = DataLocationsResource(swarm, lists.engine_client_for)
-    content = ContentImages(client, images, str(config.data), dependencies.image_ledger.reserve)
+    content = ContentImages(
+        client, images, str(config.data), dependencies.image_ledger.reserve, dependencies.reused_images
+    )
     volume_adopter, planner_threads = VolumeAdopter(swarm, data_locations), PlannerThreads()
     gitops = OnDemandGitOps(
         swarm,

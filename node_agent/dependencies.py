@@ -10,6 +10,7 @@ from cluster.aio.clock import Clock
 from cluster.api.features import FEATURE_LEVEL
 from data_plane.datapath_factory import DatapathChoice
 from docker_api.resources.event_log import EventLog
+from docker_api.resources.node_files import ReusedImages
 from manager.image_updates.controller import RegistriesFactory
 from manager.raft.open_storage import StorageVerifier
 from node_agent.host.inventory import Inventory
@@ -32,6 +33,7 @@ class NodeDependencies(Struct, frozen=True, kw_only=True):
     images: ImageStore
     engine_images: EngineImages
     image_ledger: ImageLedger
+    reused_images: ReusedImages
     networks: EngineNetworks
     volumes: VolumeStore
     run_command: StreamingExec

@@ -5,7 +5,7 @@ therefore gets a placeholder container, never started, for the duration of the p
 server uses the `keep` parameter instead, which Docker and Podman ignore.
 """
 
-from collections.abc import AsyncIterator, Collection, Sequence
+from collections.abc import AsyncIterator, Collection, Container, Sequence
 from contextlib import asynccontextmanager
 from urllib.parse import quote, urlencode
 
@@ -44,16 +44,19 @@ async def prune_images(client: EngineClient, request: ApiRequest, keep: Collecti
         )
 
 
-async def prune_for_manager(client: EngineClient, request: ApiRequest) -> ApiResponse:
+async def prune_for_manager(client: EngineClient, reused: Container[str], request: ApiRequest) -> ApiResponse:
     """Prune the engine's images, or remove only those that the request names and that no container uses.
 
-    With the classic image store, a prune removes all tags but one even from the images that it keeps.
+    With the classic image store, a prune removes all tags but one even from the images that it keeps. The
+    leader cannot know of the `reused` images, which a deployment has yet to commit.
     """
     if not (names := request.query.get_all(ONLY_PARAMETER)):
         return await prune_images(client, request)
     await remove_unused_mount_volumes(client)
     removed: list[object] = []
     for name in names:
+        if name.removeprefix("docker.io/").removeprefix("localhost/") in reused:
+            continue
         reply = await client.request("DELETE", f"/images/{quote(name, safe='/:@')}")
         removed += reply.json() or () if reply.ok else ()
     return json_response({"ImagesDeleted": removed})

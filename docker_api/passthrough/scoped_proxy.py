@@ -8,7 +8,7 @@ and query host paths (`resources.data_locations`).
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Container, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -61,12 +61,14 @@ class ScopedProxy:
         host_routes: Sequence[Route] = (),
         freeze_tracker: FreezeTracker | None = None,
         start_gate: StartGate | None = None,
+        *,
+        reused_images: Container[str] = (),
     ) -> None:
         """`host_routes` are additional routes for streams that are not scoped to a container."""
         self._client = client
         self._freeze_tracker = freeze_tracker
         self._start_gate = start_gate
-        self._host_routes = host_routes
+        self._host_routes, self._reused_images = host_routes, reused_images
         self._hangup_monitor: HangupMonitor | None = None
         """Created lazily because it needs a running event loop."""
 
@@ -77,7 +79,7 @@ class ScopedProxy:
         The connection is closed on exit.
         """
         if container_id is None:
-            routes: Sequence[Route] = [*_node_routes(self._client), *self._host_routes]
+            routes: Sequence[Route] = [*_node_routes(self._client, self._reused_images), *self._host_routes]
         else:
             routes = _ScopedRoutes(self._client, container_id).routes()
         # `reserved_paths=None` rejects all unrouted paths, so nothing else reaches the engine.
@@ -114,7 +116,7 @@ async def _wrap_socket(sock: socket.socket, hangup_monitor: HangupMonitor) -> As
     return connection
 
 
-def _node_routes(client: EngineClient) -> Sequence[Route]:
+def _node_routes(client: EngineClient, reused_images: Container[str]) -> Sequence[Route]:
     """Return the routes for a stream that is not scoped to a container."""
 
     async def forward(_: ApiRequest) -> Response:
@@ -124,7 +126,11 @@ def _node_routes(client: EngineClient) -> Sequence[Route]:
         *(Route("GET", path, forward) for path in ALLOWED_LIST_PATHS if path != log_sizes.DISK_USAGE_PATH),
         Route("GET", log_sizes.DISK_USAGE_PATH, partial(log_sizes.handle_disk_usage, client)),
         Route("DELETE", "/volumes/{name}", forward),
-        Route("POST", image_prune.IMAGE_PRUNE_PATH, partial(image_prune.prune_for_manager, client)),
+        Route(
+            "POST",
+            image_prune.IMAGE_PRUNE_PATH,
+            partial(image_prune.prune_for_manager, client, reused_images),
+        ),
     ]
 
 

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from contextlib import asynccontextmanager, closing, contextmanager
 from typing import IO
 
-from cluster.aio.clock import SystemClock
+from cluster.aio.clock import Clock, SystemClock
 from cluster.api.errors import FailedPrecondition, Internal, TooLarge
 from cluster.api.images import DIRECTORY_IMAGE_LABEL, directory_image_repository
 from cluster.api.project_files import (
@@ -35,6 +35,7 @@ from engine.docker.states import parse_remapped_root
 from engine.docker.volumes import DockerVolumes
 from worker.interfaces import LocalVolume
 from worker.project_files import content
+from worker.project_files.history import UPLOAD_LIFETIME
 from worker.project_files.spool import Spool, UploadOutdated
 from worker.project_files.volume import UploadedVolume
 
@@ -97,6 +98,21 @@ def _open_volume(path: str) -> UploadedVolume:
 
 
 # -- immutable content ---------------------------------------------------------------------------------------
+class ReusedImages:
+    """Old content images that a client was told not to upload. Only its commit makes them needed again."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._expiry: dict[object, float] = {}
+
+    def add(self, image: str) -> None:
+        self._expiry = {name: at for name, at in self._expiry.items() if name in self}
+        self._expiry[image] = self._clock.monotonic() + UPLOAD_LIFETIME
+
+    def __contains__(self, image: object) -> bool:
+        return self._expiry.get(image, 0) > self._clock.monotonic()
+
+
 class ContentImages:
     """Builds each version of a read-only tree from the deployed one and the uploaded blocks."""
 
@@ -106,10 +122,11 @@ class ContentImages:
         shared: SharedImages,
         directory: str,
         reserve: Callable[[str], Awaitable[None]],
+        reused: ReusedImages,
     ) -> None:
         """`directory` holds temporary files. `reserve` protects an image from garbage collection."""
         self._store, self._shared = DockerImageStore(engine), shared
-        self._directory, self._reserve = directory, reserve
+        self._directory, self._reserve, self._reused = directory, reserve, reused
         self._listings: dict[str, Entries] = {}
         """Recently used images, because listing one requires exporting it."""
 
@@ -127,6 +144,7 @@ class ContentImages:
             return Comparison(image=base_image, is_current=True)
         comparison = await asyncio.to_thread(_compare_content, image, listing, local, base)
         if await self._is_available(image):
+            self._reused.add(image)
             return Comparison(image=image, is_current=True, deleted=comparison.deleted)
         return comparison
 
