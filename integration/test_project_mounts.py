@@ -142,6 +142,11 @@ def test_checkout_changes_only_the_services_and_files_that_it_names(remote):
     ann.write({"steps/2": "", "new/file": ""})
     ann("up", "-d")
     assert ann.shell("web", "touch /app/new/written; xargs </app/ran") == "1 2"
+    assert "~" not in ann("restart", "db")
+    ann.write({"key": "k" * 2**20, "dist/a": "e"})  # too large for a config
+    ann("restart", "--yes", "db")
+    assert ann.shell("db", "cat /dist/a; wc -c </key") == f"e{2**20}"
+    assert remote.manager.get("/shoal/stacks/notes/file")["Differences"] == []
     ann("down", "-v", "--yes")
 
 

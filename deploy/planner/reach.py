@@ -97,7 +97,7 @@ def describe_restarted(manifest: Manifest, deployed: Mapping[str, Json]) -> Iter
 
 def _has_new_mounts(manifest: Manifest, name: str, service: Json) -> bool:
     old, new = (
-        (spec["TaskTemplate"].get("ContainerSpec") or {}).get("Mounts")
+        spec["TaskTemplate"].get("ContainerSpec")
         for spec in (service["Spec"], manifest.restarted.get(name, service["Spec"]))
     )
     return bool(old != new)

@@ -7,12 +7,11 @@ files of the restarted services, and their deployed specs instead of those in th
 from __future__ import annotations
 
 import copy
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from client.connection.client import Json
 from cluster.api.deployments import DeploymentOptions, DeploymentSource
-from cluster.api.images import directory_image_tag
 from compose_specs.project import Project
 from deploy.manifest import Manifest, Policies, StackFile, select_files
 from deploy.pending import RenderedStack
@@ -21,6 +20,7 @@ from deploy.project.render import convert_with_images, read_file
 from stack_specs.requests import StackRequests
 
 Spec = dict[str, Any]
+_FIELDS = ("Mounts", "Configs", "Secrets")
 
 
 def render_restart(
@@ -36,6 +36,10 @@ def render_restart(
         for request in requests.services
         if request.stack_name in files.selected
     }
+    specs = {
+        key: with_local_files(spec, local[key], files.list_copies(key)) if key in local else spec
+        for key, spec in specs.items()
+    }
     used = select_files(files.omit_protected(requests), (specs[key] for key in local))
     manifest = Manifest(
         stack=stack,
@@ -44,25 +48,35 @@ def render_restart(
         policies=Policies(only=(), resolve_image="never"),
         options=DeploymentOptions(source=DeploymentSource.CLI, remove_old_images=True),
         trees=files.list_updates(),
-        restarted={
-            f"{stack}_{key}": with_directory_images(spec, local[key]) if key in local else spec
-            for key, spec in specs.items()
-        },
+        restarted={f"{stack}_{key}": spec for key, spec in specs.items()},
         restarted_versions={f"{stack}_{key}": deployed[key]["Version"]["Index"] for key in specs},
     )
     return RenderedStack(manifest, files)
 
 
-def with_directory_images(spec: Spec, local: Spec) -> Spec:
-    """Return a copy of the spec that uses the local spec's directory images at matching mount targets."""
-    sources = {mount["Target"]: mount for mount in _get_directory_mounts(local)}
+def with_local_files(spec: Spec, local: Spec, targets: Collection[str]) -> Spec:
+    """Return a copy of the spec with what the local spec has at the targets. The managers add the IDs.
+
+    A file can change its form. For example, it is a config only while it exists and is small.
+    """
     updated = copy.deepcopy(spec)
-    for mount in _get_directory_mounts(updated):
-        if (new := sources.get(mount["Target"], mount))["Source"] != mount["Source"]:
-            mount.update(new)
+    container, wanted = (one["TaskTemplate"]["ContainerSpec"] for one in (updated, local))
+    for target in targets:
+        if _describe_file(container, target) == _describe_file(wanted, target):
+            continue
+        for field in _FIELDS:
+            others = [item for item in container.get(field) or () if _get_target(item) != target]
+            container[field] = [
+                *others,
+                *(item for item in wanted.get(field) or () if _get_target(item) == target),
+            ]
     return updated
 
 
-def _get_directory_mounts(spec: Spec) -> list[dict[str, Any]]:
-    mounts = spec["TaskTemplate"]["ContainerSpec"].get("Mounts") or ()
-    return [mount for mount in mounts if directory_image_tag(str(mount.get("Source")))]
+def _describe_file(container: Spec, target: str) -> list[tuple[object, ...]]:
+    items = (item for field in _FIELDS for item in container.get(field) or () if _get_target(item) == target)
+    return [tuple(map(item.get, ("Source", "ConfigName", "SecretName", "File"))) for item in items]
+
+
+def _get_target(item: Spec) -> str:
+    return str(item.get("Target") or (item.get("File") or {}).get("Name"))

@@ -19,10 +19,8 @@ from cluster.api.commands import CreateService, DeployCommand, DeployStack, SetV
 from cluster.api.deployments import MAX_DEPLOY_BYTES, DeploymentOptions, DeploymentSource, Revision
 from cluster.api.errors import Conflict, Forbidden, InvalidArgument, OutOfSequence, ShoalError, TooLarge
 from cluster.api.extensions import Extensions
-from cluster.api.ids import Id, IdGenerator
-from cluster.api.images import directory_image_tag
-from cluster.api.objects import DeployedService, Stack
-from cluster.api.specs import ServiceSpec, StackSpec
+from cluster.api.ids import Id
+from cluster.api.specs import StackSpec
 from deploy.manifest import Manifest
 from deploy.plan import (
     AMBIGUOUS_DATA,
@@ -45,7 +43,6 @@ from docker_api.manager_facade import (
     Scope,
     Snapshot,
     check_stack_access,
-    decompress_services,
     get_stack_file_size,
     iter_shortage_warnings,
 )
@@ -53,11 +50,12 @@ from docker_api.resources.data_locations import DataLocationsResource
 from docker_api.resources.existing_volumes import VolumeAdopter
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.planner_api import PlannerThreads, ReadOnlyRoutes
-from docker_api.resources.requests import convert_json, describe_requester
+from docker_api.resources.requests import describe_requester
 from docker_api.resources.shared_images import SharedImages
 from docker_api.resources.stack_check import DeployRequest
 from docker_api.resources.stack_deploys import build_deploy_commands
 from docker_api.resources.stack_fingerprint import compute_fingerprint
+from docker_api.resources.stack_restarts import build_restarts, update_baseline
 from docker_api.resources.stack_revisions import require_deployments
 
 if TYPE_CHECKING:
@@ -182,10 +180,10 @@ class StackDeployer:
         spec, baseline = _build_stack_spec(snapshot, manifest, author), None
         primaries = await self._place_data(manifest, plan, parts)
         if manifest.restarted and plan.stack in snapshot.stacks:
-            restarts = [*_build_restarts(snapshot, manifest, plan, self._swarm.generate_id)]
+            restarts = [*build_restarts(snapshot, manifest, plan, parts, self._swarm.generate_id)]
             spec, baseline = (
                 snapshot.stacks[plan.stack].spec,
-                _update_baseline(snapshot.stacks[plan.stack], restarts),
+                update_baseline(snapshot, plan.stack, restarts),
             )
             parts += restarts
         if get_stack_file_size(spec) >= MAX_STACK_FILE_BYTES:
@@ -348,36 +346,6 @@ def _build_stack_spec(snapshot: Snapshot, manifest: Manifest, author: str) -> St
         is_project=file.is_project,
         directory=file.directory or ("" if stored is None else stored.spec.directory),
     )
-
-
-def _build_restarts(
-    snapshot: Snapshot, manifest: Manifest, plan: Plan, generate_id: IdGenerator
-) -> Iterator[UpdateService]:
-    for step in plan.steps:
-        if step.kind == "service" and step.name in manifest.restarted and step.id in snapshot.services:
-            yield UpdateService(
-                request_id=generate_id(),
-                id=step.id,
-                version=manifest.restarted_versions.get(step.name, snapshot.services[step.id].version),
-                spec=convert_json(manifest.restarted[step.name], ServiceSpec),
-                registry_auth_from="spec",
-            )
-
-
-def _update_baseline(stack: Stack, restarts: Sequence[UpdateService]) -> dict[str, DeployedService]:
-    """Return the services as the stored file defines them, with their new files. Other drift stays drift."""
-    services = dict(decompress_services(stack))
-    for restart in restarts:
-        if (service := services.get(restart.spec.name)) is None:
-            continue
-        new = {mount.target: mount for mount in restart.spec.task_template.container.mounts}
-        container = service.spec.task_template.container
-        mounts = (new.get(m.target, m) if directory_image_tag(m.source) else m for m in container.mounts)
-        template = replace(
-            service.spec.task_template, container_spec=replace(container, mounts=tuple(mounts))
-        )
-        services[restart.spec.name] = replace(service, spec=replace(service.spec, task_template=template))
-    return services
 
 
 # -- checks --------------------------------------------------------------------------------------------------

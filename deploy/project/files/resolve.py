@@ -148,6 +148,13 @@ class ProjectFiles:
         is_new = self._selection.purpose == "restart" and not self._cluster.get_mount(bind).kind
         return bind.is_enabled and bind.service in self.selected and not is_new
 
+    def list_copies(self, service: str) -> list[str]:
+        """Return the targets at which a deployed service's read-only content is replaced by local content."""
+        binds = (bind for bind, place in self._mounts.items() if place in (Copy.EMBEDDED, Copy.IMAGE))
+        return [
+            bind.target for bind in binds if bind.service == service and self._cluster.get_mount(bind).is_copy
+        ]
+
     @property
     def has_images(self) -> bool:
         return bool(self._images)
