@@ -140,7 +140,10 @@ def _deploy(
     state: State, command: Command, source: Source, running: Collection[str], services: frozenset[str]
 ) -> Outcome:
     is_confirmed = "--yes" in command.flags
-    after, conflicts = _upload(state, source, services, is_confirmed=is_confirmed)
+    discarded = state
+    for path in command.overwritten:
+        discarded = write(discarded, path, _get_content(state.uploads, path))
+    after, conflicts = _upload(discarded, source, services, is_confirmed=is_confirmed)
     if command.verb in ("up", "run"):
         after = _define(after, source, services)
     if conflicts:

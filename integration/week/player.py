@@ -177,8 +177,11 @@ class Player:
     def _insist(self, clone: Clone, command: Command, attempt: Callable[[Clone, Command], Outcome]) -> None:
         outcome = attempt(clone, command)
         while outcome.exit_code == 1 and command.insists:
-            for path in outcome.conflicts:
-                self._resolve_conflict(clone, path)
+            if outcome.conflicts and command.verb == "up" and self._rng.random() < 0.5:
+                command = command._replace(overwritten=(*command.overwritten, *outcome.conflicts))
+            else:
+                for path in outcome.conflicts:
+                    self._resolve_conflict(clone, path)
             if outcome.unconfirmed:
                 command = command._replace(flags=(*command.flags, "--yes"))
             outcome = attempt(clone, command)
@@ -505,6 +508,7 @@ class Player:
         services = [f"{name}=2" if command.verb == "scale" else name for name in command.services]
         stack = [self._app.name] * (command.name.startswith("stack") and command.verb != "ls")
         flags = ("-d", *command.flags) if command.verb == "up" else command.flags
+        flags += tuple(f"--overwrite=./{path}" for path in command.overwritten)
         self._has_built |= command.verb in ("up", "build") or "--build" in flags
         return self._run(clone, *command.name.split(), *flags, *stack, *services, *arguments)
 

@@ -1,6 +1,8 @@
 """Turns a seed into a week's steps. Pure.
 
-A week is a shuffled list of episodes, such as "deploy, then roll back". Every week has the essential ones.
+A week is a shuffled list of episodes, such as "deploy, then roll back". The short week has all the
+essential ones, and the other weeks have four of each kind. Most of their time goes into starting containers.
+
 tests/unit/testkit/test_week.py checks that each command of the CLI is either played or listed in EXCUSED.
 """
 
@@ -71,6 +73,8 @@ class Command(NamedTuple):
     flags: tuple[str, ...] = ()
     insists: bool = False
     """If the command is rejected, the user resolves the conflicts or adds --yes, and repeats it."""
+    overwritten: tuple[str, ...] = ()
+    """The paths for --overwrite."""
 
     @property
     def verb(self) -> str:
@@ -124,8 +128,9 @@ def generate_week(seed: int) -> tuple[Application, list[Step]]:
     episodes = _Episodes(random.Random(seed), app)
     chosen = [*episodes.essential]
     if seed != SHORT_SEED:
+        chosen = episodes.rng.sample(chosen, 4)
         # In turn, so that a few seeds cover all of them.
-        chosen += [episodes.optional[(seed * 5 + n) % len(episodes.optional)] for n in range(5)]
+        chosen += [episodes.optional[(seed * 4 + n) % len(episodes.optional)] for n in range(4)]
     episodes.rng.shuffle(chosen)
     steps = [Command("ann", "up"), Write(Command("ann", "project exec"), "row")]
     for episode in chosen:
