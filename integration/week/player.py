@@ -337,18 +337,23 @@ class Player:
         clone.write({MAIN: working})
 
     def _play_race(self, step: Race) -> None:
-        """The result must be that of running the successful commands in some order."""
+        """The result must be that of running the accepted commands in some order."""
         jobs = [(self._team.check_out(command.who), command) for command in step]
         sources = [clone.read() for clone, _ in jobs]
         self.history.append("at the same time:")
         results = run_parallel(lambda job: self._run_command(*job), jobs)
-        _require(all(result.exit_code in (0, 1) for result in results), "each exit code should be 0 or 1")
-        winners = [index for index, result in enumerate(results) if not result.exit_code]
+        revisions, exit_codes = self._fetch_revisions(), sorted(result.exit_code for result in results)
+        states, added = [], sorted(revisions.keys() - self._revisions.keys())
+        # A command whose revision is replaced before it has finished cannot report success.
+        is_superseded = exit_codes == [0, 2] and any(revisions[n]["State"] == "superseded" for n in added)
+        _require(is_superseded or {*exit_codes} <= {0, 1}, "each exit code should be 0 or 1")
+        winners = [index for index, result in enumerate(results) if result.exit_code != 1]
         if not winners:
             for command, source, result in zip(step, sources, results, strict=True):
                 self._match_exit_code(self._predict(command, source, self._states), result)
-        states, added = [], sorted(self._fetch_revisions().keys() - self._revisions.keys())
         for order in permutations(winners):
+            if is_superseded and results[order[-1]].exit_code:
+                continue
             current = self._states
             for position, index in enumerate(order):
                 if position and len(added) > 1:
