@@ -12,7 +12,8 @@ from msgspec.structs import replace
 
 from cluster.aio.clock import Clock
 from cluster.api.changes import Change, Put
-from cluster.api.errors import Unavailable
+from cluster.api.errors import ShoalError, Unavailable
+from cluster.api.features import FILE_REVISIONS
 from cluster.api.file_deliveries import DeliveryResult
 from cluster.api.ids import Id
 from cluster.api.objects import Volume
@@ -61,7 +62,10 @@ class DeliveryController:
         )
         node, error = format_node_name(snapshot, volume.primary_node), "its data was abandoned"
         try:
-            if volume.has_data and volume.primary_node:
+            holder = snapshot.nodes.get(volume.primary_node)
+            if holder is not None and holder.description.feature_level < FILE_REVISIONS.level:
+                error = f"node {node} runs an older version of Shoal. Upgrade it"
+            elif volume.has_data and volume.primary_node:
                 async with self._clock.timeout(DELIVERY_TIMEOUT):
                     result = await self._nodes.deliver_files(volume.primary_node, request)
                 error = result.error and f"node {node}: {result.error}"
@@ -70,6 +74,8 @@ class DeliveryController:
         except Unavailable:
             await self._clock.sleep(STEP_RETRY_DELAY)
             return
+        except ShoalError as rejection:
+            error = str(rejection)
         await self._jobs.commit(partial(plan_result, volume, error))
 
 

@@ -157,7 +157,13 @@ def plan_rollback(
         for path, entry in target.entries.items()
         if entry.is_revisioned and (entry.kind == "directory" or now.get(path, entry).is_revisioned)
     }
-    return _Merge(record, local, Listing(mount_points=mount_points, selected=(b"",)), volume, target).run()
+    listing = Listing(mount_points=mount_points, selected=(b"",))
+    changes = _Merge(record, local, listing, volume, target).run()
+    # A large file that a later revision added may be data by now, and nothing could bring it back.
+    lost = [path for path in changes.irreversible if path not in local and not now[path].flags & TRACKED]
+    if lost:
+        changes = _Merge(record, local, replace(listing, excluded=tuple(lost)), volume, target).run()
+    return changes
 
 
 def recover_record(files: Iterable[tuple[Entry, str]], volume: VolumeView) -> Record:

@@ -3,9 +3,12 @@
 import asyncio
 from contextlib import asynccontextmanager
 
+import pytest
+from msgspec.structs import replace
+
 from cluster.api.changes import Put
 from cluster.api.commands import RollbackStack
-from cluster.api.errors import InvalidArgument, Unavailable
+from cluster.api.errors import InvalidArgument, NotSupported, Unavailable
 from cluster.api.file_deliveries import VERSION_MISSING, DeliveryResult, TreeUpdate
 from cluster.api.objects import Volume
 from cluster.api.specs import ContainerSpec, Mount, VolumeOptions
@@ -34,6 +37,8 @@ class Node:
         if not self.is_up or node_id != "n1":
             raise Unavailable("no session")
         if error := self.errors.get(request.delivery.version):
+            if isinstance(error, Exception):
+                raise error
             return DeliveryResult(error=error)
         self.version = request.delivery.version
         return DeliveryResult()
@@ -62,15 +67,26 @@ async def test_no_new_task_starts_and_nothing_succeeds_before_the_files_arrive(r
         assert (node.version, rig.serving("web"), rig.states[-1]) == (V2, ["v2"], "successful")
 
 
+@pytest.mark.parametrize("case", ["No space left on device", NotSupported("node n1 has no such operation")])
 @with_rig
-async def test_failed_delivery_is_rolled_back(rig):
+async def test_failed_delivery_is_rolled_back(rig, case):
     async with deployed(rig) as node:
-        node.errors[V2] = "No space left on device"
+        node.errors[V2] = case
         await rig.deploy(mounting("web", "v2"), trees=(EDIT,), rollback_on_failure=True)
         await asyncio.sleep(100)
         assert (node.version, rig.serving("web")) == (V1, ["v1"])
         assert rig.states == ["successful", "failed", "successful"]
-        assert mentions(rig.snapshot.deployments["shop/2"].message, VOLUME, "n1", "No space")
+        assert mentions(rig.snapshot.deployments["shop/2"].message, VOLUME, "n1", str(case))
+
+
+@with_rig
+async def test_older_node_fails_the_delivery_instead_of_holding_its_tasks(rig):
+    async with deployed(rig):
+        node = rig.snapshot.nodes["n1"]
+        await rig.put(node, description=replace(node.description, feature_level=14))
+        await rig.deploy(mounting("web", "v2"), trees=(EDIT,), rollback_on_failure=True)
+        await asyncio.sleep(100)
+        assert (rig.states[1], rig.serving("web")) == ("failed", ["v1"])
 
 
 @with_rig

@@ -112,6 +112,9 @@ def test_history_is_bounded_and_says_what_it_cannot_restore(site, monkeypatch):
         site.up({"lib/a": f"{number:040}"})
     assert sum(map(os.path.getsize, (site.data.with_name("shoal-history") / "blocks").iterdir())) <= 100
     assert not site.roll_back().missing
+    site.up({"video": "v" * 200})
+    site.roll_back()
+    assert "video" in read(site.data)
 
 
 def test_another_checkout_replaces_an_ignored_file_only_after_a_confirmation(site):
