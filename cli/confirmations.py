@@ -98,7 +98,8 @@ def confirm_plan(session: Session, plan: Plan, prompts: Collection[str]) -> list
         else:
             question, hint = _PROMPTS[confirmation.code]
             message = escape_control_chars(confirmation.message)
-            if confirmation.message in plan.warnings:  # `check_plan` has printed it
-                message = "the warning above needs confirmation"
+            # `check_plan` has printed the warning. An error repeats it, because logs may keep only errors.
+            if session.is_terminal and confirmation.message in plan.warnings:
+                message = "The warning above needs confirmation"
             confirm_destructive_action(session, message, question, non_interactive_hint=hint)
     return [confirmation.code for confirmation in plan.confirmations]

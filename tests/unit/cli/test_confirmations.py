@@ -1,6 +1,6 @@
-"""A consequence that needs confirmation is described exactly once."""
+"""A prompt describes its consequence once, and a refusal names its cause."""
 
-from io import StringIO
+from io import BytesIO, StringIO
 
 import pytest
 
@@ -9,17 +9,34 @@ from cli.session import Session
 from client.errors import CliError
 from deploy.plan import UNUSED_DATA, Confirmation, Plan
 
+MESSAGE = "service db stops using the data in volume data"
 
-@pytest.mark.parametrize("is_also_warning", [True, False])
-def test_refusal_does_not_repeat_the_warning(tmp_path, is_also_warning):
-    message, output = "service db stops using the data in volume data", StringIO()
-    session = Session(host=None, tls=None, env={}, config_dir=tmp_path, out=output, err=output)
-    plan = Plan(
-        stack="shop",
-        warnings=(message,) * is_also_warning,
-        confirmations=(Confirmation(code=UNUSED_DATA, message=message),),
+
+class Terminal(StringIO):
+    def isatty(self):
+        return True
+
+
+@pytest.fixture(params=[(MESSAGE,), ()], ids=["also a warning", "no warning"])
+def plan(request):
+    confirmation = Confirmation(code=UNUSED_DATA, message=MESSAGE)
+    return Plan(stack="shop", warnings=request.param, confirmations=(confirmation,))
+
+
+def confirm(plan, output, config_dir):
+    session = Session(
+        host=None, tls=None, env={}, config_dir=config_dir, out=output, err=output, stdin=BytesIO(b"y\n")
     )
     check_plan(session, plan)
-    with pytest.raises(CliError, match="--yes") as refusal:
-        confirm_plan(session, plan, (UNUSED_DATA,))
-    assert (output.getvalue() + refusal.value.message).count(message) == 1
+    return confirm_plan(session, plan, (UNUSED_DATA,))
+
+
+def test_prompt_does_not_repeat_the_warning(tmp_path, plan):
+    output = Terminal()
+    assert confirm(plan, output, tmp_path) == [UNUSED_DATA]
+    assert output.getvalue().count(MESSAGE) == 1
+
+
+def test_refusal_names_the_cause_and_the_fix(tmp_path, plan):
+    with pytest.raises(CliError, match=f"{MESSAGE}; use --yes"):
+        confirm(plan, StringIO(), tmp_path)
