@@ -16,6 +16,7 @@ from cluster.api.service_options import OPTIONS
 from compose_specs.files import ProjectOptions
 from compose_specs.project import Project
 from compose_specs.swarm.project import ConversionContext, convert_project
+from deploy.manifest import Policies
 from deploy.project.deployed import DeployedProject
 from deploy.project.lifecycle import find_deployed_restart_dependents
 from deploy.project.render import UpOptions, apply_up_options, render_project
@@ -122,6 +123,25 @@ def test_unset_variables_are_listed_for_the_planner(tmp_path) -> None:
     assert unset(local) == ("PORT", "NEW")
     (tmp_path / ".env").touch()
     assert unset(local) == ()
+
+
+@pytest.mark.parametrize("kind", ["secrets", "configs"])
+def test_selecting_a_service_selects_only_its_secrets_and_configs(tmp_path, kind):
+    shop = project(f"""
+services:
+  web: {{image: a, {kind}: [session]}}
+  db: {{image: a, {kind}: [password]}}
+{kind}: {{session: {{file: ./session}}, password: {{file: ./password}}}}
+""")
+    context = ClientContext(host=None, tls=None, env={}, config_dir=tmp_path)
+
+    def list_names(only):
+        options = UpOptions(Policies(only=only))
+        manifest = render_project(context, shop, {}, options, str.encode).manifest
+        return {request.name for request in getattr(manifest.objects, kind)}
+
+    assert list_names(None) == {"shop_session", "shop_password"}
+    assert list_names(("web",)) == {"shop_session"}
 
 
 @pytest.mark.parametrize("separator", "-_")
