@@ -490,7 +490,7 @@ def test_removal_commands_wait_for_a_members_tasks(world: World, tmp_path: Path)
 def test_data_of_a_stack_with_the_teams_prefix_stays_hidden_after_removal(
     world: World, tmp_path: Path
 ) -> None:
-    manager, started = world.manager, f"{time.time():.0f}"
+    manager, started = world.manager, f"{time.time():.6f}"
     make_repository(tmp_path / "repository", "night")
     manager.shoal("secret", "create", "keys", "-", stdin=b"RESTIC_PASSWORD=night")
     manager.shoal(
@@ -520,13 +520,17 @@ def test_data_of_a_stack_with_the_teams_prefix_stays_hidden_after_removal(
         rows = manager.get("/shoal/backups") if person is None else person.ask("GET", "/shoal/backups").body
         return [(row["Volume"], row["ID"]) for row in rows]
 
+    def read_events(*flags: str) -> str:
+        # The Docker CLI rounds a relative time down to whole seconds, which would omit the latest events.
+        return member.docker("events", "--since", started, "--until", f"{time.time():.6f}", *flags)
+
     def check_hidden(backup_id: str) -> None:
         restore = member.ask("POST", "/shoal/volumes/blog_pg_data/restore", {"Backup": backup_id})
         assert restore.status == 404
         assert backup_id not in str(list_backups(member))
         for path in ("/volumes", "/system/df", "/shoal/volumes", "/shoal/audit", "/shoal/status"):
             assert "blog_eu" not in str(member.ask("GET", path).body), path
-        assert "blog_eu" not in member.docker("events", "--since", started, "--until", "0s")
+        assert "blog_eu" not in read_events()
 
     def check_volume_denied() -> None:
         node = manager.get("/info")["Swarm"]["NodeID"]
@@ -582,7 +586,7 @@ def test_data_of_a_stack_with_the_teams_prefix_stays_hidden_after_removal(
     run_as_member("exec", "blog_app.1", "sh", "-c", "echo saved > /db/rows")
     run_as_member("volume", "backup", "blog_pg_data")
     run_as_member("down", "-f", own)
-    assert "blog_app" in member.docker("events", "--since", started, "--until", "0s", "-f", "type=service")
+    wait_until(lambda: "blog_app" in read_events("-f", "event=remove"), what="the event of the removal")
     wait_until(lambda: member.ask("DELETE", "/volumes/blog_pg_data").status == 204, what="the volume removal")
     run_as_member(*restore, dict(list_backups(member))["blog_pg_data"], "blog_pg_data")
     run_as_member("up", "-d", "-f", own)
