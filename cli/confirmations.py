@@ -28,7 +28,7 @@ _PROMPTS = {
     REPLICA_OUTAGE: ("Scale down anyway?", "use --yes to scale down anyway"),
     OTHER_SERVICES: (
         "Continue?",
-        "name those services too, or use --yes to confirm. `project run --no-deps` changes no service",
+        "name those services too, or use --yes to confirm. With `project run`, you can also use --no-deps",
     ),
     DRIFT: ("Continue?", "use --yes to confirm"),
     LOST_VARIABLES: (
