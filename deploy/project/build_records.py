@@ -1,6 +1,6 @@
 """Remembers the last build of each image from each checkout, in the user's cache directory.
 
-A node has one image under a name, whoever built it last. These records let `project run`, `project push` and
+On a node, an image name refers to the latest build. These records let `project run`, `project push` and
 `up --no-build` find the build of their own checkout instead.
 """
 
