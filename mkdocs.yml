@@ -44,6 +44,7 @@ nav:
   - Guides:
       - Set up:
           - guides/install.md
+          - guides/install-manually.md
           - guides/upgrade.md
           - guides/upgrade-notes.md
           - guides/reboot.md

@@ -16,7 +16,7 @@ NOT_RUN = (
         ["pipx install"],
         "The laptop gets the same wheel with pip, to omit the Linux dependencies",
     ),
-    ("install.md", ["apt install ./", "systemctl enable"], "Needs systemd; see stock_host.py"),
+    ("install-manually.md", ["apt install ./", "systemctl enable"], "Needs systemd; see stock_host.py"),
     ("upgrade.md", ["packaging/install.sh", "poweroff"], "Needs systemd; see stock_host.py"),
     ("troubleshooting.md", ["local-kv.db"], "Needs a damaged Docker under systemd"),
     (
@@ -60,8 +60,16 @@ NOT_RUN = (
     ("monitor.md", ["shoal status"], "Changes nothing in the cluster"),
     ("gitops.md", ["--git-credential", "--webhook"], "Another way to get a commit; see test_gitops.py"),
     ("highly-available-database.md", ["member remove"], "Needs a fourth replica; see apps/test_stateful.py"),
-    ("install.md", ["make deb", "make dist", "signed-by"], "Builds and publishes packages; see test_deb.py"),
-    ("install.md", ["docker context", "docker-socket"], "Configures Docker's CLI; see test_docker_socket.py"),
+    (
+        "install-manually.md",
+        ["make deb", "make dist", "signed-by"],
+        "Builds and publishes packages; see test_deb.py",
+    ),
+    (
+        "install-manually.md",
+        ["docker context", "docker-socket"],
+        "Configures Docker's CLI; see test_docker_socket.py",
+    ),
     ("teams.md", ["docker context"], "Configures Docker's CLI; see test_ssh_context.py"),
     ("teams.md", ["--oidc-provider", "group:developers"], "Needs an identity provider; see test_oidc.py"),
 )
