@@ -77,6 +77,7 @@ nav:
           - guides/troubleshooting.md
   - Reference:
       - reference/cli.md
+      - reference/compose.md
       - reference/service-options.md
       - reference/stateful-services.md
       - reference/http-ingress.md

@@ -1,7 +1,8 @@
 """The deliberate differences between Shoal and Docker Compose that the comparison accepts.
 
-Each is a row of the table in docs/guides/compose.md, which tests/unit/test_compose_differences.py checks. A rule
-accepts only what its row describes: keeping more data than Compose may be deliberate, but losing data is not.
+Each is a row of the table in docs/reference/compose.md, which tests/unit/test_compose_differences.py checks.
+A rule accepts only what its row describes: keeping more data than Compose may be deliberate, but losing data
+is not.
 """
 
 import json

@@ -7,7 +7,7 @@ import pytest
 from integration.apps.differences import ALLOWED, Mismatch, is_allowed
 from integration.apps.sequences import Step, generate_steps
 
-MANUAL = Path(__file__).parents[2] / "docs" / "guides" / "compose.md"
+MANUAL = Path(__file__).parents[2] / "docs" / "reference" / "compose.md"
 
 
 @pytest.mark.parametrize("difference", ALLOWED)
