@@ -8,15 +8,16 @@ separate row.
 import re
 import subprocess
 import sys
+from datetime import UTC, datetime
 from itertools import takewhile
 from pathlib import Path
 from xml.etree import ElementTree
 
 SETTINGS = {"": "", "containerd": " with containerd's image store"}
-TABLE_HEADER = "| Engine | Tests passed | Failed | Skipped | Shoal commit |\n|---|---|---|---|---|\n"
+TABLE_HEADER = "| Engine | Tests passed | Failed | Skipped | Date |\n|---|---|---|---|---|\n"
 
 
-def format_row(engine: str, *results: str, commit: str) -> str:
+def format_row(engine: str, *results: str, day: str) -> str:
     """Return the Markdown table row for an engine.
 
     `engine` is its name and version. `results` are the contents of pytest --junitxml reports from one or more
@@ -34,7 +35,7 @@ def format_row(engine: str, *results: str, commit: str) -> str:
     passed = sum(
         all(case.find(outcome) is None for outcome in ("failure", "error", "skipped")) for case in cases
     )
-    return f"| {engine} | {passed} | {', '.join(failed) or 'none'} | {skipped or 'none'} | `{commit}` |\n"
+    return f"| {engine} | {passed} | {', '.join(failed) or 'none'} | {skipped or 'none'} | {day} |\n"
 
 
 def upsert_row(page: str, new_row: str) -> str:
@@ -78,8 +79,8 @@ def parse_engine_version(output: str) -> str:
 def main() -> None:
     """Update the page. Command-line arguments: PAGE ENGINE JUNIT_XML..."""
     page, *results = map(Path, (sys.argv[1], *sys.argv[3:]))
-    commit = subprocess.check_output(("git", "rev-parse", "--short=7", "HEAD"), text=True).strip()
-    row = format_row(_detect_engine(sys.argv[2]), *(run.read_text() for run in results), commit=commit)
+    day = datetime.now(UTC).date().isoformat()
+    row = format_row(_detect_engine(sys.argv[2]), *(run.read_text() for run in results), day=day)
     page.write_text(upsert_row(page.read_text(), row))
 
 

@@ -12,8 +12,8 @@ RESULTS = """<testsuites><testsuite>
 
 def test_row_names_failures_and_counts_skipped_tests() -> None:
     one = "<testsuite><testcase name='test_a'/></testsuite>"
-    assert format_row("Docker 28", one, commit="abc") == "| Docker 28 | 1 | none | none | `abc` |\n"
-    assert format_row("Docker 28", one, RESULTS, commit="abc") == "| Docker 28 | 2 | `test_b` | 2 | `abc` |\n"
+    assert format_row("Docker 28", one, day="today") == "| Docker 28 | 1 | none | none | today |\n"
+    assert format_row("Docker 28", one, RESULTS, day="today") == "| Docker 28 | 2 | `test_b` | 2 | today |\n"
 
 
 def test_a_row_takes_the_place_of_the_release_that_it_is_about() -> None:
