@@ -74,6 +74,8 @@ nav:
           - guides/monitor.md
           - guides/alerts.md
           - guides/disaster-recovery.md
+          - guides/repair-managers.md
+          - guides/autolock-and-ca.md
           - guides/troubleshooting.md
   - Reference:
       - reference/cli.md

@@ -370,7 +370,7 @@ def test_a_manager_that_was_demoted_while_its_log_and_certificate_were_lost_come
 
 @pytest.mark.soak
 def test_all_hosts_are_renumbered_and_nothing_is_lost(cluster: Cluster) -> None:
-    """Follows "Change node addresses" in docs/guides/disaster-recovery.md: no forced quorum or demotion."""
+    """Follows "Change node addresses" in docs/guides/repair-managers.md: no forced quorum or demotion."""
     m1, everybody = cluster.daemons["m1"], tuple(cluster.daemons.values())
     m1.docker("config", "create", "moved", "-", stdin=b"x")
     run_parallel(Daemon.stop, everybody)

@@ -31,8 +31,13 @@ NOT_RUN = (
     ),
     # These are not scripts.
     (
-        "disaster-recovery.md",
-        ["force-new-cluster", "shoald quarantine", "--autolock", "ca --rotate"],
+        "repair-managers.md",
+        ["force-new-cluster", "shoald quarantine"],
+        "A synopsis with optional arguments; see test_cluster_recovery.py and test_remediations.py",
+    ),
+    (
+        "autolock-and-ca.md",
+        ["--autolock", "ca --rotate"],
         "A synopsis with optional arguments; see test_cluster_recovery.py and test_remediations.py",
     ),
     # These follow a total loss.
@@ -43,7 +48,7 @@ NOT_RUN = (
     ),
     # These repair a failure that the sequence doesn't cause.
     (
-        "disaster-recovery.md",
+        "repair-managers.md",
         ["swarm join --token", "rejoin --token"],
         "Needs a node that the cluster no longer recognizes; see test_cluster_recovery.py",
     ),

@@ -486,14 +486,14 @@ def test_find_failed_requests(site):
 
 def test_take_snapshots(site):
     m1 = site.servers["m1"]
-    assert "leader" in m1.run(site.read("disaster-recovery.md", "shoald recover"))
-    site.follow("disaster-recovery.md", "--snapshot-every", {"age1...": "$(age-keygen -y age.key)"})
+    assert "leader" in m1.run(site.read("repair-managers.md", "shoald recover"))
+    site.follow("repair-managers.md", "--snapshot-every", {"age1...": "$(age-keygen -y age.key)"})
     wait_until(
         lambda: m1.run("grep -rl age-encryption /var/backups/shoal || true"), what="an encrypted snapshot"
     )
     site.follow("upgrade.md", "snapshot save")
     try:
-        site.follow("disaster-recovery.md", "snapshot inspect", {"FILE": "state.snap"})
+        site.follow("repair-managers.md", "snapshot inspect", {"FILE": "state.snap"})
     finally:
         site.shell("gpgconf --kill all")
 
@@ -507,7 +507,7 @@ def test_restore_a_snapshot(site):
         for server in (m1, *others):
             server.run("systemctl stop shoald")
         values = {"FILE": "/root/state.snap", "ADDRESS": m1.address, "NAME": "m1"}
-        print(m1.run(site.read("disaster-recovery.md", "shoald restore", values)))
+        print(m1.run(site.read("repair-managers.md", "shoald restore", values)))
         for server in others:
             server.run("systemctl start shoald")
         wait_until(lambda: site.shell("shoal node ls").count("Ready") == 3, what="the nodes return", every=3)

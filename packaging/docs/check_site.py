@@ -20,7 +20,7 @@ FIRST_RESULTS = {
     "GitOps": "guides/gitops.html",
     "ingress": "guides/https.html",
     "sidecar": "reference/service-options.html",
-    "split-brain": "guides/disaster-recovery.html",
+    "split-brain": "guides/repair-managers.html",
     "volume failover": "guides/replicate-volumes.html",
     "dns failover": "guides/dns.html",
 }
