@@ -20,7 +20,7 @@ from host_tools.adoption.old_swarm import OldSwarm
 from host_tools.adoption.plan import MigrationPlan, make_plan
 from host_tools.adoption.plan_entries import PlanEntry
 from host_tools.adoption.plan_report import format_plan, format_subject, summarize_blockers
-from testkit.assertions import GoldenTable
+from testkit.assertions import GoldenTable, assert_golden
 from testkit.cluster_rig import REPOSITORY
 
 GOLDEN = GoldenTable("adoption_plan")
@@ -271,10 +271,13 @@ def test_a_name_cannot_steer_the_terminal() -> None:
 
 
 def test_the_page_in_the_docs_is_what_is_printed() -> None:
-    assert (
-        format_plan(make_plan(OLD, WELL), 100)
-        in (REPOSITORY / "docs" / "guides" / "migrate-from-swarm.md").read_text()
-    )
+    printed = format_plan(make_plan(OLD, WELL), 100)
+    assert_golden("adoption_plan_report", printed)
+    guide = (REPOSITORY / "docs" / "guides" / "migrate-from-swarm.md").read_text()
+    sample = guide.split("# shoal swarm adopt plan\n")[1].split("```")[0]
+    excerpts = [excerpt for excerpt in sample.split("...\n") if excerpt]
+    assert excerpts
+    assert [excerpt for excerpt in excerpts if excerpt not in printed] == []
 
 
 def test_plan_lists_the_fields_that_are_dropped() -> None:
