@@ -9,20 +9,18 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from cluster.api.commands import Command
     from cluster.api.objects import Network, Task
-    from docker_api.manager_facade import (
-        CheckImages,
-        Forecast,
-        ImageLocation,
-        LoadPoint,
-        LogRequest,
-        NodeStream,
-        RepositoryBackup,
-        Snapshot,
-        TrafficHistory,
-    )
+    from manager.controlapi.rollback_images import CheckImages
+    from manager.load.load_history import UsagePoint
+    from manager.load.utilization_history import Forecast
+    from manager.store.snapshot import Snapshot
+    from manager.streams.image_broker import ImageLocation
+    from manager.streams.logs.selection import LogRequest
+    from manager.streams.stream_broker import NodeStream
+    from manager.volumes.backups.nodes import RepositoryBackup
+    from manager.web.traffic import TrafficHistory
 else:
     Command = Network = Task = Any
-    CheckImages = Forecast = ImageLocation = LoadPoint = LogRequest = Any
+    CheckImages = Forecast = ImageLocation = UsagePoint = LogRequest = Any
     NodeStream = RepositoryBackup = Snapshot = TrafficHistory = Any
 
 __all__ = [
@@ -30,7 +28,6 @@ __all__ = [
     "Command",
     "Forecast",
     "ImageLocation",
-    "LoadPoint",
     "LogRequest",
     "Network",
     "NodeStream",
@@ -38,4 +35,5 @@ __all__ = [
     "Snapshot",
     "Task",
     "TrafficHistory",
+    "UsagePoint",
 ]

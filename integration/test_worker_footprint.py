@@ -29,7 +29,7 @@ if os.path.exists({path!r} + ".systemd"):
 main()
 """
 MANAGER_CODE = re.compile(
-    r"(manager|lmdb|cluster\.api\.objects|deploy|client|docker_api\.(manager_facade|resources\.services))\b"
+    r"(manager|lmdb|cluster\.api\.objects|deploy|client|docker_api\.resources\.services)\b"
 )
 SKIPPED = {"/events", "/swarm/leave"}
 """These never end, or end the membership."""

@@ -6,7 +6,6 @@ names inside functions that run only after that.
 
 from cluster.api import commands
 from cluster.api.snapshot_archive import encode_archive
-from docker_api.manager_facade import snapshot_frames
 from docker_api.resources.swarm import issuer_info
 from docker_api.resources.views import cluster_to_json
 from manager.access.teams.scope import get_teams
@@ -14,6 +13,7 @@ from manager.allocator.capacity import iter_utilization_warnings
 from manager.ca.user_ca import get_user_ca, issue_server_certificate
 from manager.deployments.images import ImageIndex
 from manager.raft.core.log import LogRolledBack
+from manager.store.frames import encode as snapshot_frames
 from manager.store.manifest import build_manifest
 from manager.store.volumes import filter_sticky_volumes
 from node_agent.api.manager_api import install_manager_api

@@ -65,17 +65,6 @@ from docker_api.http.messages import (
 )
 from docker_api.http.routing import Route
 from docker_api.http.server import ApiServer
-from docker_api.manager_facade import (
-    CLUSTER_SERIES_ID,
-    LOAD_STEP,
-    LOAD_STEPS,
-    Forecast,
-    LoadPoint,
-    LogRequest,
-    RepositoryBackup,
-    Snapshot,
-    TrafficHistory,
-)
 from docker_api.resources import views
 from docker_api.resources.audit import AuditResource
 from docker_api.resources.cluster_backups import ClusterBackupHandlers
@@ -114,8 +103,13 @@ from docker_api.resources.volumes import VolumeHandlers
 from docker_api.resources.webhooks import WebhookHandlers
 from engine.docker.address import EngineAddress
 from engine.docker.client import EngineClient
-from manager.load.utilization_history import CapacityResource
+from manager.load.load_history import BUCKET_SECONDS, BUCKETS_PER_DAY, CLUSTER_SERIES_ID, UsagePoint
+from manager.load.utilization_history import CapacityResource, Forecast
+from manager.store.snapshot import Snapshot
 from manager.streams.image_broker import ImageLocation
+from manager.streams.logs.selection import LogRequest
+from manager.volumes.backups.nodes import RepositoryBackup
+from manager.web.traffic import TrafficHistory
 from node_agent.gitops.controller import GitOpsController
 from node_agent.gitops.plan_subprocess import DeployPlanner
 from node_agent.gitops.preview import GitOpsPreviewer
@@ -357,17 +351,17 @@ class FakeMetrics:
             )
         )
 
-    def get_load_history(self, object_id: Id) -> Sequence[LoadPoint]:
+    def get_load_history(self, object_id: Id) -> Sequence[UsagePoint]:
         """Return a 24-hour load history with a midday peak, a morning failure spike and a 30-minute gap."""
-        snapshot, last = self._snapshot, time.time_ns() // SECOND // LOAD_STEP * LOAD_STEP
+        snapshot, last = self._snapshot, time.time_ns() // SECOND // BUCKET_SECONDS * BUCKET_SECONDS
         if object_id == CLUSTER_SERIES_ID:
             tasks = len(snapshot.tasks)
         else:
             tasks = len(snapshot.tasks_on(object_id) or snapshot.tasks_of(object_id))
-        steps = [step for step in range(LOAD_STEPS) if not 60 < step < 67]
+        steps = [step for step in range(BUCKETS_PER_DAY) if not 60 < step < 67]
         return [
-            LoadPoint(
-                timestamp=last - (LOAD_STEPS - 1 - step) * LOAD_STEP,
+            UsagePoint(
+                timestamp=last - (BUCKETS_PER_DAY - 1 - step) * BUCKET_SECONDS,
                 tasks=tasks,
                 cpus=tasks * (0.2 + 0.15 * math.sin(step / 30) + step % 7 / 100),
                 memory_bytes=tasks * (200 + step // 4) << 20,

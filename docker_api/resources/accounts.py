@@ -22,11 +22,13 @@ from cluster.api.web import parse_console_hostname
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response, no_content
 from docker_api.http.routing import Route
 from docker_api.http.timestamps import format_rfc3339
-from docker_api.manager_facade import check_invitation_link, check_user_name, get_teams
 from docker_api.resources.interfaces import AdminSwarm
 from docker_api.resources.passwords import PasswordVerifier, RedactedBody
 from docker_api.resources.requests import decode_body
 from docker_api.resources.teams import parse_team_role
+from manager.access.teams.scope import get_teams
+from manager.controlapi.teams import check_user_name
+from manager.diagnostics.checks.console import check_invitation_link
 
 ADMINISTRATORS_TEAM = "administrators"
 """Default team for administrators who are invited without one. It needs no stacks."""

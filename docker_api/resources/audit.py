@@ -10,8 +10,8 @@ from docker_api.http.audit_context import parse_actor_name
 from docker_api.http.messages import ApiRequest, ApiResponse, Json, json_response
 from docker_api.http.routing import Route
 from docker_api.http.timestamps import format_rfc3339, parse_timestamp
-from docker_api.manager_facade import AuditRecord
 from docker_api.resources.interfaces import Swarm
+from manager.store.snapshot import AuditRecord
 
 
 class AuditResource:

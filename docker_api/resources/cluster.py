@@ -10,8 +10,10 @@ from cluster.api.snapshot_archive import Manifest, encode_archive
 from cluster.api.specs import SECOND
 from docker_api.http.messages import ApiRequest, Response, StreamingResponse
 from docker_api.http.routing import Route
-from docker_api.manager_facade import Snapshot, build_manifest, snapshot_frames
 from docker_api.resources.interfaces import Swarm
+from manager.store.frames import encode as snapshot_frames
+from manager.store.manifest import build_manifest
+from manager.store.snapshot import Snapshot
 
 CONTENT_TYPE = "application/vnd.shoal.snapshot"
 

@@ -28,32 +28,29 @@ from cluster.formats.age import derive_recipient
 from docker_api.http.messages import ApiRequest, ApiResponse, Json, json_response, no_content
 from docker_api.http.routing import Route
 from docker_api.http.timestamps import format_rfc3339
-from docker_api.manager_facade import (
-    RepositoryBackup,
-    Snapshot,
-    build_backup_store,
-    can_cover_more,
-    check_command,
-    dry_run_command,
+from docker_api.resources.interfaces import AdminSwarm
+from docker_api.resources.requests import decode_body
+from docker_api.resources.swarm import parse_init_request
+from manager.controlapi.backup_repository import get_backup_settings
+from manager.controlapi.backups import format_skipped_restore_command
+from manager.controlapi.cluster_backups import build_backup_store, get_repository_access
+from manager.controlapi.control import dry_run_command
+from manager.loops.features import check_command
+from manager.store.snapshot import Snapshot
+from manager.streams.stream_broker import get_node_name
+from manager.volumes.backups.nodes import RepositoryBackup
+from manager.volumes.cluster_backups.coverage import can_cover_more, find_uncovered_data, list_covered_volumes
+from manager.volumes.cluster_backups.plan import list_awaited_volumes
+from manager.volumes.cluster_backups.restore_plan import (
     explain_unrestored,
     find_mixed_ages,
-    find_uncovered_data,
     find_unplaced_services,
-    format_skipped_restore_command,
-    get_backup_settings,
-    get_node_name,
-    get_repository_access,
     has_restored_data,
     is_restore_finished,
-    list_awaited_volumes,
-    list_covered_volumes,
     list_hostnames,
     list_ingress_addresses,
     list_target_nodes,
 )
-from docker_api.resources.interfaces import AdminSwarm
-from docker_api.resources.requests import decode_body
-from docker_api.resources.swarm import parse_init_request
 
 
 class _EnableBody(Struct, frozen=True, kw_only=True, rename=wire_name):

@@ -26,16 +26,6 @@ from cluster.api.sticky_paths import is_subpath
 from cluster.api.volume_options import strip_prune_guard
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response, no_content
 from docker_api.http.routing import Route
-from docker_api.manager_facade import (
-    Snapshot,
-    TaskGroup,
-    get_node_name,
-    get_stale_cutoff,
-    has_copy_on,
-    has_replica_on,
-    has_stale_copy,
-    place_task_groups,
-)
 from docker_api.resources.interfaces import AdminSwarm
 from docker_api.resources.node_paths import CREATE_DIRECTORY_PATH, fetch_host_paths
 from docker_api.resources.requests import decode_body, resolve_object
@@ -43,6 +33,10 @@ from docker_api.resources.stack_check import DeployRequest, parse_service_reques
 from docker_api.resources.volumes import EngineClientFactory
 from engine.docker.client import EngineClient, quote_path_segment
 from engine.docker.image_mounts import seed_volume
+from manager.scheduler.task_groups import TaskGroup, place_task_groups
+from manager.store.snapshot import Snapshot
+from manager.store.volumes import get_stale_cutoff, has_copy_on, has_replica_on, has_stale_copy
+from manager.streams.stream_broker import get_node_name
 from worker.interfaces import TASK_LABEL
 from worker.volumes.host_paths import ensure_host_directory
 

@@ -15,15 +15,12 @@ from cluster.api.specs import Mode, Mount, ServiceSpec, replica_count, service_m
 from cluster.api.stateful import replica_volume_name
 from cluster.api.volume_options import is_local_volume
 from cluster.text.humanize import join_names
-from docker_api.manager_facade import (
-    Snapshot,
-    describe_unrelated_volume,
-    get_sticky_label,
-    is_sticky_by_default,
-    list_volumes,
-)
 from docker_api.resources.data_locations import DataLocationsResource
 from docker_api.resources.interfaces import AdminSwarm
+from manager.store.snapshot import Snapshot
+from manager.store.stateful_volumes import describe_unrelated_volume
+from manager.store.volumes import get_sticky_label, is_sticky_by_default
+from manager.volumes.listing import list_volumes
 
 
 class VolumeAdopter:

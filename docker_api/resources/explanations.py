@@ -15,22 +15,21 @@ from cluster.api.specs import START_FIRST, STOP_FIRST
 from cluster.api.states import Kind
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from docker_api.http.routing import Route
-from docker_api.manager_facade import (
-    DrainPreview,
-    NodeRejection,
-    ServiceExplanation,
-    Snapshot,
-    TaskExplanation,
-    explain_service_state,
-    explain_task_state,
-    get_node_name,
-    list_pending_evictions,
-    preview_drain,
-)
 from docker_api.resources.interfaces import AdminSwarm
 from docker_api.resources.requests import resolve_object
 from docker_api.resources.usage import explain_autoscaling
 from docker_api.resources.views import Json, code_fields
+from manager.diagnostics.drain import DrainPreview, preview_drain
+from manager.diagnostics.explain_budget import list_pending_evictions
+from manager.diagnostics.explain_service import (
+    ServiceExplanation,
+    TaskExplanation,
+    explain_service_state,
+    explain_task_state,
+)
+from manager.scheduler.explain import NodeRejection
+from manager.store.snapshot import Snapshot
+from manager.streams.stream_broker import get_node_name
 
 
 class ExplanationsResource:

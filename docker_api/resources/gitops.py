@@ -19,11 +19,13 @@ from cluster.api.states import Kind
 from docker_api.http.audit_context import TEAM_USER
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response, no_content
 from docker_api.http.routing import Route
-from docker_api.manager_facade import Snapshot, assign_sync, decompress_services, explain_revoked_sync
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.requests import decode_body, describe_requester
 from docker_api.resources.stack_revisions import deployment_to_json, drift_to_json, revision_to_json
 from docker_api.resources.views import Json
+from manager.access.teams.git_syncs import assign_sync, explain_revoked_sync
+from manager.store.snapshot import Snapshot
+from manager.store.stack_compression import decompress_services
 
 
 class GitOpsResource:

@@ -26,7 +26,7 @@ def build_local_image_routes(swarm: AdminSwarm, engine: EngineClient) -> Sequenc
 
 async def prune_local_images(swarm: AdminSwarm, engine: EngineClient, request: ApiRequest) -> Response:
     if (snapshot := swarm.local_snapshot()) is not None:
-        from docker_api.manager_facade import list_node_local_images  # noqa: PLC0415 - only on managers
+        from manager.deployments.images import list_node_local_images  # noqa: PLC0415 - only on managers
 
         return await image_prune.prune_images(engine, request, list_node_local_images(snapshot))
     images = parse_engine_list(await engine.request_checked("GET", "/images/json"))

@@ -24,12 +24,12 @@ from docker_api.manager_types import (
     Command,
     Forecast,
     ImageLocation,
-    LoadPoint,
     LogRequest,
     NodeStream,
     RepositoryBackup,
     Snapshot,
     TrafficHistory,
+    UsagePoint,
 )
 
 
@@ -154,7 +154,7 @@ class ManagerQueries(Protocol):
         """Return only the autoscaling data, which takes one request regardless of cluster size."""
         ...
 
-    def get_load_history(self, object_id: Id) -> Sequence[LoadPoint]:
+    def get_load_history(self, object_id: Id) -> Sequence[UsagePoint]:
         """Return the last day's usage of a node, a service or the whole swarm, oldest first."""
         ...
 

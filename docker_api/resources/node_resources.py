@@ -24,16 +24,6 @@ from docker_api.http.messages import (
     to_api_response,
 )
 from docker_api.http.routing import Route
-from docker_api.manager_facade import (
-    Snapshot,
-    get_node_name,
-    has_copy_on,
-    has_replica_on,
-    has_stale_copy,
-    is_held_only_by_history,
-    is_mounted,
-    list_node_local_images,
-)
 from docker_api.passthrough import image_prune, log_sizes
 from docker_api.passthrough.remote_containers import RemoteEngineClient, ResponseTransform
 from docker_api.passthrough.scoped_proxy import ALLOWED_LIST_PATHS
@@ -43,6 +33,11 @@ from docker_api.resources.node_paths import fetch_host_paths
 from docker_api.resources.requests import resolve_object
 from engine.docker.client import EngineClient, quote_path_segment
 from engine.docker.responses import EngineResponse
+from manager.deployments.images import list_node_local_images
+from manager.store.snapshot import Snapshot
+from manager.store.volume_data import is_held_only_by_history, is_mounted
+from manager.store.volumes import has_copy_on, has_replica_on, has_stale_copy
+from manager.streams.stream_broker import get_node_name
 
 RELEASE_TIMEOUT = 15.0
 """Seconds to wait for a node to remove the containers of terminated tasks."""

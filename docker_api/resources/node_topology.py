@@ -8,7 +8,8 @@ from cluster.api.objects import Node
 from cluster.api.states import NodeState
 from cluster.api.wireguard import parse_endpoint_host
 from data_plane.wireguard.relay_selection import compute_next_hops
-from docker_api.manager_facade import Snapshot, build_peer
+from manager.store.peers import build_peer
+from manager.store.snapshot import Snapshot
 
 Json = dict[str, Any]
 

@@ -16,13 +16,13 @@ from docker_api.http.filters import Filters
 from docker_api.http.listeners import describe_peer
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from docker_api.http.routing import Route
-from docker_api.manager_facade import Snapshot
 from docker_api.resources import views
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.lists import encode_list_response
 from docker_api.resources.node_topology import nat_addresses_by_node, relays_to_json, wireguard_to_json
 from docker_api.resources.requests import convert_json, parse_version_param, resolve_object, sort_by_creation
 from docker_api.resources.swarm import issuer_info
+from manager.store.snapshot import Snapshot
 
 log = logging.getLogger(__name__)
 

@@ -20,17 +20,16 @@ from cluster.aio.clock import Clock
 from cluster.api.accounts import Password
 from cluster.api.errors import TooManyRequests, Unauthorized, Unavailable
 from cluster.api.teams import Teams
-from docker_api.manager_facade import (
+from docker_api.resources.failed_logins import FailedLoginRecorder
+from docker_api.resources.interfaces import AdminSwarm
+from manager.access.accounts.passwords import (
     DEFAULT_SCRYPT_COST,
-    LoginRateLimiter,
     ScryptCost,
     check_password_strength,
     hash_password,
-    normalize_client_address,
     verify_password,
 )
-from docker_api.resources.failed_logins import FailedLoginRecorder
-from docker_api.resources.interfaces import AdminSwarm
+from manager.access.accounts.rate_limit import LoginRateLimiter, normalize_client_address
 
 log = logging.getLogger("shoal.accounts")
 

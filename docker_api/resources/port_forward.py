@@ -22,10 +22,12 @@ from cluster.formats.port_frames import CLOSE, DATA, FrameDecoder, encode_frame
 from docker_api.http.hijack import MULTIPLEXED_STREAM
 from docker_api.http.messages import ApiRequest, HijackedResponse, Response, error_body, no_content
 from docker_api.http.routing import Route
-from docker_api.manager_facade import NodeStream, Snapshot, TaskFilter, select_port_targets
 from docker_api.passthrough.remote_containers import format_container_name
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.requests import resolve_object
+from manager.store.snapshot import Snapshot
+from manager.streams.port_targets import TaskFilter, select_port_targets
+from manager.streams.stream_broker import NodeStream
 
 MAX_ATTEMPTS = 3
 """Number of tasks to try. A task or its node can fail before the managers notice."""

@@ -14,10 +14,12 @@ from cluster.aio.clock import Clock, align_interval
 from cluster.api.errors import ShoalError
 from cluster.api.specs import SECOND, STACK_LABEL
 from cluster.api.states import Kind
-from docker_api.manager_facade import Snapshot, get_node_name, get_volume_stacks
 from docker_api.resources.event_log import MAX_PROBLEM_EVENTS, PROBLEM, EventLog
 from docker_api.resources.event_merge import Actor, Event
 from docker_api.resources.views import Json
+from manager.store.snapshot import Snapshot
+from manager.store.volume_stacks import get_volume_stacks
+from manager.streams.stream_broker import get_node_name
 
 log = logging.getLogger("shoal.api")
 

@@ -11,23 +11,20 @@ from cluster.api.specs import SECOND, Mode
 from cluster.api.states import UpdateState
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response, parse_int64
 from docker_api.http.routing import Route
-from docker_api.manager_facade import (
-    ServiceProgress,
-    Snapshot,
-    describe_update_status,
-    get_effective_mode,
-    get_failure_action,
-    get_job_size,
-    get_progress_timeout,
-    get_restart_progress,
-    get_service_progress,
-    get_verification_period,
-    is_task_unschedulable,
-)
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.run_views import run_summary_to_json
 from docker_api.resources.task_views import get_task_error
 from docker_api.resources.views import Json
+from manager.deployments.progress import ServiceProgress, get_service_progress
+from manager.deployments.restart_progress import get_restart_progress
+from manager.diagnostics.explain_service import describe_update_status
+from manager.jobs.states import get_effective_mode
+from manager.orchestrator.drift import is_task_unschedulable
+from manager.orchestrator.modes import get_job_size
+from manager.orchestrator.policies import get_verification_period
+from manager.orchestrator.update import get_failure_action
+from manager.orchestrator.update_deadline import get_progress_timeout
+from manager.store.snapshot import Snapshot
 
 Redact = Callable[[Snapshot, Sequence[str]], list[str]]
 

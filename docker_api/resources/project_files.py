@@ -34,19 +34,6 @@ from cluster.api.sticky_paths import is_host_path
 from cluster.api.values import Value
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response, to_api_response
 from docker_api.http.routing import Route
-from docker_api.manager_facade import (
-    Scope,
-    Snapshot,
-    TaskGroup,
-    can_view_volume,
-    check_volume_access,
-    check_volume_idle,
-    get_node_name,
-    has_stale_copy,
-    is_awaiting_files,
-    place_task_groups,
-    resolve_service_stack,
-)
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.node_files import ContentImages, compare_volume, update_volume
 from docker_api.resources.node_resources import NodeResourceHandlers
@@ -55,6 +42,15 @@ from docker_api.resources.stack_check import DeployRequest, parse_service_reques
 from engine.docker.client import EngineClient
 from engine.docker.image_store import post_archive
 from engine.docker.responses import StreamingResponse
+from manager.access.teams.names import resolve_service_stack
+from manager.access.teams.scope import Scope, can_view_volume
+from manager.access.teams.services import check_volume_access
+from manager.controlapi.volumes import check_volume_idle
+from manager.scheduler.task_groups import TaskGroup, place_task_groups
+from manager.store.file_deliveries import is_awaiting_files
+from manager.store.snapshot import Snapshot
+from manager.store.volumes import has_stale_copy
+from manager.streams.stream_broker import get_node_name
 
 MAX_CONCURRENT_COMPARISONS = 4
 """Per request. Each occupies one of the daemon's threads."""

@@ -14,18 +14,15 @@ from cluster.api.objects import Node
 from cluster.api.states import Kind, NodeState
 from docker_api.http.messages import ApiRequest, ApiResponse, Json, json_response
 from docker_api.http.routing import Route
-from docker_api.manager_facade import (
-    Snapshot,
-    check_command,
-    dry_run_command,
-    get_node_name,
-    interrupts_control_plane,
-    list_managers,
-    order_nodes,
-    preview_reboot,
-)
 from docker_api.resources.interfaces import AdminSwarm
 from docker_api.resources.requests import decode_body, resolve_object
+from manager.controlapi.control import dry_run_command
+from manager.controlapi.maintenance import list_managers
+from manager.diagnostics.reboot_preview import preview_reboot
+from manager.loops.features import check_command
+from manager.maintenance.rolling import interrupts_control_plane, order_nodes
+from manager.store.snapshot import Snapshot
+from manager.streams.stream_broker import get_node_name
 
 
 class _RebootBody(Struct, frozen=True, kw_only=True, rename="pascal"):

@@ -8,9 +8,10 @@ from cluster.api.objects import Service
 from cluster.api.states import Kind
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from docker_api.http.routing import Route
-from docker_api.manager_facade import dry_run_command, get_node_name
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.requests import resolve_object
+from manager.controlapi.control import dry_run_command
+from manager.streams.stream_broker import get_node_name
 
 
 class RebuildHandlers:

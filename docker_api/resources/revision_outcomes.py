@@ -6,18 +6,14 @@ from typing import Any
 from cluster.api.deployments import DeploymentState, Revision, RevisionOutcome
 from cluster.api.objects import Service
 from cluster.api.states import UpdateState
-from docker_api.manager_facade import (
-    Snapshot,
-    can_roll_back,
-    capture_stack,
-    choose_rollback,
-    get_acme_settings,
-    get_allocated_site,
-    iter_host_certificates,
-    list_changed_services,
-    list_stack_services,
-    unpack_content,
-)
+from manager.controlapi.revisions import capture_stack, list_changed_services, list_stack_services
+from manager.deployments.auto_rollback import choose_rollback
+from manager.orchestrator.late_rollback import can_roll_back
+from manager.store.revisions import unpack_content
+from manager.store.snapshot import Snapshot
+from manager.web.certificates.plan import get_acme_settings
+from manager.web.certificates.selection import iter_host_certificates
+from manager.web.routes import get_allocated_site
 
 
 def find_live_revision(snapshot: Snapshot, stack: str) -> int:

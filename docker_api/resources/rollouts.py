@@ -15,17 +15,15 @@ from cluster.api.states import Kind
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response, parse_int64
 from docker_api.http.routing import Route
 from docker_api.http.timestamps import format_rfc3339
-from docker_api.manager_facade import (
-    Snapshot,
-    find_service_revision,
-    get_versions_by_name,
-    make_up_to_date_predicate,
-)
 from docker_api.resources import views
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.requests import describe_requester, resolve_object
 from docker_api.resources.revision_outcomes import get_outcome
 from docker_api.resources.views import Json
+from manager.orchestrator.drift import make_up_to_date_predicate
+from manager.orchestrator.secret_versions.usage import get_versions_by_name
+from manager.store.revisions import find_service_revision
+from manager.store.snapshot import Snapshot
 
 
 class RolloutHandlers:

@@ -6,7 +6,8 @@ from typing import Any
 from cluster.api.objects import Service
 from cluster.api.schedules import NOT_RUN_STATES, JobRun
 from docker_api.http.timestamps import format_rfc3339
-from docker_api.manager_facade import get_active_run, get_schedule_timezone, next_run_time, next_run_times
+from manager.jobs.cron import get_schedule_timezone, next_run_time, next_run_times
+from manager.jobs.states import get_active_run
 
 Json = dict[str, Any]
 UPCOMING_RUN_COUNT = 3

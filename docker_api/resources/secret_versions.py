@@ -10,8 +10,9 @@ from cluster.api.objects import Config, Secret
 from cluster.api.states import Kind
 from docker_api.http.messages import ApiRequest, parse_int64
 from docker_api.http.timestamps import format_rfc3339
-from docker_api.manager_facade import Snapshot, list_version_usage
 from docker_api.resources.views import Json
+from manager.orchestrator.secret_versions.usage import list_version_usage
+from manager.store.snapshot import Snapshot
 from stack_specs import hot_reload
 
 

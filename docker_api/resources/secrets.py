@@ -20,7 +20,6 @@ from cluster.api.states import Kind
 from docker_api.http.filters import Filters
 from docker_api.http.messages import MAX_SECRET_BODY_BYTES, ApiRequest, ApiResponse, json_response, no_content
 from docker_api.http.routing import Route
-from docker_api.manager_facade import Snapshot, iter_secret_consumers
 from docker_api.resources import views
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.lists import encode_list_response
@@ -33,6 +32,8 @@ from docker_api.resources.requests import (
     sort_by_creation,
 )
 from docker_api.resources.secret_versions import parse_renewal, versions_to_json
+from manager.secrets.secret_consumers import iter_secret_consumers
+from manager.store.snapshot import Snapshot
 
 T = TypeVar("T")
 _MAX_DATA_BYTES = {Kind.SECRET: 512_000, Kind.CONFIG: 1_024_000}

@@ -22,13 +22,14 @@ from cluster.api.objects import DeployedService, Network, Service, Stack
 from cluster.api.specs import STACK_LABEL, ServiceSpec
 from cluster.api.states import Kind
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response, parse_int64
-from docker_api.manager_facade import Snapshot, decompress_services
 from docker_api.resources import views
 from docker_api.resources.extensions import EXTENSIONS_HEADER, REPLACE_ALL_HEADER, resolve_extensions
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.requests import convert_json, decode_body, describe_requester, resolve_object
 from docker_api.resources.stack_drift import edit_covers_path, find_service_drift, to_deployed_service
 from docker_api.resources.views import Json
+from manager.store.snapshot import Snapshot
+from manager.store.stack_compression import decompress_services
 from stack_specs.drift import apply_file_change, compute_file_changes
 from stack_specs.edit import CannotEdit, diff_lines, format_patch
 from stack_specs.redact import SecretPredicate, make_secret_predicate

@@ -25,19 +25,19 @@ from cluster.formats.docker_logs import (
 )
 from docker_api.http.messages import ApiRequest, Query, StreamingResponse, parse_int64
 from docker_api.http.routing import Route
-from docker_api.manager_facade import (
-    LogRequest,
-    LogSelector,
-    RemovedSelector,
-    ServiceSelector,
-    Snapshot,
-    StackSelector,
-    TaskSelector,
-)
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.log_range import parse_log_range
 from docker_api.resources.requests import resolve_object
 from docker_api.resources.run_views import recent_runs
+from manager.store.snapshot import Snapshot
+from manager.streams.logs.selection import (
+    LogRequest,
+    LogSelector,
+    RemovedSelector,
+    ServiceSelector,
+    StackSelector,
+    TaskSelector,
+)
 
 MAX_CONTEXT_LINES = 1000
 _RAW_CONTENT_TYPE = "application/vnd.docker.raw-stream"

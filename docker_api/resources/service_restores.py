@@ -16,19 +16,6 @@ from cluster.api.sticky_paths import describe_volume
 from cluster.api.volumes import EMPTY_BACKUP, VolumeBackup
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from docker_api.http.routing import Route
-from docker_api.manager_facade import (
-    BackupSelection,
-    RepositoryBackup,
-    ServiceBackups,
-    Snapshot,
-    assign_backups,
-    dry_run_command,
-    find_other_users,
-    get_node_name,
-    list_placed_volumes,
-    list_volume_history,
-    select_backup,
-)
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.requests import decode_body, resolve_object
 from docker_api.resources.volume_backups import (
@@ -38,6 +25,17 @@ from docker_api.resources.volume_backups import (
     iter_selection_warnings,
 )
 from docker_api.resources.volumes import backup_to_json
+from manager.controlapi.control import dry_run_command
+from manager.store.service_backups import (
+    ServiceBackups,
+    assign_backups,
+    find_other_users,
+    list_placed_volumes,
+)
+from manager.store.snapshot import Snapshot
+from manager.streams.stream_broker import get_node_name
+from manager.volumes.backups.nodes import RepositoryBackup
+from manager.volumes.backups.selection import BackupSelection, list_volume_history, select_backup
 
 
 class RestoreSelection(Struct, frozen=True, kw_only=True, rename="pascal"):

@@ -24,7 +24,6 @@ from cluster.api.states import Kind
 from docker_api.http.filters import Filters
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response, parse_int64
 from docker_api.http.routing import Route
-from docker_api.manager_facade import check_no_outage, dry_run_command, iter_shortage_warnings
 from docker_api.resources import views
 from docker_api.resources.existing_volumes import VolumeAdopter
 from docker_api.resources.extensions import (
@@ -45,6 +44,9 @@ from docker_api.resources.requests import (
 )
 from docker_api.resources.shared_images import SharedImages
 from docker_api.resources.swap_fields import SWAP_FIELDS_VERSION, apply_swap_fields
+from manager.allocator.capacity import iter_shortage_warnings
+from manager.controlapi.control import dry_run_command
+from manager.controlapi.data_risks import check_no_outage
 
 SCHEDULED_JOB_WARNING = (
     "this is a scheduled job: without --detach, the Docker CLI waits for its first run. Press Ctrl-C to "

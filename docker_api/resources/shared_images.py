@@ -26,10 +26,13 @@ from cluster.api.specs import Placement, Platform, ServiceSpec
 from cluster.api.states import Kind
 from docker_api.http.messages import ApiRequest, ApiResponse, Response, StreamingResponse, json_response
 from docker_api.http.routing import Route
-from docker_api.manager_facade import CheckImages, ImageLocation, ServiceKey, Snapshot
 from docker_api.resources.interfaces import AdminSwarm
 from docker_api.resources.requests import resolve_object
 from engine.docker.client import EngineClient
+from manager.controlapi.rollback_images import CheckImages
+from manager.store.service_keys import ServiceKey
+from manager.store.snapshot import Snapshot
+from manager.streams.image_broker import ImageLocation
 
 REGISTRY_LOOKUP_TIMEOUT = 10.0
 """Timeout, in seconds, for checking whether a registry has an image."""

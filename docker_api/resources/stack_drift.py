@@ -12,14 +12,11 @@ from cluster.api.images import directory_image_tag
 from cluster.api.objects import DeployedService, Network, Service, Stack
 from cluster.api.specs import STACK_LABEL
 from docker_api.http.timestamps import format_rfc3339
-from docker_api.manager_facade import (
-    Snapshot,
-    decompress_services,
-    has_failed,
-    list_held_back_files,
-    unpack_content,
-)
 from docker_api.resources.views import Json, normalize_for_diff
+from manager.store.revisions import has_failed, unpack_content
+from manager.store.secret_versions import list_held_back_files
+from manager.store.snapshot import Snapshot
+from manager.store.stack_compression import decompress_services
 from stack_specs.difference import FieldChange, diff_specs
 from stack_specs.document import Document, parse
 from stack_specs.drift import (

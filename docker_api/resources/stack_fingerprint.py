@@ -17,11 +17,13 @@ import msgspec
 from client.connection.client import Json, build_target
 from cluster.api.deployments import DeploymentState
 from cluster.api.objects import Service
+from cluster.api.progress import ProgressState
 from cluster.api.project_data import NodeDataReport
 from cluster.api.sticky_paths import is_subpath
 from cluster.api.system_paths import is_system_path
-from docker_api.manager_facade import ProgressState, Snapshot, get_service_progress
 from docker_api.resources.planner_api import ReadOnlyRoutes
+from manager.deployments.progress import get_service_progress
+from manager.store.snapshot import Snapshot
 
 _BUILD = os.stat(__file__).st_mtime_ns
 """Distinguishes builds of the daemon, whose planners may differ even if their version numbers do not."""

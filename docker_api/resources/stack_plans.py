@@ -38,14 +38,6 @@ from deploy.plan import (
 )
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from docker_api.http.routing import Route
-from docker_api.manager_facade import (
-    MAX_STACK_FILE_BYTES,
-    Scope,
-    Snapshot,
-    check_stack_access,
-    get_stack_file_size,
-    iter_shortage_warnings,
-)
 from docker_api.resources.data_locations import DataLocationsResource
 from docker_api.resources.existing_volumes import VolumeAdopter
 from docker_api.resources.interfaces import Swarm
@@ -57,6 +49,11 @@ from docker_api.resources.stack_deploys import build_deploy_commands
 from docker_api.resources.stack_fingerprint import compute_fingerprint
 from docker_api.resources.stack_restarts import build_restarts, update_baseline
 from docker_api.resources.stack_revisions import require_deployments
+from manager.access.teams.admission import check_stack_access
+from manager.access.teams.scope import Scope
+from manager.allocator.capacity import iter_shortage_warnings
+from manager.controlapi.stacks import MAX_STACK_FILE_BYTES, get_stack_file_size
+from manager.store.snapshot import Snapshot
 
 if TYPE_CHECKING:
     from deploy.planner.api import PlannerApi

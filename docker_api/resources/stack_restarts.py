@@ -13,8 +13,9 @@ from cluster.api.specs import ContainerSpec, Mount, ServiceSpec
 from cluster.api.states import Kind
 from deploy.manifest import Manifest
 from deploy.plan import Plan
-from docker_api.manager_facade import Snapshot, decompress_services
 from docker_api.resources.requests import convert_json
+from manager.store.snapshot import Snapshot
+from manager.store.stack_compression import decompress_services
 
 
 def build_restarts(

@@ -24,28 +24,6 @@ from deploy.project.changed_keys import describe_changed_services
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response, parse_int64
 from docker_api.http.routing import Route
 from docker_api.http.timestamps import format_rfc3339
-from docker_api.manager_facade import (
-    CheckImages,
-    RevisionContent,
-    Snapshot,
-    TrafficHistory,
-    capture_stack,
-    check_no_images,
-    check_no_outage,
-    dry_run_command,
-    find_pending_drift,
-    find_request_problem,
-    find_rollback_cause,
-    find_rollback_target,
-    get_file_references,
-    get_service_progress,
-    has_crash_loop,
-    is_same_file,
-    list_changed_services,
-    list_stack_services,
-    require_revision,
-    unpack_content,
-)
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.progress import Redact, progress_to_json, redact_rows
 from docker_api.resources.requests import convert_json
@@ -58,6 +36,24 @@ from docker_api.resources.revision_outcomes import (
 )
 from docker_api.resources.shared_images import SharedImages
 from docker_api.resources.views import normalize_for_diff
+from manager.controlapi.control import dry_run_command
+from manager.controlapi.data_risks import check_no_outage
+from manager.controlapi.revisions import (
+    capture_stack,
+    find_pending_drift,
+    is_same_file,
+    list_changed_services,
+    list_stack_services,
+)
+from manager.controlapi.rollback import find_rollback_target
+from manager.controlapi.rollback_images import CheckImages, check_no_images
+from manager.deployments.progress import get_service_progress
+from manager.diagnostics.checks.requests import find_request_problem
+from manager.diagnostics.checks.slot_scan import has_crash_loop
+from manager.store.revisions import RevisionContent, find_rollback_cause, require_revision, unpack_content
+from manager.store.secret_versions import get_file_references
+from manager.store.snapshot import Snapshot
+from manager.web.traffic import TrafficHistory
 from stack_specs.difference import FieldChange, diff_specs, should_restart_tasks
 from stack_specs.redact import SecretPredicate, make_secret_predicate
 

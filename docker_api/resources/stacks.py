@@ -20,9 +20,10 @@ from cluster.api.values import Value
 from docker_api.http.audit_context import TEAM_USER
 from docker_api.http.messages import ApiRequest, ApiResponse, Json, json_response, no_content
 from docker_api.http.routing import Route
-from docker_api.manager_facade import assign_sync, decompress_services
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.requests import describe_requester
+from manager.access.teams.git_syncs import assign_sync
+from manager.store.stack_compression import decompress_services
 
 
 class StackFileBody(Value, frozen=True, kw_only=True):

@@ -20,29 +20,22 @@ from cluster.api.states import Role, TaskState
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from docker_api.http.routing import Route
 from docker_api.http.timestamps import format_rfc3339
-from docker_api.manager_facade import (
-    ClusterStatus,
-    Forecast,
-    ImageLocation,
-    LostImageDetector,
-    Problem,
-    Remediation,
-    RemediationAction,
-    SlotScan,
-    Snapshot,
-    TrafficHistory,
-    build_cluster_status,
-    get_node_name,
-    get_pinned_volumes,
-    is_at_max_replicas,
-    is_volume_blocked,
-    scan_slots,
-)
 from docker_api.resources import views
 from docker_api.resources.cluster_backups import backup_summary_to_json
 from docker_api.resources.interfaces import AdminSwarm
 from docker_api.resources.lists import build_index_header
 from docker_api.resources.views import Json
+from manager.diagnostics.checks.autoscaling import is_at_max_replicas
+from manager.diagnostics.checks.problem import Problem, Remediation, RemediationAction
+from manager.diagnostics.checks.slot_scan import SlotScan, scan_slots
+from manager.diagnostics.checks.status import ClusterStatus, build_cluster_status
+from manager.diagnostics.lost_images import LostImageDetector
+from manager.load.utilization_history import Forecast
+from manager.store.snapshot import Snapshot
+from manager.store.volumes import get_pinned_volumes, is_volume_blocked
+from manager.streams.image_broker import ImageLocation
+from manager.streams.stream_broker import get_node_name
+from manager.web.traffic import TrafficHistory
 
 
 class StatusHandlers:

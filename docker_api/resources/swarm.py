@@ -19,11 +19,13 @@ from cluster.api.values import wire_name
 from cluster.rpc.identity import parse_issuer
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from docker_api.http.routing import Route
-from docker_api.manager_facade import check_cluster_spec, get_issuing_ca, plan_root_rotation
 from docker_api.resources import views
 from docker_api.resources.interfaces import AdminSwarm
 from docker_api.resources.membership import log_membership_request
 from docker_api.resources.requests import convert_json, normalize_field_names, parse_version_param
+from manager.ca.rotation import plan_root_rotation
+from manager.ca.trust import get_issuing_ca
+from manager.controlapi.clusters import check_cluster_spec
 
 
 class _InitBody(Struct, frozen=True, kw_only=True, rename=wire_name):

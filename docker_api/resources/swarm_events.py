@@ -17,14 +17,11 @@ from cluster.api.roles import get_reported_role
 from cluster.api.specs import SECOND, STACK_LABEL, replica_count
 from cluster.api.states import Kind, UpdateState
 from cluster.api.update_codes import get_update_failure
-from docker_api.manager_facade import (
-    Changes,
-    Snapshot,
-    describe_version_changes,
-    summarize_task_state,
-)
 from docker_api.resources.event_merge import Actor, Event, LogPosition
 from docker_api.resources.run_views import new_run_error, run_transitions
+from manager.diagnostics.explain_task import summarize_task_state
+from manager.orchestrator.secret_versions.usage import describe_version_changes
+from manager.store.snapshot import Changes, Snapshot
 
 SWARM_LABEL_PREFIX = "com.docker.swarm."
 _FAILED_UPDATE_STATES = (UpdateState.PAUSED, UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED)

@@ -15,7 +15,6 @@ from cluster.api.objects import Attachment, Service, Task, Template
 from cluster.api.reports import ContainerStatus
 from cluster.api.states import TaskState
 from docker_api.http.timestamps import format_rfc3339
-from docker_api.manager_facade import Snapshot, explain_blocked_start, get_role, is_canary
 from docker_api.resources.swap_fields import add_swap_fields
 from docker_api.resources.views import (
     Json,
@@ -25,6 +24,10 @@ from docker_api.resources.views import (
     task_network_to_json,
     task_spec_to_json,
 )
+from manager.diagnostics.explain_task import explain_blocked_start
+from manager.orchestrator.canaries import is_canary
+from manager.store.roles import get_role
+from manager.store.snapshot import Snapshot
 
 _encoder = msgspec.json.Encoder()
 ViewProvider = Callable[[Hashable, Callable[[], Json]], object]

@@ -12,11 +12,12 @@ from cluster.api.states import Kind
 from docker_api.http.filters import Filters
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from docker_api.http.routing import Route
-from docker_api.manager_facade import Snapshot, make_up_to_date_predicate
 from docker_api.resources import task_views
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.lists import encode_list_response
 from docker_api.resources.requests import resolve_object, sort_by_creation
+from manager.orchestrator.drift import make_up_to_date_predicate
+from manager.store.snapshot import Snapshot
 
 _DESIRED_STATES = ("running", "shutdown", "accepted", "ready", "complete", "remove")
 

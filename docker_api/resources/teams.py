@@ -42,20 +42,20 @@ from docker_api.http.audit_context import AUDIT_ACTOR, parse_actor_name
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response, no_content
 from docker_api.http.routing import Route
 from docker_api.http.timestamps import format_rfc3339
-from docker_api.manager_facade import (
-    Snapshot,
-    compute_issue_time,
-    compute_quota_usage,
-    create_user_ca,
-    format_certificate_id,
-    get_teams,
-    get_user_ca,
-    issue_user_certificate,
-)
 from docker_api.resources.interfaces import AdminSwarm
 from docker_api.resources.requests import convert_json, decode_body
 from docker_api.resources.status import notification_test_response
 from docker_api.resources.views import Json
+from manager.access.teams.quotas import compute_quota_usage
+from manager.access.teams.scope import get_teams
+from manager.ca.user_ca import (
+    compute_issue_time,
+    create_user_ca,
+    format_certificate_id,
+    get_user_ca,
+    issue_user_certificate,
+)
+from manager.store.snapshot import Snapshot
 
 
 class TeamAdminHandlers:

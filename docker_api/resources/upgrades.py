@@ -13,18 +13,14 @@ from cluster.api.states import NodeState
 from cluster.api.upgrades import MAX_PACKAGE_SIZE, Package
 from docker_api.http.messages import ApiRequest, ApiResponse, Query, json_response
 from docker_api.http.routing import Route
-from docker_api.manager_facade import (
-    Snapshot,
-    check_command,
-    dry_run_command,
-    find_upgrade_obstacle,
-    interrupts_control_plane,
-    is_upgraded,
-    list_managers,
-    order_for_upgrade,
-)
 from docker_api.resources.interfaces import AdminSwarm
 from docker_api.resources.reboots import describe_progress
+from manager.controlapi.control import dry_run_command
+from manager.controlapi.maintenance import list_managers
+from manager.loops.features import check_command
+from manager.maintenance.rolling import interrupts_control_plane
+from manager.maintenance.upgrade import find_upgrade_obstacle, is_upgraded, order_for_upgrade
+from manager.store.snapshot import Snapshot
 
 _PARAMETERS = {
     "version": r"[0-9][0-9A-Za-z.+!-]{0,63}",

@@ -18,21 +18,13 @@ from cluster.api.states import Kind
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from docker_api.http.routing import Route
 from docker_api.http.timestamps import format_rfc3339
-from docker_api.manager_facade import (
-    CLUSTER_SERIES_ID,
-    LOAD_STEP,
-    LOAD_STEPS,
-    RECENT_PERIOD,
-    TRAFFIC_RETENTION,
-    LoadPoint,
-    Snapshot,
-    TrafficHistory,
-    get_node_name,
-    list_failing_paths,
-)
 from docker_api.resources.interfaces import AdminSwarm
 from docker_api.resources.requests import resolve_object
 from docker_api.resources.views import Json
+from manager.load.load_history import BUCKET_SECONDS, BUCKETS_PER_DAY, CLUSTER_SERIES_ID, UsagePoint
+from manager.store.snapshot import Snapshot
+from manager.streams.stream_broker import get_node_name
+from manager.web.traffic import RECENT_PERIOD, TRAFFIC_RETENTION, TrafficHistory, list_failing_paths
 
 DETAIL_STEP = 30
 """Seconds per step in the detailed history of a new service."""
@@ -107,7 +99,7 @@ def _resolve_ids(snapshot: Snapshot, kind: Kind, references: Iterable[str]) -> s
 
 # -- load history --------------------------------------------------------------------------------------------
 def service_load_to_json(
-    points: Sequence[LoadPoint], service: Service, traffic: TrafficHistory | None, *, at: int
+    points: Sequence[UsagePoint], service: Service, traffic: TrafficHistory | None, *, at: int
 ) -> Json:
     """Return a service's history. It has shorter steps while `traffic` covers all of it. Pure."""
     created_at = service.created_at // SECOND
@@ -115,8 +107,8 @@ def service_load_to_json(
         return load_history_to_json(points, [service], at=at)
     by_start, detailed = {point.timestamp: point for point in points}, []
     for start in range(created_at - created_at % DETAIL_STEP, at + 1, DETAIL_STEP):
-        if point := by_start.get(start - start % LOAD_STEP):
-            is_last = start + DETAIL_STEP > min(at, point.timestamp + LOAD_STEP - 1)
+        if point := by_start.get(start - start % BUCKET_SECONDS):
+            is_last = start + DETAIL_STEP > min(at, point.timestamp + BUCKET_SECONDS - 1)
             requests = traffic.summarize(service, start, start + DETAIL_STEP)
             detailed.append(
                 point._replace(timestamp=start, requests=requests, failures=point.failures if is_last else 0)
@@ -125,20 +117,21 @@ def service_load_to_json(
 
 
 def load_history_to_json(
-    points: Sequence[LoadPoint], services: Iterable[Service], *, at: int, interval: int = LOAD_STEP
+    points: Sequence[UsagePoint], services: Iterable[Service], *, at: int, interval: int = BUCKET_SECONDS
 ) -> Json:
     """Return the time series and spec changes for the steps up to `at`, in Unix seconds. Pure.
 
     Each series has one value per step, or null where there is no sample.
     """
     # The last step is the current, incomplete one.
-    start = at // interval * interval - (LOAD_STEPS - 1) * interval
+    start = at // interval * interval - (BUCKETS_PER_DAY - 1) * interval
     series: dict[str, list[float | None]] = {
-        name: [None] * LOAD_STEPS for name in ("Tasks", "NanoCPUs", "MemoryBytes", "Failures", "Connections")
+        name: [None] * BUCKETS_PER_DAY
+        for name in ("Tasks", "NanoCPUs", "MemoryBytes", "Failures", "Connections")
     }
     for point in points:
         step = (point.timestamp - start) // interval
-        if not 0 <= step < LOAD_STEPS:
+        if not 0 <= step < BUCKETS_PER_DAY:
             continue
         series["Tasks"][step] = point.tasks
         series["NanoCPUs"][step] = None if point.cpus is None else round(point.cpus * 1e9)
@@ -152,7 +145,7 @@ def load_history_to_json(
                 ("ErrorRate", round(error_rate, 5) if per_second else None),
                 ("P95Seconds", p95 / 1000 if per_second else None),
             ):
-                series.setdefault(name, [None] * LOAD_STEPS)[step] = value
+                series.setdefault(name, [None] * BUCKETS_PER_DAY)[step] = value
     # Connections are counted only for services that autoscale on them.
     if set(series["Connections"]) == {None}:
         del series["Connections"]

@@ -30,18 +30,15 @@ from cluster.api.update_codes import UpdateCode, get_update_code, get_update_fai
 from cluster.api.values import wire_name
 from data_plane.plan.object_names import derive_mac
 from docker_api.http.timestamps import format_rfc3339
-from docker_api.manager_facade import (
-    HostCertificate,
-    Snapshot,
-    describe_update_status,
-    find_update_wait,
-    get_address_usage,
-    iter_host_certificates,
-    list_equivalent_versions,
-)
 from docker_api.resources.run_views import run_summary_to_json
 from docker_api.resources.swap_fields import SWAP_FIELDS_VERSION, add_swap_fields
 from engine.docker.versions import ApiVersion
+from manager.allocator.capacity import get_address_usage
+from manager.diagnostics.explain_service import describe_update_status
+from manager.orchestrator.budget_waits import find_update_wait
+from manager.orchestrator.drift import list_equivalent_versions
+from manager.store.snapshot import Snapshot
+from manager.web.certificates.selection import HostCertificate, iter_host_certificates
 
 Json = dict[str, Any]
 _JOB_MODES = frozenset({Mode.REPLICATED_JOB, Mode.GLOBAL_JOB})

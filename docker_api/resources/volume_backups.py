@@ -25,21 +25,23 @@ from cluster.api.volumes import (
 )
 from docker_api.http.messages import ApiRequest, ApiResponse, Json, json_response, no_content
 from docker_api.http.routing import Route
-from docker_api.manager_facade import (
-    BackupSelection,
-    RepositoryBackup,
-    Snapshot,
+from docker_api.resources.interfaces import Swarm
+from docker_api.resources.requests import decode_body, resolve_object
+from docker_api.resources.volumes import backup_to_json, starting_task_ids
+from manager.controlapi.backups import (
     find_colocated_volumes,
     format_skipped_restore_command,
-    get_node_name,
     get_primary_node_id,
+)
+from manager.store.snapshot import Snapshot
+from manager.streams.stream_broker import get_node_name
+from manager.volumes.backups.nodes import RepositoryBackup
+from manager.volumes.backups.selection import (
+    BackupSelection,
     is_own_backup,
     list_volume_history,
     select_backup,
 )
-from docker_api.resources.interfaces import Swarm
-from docker_api.resources.requests import decode_body, resolve_object
-from docker_api.resources.volumes import backup_to_json, starting_task_ids
 
 
 class _RestoreBody(Struct, frozen=True, kw_only=True, rename="pascal"):

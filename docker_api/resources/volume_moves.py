@@ -16,10 +16,11 @@ from cluster.api.sticky_paths import describe_volume
 from cluster.api.volumes import MoveResult
 from docker_api.http.messages import ApiRequest, ApiResponse, Json, json_response, no_content
 from docker_api.http.routing import Route
-from docker_api.manager_facade import Snapshot, explain_blocked_evacuation, list_volumes_to_evacuate
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.requests import decode_body, resolve_object
 from docker_api.resources.volumes import starting_task_ids
+from manager.store.snapshot import Snapshot
+from manager.volumes.moves.plan import explain_blocked_evacuation, list_volumes_to_evacuate
 
 
 class _MoveBody(Struct, frozen=True, kw_only=True, rename="pascal"):

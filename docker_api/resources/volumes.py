@@ -23,19 +23,16 @@ from cluster.api.volumes import StaleCopy, VolumeBackup, VolumeJobResult
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response, no_content
 from docker_api.http.routing import Route
 from docker_api.http.timestamps import format_rfc3339
-from docker_api.manager_facade import (
-    ListedVolume,
-    Snapshot,
-    get_backup_policy,
-    get_node_name,
-    list_volumes,
-    next_backup_time,
-)
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.node_paths import fetch_host_paths
 from docker_api.resources.requests import resolve_object
 from docker_api.resources.views import Json
 from engine.docker.client import EngineClient
+from manager.store.backup_policies import get_backup_policy
+from manager.store.snapshot import Snapshot
+from manager.streams.stream_broker import get_node_name
+from manager.volumes.listing import ListedVolume, list_volumes
+from manager.volumes.schedules import next_backup_time
 
 EngineClientFactory = Callable[[Snapshot, Id], EngineClient]
 """Returns the client for a node's engine."""

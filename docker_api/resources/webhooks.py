@@ -15,8 +15,9 @@ from cluster.api.objects import Stack
 from cluster.http.protocol import Headers
 from docker_api.http.messages import ApiRequest, ApiResponse, no_content
 from docker_api.http.routing import Route
-from docker_api.manager_facade import Snapshot, get_usable_secret_data, parse_webhook_secret
 from docker_api.resources.interfaces import Swarm
+from manager.secrets.secret_consumers import get_usable_secret_data, parse_webhook_secret
+from manager.store.snapshot import Snapshot
 
 MAX_WEBHOOK_BYTES = 4 * 1024 * 1024
 """Maximum payload size. Git hosts list the changed files of every pushed commit."""

@@ -25,7 +25,6 @@ from docker_api.http.messages import (
     parse_engine_list,
 )
 from docker_api.http.routing import Route
-from docker_api.manager_facade import Snapshot
 from docker_api.passthrough.remote_containers import RemoteContainers
 from docker_api.passthrough.scoped_proxy import ALLOWED_CONTAINER_REQUESTS, ALLOWED_EXEC_REQUESTS
 from docker_api.resources.requests import convert_json
@@ -35,6 +34,7 @@ from docker_api.teams.status import certificate_expiry_warning
 from docker_api.teams.swarm import TeamSwarm
 from engine.docker.client import EngineClient
 from engine.docker.responses import EngineDown, EngineResponse
+from manager.store.snapshot import Snapshot
 from worker.interfaces import TASK_LABEL
 
 _VISIBLE_INFO_FIELDS = (

@@ -6,7 +6,7 @@ have no alternative, and their error only states that they require an administra
 
 import re
 
-from docker_api.manager_facade import Scope
+from manager.access.teams.scope import Scope
 
 ONE_OFF_JOB_COMMAND = (
     "docker service create --mode replicated-job --name {stack}_NAME --network {stack}_default IMAGE COMMAND"

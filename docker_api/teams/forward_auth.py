@@ -17,18 +17,13 @@ from cluster.api.errors import Forbidden, NotFound, Unauthorized
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from docker_api.http.routing import Route
 from docker_api.http.timestamps import format_rfc3339
-from docker_api.manager_facade import (
-    get_teams,
-    get_user_scope,
-    issue_ticket,
-    redeem_ticket,
-    requires_cluster_account,
-    verify_pass,
-)
 from docker_api.resources.interfaces import AdminSwarm
 from docker_api.resources.requests import decode_body
 from docker_api.teams.reauthentication import require_session
 from docker_api.teams.sessions import SessionManager
+from manager.access.accounts.forward_auth import issue_ticket, redeem_ticket, verify_pass
+from manager.access.teams.scope import get_teams, get_user_scope
+from manager.web.auth_checks import requires_cluster_account
 
 
 class _IssueTicketBody(Struct, frozen=True, kw_only=True, rename="pascal"):

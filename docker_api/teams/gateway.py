@@ -20,13 +20,14 @@ from docker_api.http.exchange import Exchange
 from docker_api.http.messages import ApiRequest, EnginePassthrough
 from docker_api.http.routing import Route
 from docker_api.http.server import ApiServer, Upstream
-from docker_api.manager_facade import Scope, get_user_scope, replace_denied_command
 from docker_api.resources.interfaces import AdminSwarm
 from docker_api.teams.denial_hints import denial_hint, is_compose_volume_lookup
 from docker_api.teams.identity import authenticate_request
 from docker_api.teams.routes import filter_allowed_routes
 from docker_api.teams.sessions import SessionManager
 from docker_api.teams.swarm import TeamSwarm
+from manager.access.teams.hints import replace_denied_command
+from manager.access.teams.scope import Scope, get_user_scope
 
 log = logging.getLogger("shoal.accounts")
 

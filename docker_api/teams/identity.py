@@ -15,7 +15,8 @@ from cluster.api.teams import Teams, Token, hash_token
 from cluster.http.protocol import Headers
 from docker_api.http.messages import Peer
 from docker_api.http.timestamps import format_rfc3339
-from docker_api.manager_facade import get_teams, verify_user_certificate
+from manager.access.teams.scope import get_teams
+from manager.ca.user_ca import verify_user_certificate
 
 _BEARER_PREFIX = "bearer "
 

@@ -14,12 +14,12 @@ from cluster.api.objects import Network
 from cluster.api.specs import PREDEFINED_NETWORKS, NetworkSpec
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response, no_content
 from docker_api.http.routing import Route
-from docker_api.manager_facade import Snapshot
 from docker_api.resources import views
 from docker_api.resources.lists import build_index_header
 from docker_api.resources.networks import FILTERS, find_overlay, matches_network_filters
 from docker_api.resources.requests import convert_json
 from docker_api.teams.swarm import TeamSwarm
+from manager.store.snapshot import Snapshot
 
 
 class TeamNetworkHandlers:

@@ -20,21 +20,14 @@ from cluster.api.teams import PutIdentity, TeamChange, Teams
 from docker_api.http.audit_context import AUDIT_ACTOR, format_actor
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from docker_api.http.routing import Route
-from docker_api.manager_facade import (
-    OIDCLoginState,
-    OIDCUser,
-    create_oidc_client,
-    get_teams,
-    has_groups,
-    no_team_error,
-    plan_group_sync,
-    resolve_oidc_user,
-    should_record_login,
-)
 from docker_api.resources.interfaces import AdminSwarm
 from docker_api.resources.requests import decode_body
 from docker_api.teams.reauthentication import require_recent_session
 from docker_api.teams.sessions import ClientInfo, SessionManager
+from manager.access.accounts.groups import has_groups, plan_group_sync, should_record_login
+from manager.access.accounts.login_methods import create_oidc_client
+from manager.access.accounts.oidc import OIDCLoginState, OIDCUser, no_team_error, resolve_oidc_user
+from manager.access.teams.scope import get_teams
 
 MAX_CONCURRENT_SIGN_INS = 20
 """Limit on concurrent requests to the provider, since unauthenticated clients can trigger them."""

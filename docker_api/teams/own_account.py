@@ -8,13 +8,13 @@ from cluster.api.errors import Forbidden, NotFound, Unauthorized
 from cluster.api.teams import PutPassword, RevokeCredential, TeamChange
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response, no_content
 from docker_api.http.routing import Route
-from docker_api.manager_facade import get_teams
 from docker_api.resources.interfaces import AdminSwarm
 from docker_api.resources.passwords import PasswordVerifier, RedactedBody
 from docker_api.resources.requests import decode_body
 from docker_api.resources.teams import credential_to_json
 from docker_api.teams.reauthentication import require_recent_session, require_session
 from docker_api.teams.sessions import ClientInfo, SessionManager
+from manager.access.teams.scope import get_teams
 
 
 class _ChangePasswordBody(RedactedBody, frozen=True, kw_only=True, rename="pascal"):

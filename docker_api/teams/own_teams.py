@@ -11,12 +11,14 @@ from cluster.api.errors import NotFound
 from cluster.api.teams import PutMember, Team, TeamChange, TeamRole
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response, no_content
 from docker_api.http.routing import Route
-from docker_api.manager_facade import Snapshot, compute_quota_usage, get_teams
 from docker_api.resources.status import notification_test_response
 from docker_api.resources.teams import parse_team_role, read_receivers_change, user_teams_to_json
 from docker_api.resources.views import Json
 from docker_api.teams.identity import authenticate_request
 from docker_api.teams.swarm import TeamSwarm
+from manager.access.teams.quotas import compute_quota_usage
+from manager.access.teams.scope import get_teams
+from manager.store.snapshot import Snapshot
 
 
 class TeamMemberHandlers:

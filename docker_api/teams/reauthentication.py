@@ -8,8 +8,8 @@ from cluster.api.specs import SECOND
 from cluster.api.teams import Token
 from docker_api.http.audit_context import AUDIT_ACTOR, format_actor
 from docker_api.http.messages import ApiRequest
-from docker_api.manager_facade import Snapshot
 from docker_api.teams.identity import authenticate_request
+from manager.store.snapshot import Snapshot
 
 REAUTH_WINDOW = 15 * 60 * SECOND
 """Maximum session age, in nanoseconds, for adding a sign-in method."""

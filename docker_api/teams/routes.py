@@ -11,7 +11,7 @@ from cluster.api.errors import Forbidden
 from cluster.api.teams import TeamRole
 from docker_api.http.messages import ApiRequest, Response
 from docker_api.http.routing import Route
-from docker_api.manager_facade import Scope
+from manager.access.teams.scope import Scope
 
 _VIEW_ROUTES = """
     HEAD /_ping

@@ -14,11 +14,12 @@ from docker_api.http.audit_context import AUDIT_ACTOR, format_actor
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from docker_api.http.routing import Route
 from docker_api.http.timestamps import format_rfc3339
-from docker_api.manager_facade import get_oidc_provider, get_teams, has_passkey_support
 from docker_api.resources.interfaces import AdminSwarm
 from docker_api.resources.passwords import PasswordVerifier, RedactedBody
 from docker_api.resources.requests import decode_body
 from docker_api.teams.sessions import ClientInfo, SessionManager
+from manager.access.accounts.login_methods import get_oidc_provider, has_passkey_support
+from manager.access.teams.scope import get_teams
 
 
 class _SignInBody(RedactedBody, frozen=True, kw_only=True, rename="pascal"):

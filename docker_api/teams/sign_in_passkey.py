@@ -16,12 +16,13 @@ from cluster.http.user_agent import describe_user_agent
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response, no_content
 from docker_api.http.routing import Route
 from docker_api.http.timestamps import format_rfc3339
-from docker_api.manager_facade import get_teams, load_passkeys
 from docker_api.resources.interfaces import AdminSwarm
 from docker_api.resources.requests import decode_body
 from docker_api.resources.views import Json
 from docker_api.teams.reauthentication import require_recent_session, require_session
 from docker_api.teams.sessions import ClientInfo, SessionManager
+from manager.access.accounts.login_methods import load_passkeys
+from manager.access.teams.scope import get_teams
 
 
 class _AuthenticatorResponseBody(Struct, frozen=True, kw_only=True, rename="pascal"):

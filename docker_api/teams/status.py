@@ -9,11 +9,13 @@ from cluster.aio.clock import Clock
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from docker_api.http.routing import Route
 from docker_api.http.timestamps import format_rfc3339
-from docker_api.manager_facade import Snapshot, find_expiring_user_certificates, get_teams
 from docker_api.resources.lists import build_index_header
 from docker_api.resources.status import no_leader_problem, status_to_json
 from docker_api.resources.views import Json, code_fields
 from docker_api.teams.swarm import TeamSwarm
+from manager.access.teams.scope import get_teams
+from manager.diagnostics.checks.user_certificates import find_expiring_user_certificates
+from manager.store.snapshot import Snapshot
 
 
 class TeamStatusHandlers:

@@ -27,37 +27,34 @@ from cluster.api.specs import STACK_LABEL
 from cluster.api.states import Kind
 from cluster.api.teams import Team
 from cluster.api.volume_stacks import get_labeled_stack
-from docker_api.manager_facade import (
-    ClusterStatus,
-    LoadPoint,
-    LogRequest,
-    LogSelector,
-    NodeStream,
-    RemovedSelector,
-    RepositoryBackup,
-    Scope,
-    ServiceSelector,
-    Snapshot,
-    StackSelector,
-    TaskSelector,
-    TrafficHistory,
-    build_team_status,
-    can_view_backup,
-    can_view_volume,
-    check_container_access,
-    check_log_access,
-    check_retained_log_access,
-    check_volume_access,
-    filter_snapshot,
-    infer_stack,
-    redact_hints,
-    replace_denied_command,
-)
 from docker_api.passthrough.remote_containers import find_remote_task
 from docker_api.resources.event_log import PROBLEM
 from docker_api.resources.event_merge import Event
 from docker_api.resources.interfaces import AdminSwarm, Swarm
 from docker_api.resources.swarm_events import SWARM_LABEL_PREFIX
+from manager.access.teams.hints import redact_hints, replace_denied_command
+from manager.access.teams.scope import Scope, can_view_backup, can_view_volume, filter_snapshot, infer_stack
+from manager.access.teams.services import (
+    check_container_access,
+    check_log_access,
+    check_retained_log_access,
+    check_volume_access,
+)
+from manager.diagnostics.checks.status import ClusterStatus
+from manager.diagnostics.checks.team_problems import build_team_status
+from manager.load.load_history import UsagePoint
+from manager.store.snapshot import Snapshot
+from manager.streams.logs.selection import (
+    LogRequest,
+    LogSelector,
+    RemovedSelector,
+    ServiceSelector,
+    StackSelector,
+    TaskSelector,
+)
+from manager.streams.stream_broker import NodeStream
+from manager.volumes.backups.nodes import RepositoryBackup
+from manager.web.traffic import TrafficHistory
 
 _ALLOWED_COMMANDS = get_args(UserCommand)
 _SCOPED_EVENT_TYPES = frozenset({"service", "secret", "config", "network"})
@@ -227,7 +224,7 @@ class TeamSwarm:
     def traffic(self) -> TrafficHistory:
         return self._swarm.manager().traffic
 
-    def load_history(self, service: Service) -> Sequence[LoadPoint]:
+    def load_history(self, service: Service) -> Sequence[UsagePoint]:
         return self._swarm.manager().get_load_history(service.id)
 
     async def status(self, at: int) -> ClusterStatus:

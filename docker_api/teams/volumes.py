@@ -16,12 +16,13 @@ from cluster.api.objects import Node
 from cluster.api.states import Kind, NodeState
 from docker_api.http.messages import ApiRequest, ApiResponse, Json, Response, json_response
 from docker_api.http.routing import Route
-from docker_api.manager_facade import Snapshot, list_volumes
 from docker_api.passthrough.disk_usage import add_usage_summaries
 from docker_api.resources.node_resources import NodeResourceHandlers
 from docker_api.resources.requests import resolve_object
 from docker_api.resources.volumes import volume_to_json
 from docker_api.teams.swarm import TeamSwarm
+from manager.store.snapshot import Snapshot
+from manager.volumes.listing import list_volumes
 
 _VISIBLE_FIELDS = ("Name", "Driver", "Scope", "CreatedAt", "Labels", "Mountpoint", "UsageData")
 """Volume fields that team members can see. `Options` is excluded because it may contain a server password."""

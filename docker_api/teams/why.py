@@ -11,11 +11,12 @@ from cluster.api.objects import Service, Task
 from cluster.api.states import Kind
 from docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from docker_api.http.routing import Route
-from docker_api.manager_facade import Snapshot, explain_task_state
 from docker_api.resources.explanations import fetch_service_explanation, task_explanation_to_json
 from docker_api.resources.requests import resolve_object
 from docker_api.resources.views import Json
 from docker_api.teams.swarm import TeamSwarm
+from manager.diagnostics.explain_service import explain_task_state
+from manager.store.snapshot import Snapshot
 
 _MESSAGE_FIELDS = ("Reasons", "Refused")
 """Explanation fields that hold lists of messages."""

@@ -11,12 +11,12 @@ from prometheus_client.registry import Collector
 from cluster.api.schedules import RunState
 from cluster.api.specs import SECOND
 from cluster.api.states import NodeState, TaskState
-from docker_api.manager_facade import iter_host_certificates
 from manager.deployments.progress import count_replicas
 from manager.diagnostics.checks.codes import PROBLEM_CODES
 from manager.raft.status import RaftStatus
 from manager.store.snapshot import Snapshot
 from manager.volumes.cluster_backups.coverage import get_enabled_backups
+from manager.web.certificates.selection import iter_host_certificates
 from node_agent.api.node_metrics import RoleCollector
 
 _TERMINAL_RUN_STATES = (RunState.COMPLETE, RunState.FAILED, RunState.MISSED)

@@ -28,11 +28,12 @@ from cluster.api.specs import SECOND, StackSpec
 from cluster.text.escape import escape_control_chars
 from deploy.git.messages import PreparedCommit
 from deploy.plan import DRIFT, OTHER_SERVICES, PRUNE_ALL, SHARED_VOLUME, ApplyRequest
-from docker_api.manager_facade import Snapshot, explain_revoked_sync
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.stack_check import DeployRequest
 from docker_api.resources.stack_deploys import build_deploy_commands
 from docker_api.resources.stack_plans import StackDeployer
+from manager.access.teams.git_syncs import explain_revoked_sync
+from manager.store.snapshot import Snapshot
 from node_agent.gitops.git import Checkout, RepositoryError, temporary_checkout
 from node_agent.gitops.plan import (
     build_deployment_options,

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 from cluster.aio.clock import Clock
 from cluster.aio.lazy_import import load_modules
 from cluster.api.errors import Unavailable
-from docker_api.manager_facade import Snapshot
 from docker_api.resources.gitops_preview import PreviewRequest
 from docker_api.resources.interfaces import Swarm
 from docker_api.resources.stack_plans import StackDeployer
+from manager.store.snapshot import Snapshot
 
 if TYPE_CHECKING:
     from node_agent.gitops.plan_subprocess import DeployPlanner

@@ -11,16 +11,13 @@ from cluster.api.errors import OutOfSequence, ShoalError, Unavailable
 from cluster.api.features import DEFERRED_COMMITS, DEPLOYMENTS
 from cluster.api.gitops import Commit, GitOpsState
 from cluster.api.objects import Service, Stack
+from cluster.api.progress import ProgressState
 from cluster.api.specs import STACK_LABEL
 from deploy.manifest import Manifest
-from docker_api.manager_facade import (
-    ProgressState,
-    Snapshot,
-    find_rollback_cause,
-    get_service_progress,
-    has_failed,
-)
+from manager.deployments.progress import get_service_progress
 from manager.diagnostics.checks.problem import format_name_list
+from manager.store.revisions import find_rollback_cause, has_failed
+from manager.store.snapshot import Snapshot
 
 
 def build_deployment_options(

@@ -20,13 +20,13 @@ from cluster.api.gitops import IMAGE_MISSING, Commit, Repository, normalize_path
 from cluster.system.python import build_python_command, build_python_environment
 from cluster.text.escape import escape_control_chars
 from deploy.git.messages import PreparedCommit, PrepareJob, RenderedCommit, RenderJob
-from docker_api.manager_facade import Snapshot
 from manager.secrets.secret_consumers import (
     SecretParser,
     get_credential_parser,
     get_usable_secret_data,
     parse_age_key,
 )
+from manager.store.snapshot import Snapshot
 from node_agent.gitops.git import RepositoryError
 
 PLAN_TIMEOUT = 300.0

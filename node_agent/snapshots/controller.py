@@ -18,7 +18,7 @@ from cluster.api.root_ca import RootCA, RootRotation
 from cluster.api.snapshot_archive import encode_archive
 from cluster.api.snapshot_settings import SnapshotSettings, snapshot_settings_from_labels
 from cluster.version import VERSION
-from docker_api.manager_facade import snapshot_frames
+from manager.store.frames import encode as snapshot_frames
 from manager.store.manifest import build_manifest
 from manager.store.snapshot import Snapshot
 from node_agent.snapshots.blocking_runner import BlockingRunner

@@ -28,10 +28,10 @@ from docker_api.http.listeners import bind_unix
 from docker_api.http.messages import ApiResponse
 from docker_api.http.routing import Route
 from docker_api.http.server import ApiServer
-from docker_api.manager_facade import get_user_scope
 from docker_api.resources.progress import ProgressHandlers
 from docker_api.resources.stack_revisions import StackRevisionHandlers
 from docker_api.teams.swarm import TeamSwarm
+from manager.access.teams.scope import get_user_scope
 from manager.controlapi.control import admit
 from testkit.api_client import send_request
 from testkit.assertions import assert_golden, mentions

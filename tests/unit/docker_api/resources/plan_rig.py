@@ -27,7 +27,6 @@ from docker_api.http.listeners import bind_unix
 from docker_api.http.messages import json_response
 from docker_api.http.routing import Route
 from docker_api.http.server import ApiServer
-from docker_api.manager_facade import ImageLocation, get_user_scope
 from docker_api.passthrough.engine_proxy import EngineProxy
 from docker_api.resources.existing_volumes import VolumeAdopter
 from docker_api.resources.gitops import GitOpsResource
@@ -46,7 +45,9 @@ from docker_api.teams.routes import filter_allowed_routes
 from docker_api.teams.swarm import TeamSwarm
 from engine.docker.address import EngineAddress
 from engine.docker.client import EngineClient
+from manager.access.teams.scope import get_user_scope
 from manager.store.store import Store
+from manager.streams.image_broker import ImageLocation
 from node_agent.api.metrics_endpoint import NotFoundUpstream
 from stack_specs import convert, loader
 from testkit.api_client import send_request

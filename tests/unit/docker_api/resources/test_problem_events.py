@@ -1,9 +1,9 @@
 """Each problem has one start and one end event, which team members see only for their own objects."""
 
 from cluster.api.specs import SECOND
-from docker_api.manager_facade import get_user_scope
 from docker_api.resources.problem_events import plan_problem_events
 from docker_api.teams.swarm import TeamSwarm
+from manager.access.teams.scope import get_user_scope
 from tests.unit.docker_api.teams.test_status import Swarm
 
 

@@ -18,8 +18,8 @@ from cluster.api.objects import Cluster, Node, Service
 from cluster.api.reports import NodeDescription
 from cluster.api.specs import ContainerSpec, Placement, Platform, ServiceSpec, TaskSpec
 from docker_api.http.messages import Query, StreamingResponse
-from docker_api.manager_facade import ImageLocation
 from docker_api.resources.shared_images import SharedImages
+from manager.streams.image_broker import ImageLocation
 from testkit.assertions import raises_code
 from testkit.snapshots import snapshot_with
 

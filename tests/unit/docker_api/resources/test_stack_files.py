@@ -37,13 +37,13 @@ from cluster.api.specs import (
 )
 from cluster.api.web import Web, WebRoute
 from console.stacks import parse_file_change
-from docker_api.manager_facade import decompress_services
 from docker_api.resources.stack_drift import stack_file_to_json
 from docker_api.resources.stacks import StackFileBody, complete_sync_state, sync_state_to_json
 from manager.controlapi.control import admit
 from manager.controlapi.stacks import MAX_STACK_FILE_BYTES
 from manager.store.frames import SnapshotRestorer, encode
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from manager.store.stack_compression import decompress_services
 from stack_specs.drift import apply_file_change
 from stack_specs.redact import is_likely_secret, mask_secret_values
 from testkit.assertions import raises_code

@@ -15,13 +15,13 @@ from cluster.api.objects import Node, PastSpec, Service, Task
 from cluster.api.reports import NodeDescription, TaskStatus
 from cluster.api.specs import SECOND, Reservations, Resources, ServiceSpec, TaskSpec
 from cluster.api.states import TaskState
-from docker_api.manager_facade import LOAD_STEP, LOAD_STEPS, LoadPoint
 from docker_api.resources.usage import (
     explain_autoscaling,
     load_history_to_json,
     scaling_to_json,
     usage_to_json,
 )
+from manager.load.load_history import BUCKET_SECONDS, BUCKETS_PER_DAY, UsagePoint
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from testkit.assertions import GoldenTable
 from testkit.snapshots import apply_changes
@@ -134,10 +134,10 @@ def test_the_last_look_at_a_service_is_told_with_its_age() -> None:
 
 
 def test_a_day_has_null_for_what_nobody_knows_and_each_change_at_its_time() -> None:
-    end = LOAD_STEP * 5_000_000
+    end = BUCKET_SECONDS * 5_000_000
     points = [
-        LoadPoint(end - 2 * LOAD_STEP, tasks=2, cpus=0.5, memory_bytes=7, connections=None, failures=1),
-        LoadPoint(end, tasks=2, cpus=None, memory_bytes=None, connections=None, failures=0),
+        UsagePoint(end - 2 * BUCKET_SECONDS, tasks=2, cpus=0.5, memory_bytes=7, connections=None, failures=1),
+        UsagePoint(end, tasks=2, cpus=None, memory_bytes=None, connections=None, failures=0),
     ]
     past = (PastSpec(version=5, at=(end - 30) * SECOND), PastSpec(version=4, at=(end - 100_000) * SECOND))
     web = Service(id="s1", created_at=SECOND, spec_version=9, history=past)
@@ -150,6 +150,6 @@ def test_a_day_has_null_for_what_nobody_knows_and_each_change_at_its_time() -> N
         "MemoryBytes": [7, None, None],
         "Failures": [1, None, 0],
     }
-    assert {len(day[name]) for name in ("Tasks", "NanoCPUs", "MemoryBytes", "Failures")} == {LOAD_STEPS}
+    assert {len(day[name]) for name in ("Tasks", "NanoCPUs", "MemoryBytes", "Failures")} == {BUCKETS_PER_DAY}
     changes = [(change["ServiceID"], change["Version"]["Index"]) for change in day["Changes"]]
     assert changes == [("s1", 9)]  # the others are older than a day

@@ -38,7 +38,6 @@ from cluster.api.teams import Team, TeamRole, Teams, Token, hash_token
 from cluster.api.volumes import VolumeBackup
 from docker_api.http.listeners import bind_unix
 from docker_api.http.server import ApiServer
-from docker_api.manager_facade import NodeStream, RepositoryBackup, TrafficHistory
 from docker_api.resources.event_log import EventLog
 from docker_api.resources.extensions import resolve_extensions
 from docker_api.resources.requests import convert_json
@@ -51,7 +50,10 @@ from manager.controlapi.rollback_images import check_no_images
 from manager.store.apply import apply_change_set
 from manager.store.snapshot import EMPTY_SNAPSHOT
 from manager.store.volume_stacks import get_volume_stacks
+from manager.streams.stream_broker import NodeStream
+from manager.volumes.backups.nodes import RepositoryBackup
 from manager.web.certificates.acme import generate_key
+from manager.web.traffic import TrafficHistory
 from node_agent.api.node_api import NodeApi
 from testkit.snapshots import apply_changes
 from worker.interfaces import TASK_LABEL

@@ -19,9 +19,9 @@ from cluster.api.errors import Forbidden, ShoalError
 from cluster.api.states import Kind
 from cluster.api.teams import TeamRole
 from docker_api.http.routing import Route, Router
-from docker_api.manager_facade import get_user_scope
 from docker_api.teams.routes import REQUIRED_ROLES
 from docker_api.teams.swarm import TeamSwarm
+from manager.access.teams.scope import get_user_scope
 from manager.controlapi.control import admit
 from testkit.daemon_routes import daemon_routes
 from testkit.populated_objects import filled

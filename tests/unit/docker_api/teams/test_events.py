@@ -6,9 +6,9 @@ from cluster.api.objects import Cluster, Node, Service
 from cluster.api.reports import NodeDescription
 from cluster.api.specs import STACK_LABEL, ServiceSpec
 from cluster.api.teams import Team, TeamRole, Teams
-from docker_api.manager_facade import get_user_scope
 from docker_api.resources.event_merge import Actor, Event
 from docker_api.teams.swarm import TeamSwarm
+from manager.access.teams.scope import get_user_scope
 from testkit.snapshots import snapshot_with
 
 TEAMS = Teams(teams=(Team(name="shop", stacks=("shop",), members={"eve": TeamRole.VIEW}),))

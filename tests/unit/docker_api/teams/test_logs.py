@@ -14,15 +14,10 @@ from cluster.api.objects import Cluster, Secret, Service
 from cluster.api.secret_references import FileTarget
 from cluster.api.specs import STACK_LABEL, ContainerSpec, SecretReference, SecretSpec, ServiceSpec, TaskSpec
 from cluster.api.teams import Team, TeamRole, Teams
-from docker_api.manager_facade import (
-    LogRequest,
-    RemovedSelector,
-    ServiceSelector,
-    Snapshot,
-    StackSelector,
-    get_user_scope,
-)
 from docker_api.teams.swarm import TeamSwarm
+from manager.access.teams.scope import get_user_scope
+from manager.store.snapshot import Snapshot
+from manager.streams.logs.selection import LogRequest, RemovedSelector, ServiceSelector, StackSelector
 from testkit.assertions import raises_code
 from testkit.snapshots import apply_changes, snapshot_with
 

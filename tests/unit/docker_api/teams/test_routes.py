@@ -8,11 +8,11 @@ from typing import Any, cast
 
 from cluster.api.objects import Cluster
 from cluster.api.teams import Team, TeamRole, Teams
-from docker_api.manager_facade import get_user_scope
 from docker_api.resources.system import SystemHandlers
 from docker_api.teams.handlers import SharedDependencies, build_team_routes
 from docker_api.teams.routes import REQUIRED_ROLES, DeployRoleRequired, filter_allowed_routes
 from docker_api.teams.swarm import TeamSwarm
+from manager.access.teams.scope import get_user_scope
 
 DENIED = {
     ("DELETE", "/nodes/{id}"): "nodes belong to administrators",

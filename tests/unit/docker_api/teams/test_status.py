@@ -13,12 +13,14 @@ from cluster.api.specs import SECOND, Limits, Resources, ServiceSpec, TaskSpec
 from cluster.api.states import NodeState
 from cluster.api.teams import Team, TeamRole, Teams
 from cluster.api.web import CONSOLE_LABEL, WebLogin, WebRoute, WebRules, WebSite
-from docker_api.manager_facade import Snapshot, TrafficHistory, get_user_scope
 from docker_api.teams.status import TeamStatusHandlers
 from docker_api.teams.swarm import TeamSwarm
 from docker_api.teams.why import TeamExplainHandlers
+from manager.access.teams.scope import get_user_scope
 from manager.diagnostics.checks.problem import PROBLEM_CODES
 from manager.load.utilization_history import CapacityResource, Forecast
+from manager.store.snapshot import Snapshot
+from manager.web.traffic import TrafficHistory
 from testkit.snapshots import snapshot_with
 
 TEAMS = Teams(teams=(Team(name="shop", stacks=("shop",), members={"eve": TeamRole.VIEW}),))

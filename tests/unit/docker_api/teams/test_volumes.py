@@ -13,11 +13,13 @@ from cluster.api.teams import Team, TeamRole, Teams
 from cluster.api.volumes import VolumeBackup
 from cluster.http.protocol import Headers
 from docker_api.http.messages import ApiRequest, ApiResponse, Peer, Query
-from docker_api.manager_facade import RepositoryBackup, Snapshot, get_user_scope
 from docker_api.teams.swarm import TeamSwarm
 from docker_api.teams.volumes import TeamVolumeHandlers
 from engine.docker.responses import EngineResponse
 from engine.docker.versions import MAX_API_VERSION
+from manager.access.teams.scope import get_user_scope
+from manager.store.snapshot import Snapshot
+from manager.volumes.backups.nodes import RepositoryBackup
 from testkit.snapshots import snapshot_with
 
 TEAMS = Teams(teams=(Team(name="shop", stacks=("shop",), members={"ann": TeamRole.DEPLOY}),))

@@ -27,11 +27,11 @@ from cluster.api.specs import (
 )
 from cluster.api.states import Kind
 from cluster.http.protocol import Headers
-from docker_api.manager_facade import build_cluster_status
 from docker_api.resources.stack_check import DeployRequest
 from docker_api.resources.stack_deploys import build_deploy_commands
 from docker_api.resources.webhooks import has_valid_signature
 from manager.controlapi.control import admit
+from manager.diagnostics.checks.status import build_cluster_status
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from node_agent.gitops.git import summarize_git_error
 from node_agent.gitops.plan import (

@@ -12,9 +12,9 @@ from cluster.api.project_data import DIRECTORY_LABEL
 from cluster.api.specs import STACK_LABEL, Mount, VolumeOptions
 from cluster.api.teams import Team, TeamRole, Teams
 from docker_api.http.messages import Query
-from docker_api.manager_facade import get_user_scope
 from docker_api.resources.service_restores import ServiceRestoreHandlers
 from docker_api.teams.swarm import TeamSwarm
+from manager.access.teams.scope import get_user_scope
 from manager.controlapi.control import admit
 from manager.controlapi.volumes import collect_volume_warnings
 from manager.store.volumes import get_dump_volume
