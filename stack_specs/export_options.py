@@ -13,7 +13,7 @@ from cluster.api.extensions import Extensions
 from cluster.api.service_options import OPTIONS, RUN_OPTIONS, SUBOPTIONS, Option, ValueSyntax
 from stack_specs import autoscale, forward_auth, hooks, option_values, web
 from stack_specs.service_options import BLKIO_OPTIONS, KEYS, is_cdi_device
-from stack_specs.units import Duration
+from stack_specs.units import format_go_duration
 from stack_specs.yaml_scalars import Value
 
 ApiFields = dict[str, Any]
@@ -66,8 +66,6 @@ def _export_options(options: Iterable[Option], fields: ApiFields) -> Iterator[tu
 
 
 # -- formatters by value syntax ------------------------------------------------------------------------------
-def _format_duration(nanoseconds: int) -> Value:
-    return str(Duration(nanoseconds))
 
 
 def _format_dependencies(dependencies: Iterable[ApiFields]) -> Value:
@@ -112,8 +110,8 @@ def _make_probe_formatter(kind: str) -> Callable[[Sequence[str]], Value]:
 
 
 _FORMATTERS: Mapping[ValueSyntax, Callable[[Any], Value]] = {
-    ValueSyntax.DURATION: _format_duration,
-    ValueSyntax.DURATION_OR_OFF: lambda length: _format_duration(length) if length else "off",
+    ValueSyntax.DURATION: format_go_duration,
+    ValueSyntax.DURATION_OR_OFF: lambda length: format_go_duration(length) if length else "off",
     ValueSyntax.FILES_IN_PLACE: _format_hot_reload,
     ValueSyntax.STEPS: hooks.export_hooks,
     ValueSyntax.DEPENDENCIES: _format_dependencies,

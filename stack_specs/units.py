@@ -76,6 +76,11 @@ class Duration(int):
         return f"{sign}{prefix}{_format_decimal(seconds, _NANO)}s"
 
 
+def format_go_duration(nanoseconds: int) -> str:
+    """Format a duration as in Go, so that `parse_duration` reads it back: 1m30s."""
+    return str(Duration(nanoseconds))
+
+
 def _format_decimal(amount: int, unit: int) -> str:
     """Format `amount / unit` without trailing zeros. `unit` must be a power of ten."""
     whole, remainder = divmod(amount, unit)

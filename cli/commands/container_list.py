@@ -120,7 +120,7 @@ def _format_networks(container: Json, _: CellContext) -> str:
     return ",".join(sorted((container.get("NetworkSettings") or {}).get("Networks") or {}))
 
 
-def _format_size(container: Json, _: CellContext) -> str:
+def _format_container_size(container: Json, _: CellContext) -> str:
     """Format the size of the writable layer, and the virtual size including the image."""
     text = humanize.format_decimal_size(container.get("SizeRw") or 0, digits=3)
     if virtual_size := container.get("SizeRootFs"):
@@ -190,7 +190,7 @@ COLUMNS = (
     Column("State", "STATE", lambda container, _: container.get("State", "")),
     Column("Ports", "PORTS", lambda container, _: format_container_ports(container.get("Ports") or ())),
     Column("Names", "NAMES", _format_names),
-    Column("Size", "SIZE", _format_size),
+    Column("Size", "SIZE", _format_container_size),
     Column("Labels", "LABELS", lambda container, _: format_labels(container)),
     Column("Mounts", "MOUNTS", _format_mounts),
     Column("LocalVolumes", "LOCAL VOLUMES", _format_local_volumes),

@@ -176,14 +176,14 @@ COLUMNS = (
     Column("CreatedAt", "CREATED AT", lambda row, _: humanize.format_unix_time(row.image.get("Created", 0))),
     Column("Size", "SIZE", lambda row, _: humanize.format_decimal_size(row.image.get("Size", 0), digits=3)),
     Column("Containers", "CONTAINERS", lambda row, _: _format_count(row.image.get("Containers", -1))),
-    Column("SharedSize", "SHARED SIZE", lambda row, _: _format_size(row.image.get("SharedSize", -1))),
+    Column("SharedSize", "SHARED SIZE", lambda row, _: _format_image_size(row.image.get("SharedSize", -1))),
     Column("UniqueSize", "UNIQUE SIZE", lambda row, _: _format_unique_size(row.image)),
 )
 _TREE_COLUMNS = (
     Column("Image", "IMAGE", lambda row, _: row[0]),
     Column("ID", "ID", lambda row, _: short_id(row[1])),
-    Column("DiskUsage", "DISK USAGE", lambda row, _: _format_size(row[2])),
-    Column("ContentSize", "CONTENT SIZE", lambda row, _: _format_size(row[3])),
+    Column("DiskUsage", "DISK USAGE", lambda row, _: _format_image_size(row[2])),
+    Column("ContentSize", "CONTENT SIZE", lambda row, _: _format_image_size(row[3])),
     Column("InUse", "IN USE", lambda row, _: "yes" if row[4] else ""),
 )
 
@@ -193,13 +193,13 @@ def _format_count(count: int) -> str:
     return "N/A" if count < 0 else str(count)
 
 
-def _format_size(size: int) -> str:
+def _format_image_size(size: int) -> str:
     return "N/A" if size < 0 else humanize.format_decimal_size(size, digits=3)
 
 
 def _format_unique_size(image: Json) -> str:
     shared = image.get("SharedSize", -1)
-    return "N/A" if shared < 0 else _format_size(image.get("Size", 0) - shared)
+    return "N/A" if shared < 0 else _format_image_size(image.get("Size", 0) - shared)
 
 
 ls = Command(

@@ -104,7 +104,7 @@ def describe_backup(backup: Mapping[str, Any]) -> str:
     """Return a one-line summary of a backup."""
     content = "command output" if backup["IsDump"] else "files"
     text = (
-        f"{backup['ID'][:SHORT_ID_LENGTH]}: {_format_size(backup)} of {content}, "
+        f"{backup['ID'][:SHORT_ID_LENGTH]}: {_format_backup_size(backup)} of {content}, "
         f"{humanize.format_decimal_size(backup['Added'])} added to the repository"
     )
     if seconds := backup.get("StoodStill", 0):
@@ -127,7 +127,7 @@ def _format_bytes_done(status: Mapping[str, Any]) -> str:
     return f"{done} of {humanize.format_decimal_size(status['Size'])}"
 
 
-def _format_size(backup: Mapping[str, Any]) -> str:
+def _format_backup_size(backup: Mapping[str, Any]) -> str:
     """Format a backup's size. restic does not report the size of a command's output."""
     if _is_pre_restore(backup) or (backup["IsDump"] and not backup["Size"]):
         return "N/A"
@@ -159,7 +159,7 @@ COLUMNS = (
         lambda backup, look: humanize_duration(look.now - humanize.parse_rfc3339(backup["At"])) + " ago",
     ),
     Column("CreatedAt", "CREATED AT", lambda backup, _: backup["At"]),
-    Column("Size", "SIZE", lambda backup, _: _format_size(backup)),
+    Column("Size", "SIZE", lambda backup, _: _format_backup_size(backup)),
     Column("Content", "CONTENT", lambda backup, _: _format_content(backup)),
     Column("Node", "MADE ON", lambda backup, _: backup["Node"]),
     Column(
@@ -264,7 +264,7 @@ def describe_restore_source(backup: Mapping[str, Any]) -> str:
     created_at = humanize.parse_rfc3339(backup["At"]).strftime("%Y-%m-%d %H:%M UTC")
     if _is_pre_restore(backup):
         return f"pre-restore files from {created_at}"
-    return f"backup {backup['ID'][:SHORT_ID_LENGTH]} from {created_at}, {_format_size(backup)}"
+    return f"backup {backup['ID'][:SHORT_ID_LENGTH]} from {created_at}, {_format_backup_size(backup)}"
 
 
 def _fetch_source_volume(session: Session, reference: str) -> str:

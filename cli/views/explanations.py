@@ -132,7 +132,7 @@ def format_node_rejections(nodes: Sequence[Json], *, limit: int) -> Iterator[str
             yield reason
             continue
         names = sorted((name for name, _ in others), key=natural_sort_key)
-        yield f"{reason} (same for {_join_names(names, 'more nodes', show_all=not limit)})"
+        yield f"{reason} (same for {_join_abridged_names(names, 'more nodes', show_all=not limit)})"
 
     if len(groups) > len(listed_groups):
         omitted = _collect_node_names(groups) - _collect_node_names(listed_groups)
@@ -167,11 +167,11 @@ def _format_task_names(tasks: Sequence[Json]) -> str:
     service, separator, _ = first.partition(" on ")
     if separator:
         nodes = [name.removeprefix(f"{service} on ") for name in others]
-        return _join_names([first, *nodes], "more nodes")
-    return _join_names([first, *others], "more")
+        return _join_abridged_names([first, *nodes], "more nodes")
+    return _join_abridged_names([first, *others], "more")
 
 
-def _join_names(names: Sequence[str], overflow_label: str, *, show_all: bool = False) -> str:
+def _join_abridged_names(names: Sequence[str], overflow_label: str, *, show_all: bool = False) -> str:
     """Return `a, b and c`, or `a, b, c and 9 more`."""
     items = list(names)
     if not show_all and len(names) > MAX_LISTED_NAMES + 1:  # never abbreviate a single name as "1 more"

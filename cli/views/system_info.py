@@ -135,9 +135,9 @@ def _format_cluster_settings(cluster: Json) -> list[str]:
         f"   Heartbeat Tick: {raft.get('HeartbeatTick', 0)}",
         f"   Election Tick: {raft.get('ElectionTick', 0)}",
         "  Dispatcher:",
-        f"   Heartbeat Period: {_format_duration(heartbeat)}",
+        f"   Heartbeat Period: {_humanize_nanoseconds(heartbeat)}",
         "  CA Configuration:",
-        f"   Expiry Duration: {_format_duration(ca.get('NodeCertExpiry') or 0)}",
+        f"   Expiry Duration: {_humanize_nanoseconds(ca.get('NodeCertExpiry') or 0)}",
         f"   Force Rotate: {ca.get('ForceRotate') or 0}",
     ]
     if external := ca.get("ExternalCAs"):
@@ -165,7 +165,7 @@ def _format_acme_settings(labels: Mapping[str, str]) -> list[str]:
     return lines
 
 
-def _format_duration(nanoseconds: int) -> str:
+def _humanize_nanoseconds(nanoseconds: int) -> str:
     """Format a duration in human-readable form, such as "3 months"."""
     from datetime import timedelta  # noqa: PLC0415 - rarely needed
 

@@ -70,15 +70,15 @@ def utc_now() -> datetime:
 
 def format_binary_size(size: float) -> str:
     """Format a size in binary units, as used for memory: 512MiB."""
-    return _format_size(size, 1024.0, ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"))
+    return _format_in_largest_unit(size, 1024.0, ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"))
 
 
 def format_decimal_size(size: float, *, digits: int = 4) -> str:
     """Format a size in decimal units, as used for images and volumes: 12.3MB."""
-    return _format_size(size, 1000.0, ("B", "kB", "MB", "GB", "TB", "PB", "EB"), digits)
+    return _format_in_largest_unit(size, 1000.0, ("B", "kB", "MB", "GB", "TB", "PB", "EB"), digits)
 
 
-def _format_size(size: float, base: float, units: tuple[str, ...], digits: int = 4) -> str:
+def _format_in_largest_unit(size: float, base: float, units: tuple[str, ...], digits: int = 4) -> str:
     """Format a size using the largest unit for which the value is at least 1."""
     *smaller, unit = units
     for smaller_unit in smaller:

@@ -1,6 +1,6 @@
 """Error messages for certificate expiry and clock skew, which TLS failures do not explain. No I/O."""
 
-import datetime
+from cluster.text.humanize import format_utc_time
 
 CERT_BACKDATE_SECONDS = 3600.0
 """Certificates are backdated by this much to tolerate clock skew."""
@@ -12,11 +12,6 @@ AUTO_RENEWAL_HINT = (
     "join port (7946/tcp)"
 )
 """Hint shown when the node's own certificate is outside its validity period."""
-
-
-def format_utc_time(timestamp: float) -> str:
-    """Format a Unix timestamp for error messages."""
-    return datetime.datetime.fromtimestamp(timestamp, datetime.UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
 
 
 def describe_validity_error(subject: str, not_before: float, not_after: float, *, now: float) -> str:

@@ -1,9 +1,11 @@
-"""Human-readable counts, durations and times. Durations follow Docker: `Up 3 minutes`. No I/O."""
+"""Human-readable counts, sizes, durations and times. Durations follow Docker: `Up 3 minutes`. No I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
+
+_SIZE_UNITS = ((1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"))
 
 
 def humanize_duration(duration: timedelta) -> str:
@@ -67,3 +69,16 @@ def humanize_future_time(when: datetime, now: datetime, *, absolute: bool = Fals
     if days < 7:
         return f"on {when:%A}"
     return f"on {when.day} {when:%B}"
+
+
+def format_rounded_size(size_bytes: int) -> str:
+    """Format a byte count for a sentence: `1.2 GiB`. Docker's formats are in `client.util.humanize`."""
+    for unit, suffix in _SIZE_UNITS:
+        if abs(size_bytes) >= unit:
+            return f"{round(size_bytes / unit, 1):g} {suffix}"
+    return f"{size_bytes} B"
+
+
+def format_utc_time(seconds: float) -> str:
+    """Format a Unix timestamp for a sentence: `2026-01-02 03:04:05 UTC`."""
+    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")

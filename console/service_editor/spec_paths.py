@@ -21,7 +21,7 @@ from stack_specs import autoscale, forward_auth, hooks, hot_reload, web
 from stack_specs.bind_recursive import BIND_RECURSIVE_FIELDS
 from stack_specs.images import without_digest
 from stack_specs.option_values import format_gpus, format_host_device
-from stack_specs.units import Duration, format_cpus
+from stack_specs.units import format_cpus, format_go_duration
 
 Json = dict[str, Any]
 Path = tuple[str, ...]
@@ -38,7 +38,7 @@ DISABLED_HEALTHCHECK = "none"
 
 
 # -- formatters ----------------------------------------------------------------------------------------------
-def _format_size(number: int) -> str:
+def _format_exact_size(number: int) -> str:
     """Format a byte count with the largest unit that divides it exactly, so that it round-trips."""
     for power, unit in ((4, "t"), (3, "g"), (2, "m"), (1, "k")):
         if number > 0 and number % 1024**power == 0:
@@ -93,7 +93,7 @@ def format_mount(mount: Json) -> str:
         ("volume-driver", driver.get("Name")),
         *_expand_mapping("volume-opt", driver.get("Options")),
         ("image-subpath", image.get("Subpath")),
-        ("tmpfs-size", tmpfs.get("SizeBytes") and _format_size(tmpfs["SizeBytes"])),
+        ("tmpfs-size", tmpfs.get("SizeBytes") and _format_exact_size(tmpfs["SizeBytes"])),
         ("tmpfs-mode", tmpfs.get("Mode") and f"{tmpfs['Mode']:o}"),
     )
 
@@ -163,17 +163,13 @@ def _format_list_entry(part: Any) -> Any:
     return ":".join(map(str, part.values()))
 
 
-def _format_duration(nanoseconds: int) -> str:
-    return str(Duration(nanoseconds))
-
-
 # -- scalar options ------------------------------------------------------------------------------------------
 _FORMATTERS_BY_KIND: Mapping[Any, Formatter] = {
-    BYTES: _format_size,
+    BYTES: _format_exact_size,
     DECIMAL: format_cpus,
     COMMAND: shlex.join,
-    DURATION: _format_duration,
-    POSITIVE_DURATION: _format_duration,
+    DURATION: format_go_duration,
+    POSITIVE_DURATION: format_go_duration,
 }
 _FORMATTERS_BY_OPTION: Mapping[str, Formatter] = {
     "image": without_digest,
@@ -182,8 +178,8 @@ _FORMATTERS_BY_OPTION: Mapping[str, Formatter] = {
 }
 """Per-option overrides of _FORMATTERS_BY_KIND."""
 _FORMATTERS_BY_SYNTAX: Mapping[ValueSyntax, Formatter] = {
-    ValueSyntax.DURATION: _format_duration,
-    ValueSyntax.DURATION_OR_OFF: lambda length: _format_duration(length) if length else "off",
+    ValueSyntax.DURATION: format_go_duration,
+    ValueSyntax.DURATION_OR_OFF: lambda length: format_go_duration(length) if length else "off",
     ValueSyntax.COMMAND: _format_healthcheck,
     ValueSyntax.FILES_IN_PLACE: hot_reload.format_reload_action,
     ValueSyntax.STEPS: hooks.describe_hooks,

@@ -237,13 +237,17 @@ def _check_same_restore(snapshot: Snapshot, request: RestoreRequest) -> None:
 def _list_response(entries: Sequence[RepositoryBackup]) -> ApiResponse:
     return json_response(
         [
-            {"ID": entry.backup.id, "At": _format_time(entry.backup.at), "ClusterID": entry.cluster_id}
+            {
+                "ID": entry.backup.id,
+                "At": _format_optional_rfc3339(entry.backup.at),
+                "ClusterID": entry.cluster_id,
+            }
             for entry in entries
         ]
     )
 
 
-def _format_time(timestamp: int) -> str | None:
+def _format_optional_rfc3339(timestamp: int) -> str | None:
     return format_rfc3339(timestamp) if timestamp else None
 
 
@@ -254,9 +258,9 @@ def backup_summary_to_json(snapshot: Snapshot) -> Json | None:
         return None
     return {
         "Active": not snapshot.is_inactive,
-        "BackedUpAt": _format_time(backups.complete_as_of),
+        "BackedUpAt": _format_optional_rfc3339(backups.complete_as_of),
         "BackupError": "" if backups.result is None else backups.result.error,
-        "VerifiedAt": _format_time(backups.verified_at),
+        "VerifiedAt": _format_optional_rfc3339(backups.verified_at),
         "VerificationError": "" if backups.verification_result is None else backups.verification_result.error,
     }
 
@@ -299,7 +303,7 @@ def restore_to_json(snapshot: Snapshot) -> Json:
     is_finished = is_restore_finished(snapshot, restore)
     return {
         "BackupID": restore.backup.id,
-        "At": _format_time(restore.backup.at),
+        "At": _format_optional_rfc3339(restore.backup.at),
         "DamagedSnapshots": [*restore.damaged_snapshots],
         "SourceClusterID": restore.source_cluster,
         "SourceManagers": restore.managers,
@@ -350,7 +354,7 @@ def _volume_to_json(snapshot: Snapshot, restore: ClusterRestore, volume: Volume)
         "Name": volume.id,
         "State": state,
         "Node": node and get_node_name(snapshot, node),
-        "At": _format_time(at),
+        "At": _format_optional_rfc3339(at),
         "Size": size,
         "Done": done,
         "Message": message,
@@ -364,7 +368,7 @@ def _skipped_backup_to_json(snapshot: Snapshot, volume: Volume) -> Json | None:
         return None
     return {
         "ID": skipped.backup.id,
-        "At": _format_time(skipped.backup.at),
+        "At": _format_optional_rfc3339(skipped.backup.at),
         "Reason": skipped.reason,
         "Command": format_skipped_restore_command(snapshot, volume, skipped),
     }

@@ -179,11 +179,11 @@ def check_node_certificate(facts: HostFacts) -> Iterator[Finding]:
         remediation = "restore connectivity to a manager; the certificate is then renewed automatically"
         yield warn(
             "certificate",
-            f"the node certificate expires in {format_duration(remaining)} and has not been renewed",
+            f"the node certificate expires in {format_rounded_duration(remaining)} and has not been renewed",
             remediation,
         )
     else:
-        yield ok("certificate", f"expires in {format_duration(remaining)}")
+        yield ok("certificate", f"expires in {format_rounded_duration(remaining)}")
 
 
 def check_api_certificates(facts: HostFacts) -> Iterator[Finding]:
@@ -194,13 +194,16 @@ def check_api_certificates(facts: HostFacts) -> Iterator[Finding]:
         if remaining <= 0:
             yield fail(
                 "api",
-                f"certificate {path} expired {format_duration(-remaining)} ago: clients cannot connect",
+                f"certificate {path} expired {format_rounded_duration(-remaining)} ago: "
+                "clients cannot connect",
                 remediation,
             )
         elif remaining < _EXPIRY_WARNING_PERIOD:
-            yield warn("api", f"certificate {path} expires in {format_duration(remaining)}", remediation)
+            yield warn(
+                "api", f"certificate {path} expires in {format_rounded_duration(remaining)}", remediation
+            )
         else:
-            yield ok("api", f"certificate {path} expires in {format_duration(remaining)}")
+            yield ok("api", f"certificate {path} expires in {format_rounded_duration(remaining)}")
 
 
 def check_clock(facts: HostFacts) -> Iterator[Finding]:
@@ -208,7 +211,7 @@ def check_clock(facts: HostFacts) -> Iterator[Finding]:
     remediation = "enable time synchronization, for example with chrony"
     for manager, skew in sorted(facts.skews.items()):
         direction = "behind" if skew > 0 else "ahead of"
-        text = f"{format_duration(abs(skew))} {direction} manager {manager}"
+        text = f"{format_rounded_duration(abs(skew))} {direction} manager {manager}"
         if abs(skew) > _HOUR:
             yield fail("clock", f"{text}: certificates will be rejected", remediation)
         elif abs(skew) > 5:
@@ -245,8 +248,8 @@ def _check_free_space(disk: Disk) -> Finding:
     return ok("disk", text)
 
 
-def format_duration(seconds: float) -> str:
-    """Format a duration in the largest suitable unit, such as `3 hours`."""
+def format_rounded_duration(seconds: float) -> str:
+    """Format a duration in the largest unit that it has two of: `90 seconds`, `3 hours`, `400 days`."""
     for size, unit in ((86400, "days"), (3600, "hours"), (60, "minutes")):
         if seconds >= 2 * size:
             return f"{seconds / size:.0f} {unit}"

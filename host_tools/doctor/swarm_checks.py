@@ -7,7 +7,7 @@ from data_plane.plan.object_names import WIREGUARD_DEVICE
 from host_tools.doctor.facts import HostFacts, SwarmFacts
 from host_tools.doctor.findings import Finding, fail, ok, warn
 from host_tools.doctor.firewall_checks import BOOTSTRAP_PORT_OFFSET
-from host_tools.doctor.host_checks import format_duration
+from host_tools.doctor.host_checks import format_rounded_duration
 from node_agent.config import DEFAULT_SOCKET
 
 _RPC_ERROR_PREFIX = "rpc error: code = Unknown desc = "
@@ -137,7 +137,7 @@ def check_snapshots(facts: HostFacts) -> Iterator[Finding]:
         yield warn("snapshots", f"no snapshots in {status.directory} yet", remediation)
         return
     age = facts.now - status.newest
-    text = f"the latest snapshot in {status.directory} is {format_duration(max(0.0, age))} old"
+    text = f"the latest snapshot in {status.directory} is {format_rounded_duration(max(0.0, age))} old"
     # Tolerate one late snapshot, for example after a daemon restart.
     if age > 2 * status.interval:
         remediation = (

@@ -11,6 +11,7 @@ from cluster.api.contracts import ManagerReport
 from cluster.api.errors import ShoalError
 from cluster.api.recoveries import Recovery
 from cluster.api.specs import SECOND
+from cluster.text.humanize import join_names
 from host_tools.recovery.inventory import LocalLog, RecoveryInventory
 from node_agent.config import Config
 
@@ -106,12 +107,6 @@ def format_if_lost(names: Sequence[str]) -> str:
         "are permanently down or have lost their Raft logs",
     )
     return f"If {join_names(names)} {lost} (check with `shoald recover` there)"
-
-
-def join_names(names: Sequence[str]) -> str:
-    if len(names) == 1:
-        return names[0]
-    return f"{', '.join(names[:-1])} and {names[-1]}"
 
 
 def format_snapshot_time(path: Path) -> str:

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from cluster.api.contracts import ManagerReport
 from cluster.rpc.client import unreachable_reason
+from cluster.text.humanize import join_names
 from host_tools.recovery.advice_model import (
     LOCAL_NAME,
     START_COMMAND,
@@ -15,7 +16,6 @@ from host_tools.recovery.advice_model import (
     format_if_lost,
     format_shoald_command,
     is_wrong_cluster,
-    join_names,
     local_advertise_addr,
     local_report,
     peer_reports,

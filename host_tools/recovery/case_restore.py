@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from cluster.api.contracts import ManagerReport
 from cluster.api.errors import Forbidden
+from cluster.text.humanize import join_names
 from host_tools.recovery.advice_model import (
     START_COMMAND,
     STOP_COMMAND,
@@ -17,7 +18,6 @@ from host_tools.recovery.advice_model import (
     format_if_lost,
     format_shoald_command,
     format_snapshot_time,
-    join_names,
     local_advertise_addr,
     peer_manager_names,
     stop_commands,

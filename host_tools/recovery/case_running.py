@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from cluster.api.contracts import ManagerReport, RivalCluster
 from cluster.api.errors import Fenced, NodeRemoved, NoLeader, Unavailable
+from cluster.text.humanize import join_names
 from host_tools.recovery.advice_model import (
     START_COMMAND,
     STOP_COMMAND,
@@ -12,7 +13,6 @@ from host_tools.recovery.advice_model import (
     all_reports,
     choose_plural,
     format_shoald_command,
-    join_names,
     local_report,
     stop_commands,
 )

@@ -8,7 +8,6 @@ would then be in use.
 
 import re
 from collections.abc import Collection, Iterator, Sequence
-from datetime import UTC, datetime
 from shlex import quote
 
 from msgspec.structs import replace
@@ -28,6 +27,7 @@ from cluster.api.sticky_paths import describe_volume, is_host_path, is_subpath, 
 from cluster.api.volume_options import is_local_volume
 from cluster.api.volume_replicas import VolumeFailover
 from cluster.api.volumes import STICKY_LABEL, StaleCopy
+from cluster.text.humanize import format_utc_time
 from manager.controlapi.admission import Admission, admit_update
 from manager.controlapi.backup_repository import BACKUP_SETUP_COMMAND, get_backup_settings
 from manager.controlapi.shared_volumes import find_shared_volumes
@@ -292,7 +292,7 @@ def _warn_stale_copy(snapshot: Snapshot, volume: Volume, node: Node) -> Iterator
     """Warn if the new primary node has a stale copy, because another node usually has newer data."""
     for copy in volume.stale_copies:
         if is_copy_on(snapshot, copy, node) and not copy.name:
-            stale_since = datetime.fromtimestamp(copy.since // SECOND, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+            stale_since = format_utc_time(copy.since // SECOND)
             yield (
                 f"tasks will use a stale copy of {describe_volume(volume.id)}, unused since {stale_since}. "
                 "Copies on other nodes are retained"

@@ -14,6 +14,7 @@ from cluster.api.objects import Node, Task, Volume
 from cluster.api.port_mismatch import format_port_list
 from cluster.api.specs import SECOND, Mode, Mount
 from cluster.api.states import Availability, NodeState, TaskState
+from cluster.text.humanize import format_utc_time
 from manager.controlapi.rebuild import can_rebuild
 from manager.diagnostics.admission import can_set_primary
 from manager.jobs.states import get_effective_mode
@@ -317,7 +318,7 @@ def _suggest_lost_volume_recovery(snapshot: Snapshot, task: Task, volume: Volume
         )
     replica = volume.replica
     if replica is not None and replica.at and can_set_primary(snapshot, name, replica.node_id):
-        timestamp = datetime.fromtimestamp(replica.at // SECOND, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+        timestamp = format_utc_time(replica.at // SECOND)
         replica_node = format_node_name(snapshot, replica.node_id)
         yield (
             f"to fail over to the replica on {replica_node} (last synced {timestamp}), run `shoal volume "

@@ -49,7 +49,7 @@ class _TextFormatter(logging.Formatter):
         message = _format_message(record) + (
             "\n" + self.formatException(record.exc_info) if record.exc_info else ""
         )
-        line = f"{_format_time(record)} {record.levelname.lower():<8} {message.rstrip()}"
+        line = f"{_format_iso_milliseconds(record)} {record.levelname.lower():<8} {message.rstrip()}"
         return _CONTROL_CHARS.sub(lambda match: f"\\x{ord(match[0]):02x}", line).replace("\n", "\n    ")
 
 
@@ -58,7 +58,7 @@ class _JsonFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         entry = {
-            "time": _format_time(record),
+            "time": _format_iso_milliseconds(record),
             "level": record.levelname.lower(),
             "logger": record.name,
             "msg": _format_message(record),
@@ -72,7 +72,7 @@ def _format_message(record: logging.LogRecord) -> str:
     return truncate_message(record.getMessage(), max_length=_MAX_MESSAGE_LENGTH)
 
 
-def _format_time(record: logging.LogRecord) -> str:
+def _format_iso_milliseconds(record: logging.LogRecord) -> str:
     return datetime.datetime.fromtimestamp(record.created, datetime.UTC).isoformat(timespec="milliseconds")
 
 

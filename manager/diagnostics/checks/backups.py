@@ -109,8 +109,8 @@ def _check_skipped(snapshot: Snapshot, now: int) -> Iterator[Problem]:
             "backup-skipped",
             [name],
             "has a newer backup that was not restored",
-            f"backup {skipped.backup.id} from {_format_time(skipped.backup.at, None)} was skipped: "
-            f"{skipped.reason}",
+            f"backup {skipped.backup.id} from {_format_in_schedule_zone(skipped.backup.at, None)} "
+            f"was skipped: {skipped.reason}",
             remediation if remediation.command else None,
         )
         yield replace(problem, is_note=not snapshot.is_inactive)
@@ -162,7 +162,7 @@ def _check_unscheduled(snapshot: Snapshot, scheduled: Collection[str]) -> Iterat
                 suggest_schedule(name, "Set a schedule, or confirm the end with --schedule off"),
                 context=""
                 if volume.backup is None
-                else f"last backup: {_format_time(volume.backup.at, None)}",
+                else f"last backup: {_format_in_schedule_zone(volume.backup.at, None)}",
             )
         elif (
             volume.backup is None
@@ -230,7 +230,7 @@ def _check_schedule(volume: Volume, schedule: str, now: int) -> Iterator[Problem
     if not is_stuck and not _has_missed_two_backups(volume, schedule, now):
         return
     if last_backup_at:
-        reason = f"last backup: {_format_time(last_backup_at, schedule)}"
+        reason = f"last backup: {_format_in_schedule_zone(last_backup_at, schedule)}"
     else:
         reason = "no backup has completed yet"
     if active_backup is not None:
@@ -308,7 +308,7 @@ def _check_last_results(volume: Volume, schedule: str | None, now: int) -> Itera
 def _suspect_backup_problem(volume: Volume, reason: str, schedule: str | None) -> Problem:
     last_good_note = "no known good backup exists"
     if volume.last_good_backup is not None:
-        last_good_note = f"last good backup: {_format_time(volume.last_good_backup.at, schedule)}"
+        last_good_note = f"last good backup: {_format_in_schedule_zone(volume.last_good_backup.at, schedule)}"
     return _make_problem(
         "backup-doubt",
         [volume.id],
@@ -338,7 +338,7 @@ def _check_failures(snapshot: Snapshot, schedules: Mapping[str, str], now: int) 
         names = [volume.id for volume in volumes]
         context = "no previous backup exists"
         if oldest := min((volume.backup.at if volume.backup else 0) for volume in volumes):
-            context = f"previous backup: {_format_time(oldest, schedules.get(names[0]))}"
+            context = f"previous backup: {_format_in_schedule_zone(oldest, schedules.get(names[0]))}"
         elif any(volume.backup for volume in volumes):
             context = "some have no previous backup"
         if all(volume.id in schedules and has_failed_backup(volume) for volume in volumes):
@@ -354,7 +354,7 @@ def _check_failures(snapshot: Snapshot, schedules: Mapping[str, str], now: int) 
         )
 
 
-def _format_time(timestamp: int, schedule: str | None) -> str:
+def _format_in_schedule_zone(timestamp: int, schedule: str | None) -> str:
     """Format a timestamp in the time zone of the backup schedule."""
     timezone = UTC if schedule is None else load_timezone_or_utc(parse_timezone_prefix(schedule))
     return datetime.fromtimestamp(timestamp // SECOND, UTC).astimezone(timezone).strftime("%Y-%m-%d %H:%M %Z")

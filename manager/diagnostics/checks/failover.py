@@ -1,7 +1,6 @@
 """Health checks for volume failover: lost primary nodes and conditions that block failover. No I/O."""
 
 from collections.abc import Iterator
-from datetime import UTC, datetime
 from shlex import quote
 from typing import assert_never
 
@@ -11,6 +10,7 @@ from cluster.api.objects import Node, Volume
 from cluster.api.specs import SECOND
 from cluster.api.states import Kind, NodeState
 from cluster.api.sticky_paths import describe_volume
+from cluster.text.humanize import format_utc_time
 from manager.controlapi.volume_replicas import find_services_using_volume, find_unfenced_service
 from manager.diagnostics.admission import can_set_primary
 from manager.diagnostics.checks.problem import Problem, Remediation
@@ -93,9 +93,8 @@ def _primary_lost_problem(snapshot: Snapshot, volume: Volume, now: int) -> Probl
         may_write = bool(node_outage.unfenced) or node_outage.host_responds or not is_fenced
     context = ""
     if replica.at:
-        context = (
-            f"{format_node_name(snapshot, replica.node_id)} has a replica from {_format_time(replica.at)}"
-        )
+        synced_at = format_utc_time(replica.at // SECOND)
+        context = f"{format_node_name(snapshot, replica.node_id)} has a replica from {synced_at}"
     return Problem(
         type_key="primary-lost",
         kind=Kind.VOLUME,
@@ -122,8 +121,8 @@ def _describe_failover_status(snapshot: Snapshot, volume: Volume, node: Node, no
         )
     delay = max(require_replica(volume).failover_after, failover.fence_delay(snapshot, volume, node_outage))
     return (
-        f"automatic failover will start after {_format_time(node_outage.at + delay)}, unless the host "
-        "responds"
+        f"automatic failover will start after {format_utc_time((node_outage.at + delay) // SECOND)}, "
+        "unless the host responds"
     )
 
 
@@ -191,7 +190,3 @@ def _suggest_manual_failover(
         command=f"shoal volume set-primary {quote(volume.id)} {quote(target.called)}",
         details={"volume": volume.id, "node": target.called, "primary_may_write": may_write},
     )
-
-
-def _format_time(timestamp: int) -> str:
-    return datetime.fromtimestamp(timestamp // SECOND, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")

@@ -72,7 +72,7 @@ def _outdated_replica_problem(
     if replica.at:
         context = (
             f"the replica on {format_node_name(snapshot, replica.node_id)} was last synced at "
-            f"{_format_time(replica.at)}"
+            f"{_format_time_of_day(replica.at)}"
         )
     remediation = Remediation(
         code="replicate_volume",
@@ -97,15 +97,15 @@ def _failed_over_problem(volume: Volume) -> Problem:
     return _make_problem(
         volume,
         "copy-used",
-        f"failed over to its replica at {_format_time(volume.last_failover.at)}",
+        f"failed over to its replica at {_format_time_of_day(volume.last_failover.at)}",
         # The node may be healthy, because `volume set-primary` also promotes the replica.
-        f"writes after {_format_time(volume.last_failover.as_of)} exist only on the previous primary node, "
-        f"{volume.last_failover.failed_node}",
+        f"writes after {_format_time_of_day(volume.last_failover.as_of)} exist only on the previous "
+        f"primary node, {volume.last_failover.failed_node}",
         is_note=True,
     )
 
 
-def _format_time(timestamp: int) -> str:
+def _format_time_of_day(timestamp: int) -> str:
     return datetime.fromtimestamp(timestamp // SECOND, UTC).strftime("%H:%M:%S UTC")
 
 

@@ -65,7 +65,7 @@ def format_lines(
     protects an origin from the receiver's markup.
     """
     if at - message.at > LATE_THRESHOLD:
-        yield f"Delayed notification from {_format_time(message.at)}:"
+        yield f"Delayed notification from {_format_iso_seconds(message.at)}:"
     for alert in message.firing[:limit]:
         yield alert.title
         origin = alert.origin and quote(alert.origin)
@@ -141,7 +141,7 @@ def message_to_json(message: Notification, text: str) -> dict[str, Any]:
     """
     return {
         "ID": message.id,
-        "Time": _format_time(message.at),
+        "Time": _format_iso_seconds(message.at),
         "Title": format_title(message),
         "Text": text,
         "Begun": [_alert_to_json(alert) for alert in message.firing],
@@ -155,7 +155,7 @@ def _alert_to_json(alert: Alert) -> dict[str, Any]:
         "Problem": alert.type_key.partition(" ")[0],
         "Kind": alert.kind,
         "IDs": alert.ids,
-        "Since": _format_time(alert.since),
+        "Since": _format_iso_seconds(alert.since),
         "Title": alert.title,
         "Reason": alert.reason,
         "Meanwhile": alert.meanwhile,
@@ -197,8 +197,8 @@ def _to_alertmanager_alert(alert: Alert, ends_at: int, *, is_problem: bool) -> d
     return {
         "labels": labels,
         "annotations": {"summary": alert.title, "description": description},
-        "startsAt": _format_time(alert.since),
-        "endsAt": _format_time(ends_at),
+        "startsAt": _format_iso_seconds(alert.since),
+        "endsAt": _format_iso_seconds(ends_at),
     }
 
 
@@ -268,5 +268,5 @@ def _format_within_limit(message: Notification, at: int, *, quote: Callable[[str
     return _truncate(text, MAX_CONTENT_LENGTH)
 
 
-def _format_time(timestamp: int) -> str:
+def _format_iso_seconds(timestamp: int) -> str:
     return datetime.fromtimestamp(timestamp // SECOND, UTC).isoformat().replace("+00:00", "Z")

@@ -19,9 +19,9 @@ from cluster.api.specs import SECOND
 from cluster.api.states import NodeState, TaskState
 from cluster.api.volume_backups import DEFAULT_RETENTION, RETAIN_ALL
 from cluster.api.volumes import CANCELED_BY_USER, BackupRun, VolumeBackup, VolumeJobResult
+from cluster.text.humanize import format_rounded_size
 from manager.controlapi.volume_moves import resolve_pinned_volume
 from manager.jobs.cron import parse_schedule_or_never
-from manager.scheduler.explain import format_size
 from manager.store.backup_policies import get_backup_command, get_backup_policy
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import find_dump_tasks, format_node_name, is_volume_blocked
@@ -264,7 +264,7 @@ def _check_shrinkage(baseline: VolumeBackup | None, backup: VolumeBackup) -> str
     )
     if backup.size >= baseline.size * min_ratio:
         return ""
-    return f"{subject} shrank from {format_size(baseline.size)} to {format_size(backup.size)}"
+    return f"{subject} shrank from {format_rounded_size(baseline.size)} to {format_rounded_size(backup.size)}"
 
 
 def record_backup_failure(volume: Volume, reason: str, *, code: str = "", at: int) -> Sequence[Change]:

@@ -43,9 +43,9 @@ from cluster.api.volumes import (
     VolumeRestore,
     find_previous_files,
 )
+from cluster.text.humanize import format_rounded_size
 from manager.controlapi.volumes import reassign_primary_node
 from manager.orchestrator.drift import is_node_down
-from manager.scheduler.explain import format_size
 from manager.store.backup_policies import get_restore_command
 from manager.store.disruption import find_budgets
 from manager.store.roles import get_primary
@@ -511,15 +511,15 @@ def plan_prepare(
         available = free[restore.target]  # after the job's earlier volumes
         free[restore.target] -= written
         if written > available:
-            needed = format_size(written)
+            needed = format_rounded_size(written)
             if written > backup.used > 0:
-                holes = format_size(backup.size - backup.used)
+                holes = format_rounded_size(backup.size - backup.used)
                 needed += (
                     f" (including {holes} of sparse file holes, which restic 0.15 and later do not allocate)"
                 )
             raise FailedPrecondition(
                 f"{node_label}: not enough disk space to restore volume {volume.id}: requires {needed}, but "
-                f"only {format_size(available)} is available",
+                f"only {format_rounded_size(available)} is available",
                 code="insufficient_disk_space",
                 node=format_node_name(snapshot, restore.target),
                 volume=volume.id,

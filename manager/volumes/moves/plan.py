@@ -36,10 +36,11 @@ from cluster.api.states import Availability, NodeState, TaskState
 from cluster.api.sticky_paths import describe_volume, is_host_path
 from cluster.api.volume_transfer import VolumeInfo
 from cluster.api.volumes import MovePhase, MoveResult, StaleCopy, VolumeMove
+from cluster.text.humanize import format_rounded_size
 from manager.controlapi import volume_moves as moves_admission
 from manager.orchestrator.drift import is_node_down
 from manager.scheduler import plan as scheduler
-from manager.scheduler.explain import explain_rejections, format_size
+from manager.scheduler.explain import explain_rejections
 from manager.store.apply import apply_change_set
 from manager.store.disruption import find_budgets
 from manager.store.snapshot import Snapshot
@@ -339,13 +340,14 @@ def find_disk_blocker(
     needed = source.size + source.size // 20 - target.size
     if needed > target.free:
         return (
-            f"not enough disk space for {describe_volume(volume.id)}: requires {format_size(source.size)}, "
-            f"but only {format_size(target.free)} is available"
+            f"not enough disk space for {describe_volume(volume.id)}: "
+            f"requires {format_rounded_size(source.size)}, "
+            f"but only {format_rounded_size(target.free)} is available"
         )
     if source.changed_size > target.free:
         return (
-            f"not enough disk space for {format_size(source.changed_size)} of changed files: only "
-            f"{format_size(target.free)} is available, and the existing replica of "
+            f"not enough disk space for {format_rounded_size(source.changed_size)} of changed files: only "
+            f"{format_rounded_size(target.free)} is available, and the existing replica of "
             f"{describe_volume(volume.id)} is retained until the new copy is complete. Free up disk space, "
             f"or remove the replica with `shoal volume replicate --rm {quote(volume.id)}`"
         )

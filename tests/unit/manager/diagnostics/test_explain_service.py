@@ -35,12 +35,12 @@ from cluster.api.specs import (
     UpdateConfig,
 )
 from cluster.api.states import Availability, NodeState, TaskState, UpdateState
+from cluster.text.humanize import format_rounded_size
 from docker_api.resources import views
 from docker_api.resources.task_views import task_to_brief_json
 from engine.docker.versions import ApiVersion
 from manager.diagnostics import explain_service, explain_task
 from manager.dispatcher.statuses import plan_status_changes
-from manager.scheduler.explain import format_size
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from testkit.snapshots import apply_changes
 from tests.remedies.admission import of_service
@@ -535,7 +535,7 @@ def test_a_task_that_is_made_ready_says_how_far_it_is(message: str) -> None:
 
 
 def test_sizes_are_written_as_people_say_them() -> None:
-    assert [format_size(one) for one in (0, 1023, 1 << 20, int(1.25 * GIB), 3 << 40)] == [
+    assert [format_rounded_size(one) for one in (0, 1023, 1 << 20, int(1.25 * GIB), 3 << 40)] == [
         "0 B",
         "1023 B",
         "1 MiB",

@@ -20,9 +20,10 @@ from cluster.api.specs import SECOND
 from cluster.api.states import Role
 from cluster.rpc.bootstrap import BOOTSTRAP_PORT_OFFSET
 from cluster.rpc.bootstrap_server import BootstrapServer
-from cluster.rpc.cert_validity import describe_clock_skew, format_utc_time
+from cluster.rpc.cert_validity import describe_clock_skew
 from cluster.rpc.identity import Identity, create_csr, generate_private_key
 from cluster.rpc.tokens import JoinToken, ca_digest
+from cluster.text.humanize import format_utc_time
 from manager.ca.authority import create_root_ca, issue_node_certificate
 from node_agent.membership.join import find_previous_node_ids, get_nat_warnings, request_join
 from testkit.assertions import assert_code, mentions

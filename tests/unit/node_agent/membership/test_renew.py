@@ -18,8 +18,8 @@ from cluster.api.errors import NoLeader, ShoalError, Unavailable
 from cluster.api.ids import id_from_bytes
 from cluster.api.specs import SECOND
 from cluster.api.states import Role
-from cluster.rpc.cert_validity import format_utc_time
 from cluster.rpc.identity import Identity, create_csr, generate_private_key, parse_certificate
+from cluster.text.humanize import format_utc_time
 from manager.ca.authority import create_root_ca, issue_node_certificate
 from manager.manager import Manager
 from node_agent.membership.renew import (
