@@ -17,7 +17,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from client.connection.endpoint import ENABLE_TLS_HINT, Endpoint, TlsConfig, check_token_transport
-from client.connection.http import Connection, HttpError, Response
+from client.connection.http import Connection, HttpError, Response, connect_unix
 from client.errors import ApiError, CliError, DaemonUnavailable, SshFailed
 from cluster.text.escape import escape_control_chars
 
@@ -264,18 +264,6 @@ class Client:
             reason = f"The daemon at {address} closed the connection, and may require TLS. {ENABLE_TLS_HINT}"
             return DaemonUnavailable(address, message=reason)
         return DaemonUnavailable(address, _describe_error(error))
-
-
-def connect_unix(path: str, timeout: float | None) -> socket.socket:
-    # `socket.create_connection` only supports TCP.
-    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    try:
-        sock.settimeout(timeout)
-        sock.connect(path)
-    except OSError:
-        sock.close()
-        raise
-    return sock
 
 
 # -- common queries ------------------------------------------------------------------------------------------

@@ -7,7 +7,7 @@ from client.errors import CliError
 from cluster.http import sync_client
 from cluster.http.sync_client import Response
 
-__all__ = ["Connection", "HttpError", "Response"]
+__all__ = ["Connection", "HttpError", "Response", "connect_unix"]
 
 
 class HttpError(CliError):
@@ -29,3 +29,15 @@ class Connection(sync_client.Connection):
         poller = select.poll()
         poller.register(self._sock, select.POLLIN)
         return bool(poller.poll(0))
+
+
+def connect_unix(path: str, timeout: float | None) -> socket.socket:
+    # `socket.create_connection` only supports TCP.
+    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    try:
+        sock.settimeout(timeout)
+        sock.connect(path)
+    except OSError:
+        sock.close()
+        raise
+    return sock

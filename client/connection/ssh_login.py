@@ -26,9 +26,8 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
-from client.connection.client import connect_unix
 from client.connection.endpoint import DEFAULT_HOST, Endpoint
-from client.connection.http import Connection, HttpError
+from client.connection.http import Connection, HttpError, connect_unix
 from client.errors import CliError, DaemonUnavailable, SshFailed
 from cluster.text.escape import escape_control_chars
 
