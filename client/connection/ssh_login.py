@@ -7,6 +7,9 @@ control master. A connection takes one of three paths:
    only requests: a forwarded stream that its client has abandoned stays open, and so would the login.
 2. One session per command that runs `client.connection.ssh_relay`, for streams or if forwarding is forbidden.
 3. One session per connection that runs `shoal system dial-stdio`, for a login restricted to that command.
+
+`ssh` has no terminal here. Setting up a host may need a prompt, so `client.provision.remote_host` has its own
+master.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 The system's `ssh` makes the connection, so the user's configuration, keys and host key checks apply. It runs
 as a control master that all later commands share, and therefore prompts at most once.
 
+`client.connection.ssh_login` runs a master too, but can't serve here. It detaches `ssh` from the terminal, so
+it can't ask about a new host's key or for a password, and it leaves the master to later commands. This master
+ends with the setup, whose login predates the user's membership of the group docker.
+
 Every argument is quoted for the remote shell. Requests to the daemon, including the join token, travel on
 standard input and never appear in a command line.
 """

@@ -79,6 +79,7 @@ class VolumeDirectory:
         return ()
 
     def is_database(self, path: bytes) -> bool:
+        """Return True if the directory has a marker. Unlike the client's scan, this misses LevelDB."""
         with suppress(*_ABSENT), open_beneath(self._root, path) as descriptor:
             return stat.S_ISDIR(os.fstat(descriptor).st_mode) and any(
                 _stat(descriptor, name) for name in DATABASE_MARKERS

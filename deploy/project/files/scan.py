@@ -175,7 +175,7 @@ def _walk(tree: LocalTree, skipped: list[bytes]) -> Iterator[Entry]:
                 if not tree.is_live:
                     raise
                 names, held = [], HELD
-            if tree.is_writable and _is_database(names):
+            if tree.is_writable and _is_database_listing(names):
                 names, held = [] if tree.is_live else names, HELD
             if tree.is_writable and path.endswith(b"__pycache__"):
                 names = []  # both sides regenerate these, so they would always conflict
@@ -185,7 +185,12 @@ def _walk(tree: LocalTree, skipped: list[bytes]) -> Iterator[Entry]:
             pending += ((child, is_mounted, held) for child in children if is_mounted or child in needed)
 
 
-def _is_database(names: Collection[bytes]) -> bool:
+def _is_database_listing(names: Collection[bytes]) -> bool:
+    """Return True if a directory with these names is a database.
+
+    A node checks only the markers (`VolumeDirectory.is_database`). LevelDB has no fixed name that identifies
+    it, so recognizing it takes a listing, which the scan has anyway.
+    """
     is_leveldb = b"CURRENT" in names and any(name.startswith(b"MANIFEST-") for name in names)
     return is_leveldb or not DATABASE_MARKERS.isdisjoint(names)
 
