@@ -26,10 +26,10 @@ from docker_api.resources.interfaces import AdminSwarm
 from docker_api.resources.lists import build_index_header
 from docker_api.resources.views import Json
 from manager.diagnostics.checks.autoscaling import is_at_max_replicas
-from manager.diagnostics.checks.problem import Problem, Remediation, RemediationAction
 from manager.diagnostics.checks.slot_scan import SlotScan, scan_slots
 from manager.diagnostics.checks.status import ClusterStatus, build_cluster_status
 from manager.diagnostics.lost_images import LostImageDetector
+from manager.diagnostics.problem import Problem, Remediation, RemediationAction
 from manager.load.utilization_history import Forecast
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import get_pinned_volumes, is_volume_blocked

@@ -27,10 +27,10 @@ from manager.access.host_access import find_forbidden_access
 from manager.allocator.addresses import create_address_pool
 from manager.allocator.capacity import is_nearly_full
 from manager.allocator.context import list_swarm_attachments
-from manager.diagnostics.checks.codes import PROBLEM_CODES
-from manager.diagnostics.checks.roles import find_role_problem
+from manager.diagnostics.codes import PROBLEM_CODES
 from manager.diagnostics.explain_budget import iter_budget_waits
 from manager.diagnostics.explain_identity import explain_waiting_replicas
+from manager.diagnostics.explain_roles import find_role_problem
 from manager.diagnostics.explain_task import (
     explain_ipv6_mismatch,
     explain_no_restart,

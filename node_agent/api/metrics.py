@@ -12,7 +12,7 @@ from cluster.api.schedules import RunState
 from cluster.api.specs import SECOND
 from cluster.api.states import NodeState, TaskState
 from manager.deployments.progress import count_replicas
-from manager.diagnostics.checks.codes import PROBLEM_CODES
+from manager.diagnostics.codes import PROBLEM_CODES
 from manager.raft.status import RaftStatus
 from manager.store.snapshot import Snapshot
 from manager.volumes.cluster_backups.coverage import get_enabled_backups

@@ -15,7 +15,7 @@ from cluster.api.progress import ProgressState
 from cluster.api.specs import STACK_LABEL
 from deploy.manifest import Manifest
 from manager.deployments.progress import get_service_progress
-from manager.diagnostics.checks.problem import format_name_list
+from manager.diagnostics.problem import format_name_list
 from manager.store.revisions import find_rollback_cause, has_failed
 from manager.store.snapshot import Snapshot
 

@@ -16,7 +16,7 @@ from cluster.api.errors import Fenced, NodeRemoved, ShoalError
 from cluster.rpc.client import RpcClient, RpcError, unreachable_reason
 from cluster.rpc.identity import Identity
 from cluster.rpc.pool import ConnectionPool
-from manager.diagnostics.checks.problem import format_name_list
+from manager.diagnostics.problem import format_name_list
 from manager.manager import Manager
 from manager.raft.core.configuration import MemberId
 from manager.raft.driver import Raft

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from cluster.api.update_codes import UpdateCode
-from manager.diagnostics.checks.codes import PROBLEM_CODES
+from manager.diagnostics.codes import PROBLEM_CODES
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = (

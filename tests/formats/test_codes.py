@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 from cluster.api.update_codes import UpdateCode
-from manager.diagnostics.checks.codes import PROBLEM_CODES
+from manager.diagnostics.codes import PROBLEM_CODES
 from tests.formats.codes import ROOT, current_codes
 
 

@@ -7,8 +7,8 @@ from cluster.api.contracts import AutoscaleReport
 from cluster.api.objects import Service
 from cluster.api.specs import replica_count
 from cluster.api.states import Kind
-from manager.diagnostics.checks.problem import Problem, Remediation
 from manager.diagnostics.checks.slot_scan import SlotScan
+from manager.diagnostics.problem import Problem, Remediation
 from manager.store.snapshot import Snapshot
 
 MAX_GROWTH_FACTOR = 2

@@ -18,7 +18,7 @@ from cluster.api.volumes import CANCELED_BY_USER, SCHEDULE_OFF, SERVICE_RESTORE_
 from manager.controlapi.backup_repository import BACKUP_SETUP_COMMAND, get_backup_settings
 from manager.controlapi.backups import format_skipped_restore_command
 from manager.controlapi.volume_moves import resolve_pinned_volume
-from manager.diagnostics.checks.problem import Problem, Remediation, format_name_list
+from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.jobs.cron import load_timezone_or_utc, parse_schedule_or_never, parse_timezone_prefix
 from manager.store.backup_policies import get_backup_policy, get_stored_policy
 from manager.store.snapshot import Snapshot

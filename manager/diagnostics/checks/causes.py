@@ -21,7 +21,7 @@ from manager.diagnostics.checks.deployments import (
     suggest_stack_rollback,
     suggest_why,
 )
-from manager.diagnostics.checks.problem import DEPLOYMENT_QUALIFIER, Problem, Remediation
+from manager.diagnostics.problem import DEPLOYMENT_QUALIFIER, Problem, Remediation
 from manager.orchestrator.peer_discovery import explain_discovery_deadlock
 from manager.store.revisions import find_project
 from manager.store.snapshot import Snapshot

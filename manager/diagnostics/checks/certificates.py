@@ -9,7 +9,7 @@ from cluster.api.certificates import AcmeFailure, AcmeFailureKind, AcmeSettings
 from cluster.api.ids import Id
 from cluster.api.objects import Certificate
 from cluster.api.states import Kind
-from manager.diagnostics.checks.problem import Problem, Remediation, format_name_list
+from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.store.snapshot import Snapshot
 from manager.web.certificates.messages import SET_EMAIL_COMMAND, format_date, format_retry_time
 from manager.web.certificates.plan import find_managed_names, get_acme_settings, get_attempt

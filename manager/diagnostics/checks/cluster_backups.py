@@ -10,7 +10,7 @@ from cluster.api.states import Kind
 from manager.controlapi.backup_repository import BACKUP_SETUP_COMMAND
 from manager.controlapi.cluster_backups import get_repository_access
 from manager.diagnostics.checks.backups import RETRY_NOTE, has_missed_two_runs, suggest_schedule
-from manager.diagnostics.checks.problem import Problem, Remediation, format_name_list
+from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.store.snapshot import Snapshot
 from manager.volumes.cluster_backups.coverage import (
     AMBIGUOUS,

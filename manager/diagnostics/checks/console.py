@@ -9,7 +9,7 @@ from cluster.api.features import SWARM_CONSOLE
 from cluster.api.states import Kind
 from cluster.api.web import TRUSTED_PROXIES_LABEL
 from manager.access.teams.scope import get_teams
-from manager.diagnostics.checks.problem import Problem, Remediation, format_name_list
+from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.store.snapshot import Snapshot
 from manager.web.certificates.messages import SET_EMAIL_COMMAND
 from manager.web.certificates.plan import get_acme_settings

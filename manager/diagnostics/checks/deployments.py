@@ -13,8 +13,8 @@ from cluster.api.states import Kind, UpdateState
 from manager.deployments.auto_rollback import ROLLBACK_FAILED
 from manager.deployments.progress import get_service_progress
 from manager.diagnostics.admission import is_admitted
-from manager.diagnostics.checks.problem import Problem, Remediation
 from manager.diagnostics.checks.services import ROLLBACK_REPORT_PERIOD
+from manager.diagnostics.problem import Problem, Remediation
 from manager.store.image_versions import omit_image_copy_hint
 from manager.store.revisions import describe_origin, find_rollback_cause, has_failed
 from manager.store.snapshot import Snapshot

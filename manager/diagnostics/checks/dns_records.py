@@ -7,7 +7,7 @@ from typing import assert_never
 from cluster.api.dns_failover import MAX_HOSTNAMES, DnsName, DnsObstacle, list_configured_providers
 from cluster.api.dns_providers import TESTED_PROVIDERS, ZONE_REWRITING_PROVIDERS
 from cluster.api.states import Kind
-from manager.diagnostics.checks.problem import Problem, Remediation, format_name_list
+from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.store.snapshot import Snapshot
 from manager.web.dns_records import nodes, plan
 from manager.web.dns_records.monitor import list_monitored_hostnames

@@ -13,7 +13,7 @@ from cluster.api.sticky_paths import describe_volume
 from cluster.text.humanize import format_utc_time
 from manager.controlapi.volume_replicas import find_services_using_volume, find_unfenced_service
 from manager.diagnostics.admission import can_set_primary
-from manager.diagnostics.checks.problem import Problem, Remediation
+from manager.diagnostics.problem import Problem, Remediation
 from manager.store.fencing import compute_node_outage
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import format_node_name

@@ -15,7 +15,7 @@ from cluster.api.reports import DISK_PROBLEM
 from cluster.api.specs import SECOND
 from cluster.api.states import Kind, NodeState
 from cluster.text.humanize import humanize_future_time
-from manager.diagnostics.checks.problem import Problem, Remediation, RemediationAction
+from manager.diagnostics.problem import Problem, Remediation, RemediationAction
 from manager.load.utilization_history import Forecast, memory_limit
 from manager.store.snapshot import Snapshot
 from manager.volumes.listing import list_volumes

@@ -10,7 +10,7 @@ from cluster.api.deployments import DeploymentState
 from cluster.api.gitops import IMAGE_MISSING, ROLLED_BACK
 from cluster.api.states import Kind
 from cluster.text.humanize import format_count
-from manager.diagnostics.checks.problem import Problem, Remediation
+from manager.diagnostics.problem import Problem, Remediation
 from manager.store.snapshot import Snapshot
 
 

@@ -5,7 +5,7 @@ from itertools import chain
 
 from cluster.api.states import Kind
 from manager.access.host_access import find_forbidden_access
-from manager.diagnostics.checks.problem import MAX_LISTED_NAMES, Problem, Remediation, format_name_list
+from manager.diagnostics.problem import MAX_LISTED_NAMES, Problem, Remediation, format_name_list
 from manager.store.snapshot import Snapshot
 
 

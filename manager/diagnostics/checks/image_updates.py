@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from cluster.api.image_updates import try_parse_update_policy
 from cluster.api.specs import SECOND
 from cluster.api.states import Kind
-from manager.diagnostics.checks.problem import Problem, Remediation
 from manager.diagnostics.checks.registry_login import suggest_ecr_login
+from manager.diagnostics.problem import Problem, Remediation
 from manager.image_updates.reasons import describe_newer_image, format_update_command
 from manager.store.snapshot import Snapshot
 

@@ -15,7 +15,7 @@ from cluster.api.images import (
 from cluster.api.objects import Service
 from cluster.api.states import Kind, NodeState, TaskState
 from manager.deployments.images import find_shared_images, iter_service_versions, iter_shared_images
-from manager.diagnostics.checks.problem import Problem, Remediation, format_name_list
+from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.jobs.cron import next_run_time
 from manager.jobs.messages import format_schedule_time
 from manager.store.snapshot import Snapshot

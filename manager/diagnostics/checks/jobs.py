@@ -9,8 +9,8 @@ from cluster.api.objects import Service
 from cluster.api.schedules import JobRun, RunState
 from cluster.api.specs import SECOND
 from cluster.api.states import Kind
-from manager.diagnostics.checks.problem import Problem, Remediation
 from manager.diagnostics.explain_service import find_global_service_rejections
+from manager.diagnostics.problem import Problem, Remediation
 from manager.jobs.cron import next_run_time
 from manager.jobs.messages import format_run_failure, format_schedule_time, get_schedule_error
 from manager.jobs.states import get_active_run, would_run_overlap

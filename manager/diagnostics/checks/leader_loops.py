@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from cluster.api.reports import LOOP_FAILURE
 from cluster.api.states import Kind, NodeState
-from manager.diagnostics.checks.problem import Problem, Remediation
+from manager.diagnostics.problem import Problem, Remediation
 from manager.store.snapshot import Snapshot
 
 _FAILURE_PATTERN = re.compile(

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from cluster.api.maintenance import Maintenance, MaintenanceState
 from cluster.api.states import Kind, NodeState
 from cluster.api.upgrades import REINSTALL_ADVICE
-from manager.diagnostics.checks.problem import Problem, Remediation, format_name_list
+from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.maintenance.reboot import find_reboot_obstacle
 from manager.store.maintenance import get_maintenance, is_rebooting
 from manager.store.snapshot import Snapshot

@@ -10,7 +10,7 @@ from cluster.api.ids import Id
 from cluster.api.objects import Node
 from cluster.api.reports import MANAGER_FAILURE_PREFIX
 from cluster.api.states import Kind, NodeState
-from manager.diagnostics.checks.problem import Problem, Remediation, format_name_list
+from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.store.snapshot import Snapshot
 
 UNREACHABLE_MANAGERS_PREFIX = "this leader does not reach the managers at "

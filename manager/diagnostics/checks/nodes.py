@@ -29,7 +29,7 @@ from cluster.rpc.identity import parse_issuer
 from manager.ca.trust import get_issuing_ca
 from manager.diagnostics.admission import can_change_role, can_remove_node
 from manager.diagnostics.checks.managers import UNREACHABLE_MANAGERS_PREFIX
-from manager.diagnostics.checks.problem import Problem, Remediation, RemediationAction, format_name_list
+from manager.diagnostics.problem import Problem, Remediation, RemediationAction, format_name_list
 from manager.store.indexes import slot_of
 from manager.store.maintenance import is_rebooting, is_upgrading
 from manager.store.snapshot import Snapshot

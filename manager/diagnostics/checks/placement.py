@@ -10,7 +10,7 @@ from cluster.api.objects import Node, Service
 from cluster.api.specs import Mount, ServiceSpec
 from cluster.api.states import Availability
 from cluster.text.humanize import join_names
-from manager.diagnostics.checks.problem import Remediation, RemediationAction
+from manager.diagnostics.problem import Remediation, RemediationAction
 from manager.orchestrator.drift import get_placement_constraints, is_node_down
 from manager.scheduler.explain import NodeRejection, find_bind_mount_node
 from manager.store.snapshot import Snapshot

@@ -17,7 +17,7 @@ from cluster.api.specs import SECOND
 from cluster.api.states import Kind
 from cluster.text.humanize import format_count
 from manager.access.teams.scope import get_teams
-from manager.diagnostics.checks.problem import Problem, Remediation
+from manager.diagnostics.problem import Problem, Remediation
 from manager.secrets.secret_consumers import get_usable_secret_data, parse_receiver
 from manager.store.snapshot import Snapshot
 

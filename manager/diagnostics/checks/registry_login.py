@@ -6,7 +6,7 @@ A service stores the registry password from its deployment, but ECR passwords ex
 import re
 
 from cluster.api.objects import Service
-from manager.diagnostics.checks.problem import Remediation
+from manager.diagnostics.problem import Remediation
 from manager.store.image_versions import get_spec_image
 
 _ECR_REGISTRY_PATTERN = re.compile(

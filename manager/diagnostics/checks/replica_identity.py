@@ -5,8 +5,8 @@ from shlex import quote
 
 from cluster.api.objects import Node, Service
 from cluster.api.states import Kind
-from manager.diagnostics.checks.problem import Problem, Remediation, format_name_list
 from manager.diagnostics.explain_identity import LostReplica, find_lost_replicas, format_rebuild_delay
+from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.orchestrator.drift import is_node_schedulable
 from manager.orchestrator.identity import list_candidate_nodes
 from manager.store.identity import iter_replica_nodes

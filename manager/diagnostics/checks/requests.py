@@ -10,8 +10,8 @@ from cluster.api.specs import SECOND
 from cluster.api.states import Kind, UpdateState
 from cluster.api.traffic import RequestCounts, sum_counts
 from cluster.text.percentages import format_percentage, parse_percentage
-from manager.diagnostics.checks.problem import Problem, Remediation
 from manager.diagnostics.checks.services import suggest_rollback
+from manager.diagnostics.problem import Problem, Remediation
 from manager.orchestrator.policies import was_checked_for_errors
 from manager.store.snapshot import Snapshot
 from manager.store.update_order import is_rolling_back

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from cluster.api.objects import Secret
 from cluster.api.states import Kind
-from manager.diagnostics.checks.problem import Problem, Remediation
+from manager.diagnostics.problem import Problem, Remediation
 from manager.secrets.secret_consumers import (
     SecretConsumer,
     find_usable_version,

@@ -23,13 +23,6 @@ from manager.diagnostics.checks.placement import (
     suggest_node_labels,
     suggest_placement_fix,
 )
-from manager.diagnostics.checks.problem import (
-    MAX_LISTED_NAMES,
-    Problem,
-    Remediation,
-    RemediationAction,
-    format_name_list,
-)
 from manager.diagnostics.checks.registry_login import suggest_ecr_login
 from manager.diagnostics.checks.slot_scan import SlotScan, TaskIssues, is_failure
 from manager.diagnostics.explain_service import (
@@ -42,6 +35,13 @@ from manager.diagnostics.explain_task import (
     explain_no_restart,
     find_stranded_data,
     suggest_volume_recovery,
+)
+from manager.diagnostics.problem import (
+    MAX_LISTED_NAMES,
+    Problem,
+    Remediation,
+    RemediationAction,
+    format_name_list,
 )
 from manager.jobs.states import get_effective_mode
 from manager.orchestrator.canaries import format_canary_status, is_canary

@@ -15,8 +15,8 @@ from cluster.api.sidecars import parse_main_service
 from cluster.api.specs import Mode, replica_count, service_mode
 from cluster.api.states import Kind, TaskState
 from manager.diagnostics.checks.nodes import suggest_removal
-from manager.diagnostics.checks.problem import Problem, Remediation, format_name_list
 from manager.diagnostics.checks.slot_scan import SLOW_START_THRESHOLD
+from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.jobs.states import get_active_run
 from manager.orchestrator.dependencies import (
     Blocker,

@@ -30,7 +30,6 @@ from manager.diagnostics.checks.leader_loops import check_leader_controllers
 from manager.diagnostics.checks.maintenance import check_maintenance
 from manager.diagnostics.checks.managers import check_manager_reachability
 from manager.diagnostics.checks.nodes import check_manager_count, check_nodes, check_port_conflicts
-from manager.diagnostics.checks.problem import Problem
 from manager.diagnostics.checks.receivers import check_receivers
 from manager.diagnostics.checks.replica_identity import check_replica_identity
 from manager.diagnostics.checks.requests import check_requests
@@ -46,6 +45,7 @@ from manager.diagnostics.checks.volume_replicas import check_volume_replicas
 from manager.diagnostics.checks.volumes import check_volumes
 from manager.diagnostics.checks.web import check_forward_auth, check_ingress_nodes, check_traefik_labels
 from manager.diagnostics.checks.wireguard import check_wireguard
+from manager.diagnostics.problem import Problem
 from manager.load.utilization_history import Forecast
 from manager.store.snapshot import Snapshot
 from manager.web.traffic import TrafficHistory

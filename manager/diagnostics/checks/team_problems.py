@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from cluster.api.states import Kind
 from manager.access.teams.hints import redact_hints
 from manager.access.teams.scope import Scope
-from manager.diagnostics.checks.problem import Problem, Remediation
 from manager.diagnostics.checks.status import ClusterStatus, build_cluster_status
+from manager.diagnostics.problem import Problem, Remediation
 from manager.load.utilization_history import Forecast
 from manager.store.snapshot import Snapshot
 from manager.web.traffic import TrafficHistory

@@ -8,7 +8,7 @@ from cluster.api.specs import SECOND
 from cluster.api.states import Kind
 from cluster.api.teams import Teams, UserCertificate
 from manager.access.teams.scope import get_teams
-from manager.diagnostics.checks.problem import Problem, Remediation
+from manager.diagnostics.problem import Problem, Remediation
 from manager.store.snapshot import Snapshot
 from manager.web.certificates.messages import format_date
 

@@ -11,7 +11,7 @@ from cluster.api.sticky_paths import describe_volume
 from cluster.api.volume_replicas import VolumeReplica
 from cluster.text.humanize import format_count
 from manager.diagnostics.checks.failover import check_failover, is_primary_lost
-from manager.diagnostics.checks.problem import Problem, Remediation
+from manager.diagnostics.problem import Problem, Remediation
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import format_node_name
 from manager.volumes.replication.plan import find_sync_blocker

@@ -8,7 +8,7 @@ from cluster.api.states import Kind
 from cluster.api.sticky_paths import describe_volume, is_host_path
 from manager.controlapi.rebuild import can_rebuild
 from manager.diagnostics.admission import can_set_primary
-from manager.diagnostics.checks.problem import Problem, Remediation
+from manager.diagnostics.problem import Problem, Remediation
 from manager.orchestrator.drift import is_node_down
 from manager.scheduler.volume_affinity import format_primary_node
 from manager.store.disruption import get_main_service

@@ -6,7 +6,7 @@ from cluster.api.cluster_spec import WEB_NODES_LABEL
 from cluster.api.objects import Node
 from cluster.api.states import Kind
 from cluster.api.web import HAPROXY_INSTALL_COMMAND, HAPROXY_TOO_OLD
-from manager.diagnostics.checks.problem import Problem, Remediation, format_name_list
+from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.store.snapshot import Snapshot
 from manager.web.auth_checks import find_auth_errors
 from manager.web.routes import (

@@ -6,7 +6,7 @@ from cluster.api.features import WIREGUARD_LATE_DISABLE
 from cluster.api.objects import Cluster, Node
 from cluster.api.states import Kind, NodeState
 from cluster.api.wireguard import WIREGUARD_PORT, WireGuardPhase, is_public_address
-from manager.diagnostics.checks.problem import Problem, Remediation, format_name_list
+from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.leader.wireguard_migration import find_pending_nodes
 from manager.store.snapshot import Snapshot
 

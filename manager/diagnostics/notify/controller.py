@@ -38,7 +38,6 @@ from cluster.api.notifications import (
     ReceiverAddress,
 )
 from manager.access.teams.scope import filter_snapshot, get_team_scope, get_teams
-from manager.diagnostics.checks.problem import Problem
 from manager.diagnostics.checks.receivers import get_alert_state, list_receivers, resolve_receiver_address
 from manager.diagnostics.checks.slot_scan import scan_slots
 from manager.diagnostics.checks.status import ClusterStatus, build_cluster_status
@@ -53,6 +52,7 @@ from manager.diagnostics.notify.plan import (
     split_message,
     update_timers,
 )
+from manager.diagnostics.problem import Problem
 from manager.load.utilization_history import Forecast
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot

@@ -28,8 +28,8 @@ from cluster.api.specs import SECOND
 from cluster.api.states import Kind, UpdateState
 from cluster.text.escape import escape_control_chars, truncate_preserving_urls
 from manager.diagnostics.checks.forecasts import FORECAST_PREFIX
-from manager.diagnostics.checks.problem import DEPLOYMENT_QUALIFIER, Problem, Remediation
 from manager.diagnostics.checks.receivers import DROPPED_REPORT_PERIOD, RECEIVER_FAILURE_TYPE
+from manager.diagnostics.problem import DEPLOYMENT_QUALIFIER, Problem, Remediation
 from manager.store.image_versions import is_automatic_update
 from manager.store.revisions import describe_origin, find_service_revision
 from manager.store.snapshot import Snapshot

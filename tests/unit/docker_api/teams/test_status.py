@@ -17,7 +17,7 @@ from docker_api.teams.status import TeamStatusHandlers
 from docker_api.teams.swarm import TeamSwarm
 from docker_api.teams.why import TeamExplainHandlers
 from manager.access.teams.scope import get_user_scope
-from manager.diagnostics.checks.problem import PROBLEM_CODES
+from manager.diagnostics.problem import PROBLEM_CODES
 from manager.load.utilization_history import CapacityResource, Forecast
 from manager.store.snapshot import Snapshot
 from manager.web.traffic import TrafficHistory

@@ -10,8 +10,8 @@ from cluster.api.port_mismatch import PortMismatch
 from cluster.api.specs import UpdateConfig
 from cluster.api.states import TaskState, UpdateState
 from manager.diagnostics.checks.causes import _CONSEQUENCES
-from manager.diagnostics.checks.codes import PROBLEM_CODES
 from manager.diagnostics.checks.services import ROLLBACK_REPORT_PERIOD
+from manager.diagnostics.codes import PROBLEM_CODES
 from tests.remedies.admission import status
 from tests.unit.manager.deployments.rig import ONE_SHOT, with_rig
 from tests.unit.manager.deployments.test_late_rollback import release

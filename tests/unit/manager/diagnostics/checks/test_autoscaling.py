@@ -10,7 +10,7 @@ from cluster.api.contracts import AutoscaleReport
 from cluster.api.extensions import Extensions
 from cluster.api.specs import Placement, ServiceSpec
 from manager.diagnostics.checks.autoscaling import is_at_max_replicas
-from manager.diagnostics.checks.problem import Problem
+from manager.diagnostics.problem import Problem
 from tests.remedies.admission import status
 from tests.unit.manager.assertions import assert_problem
 from tests.unit.manager.orchestrator.conftest import World, web

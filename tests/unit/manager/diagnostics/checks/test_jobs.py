@@ -14,7 +14,7 @@ from cluster.api.reports import ContainerStatus
 from cluster.api.schedules import JobRun, JobRuns, RunState, Schedule
 from cluster.api.specs import ReplicatedJobMode, ServiceMode
 from cluster.api.states import TaskState
-from manager.diagnostics.checks.problem import Problem
+from manager.diagnostics.problem import Problem
 from tests.remedies.admission import of_service, status
 from tests.unit.manager.assertions import assert_problem, assert_wording
 from tests.unit.manager.orchestrator.conftest import World, runs, web

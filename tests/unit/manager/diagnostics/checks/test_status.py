@@ -40,8 +40,8 @@ from cluster.api.volume_replicas import VolumeFailover, VolumeReplica
 from cluster.api.volumes import RestorePhase, VolumeBackup, VolumeRestore
 from manager.diagnostics.checks.managers import UNREACHABLE_MANAGERS_PREFIX, list_unreachable_managers
 from manager.diagnostics.checks.placement import has_node_local_data
-from manager.diagnostics.checks.problem import Problem, RemediationAction, format_name_list
 from manager.diagnostics.explain_service import explain_unschedulable_update
+from manager.diagnostics.problem import Problem, RemediationAction, format_name_list
 from tests.remedies.admission import of_service, status
 from tests.unit.manager.assertions import assert_problem, assert_wording
 from tests.unit.manager.orchestrator.conftest import Script, World, runs, web

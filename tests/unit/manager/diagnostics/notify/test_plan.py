@@ -19,7 +19,6 @@ from cluster.api.notifications import (
 )
 from cluster.api.specs import SECOND
 from cluster.api.states import Kind
-from manager.diagnostics.checks.problem import Problem
 from manager.diagnostics.checks.receivers import DROPPED_REPORT_PERIOD
 from manager.diagnostics.notify.plan import (
     FIRING_DELAY,
@@ -33,6 +32,7 @@ from manager.diagnostics.notify.plan import (
     plan_notifications,
     update_timers,
 )
+from manager.diagnostics.problem import Problem
 from tests.unit.manager.assertions import assert_wording
 from tests.unit.manager.orchestrator.conftest import World, web
 

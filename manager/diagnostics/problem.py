@@ -8,7 +8,7 @@ from msgspec import Struct
 from cluster.api.errors import Details
 from cluster.api.ids import Id
 from cluster.api.states import Kind
-from manager.diagnostics.checks.codes import PROBLEM_CODES
+from manager.diagnostics.codes import PROBLEM_CODES
 
 MAX_LISTED_NAMES = 3
 """Number of names shown before a list is truncated."""
