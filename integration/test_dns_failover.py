@@ -22,8 +22,8 @@ from integration.faults.rig import IMAGE, reachable
 from integration.test_certificates import answers
 from integration.test_node_reboot import boot, find_order, power_off, power_on
 from manager.web.certificates.dns_lookups import WildcardInUse
-from manager.web.certificates.lexicon_challenges import DnsProviders
 from manager.web.dns_records.controller import open_zone
+from manager.web.dns_records.lexicon_challenges import DnsProviders
 from manager.web.dns_records.records import ProviderError, RecordChange
 from testkit.assertions import fails_with
 from testkit.netlab import Lab

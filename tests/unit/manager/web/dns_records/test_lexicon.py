@@ -11,7 +11,7 @@ from lexicon._private.discovery import find_providers
 from cluster.aio.clock import SystemClock
 from cluster.api.dns_failover import parse_failover_settings
 from cluster.api.dns_providers import LEXICON_PROVIDERS, LexiconCredentials, parse_dns_credentials
-from manager.web.certificates.lexicon_challenges import LexiconProvider
+from manager.web.dns_records.lexicon_challenges import LexiconProvider
 from manager.web.dns_records.lexicon_process import run_job
 from manager.web.dns_records.lexicon_zone import Job, JobResult, LexiconZone
 from manager.web.dns_records.records import RecordChange
