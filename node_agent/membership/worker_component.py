@@ -65,9 +65,9 @@ from worker.tasks.context import WorkerDependencies
 from worker.tasks.journal import Journal
 from worker.tasks.load_meter import LoadMeter
 from worker.tasks.secrets_configs import TaskFileManager, ensure_tmpfs
-from worker.volumes.backup.cluster_handler import ClusterBackupHandler
 from worker.volumes.backup.handler import BackupRequestHandler
 from worker.volumes.backup.restic import Restic
+from worker.volumes.cluster_backup_handler import ClusterBackupHandler
 from worker.volumes.handler import VolumeRequestHandler
 from worker.volumes.host_volumes import HostPathVolumeStore
 from worker.volumes.rsync import RsyncCopier
