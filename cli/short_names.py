@@ -310,7 +310,7 @@ class _ProjectNames:
 
     @cached_property
     def _deployed_services(self) -> Mapping[str, Json]:
-        from deploy.project.deployed import fetch_deployed_project  # noqa: PLC0415 - lazy import
+        from deploy.deployed import fetch_deployed_project  # noqa: PLC0415 - lazy import
 
         return fetch_deployed_project(self._session, self.name).services if self.name else {}
 

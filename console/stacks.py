@@ -22,6 +22,7 @@ from client.errors import ApiError, CliError
 from client.images import registry_auth
 from cluster.api.deployments import DeploymentOptions, DeploymentSource
 from deploy import apply
+from deploy.deployed import check_manager, fetch_deployed_project, fetch_project_tasks
 from deploy.manifest import Manifest, Policies
 from deploy.pending import RenderedStack
 from deploy.plan import (
@@ -36,7 +37,6 @@ from deploy.plan import (
 )
 from deploy.planner.steps import step_to_json
 from deploy.project import console_deploy, removal
-from deploy.project.deployed import check_manager, fetch_deployed_project, fetch_project_tasks
 from deploy.project.render import COMPOSE_POLICIES
 from deploy.removal import remove_stack
 from deploy.render import StackFiles, render_stack

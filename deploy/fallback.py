@@ -250,7 +250,8 @@ def restart_services(session: ClientContext, service_ids: Iterable[str]) -> None
 
 def remove_previous_images(session: ClientContext, pending: PendingDeployment) -> None:
     """Remove the built and uploaded images that the updated services left on the nodes."""
-    from deploy.project import deployed, removal  # noqa: PLC0415 - only needed for Compose projects
+    from deploy import deployed  # noqa: PLC0415 - only needed for Compose projects
+    from deploy.project import removal  # noqa: PLC0415 - only needed for Compose projects
 
     if not any(step.kind == "service" and step.action == UPDATE for step in pending.plan.steps):
         return

@@ -20,7 +20,7 @@ from cluster.api.deployments import RevisionOutcome
 from cluster.api.exit_reasons import format_task_error
 from cluster.api.project_data import STOPPED_REPLICAS, format_tree_claim, is_file_volume, is_tree_volume
 from cluster.text.humanize import join_names
-from deploy.project.deployed import NOT_READY, SERVING, TERMINAL_STATES, get_run_service
+from deploy.deployed import NOT_READY, SERVING, TERMINAL_STATES, get_run_service
 from deploy.revisions import format_commit, get_outcome, name_revision
 from stack_specs.names import NAMESPACE_LABEL
 

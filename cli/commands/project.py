@@ -28,7 +28,7 @@ from compose_specs.project_loader import (
     read_project_context,
     read_project_name,
 )
-from deploy.project.deployed import DeployedProject, fetch_deployed_project
+from deploy.deployed import DeployedProject, fetch_deployed_project
 from stack_specs.errors import StackError
 from stack_specs.render import dump_yaml
 from stack_specs.yaml_scalars import Value

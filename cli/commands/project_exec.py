@@ -26,7 +26,7 @@ from client.errors import CliError
 from client.flags.parser import SWITCH, UINT, Flag, Flags, ParsedArguments
 from client.flags.timestamps import parse_time_range
 from client.tasks import NameCache
-from deploy.project.deployed import ProjectTarget, fetch_running_task
+from deploy.deployed import ProjectTarget, fetch_running_task
 from deploy.project.lifecycle import is_on_this_node
 from stack_specs.names import NAMESPACE_LABEL
 

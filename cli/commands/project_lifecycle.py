@@ -33,16 +33,16 @@ from cluster.api.images import directory_image_tag
 from cluster.api.project_data import is_tree_volume
 from compose_specs.project import Project
 from deploy.apply import fetch_last_deploy
-from deploy.planner.exited_services import filter_services_to_restart, has_exited
-from deploy.progress import Target, WaitOptions
-from deploy.project import lifecycle
-from deploy.project.deployed import (
+from deploy.deployed import (
     TERMINAL_STATES,
     DeployedProject,
     ProjectTarget,
     fetch_deployed_project,
     fetch_project_tasks,
 )
+from deploy.planner.exited_services import filter_services_to_restart, has_exited
+from deploy.progress import Target, WaitOptions
+from deploy.project import lifecycle
 from deploy.removal import remove_objects
 
 TIMEOUT_FLAG = Flag("timeout", TIME_LIMIT, "Grace period before containers are killed", short="t")

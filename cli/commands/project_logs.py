@@ -11,7 +11,7 @@ from cli.project.logs import LogOptions, show_logs
 from cli.session import Session
 from client.flags.parser import SWITCH, TEXT, UINT, Flag, Flags, ParsedArguments
 from client.flags.timestamps import parse_time_range
-from deploy.project.deployed import fetch_project_tasks
+from deploy.deployed import fetch_project_tasks
 
 
 def _logs(session: Session, parsed: ParsedArguments) -> None:

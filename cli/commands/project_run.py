@@ -35,9 +35,9 @@ from cluster.api.features import ATTACHED_START
 from cluster.api.service_options import Inheritor, iter_uninherited_options
 from cluster.api.start_on_attach import START_ON_ATTACH
 from compose_specs.project import Project
+from deploy.deployed import RUN_OF, check_manager
 from deploy.project import one_off
 from deploy.project.built_images import ensure_images
-from deploy.project.deployed import RUN_OF, check_manager
 from deploy.project.published_images import use_published_images
 from deploy.project.render import COMPOSE_POLICIES, UpOptions
 from stack_specs.convert import ServiceRequest

@@ -36,7 +36,7 @@ from client.tasks import NameCache
 from client.util import humanize
 from client.util.names import natural_sort_key, short_id
 from client.util.parallel import start_parallel
-from deploy.project.deployed import (
+from deploy.deployed import (
     NOT_READY,
     TERMINAL_STATES,
     DeployedProject,

@@ -12,7 +12,7 @@ from cli.project.watch_session import create_project_watcher
 from cli.prompts import YES
 from cli.session import Session
 from client.flags.parser import SWITCH, Flag, ParsedArguments
-from deploy.project.deployed import check_manager
+from deploy.deployed import check_manager
 
 
 def _watch(session: Session, parsed: ParsedArguments) -> None:

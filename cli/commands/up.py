@@ -37,19 +37,19 @@ from client.util import humanize
 from cluster.api.features import PROJECT_FILES
 from compose_specs.project import Project
 from compose_specs.swarm.resources import external_networks
-from deploy.manifest import ResolveImage
-from deploy.origin import read_origin
-from deploy.pending import PendingDeployment, RenderedStack
-from deploy.plan import ApplyResult, Plan
-from deploy.project import build, built_images, removal
-from deploy.project.build_tags import Holds, has_build_tag
-from deploy.project.deployed import (
+from deploy.deployed import (
     DeployedProject,
     ProjectTarget,
     check_manager,
     fetch_deployed_project,
     fetch_project_tasks,
 )
+from deploy.manifest import ResolveImage
+from deploy.origin import read_origin
+from deploy.pending import PendingDeployment, RenderedStack
+from deploy.plan import ApplyResult, Plan
+from deploy.project import build, built_images, removal
+from deploy.project.build_tags import Holds, has_build_tag
 from deploy.project.files.resolve import Selection, prepare_files
 from deploy.project.published_images import is_pullable, share_builds, use_published_images
 from deploy.project.render import COMPOSE_POLICIES, UpOptions, render_project

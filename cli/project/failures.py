@@ -24,8 +24,8 @@ from cluster.api.deployments import format_rollback_command
 from cluster.api.exit_reasons import IMAGE_COPY_HINT
 from cluster.api.hooks import pre_start_job_name
 from cluster.api.progress import ProgressCode
+from deploy.deployed import fetch_deployed_project, format_slot
 from deploy.progress import PROGRESS_DEADLINE_EXCEEDED, Progress, Target, WaitOptions
-from deploy.project.deployed import fetch_deployed_project, format_slot
 from deploy.wait import ServicesFailed, describe_ongoing, fetch_deployment, stack_path, wait_for_services
 from stack_specs.names import NAMESPACE_LABEL
 

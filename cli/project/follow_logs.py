@@ -11,8 +11,7 @@ from cli.project.logs import LogOptions, show_logs
 from cli.session import Session
 from client.errors import ApiError, CliError
 from client.waiting import Pace, Poller
-from deploy.project import lifecycle
-from deploy.project.deployed import (
+from deploy.deployed import (
     TERMINAL_STATES,
     DeployedProject,
     ProjectTarget,
@@ -20,6 +19,7 @@ from deploy.project.deployed import (
     fetch_project_tasks,
     list_project_services,
 )
+from deploy.project import lifecycle
 
 _POLL_INTERVAL = 1.0
 _LOG_DRAIN_TIMEOUT = 0.5

@@ -19,7 +19,7 @@ from client.connection.client import Json
 from cluster.text.escape import escape_control_chars
 from compose_specs.project import Project
 from deploy.apply import fetch_last_deploy
-from deploy.project.deployed import fetch_deployed_project
+from deploy.deployed import fetch_deployed_project
 from stack_specs.names import STACK_IMAGE_LABEL
 
 

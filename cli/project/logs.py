@@ -19,7 +19,7 @@ from client.errors import CliError
 from client.log_decoder import NODE_ID_KEY, TASK_ID_KEY, LineAssembler, parse_log_context
 from cluster.formats.docker_logs import SLOT_KEY
 from cluster.text.escape import escape_control_chars
-from deploy.project.deployed import (
+from deploy.deployed import (
     TERMINAL_STATES,
     DeployedProject,
     ProjectTarget,

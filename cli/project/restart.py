@@ -10,8 +10,8 @@ from client.flags.parser import Flags
 from client.services.feature_gate import fetch_feature_level
 from cluster.api.features import FILE_REVISIONS
 from compose_specs.project import Project
+from deploy.deployed import DeployedProject
 from deploy.pending import RenderedStack
-from deploy.project.deployed import DeployedProject
 from deploy.project.files.resolve import Selection, prepare_files
 from deploy.project.restart import Spec, render_restart
 from deploy.stack_source import InvalidStackError

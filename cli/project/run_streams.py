@@ -22,7 +22,7 @@ from client.connection.client import get_or_none
 from client.errors import ApiError, CliError
 from client.waiting import Pace, Waiter
 from cluster.text.escape import escape_control_chars
-from deploy.project.deployed import TERMINAL_STATES, ProjectTask
+from deploy.deployed import TERMINAL_STATES, ProjectTask
 
 _EXIT_NOT_RUN = 125
 """Exit code if the command did not run, as in `docker run`."""

@@ -32,7 +32,7 @@ from client.connection.client import Client, iter_frames
 from client.errors import ApiError, CliError
 from cluster.text.humanize import format_count
 from compose_specs.model import Hook
-from deploy.project.deployed import ProjectTarget, fetch_deployed_project, fetch_project_tasks
+from deploy.deployed import ProjectTarget, fetch_deployed_project, fetch_project_tasks
 from deploy.project.lifecycle import is_stopped
 
 DEBOUNCE_MS = 50

@@ -11,8 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from client.connection.client import Json
 from client.context import ClientContext
 from cluster.api.project_data import STOPPED_REPLICAS
-from deploy.planner.api import PlannerApi
-from deploy.project.deployed import (
+from deploy.deployed import (
     DeployedProject,
     ProjectTarget,
     ProjectTask,
@@ -20,6 +19,7 @@ from deploy.project.deployed import (
     format_slot,
     select_current_tasks,
 )
+from deploy.planner.api import PlannerApi
 
 _EXITED_STATES = ("complete", "failed", "rejected")
 _HOOK_FAILURES = ("pre_start_failed", "pre_start_timeout")

@@ -24,10 +24,10 @@ from cluster.api.image_gc import normalize_image_name
 from compose_specs.model import Build, Model, Service
 from compose_specs.project import Project
 from compose_specs.swarm.resources import FileReader
+from deploy.deployed import fetch_deployed_project
 from deploy.project import build_tags
 from deploy.project.build_records import BuildRecord, load_record, save_record
 from deploy.project.build_tags import Holds
-from deploy.project.deployed import fetch_deployed_project
 from stack_specs.errors import FieldError
 from stack_specs.names import NAMESPACE_LABEL, STACK_IMAGE_LABEL
 

@@ -24,10 +24,10 @@ from cluster.api.build_holds import HOLD_DURATION
 from cluster.api.image_gc import normalize_image_name
 from compose_specs.model import Service
 from compose_specs.project import Project
+from deploy.deployed import fetch_deployed_project
 from deploy.project.build import build_all, get_buildable_services, get_image_name, keep_deployed_names
 from deploy.project.build_records import BuildRecord, load_record, save_record
 from deploy.project.build_tags import Holds, add_tag, format_build_tag, has_build_tag, has_tag
-from deploy.project.deployed import fetch_deployed_project
 from deploy.wait import stack_path
 from stack_specs.names import STACK_IMAGE_LABEL
 

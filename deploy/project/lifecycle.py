@@ -22,7 +22,7 @@ from client.waiting import QUICK, Waiter
 from cluster.api.features import REMOTE_SIGNALS
 from cluster.api.project_data import RESTARTS_AFTER_LABEL, STOP_CONSTRAINT, STOPPED_REPLICAS
 from compose_specs.project import Project
-from deploy.project.deployed import (
+from deploy.deployed import (
     TERMINAL_STATES,
     DeployedProject,
     ProjectTarget,

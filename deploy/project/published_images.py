@@ -20,8 +20,8 @@ from compose_specs.model import Service
 from compose_specs.project import Project
 from compose_specs.selecting import build_dependencies
 from compose_specs.swarm.service import is_always_pulled
+from deploy.deployed import fetch_deployed_project
 from deploy.project.build import get_image_name
-from deploy.project.deployed import fetch_deployed_project
 from stack_specs.names import STACK_IMAGE_LABEL
 
 

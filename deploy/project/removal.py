@@ -25,7 +25,7 @@ from cluster.api.sticky_paths import is_subpath
 from cluster.api.system_paths import is_system_path
 from compose_specs.project import Project
 from compose_specs.swarm.mounts import SLOT_TEMPLATE
-from deploy.project.deployed import (
+from deploy.deployed import (
     DeployedProject,
     ProjectTarget,
     ProjectTask,

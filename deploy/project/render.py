@@ -25,10 +25,10 @@ from compose_specs.swarm.host_paths import EmbeddedFile, normalize_bind_sources
 from compose_specs.swarm.project import ConversionContext, ConvertedProject, convert_project
 from compose_specs.swarm.resources import FileReader
 from deploy.apply import with_registry_auth
+from deploy.deployed import format_project_location
 from deploy.manifest import LOCATED_KEYS, Location, Manifest, Policies, StackFile, select_files
 from deploy.pending import RenderedStack
 from deploy.project import mount_sources
-from deploy.project.deployed import format_project_location
 from deploy.project.files.resolve import ProjectFiles, Selection, prepare_files
 from deploy.stack_source import InvalidStackError, find_used_variables, redact_variables
 from stack_specs.errors import FieldError, StackError, format_key_path

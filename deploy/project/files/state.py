@@ -14,7 +14,7 @@ from client.context import ClientContext
 from client.errors import ApiError
 from cluster.api.images import directory_image_tag
 from cluster.api.project_data import NodeDataReport
-from deploy.project.deployed import list_project_services
+from deploy.deployed import list_project_services
 from deploy.project.files.sources import Bind
 from deploy.project.mount_sources import get_local_node_id
 

@@ -8,8 +8,8 @@ import pytest
 
 from cli.project.failures import Failure, extract_failure
 from cli.services.convergence import format_service_problems
+from deploy.deployed import ProjectTask
 from deploy.planner.exited_services import has_exited, needs_restart
-from deploy.project.deployed import ProjectTask
 
 
 def explained(state: str, *reasons: str, nodes: tuple[dict[str, Any], ...] = ()) -> dict[str, Any]:

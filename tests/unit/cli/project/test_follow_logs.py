@@ -11,7 +11,7 @@ from cli.project import follow_logs
 from cli.project.follow_logs import ExitCondition, ExitPolicy, follow_until_exit
 from cli.project.logs import LogOptions
 from client.errors import ApiError
-from deploy.project.deployed import DeployedProject, ProjectTarget
+from deploy.deployed import DeployedProject, ProjectTarget
 
 SHOP = DeployedProject("shop", {name: {"ID": name, "Spec": {}} for name in ("db", "web")})
 

@@ -12,9 +12,9 @@ from cli.project import failures
 from cli.project.progress import ProjectProgressDisplay
 from client.errors import CliError
 from client.flags.parser import Flags, ParsedArguments
+from deploy.deployed import DeployedProject
 from deploy.progress import Progress, Result, Target, Tracker, WaitOptions
 from deploy.project import lifecycle
-from deploy.project.deployed import DeployedProject
 from deploy.wait import ServicesFailed
 
 SPEC = {"Name": "shop_web", "Mode": {"Replicated": {"Replicas": 1}}, "TaskTemplate": {}}

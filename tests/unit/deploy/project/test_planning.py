@@ -16,8 +16,8 @@ from cluster.api.service_options import OPTIONS
 from compose_specs.files import ProjectOptions
 from compose_specs.project import Project
 from compose_specs.swarm.project import ConversionContext, convert_project
+from deploy.deployed import DeployedProject
 from deploy.manifest import Policies
-from deploy.project.deployed import DeployedProject
 from deploy.project.lifecycle import find_deployed_restart_dependents
 from deploy.project.render import UpOptions, apply_up_options, render_project
 from stack_specs.convert import ServiceRequest

@@ -11,7 +11,7 @@ import pytest
 from cli.commands import project_lifecycle
 from client.errors import ApiError, CliError
 from client.flags.parser import Flags, ParsedArguments
-from deploy.project.deployed import (
+from deploy.deployed import (
     DeployedProject,
     ProjectTarget,
     ProjectTask,
