@@ -6,13 +6,12 @@ mean that the command did not run.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 from cli.containers import attach
-from cli.containers.attach import AttachOptions
+from cli.containers.attach import EXIT_RUN_FAILED, AttachOptions, exit_code_for_start_error
 from cli.containers.create_request import build_create_request, get_attached_streams
 from cli.framework.command import Command
 from cli.session import Session
@@ -26,8 +25,6 @@ from client.util.files import read_option_file
 from cluster.text.escape import escape_control_chars
 from stack_specs.images import with_default_tag
 
-EXIT_NOT_FOUND, EXIT_NOT_EXECUTABLE, EXIT_RUN_FAILED = 127, 126, 125
-"""Exit codes for command not found, command not executable, and a failure of `run` itself."""
 PULL_POLICIES = ("always", "missing", "never")
 
 
@@ -67,18 +64,6 @@ def _run(session: Session, parsed: ParsedArguments) -> None:
         session, container, streams, start=start, auto_remove=flags.is_enabled("rm")
     ):
         raise SilentExit(exit_code)
-
-
-def exit_code_for_start_error(message: str) -> int:
-    """Map a container start error to a shell-style exit code.
-
-    Matches on the runtime's message, because the API provides no structured cause.
-    """
-    if re.search("executable file not found|no such file or directory", message, re.IGNORECASE):
-        return EXIT_NOT_FOUND
-    if re.search("permission denied|is a directory|exec format error", message, re.IGNORECASE):
-        return EXIT_NOT_EXECUTABLE
-    return EXIT_RUN_FAILED
 
 
 # -- container creation --------------------------------------------------------------------------------------

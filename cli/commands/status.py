@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime
+from typing import TYPE_CHECKING
 
 from cli.formatting.json_format import format_compact_json
 from cli.formatting.render import JSON_FORMAT, format_page, is_json_format
-from cli.formatting.text_width import wrap_words
+from cli.formatting.text_width import display_width, wrap_words
 from cli.framework.command import Command
 from cli.output import get_terminal_width
 from cli.project_directory import find_project_name
@@ -20,8 +21,11 @@ from cli.views.explanations import format_problem_details
 from client.connection.client import Json
 from client.errors import CliError, SilentExit
 from client.flags.parser import ParsedArguments
-from client.util.humanize import format_decimal_size, format_time_ago
+from client.util.humanize import format_decimal_size, format_time_ago, utc_now
 from cluster.text.humanize import format_count, humanize_future_time
+
+if TYPE_CHECKING:
+    from deploy.summary import StackSummary
 
 MAX_SERVICE_NAMES = 10
 MAX_RELAYED_PAIRS = 10
@@ -120,12 +124,63 @@ def print_report(session: Session, report: Json) -> None:
     session.flush()
 
 
+def print_summary(session: Session, name: str) -> bool:
+    """Print a project's summary after a blank line. Returns False if the project is not deployed."""
+    from deploy.summary import build_services_request, build_summary, list_requests  # noqa: PLC0415 - lazy import
+
+    services = session.client.get(*build_services_request(name))
+    responses: dict[str, Json | CliError] = {}
+    for subject, request in list_requests(name, services).items():
+        try:
+            responses[subject] = session.client.get(*request)
+        except CliError as error:
+            responses[subject] = error
+    summary = build_summary(name, services, responses, utc_now())
+    width = get_terminal_width() if session.is_terminal else 0
+    session.print_text(format_page(["", *format_summary(summary, width)]))
+    return bool(summary.services)
+
+
+def format_summary(summary: StackSummary, width: int) -> Iterator[str]:
+    """Yield the lines of a summary, wrapped at `width` unless it is 0."""
+    if not summary.services:
+        yield f"Project {summary.name} is not deployed"
+        return
+    yield f"Project {summary.name}"
+    for revision in summary.revisions:
+        yield from wrap_words(f"  {revision.state}, {revision.age}", width, indent=2)
+        if revision.commit:
+            yield from wrap_words(f"    {revision.commit}", width)
+    name_width = max(display_width(service.name) for service in summary.services)
+    indent = min(name_width, 16) + 4
+    for service in summary.services:
+        start = f"  {service.name}{' ' * (name_width - display_width(service.name))}  "
+        yield from _fill(
+            start, [f"{service.replicas} {service.nodes}".rstrip(), *service.addresses], width, indent=indent
+        )
+        volumes = [f"volume {volume.label}: {volume.backup}" for volume in service.volumes]
+        for detail in filter(None, (*service.rollout, service.requests, *volumes)):
+            yield from wrap_words(" " * indent + detail, width, indent=2)
+    for note in summary.notes:
+        yield from wrap_words(f"  {note}", width, indent=2)
+
+
+def _fill(start: str, items: Sequence[str], width: int, *, indent: int) -> Iterator[str]:
+    """Yield lines that begin with `start` and hold as many whole items as fit."""
+    line = start + items[0]
+    for item in items[1:]:
+        if width and display_width(f"{line}  {item}") > width:
+            yield from wrap_words(line, width, indent=2)
+            line = " " * indent + item
+        else:
+            line += f"  {item}"
+    yield from wrap_words(line, width, indent=2)
+
+
 def _add_project_summary(session: Session) -> None:
     """In a project's directory, print its summary. No failure of it may change the exit status."""
     try:
         if name := find_project_name(session):
-            from cli.commands.project_status import print_summary  # noqa: PLC0415 - lazy import
-
             print_summary(session, name)
     except Exception as error:  # noqa: BLE001 - monitoring depends on the exit status
         session.warn(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -20,6 +21,8 @@ from client.connection.http import HttpError, Response
 from client.errors import CliError
 from client.flags.parser import Flags
 
+EXIT_NOT_FOUND, EXIT_NOT_EXECUTABLE, EXIT_RUN_FAILED = 127, 126, 125
+"""Exit codes for command not found, command not executable, and a failure of `run` itself."""
 MAX_FORWARDED_INTERRUPTS = 3
 """Number of SIGINT or SIGTERM signals to forward. The next one exits the CLI, on the assumption that the
 container ignores them.
@@ -145,3 +148,15 @@ def _forward_signals(session: Session, container: str, names: Collection[str]) -
     finally:
         for name, handler in previous_handlers.items():
             signal.signal(getattr(signal, name), handler)
+
+
+def exit_code_for_start_error(message: str) -> int:
+    """Map a container start error to a shell-style exit code.
+
+    Matches on the runtime's message, because the API provides no structured cause.
+    """
+    if re.search("executable file not found|no such file or directory", message, re.IGNORECASE):
+        return EXIT_NOT_FOUND
+    if re.search("permission denied|is a directory|exec format error", message, re.IGNORECASE):
+        return EXIT_NOT_EXECUTABLE
+    return EXIT_RUN_FAILED

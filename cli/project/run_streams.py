@@ -14,9 +14,8 @@ import time
 from contextlib import suppress
 from functools import partial
 
-from cli.commands.run import exit_code_for_start_error
 from cli.containers import attach, terminal
-from cli.containers.attach import AttachOptions
+from cli.containers.attach import AttachOptions, exit_code_for_start_error
 from cli.session import Session
 from client.connection.client import get_or_none
 from client.errors import ApiError, CliError

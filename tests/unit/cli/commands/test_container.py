@@ -17,8 +17,8 @@ from cli.commands.container import format_port_bindings, format_replacement_hint
 from cli.commands.container_list import format_container_ports
 from cli.commands.copy import parse_copy_location
 from cli.commands.image_list import iter_image_rows
-from cli.commands.run import exit_code_for_start_error
 from cli.commands.stats import format_usage
+from cli.containers.attach import exit_code_for_start_error
 from cli.containers.detach_keys import DEFAULT_DETACH_KEYS, DetachKeyFilter, parse_key_sequence
 from client.archive.tar import extract_tar, stream_tar
 from client.errors import CliError
