@@ -37,10 +37,10 @@ from node_agent.dependencies import NodeDependencies
 from node_agent.docker_socket.controller import DockerSocketController
 from node_agent.engines.components import EngineComponents
 from node_agent.engines.factory import open_engine_components
-from node_agent.host.inventory import DAEMON_ERRORS, Inventory
 from node_agent.host.reboot import reboot_host
 from node_agent.image_gc.engine_images import EngineImages
 from node_agent.image_gc.ledger import ImageLedger
+from node_agent.inventory import DAEMON_ERRORS, Inventory
 from node_agent.manager_loader import InstallationChanged
 from node_agent.manager_types import Registries
 from node_agent.membership.cleanup import clean_up_after_leave

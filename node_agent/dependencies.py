@@ -11,9 +11,9 @@ from cluster.api.features import FEATURE_LEVEL
 from data_plane.datapath_factory import DatapathChoice
 from docker_api.resources.event_log import EventLog
 from docker_api.resources.node_files import ReusedImages
-from node_agent.host.inventory import Inventory
 from node_agent.image_gc.engine_images import EngineImages
 from node_agent.image_gc.ledger import ImageLedger
+from node_agent.inventory import Inventory
 from node_agent.manager_loader import ManagerLoader
 from node_agent.manager_types import RegistriesFactory, StorageVerifier
 from node_agent.snapshots.status import SnapshotStatus

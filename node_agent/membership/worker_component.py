@@ -33,11 +33,11 @@ from node_agent.console_server import open_console
 from node_agent.dependencies import NodeDependencies
 from node_agent.fencing.client import WatchdogClient
 from node_agent.host.addresses import split_port
-from node_agent.host.inventory import Inventory
 from node_agent.host.node_description import NodeDescriptionMerger
 from node_agent.host.traffic_meter import TrafficMeter
 from node_agent.host.usage_meter import UsageMeter
 from node_agent.image_gc.collector import ImageCollector
+from node_agent.inventory import Inventory
 from node_agent.manager_client import (
     call_leader,
     make_console_dialer,

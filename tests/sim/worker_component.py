@@ -13,7 +13,7 @@ from cluster.api.features import FENCING, NODE_REBOOTS
 from cluster.api.reports import NodeDescription
 from cluster.api.specs import GenericResource, NamedResource, Platform, Reservations
 from node_agent.host.addresses import split_port
-from node_agent.host.inventory import ENGINE_GRACE_PERIOD
+from node_agent.inventory import ENGINE_GRACE_PERIOD
 from node_agent.manager_client import make_image_dialer, make_session_dialer, make_stream_dialer
 from tests.sim.engine import Sandbox
 from tests.sim.reboots import reboot_host

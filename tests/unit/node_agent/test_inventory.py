@@ -11,7 +11,7 @@ from cluster.api.errors import InvalidArgument
 from cluster.api.specs import DriverConfig
 from node_agent.config import Config
 from node_agent.host.disks import Disk
-from node_agent.host.inventory import (
+from node_agent.inventory import (
     DAEMON_ERRORS,
     Inventory,
     build_node_description,
@@ -76,7 +76,7 @@ async def test_a_node_whose_disk_is_full_says_so_to_the_swarm(
     )
     assert not [text for text in inventory.description.value.problems if mentions(text, "full")]
     full = Disk(path="/var/lib/docker", total=100 << 30, free=0, inodes=10, inodes_free=9)
-    monkeypatch.setattr("node_agent.host.inventory.stat_disks", lambda _: [full])
+    monkeypatch.setattr("node_agent.inventory.stat_disks", lambda _: [full])
     await inventory.refresh()
     [problem] = inventory.description.value.problems
     assert mentions(problem, "/var/lib/docker", "full")
