@@ -133,7 +133,7 @@ def warm_up_cgroup_migration() -> None:
     After an idle period, the first migration waits for an RCU grace period. Concurrent migrations share that
     wait.
     """
-    cgroup_mounts = parse_cgroup_mounts(Path("/proc/self/mountinfo").read_text(errors="replace"))
+    cgroup_mounts = _read_cgroup_mounts()
     for line in Path("/proc/self/cgroup").read_text().splitlines():
         _, controllers, group = line.split(":", 2)
         # Co-mounted controllers share their cgroups.
@@ -146,7 +146,7 @@ def warm_up_cgroup_migration() -> None:
 
 def find_cgroup_dir(pid: int, container_id: str) -> Path | None:
     """Return the cgroup directory of the container that `pid` belongs to, or None if it is not visible."""
-    cgroup_mounts = parse_cgroup_mounts(Path("/proc/self/mountinfo").read_text(errors="replace"))
+    cgroup_mounts = _read_cgroup_mounts()
     try:
         cgroup_paths = parse_container_cgroups(Path(f"/proc/{pid}/cgroup").read_text(), container_id)
     except OSError:
@@ -160,7 +160,7 @@ def find_cgroup_dir(pid: int, container_id: str) -> Path | None:
 
 def find_freezer_file(pid: int, container_id: str) -> str | None:
     """Return the freezer control file of the process's container, or None if it is not visible."""
-    cgroup_mounts = parse_cgroup_mounts(Path("/proc/self/mountinfo").read_text(errors="replace"))
+    cgroup_mounts = _read_cgroup_mounts()
     try:
         cgroup_paths = parse_container_cgroups(Path(f"/proc/{pid}/cgroup").read_text(), container_id)
     except OSError:

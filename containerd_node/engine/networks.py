@@ -275,8 +275,7 @@ class ContainerdNetworks:
         The interfaces are deleted explicitly, because sidecars may keep the namespace alive.
         """
         await self.unpublish(container_id)
-        interfaces.delete_veths(host_veth_prefix(container_id))
-        netns.delete_netns(netns_name(container_id))
+        await run_shielded(asyncio.to_thread(_delete_namespace, container_id))
         # Release the addresses last, because a new container may be waiting for them.
         self.addresses.release(container_id, *self.addresses.get(container_id))
 
@@ -361,6 +360,12 @@ async def _connect_namespace(
             interfaces.connect_namespace, netns_name(container_id), planned, create_namespace=create_namespace
         )
     )
+
+
+def _delete_namespace(container_id: str) -> None:
+    """Blocking: both steps wait for locks of the whole kernel, which can take seconds on a busy host."""
+    interfaces.delete_veths(host_veth_prefix(container_id))
+    netns.delete_netns(netns_name(container_id))
 
 
 async def _ensure_bridge(network: BridgeNetwork) -> None:
