@@ -13,10 +13,10 @@ PYTHONS ?= 3.13 3.14
 ON_ENGINE = $(if $(ENGINE),export PATH="$(CURDIR)/.engines/$(ENGINE)/bin:$$PATH" SHOAL_TEST_ENGINE=$(ENGINE);)
 unexport PYTHONDONTWRITEBYTECODE  # see conftest.py
 
-.PHONY: help setup engines other-engines lint format docs test js-tools beside-lint beside-fast test-fast test-newest test-pythons test-integration test-newest-engine test-apps test-week test-guides test-rollouts test-backup-faults test-vm safety-lists sim chaos soak test-upgrade release-check demo console-demo console-picture console-pages bench clients deb dist clean
+.PHONY: help setup engines other-engines lint format docs test js-tools beside-lint beside-fast test-fast test-newest-python test-pythons test-integration test-newest-engine test-apps test-week test-guides test-rollouts test-backup-faults test-vm test-security-profiles sim chaos soak test-upgrade release-check demo console-demo console-picture console-pages bench test-ansible deb dist clean
 
 help:  ## List the targets
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 20
+	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 24
 	@printf '\nRun the targets marked (root) as root. Variables in brackets are optional: make sim SEEDS=200\n'
 
 setup:  ## Create the Python environment in .venv
@@ -52,7 +52,7 @@ TEST_SITE := .pytest_cache/docs
 test-fast: setup  ## Run the unit tests and short simulations
 	$(FAST) -n $$(($$(nproc) * 2))  # some of them wait
 
-test-newest: setup  ## Run the socket, TLS and venv tests on the newest supported Python, if available
+test-newest-python: setup  ## Run the socket, TLS and venv tests on the newest supported Python, if available
 	$(PY) -m testkit.newest_python
 
 test-pythons: setup  ## Run the fast tests on other Python versions [PYTHONS="3.12 3.13 3.14"]
@@ -109,15 +109,15 @@ test-backup-faults: setup-test  ## Cross backups and restores with faults of an 
 		BACKUP_RESTIC=$$restic SHOAL_TEST_TMPFS=1 $(PY) -m pytest -v -n $(FAULTS_AT_ONCE) --dist loadgroup integration/backup_faults -k "$(CELLS)" || failed=1; \
 	done; exit $$failed
 
-safety-lists: setup-demo  ## Compare Shoal's containerd security profiles with the newest Docker and containerd (root)
+test-security-profiles: setup-demo  ## Compare Shoal's containerd security profiles with the newest Docker and containerd (root)
 	@packaging/engines.sh newest
-	$(PY) -m pytest -q integration/test_containerd_bundle.py
+	$(PY) -m pytest -q integration/engines/test_containerd_bundle.py
 
 VM_TESTS ?= cluster host
 
 # Without a mount namespace, programs that start meanwhile would hold the mounts of the disks.
 test-vm: setup-vm  ## Test on stock Debian VMs with systemd (root) [SUITE=bookworm|trixie] [VM_TESTS=cluster|host]
-	for part in $(VM_TESTS); do unshare --mount $(ALONE) integration.stock_$$part || exit 1; done
+	for part in $(VM_TESTS); do unshare --mount $(ALONE) integration.vm.stock_$$part || exit 1; done
 
 test: export WITH_NEWEST_PYTHON = 1
 test:  ## Run lint, the unit tests and, as root, the integration tests
@@ -129,7 +129,7 @@ js-tools: setup-test  # for lint and for the linter's tests; lint reports a fail
 
 # These two use the time that the integration tests spend waiting. See pytest_configure in conftest.py.
 beside-lint: js-tools
-	@$(call BESIDE, $(MAKE) --no-print-directory --old-file=setup lint docs test-newest SITE=$(TEST_SITE))
+	@$(call BESIDE, $(MAKE) --no-print-directory --old-file=setup lint docs test-newest-python SITE=$(TEST_SITE))
 
 beside-fast: js-tools  # each additional worker collects all tests again
 	@$(call BESIDE, $(FAST) -n 2 --junitxml=$(FAST_REPORT))
@@ -148,7 +148,7 @@ chaos: setup-apps  ## Run random operations and faults (root) [SEED=n] [DURATION
 	$(ON_ENGINE) $(ALONE) integration.chaos --duration $(DURATION) $(if $(SEED),--seed $(SEED)) $(if $(filter no,$(RESTARTS)),--no-restarts)
 
 test-upgrade: setup-test  ## Test upgrades from older versions, and rolling restarts under load (root)
-	$(PY) -m pytest -q integration/test_cluster_upgrade*.py
+	$(PY) -m pytest -q integration/upgrades/test_cluster_upgrade*.py
 
 RELEASE_CHECKS ?= test-newest-engine test-apps test-guides test-rollouts test-backup-faults chaos sim soak test-vm
 
@@ -179,7 +179,7 @@ console-picture: setup-browser  ## Regenerate the screenshot in README.md
 console-pages: setup-test  ## Save console screenshots in build/pages, and report low contrast and clipped text (root)
 	$(ALONE) integration.console.pictures build/pages
 
-clients: setup-demo  ## Check that an Ansible playbook is idempotent, using a temporary Ansible installation (root)
+test-ansible: setup-demo  ## Check that an Ansible playbook is idempotent, using a temporary Ansible installation (root)
 	$(ALONE) integration.third_party
 
 bench: setup-test setup-bench setup-postgres  ## Run all benchmarks (root, takes hours)
@@ -189,6 +189,17 @@ bench-volumes: setup-postgres
 
 bench-%: setup-test setup-bench  # ENGINE=28: on another Docker, and beside it, where Docker is compared with
 	$(ALONE) bench.$* $(if $(ENGINE),--engine $(ENGINE))
+
+# Former names of targets
+clients: test-ansible ;
+safety-lists: test-security-profiles ;
+test-newest: test-newest-python ;
+bench-crowd: bench-leader_load ;
+bench-places: bench-multi_site ;
+bench-reach: bench-remote_exec ;
+bench-everyday: bench-docker_commands ;
+bench-plane: bench-port_publishing ;
+bench-kept_logs: bench-log_retention ;
 
 deb: setup  ## Build packages for Debian 12, 13 and Ubuntu 24.04 in dist/ [RELEASE=debian13] [ARCH=arm64]
 	$(PY) packaging/deb/build.py $(if $(ARCH),--arch $(ARCH)) $(RELEASE)

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from cluster.rpc.environment import configure_grpc_environment
+from shoal_common.rpc.environment import configure_grpc_environment
 
 configure_grpc_environment()
 # Tests start some hundred daemons and clients. Without bytecode on the disk each compiles all of its modules

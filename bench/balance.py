@@ -20,10 +20,10 @@ from typing import NamedTuple
 
 from bench.report import Measurement, Samples, measure_interleaved, parse_wrk_rate, run_benchmark_cli
 from bench.vip import NGINX_CONFIG, TOOLS
-from data_plane.plan.published_ports import PublishedPort
-from data_plane.userspace.driver import BalancerDriver
-from data_plane.userspace.plan import BalancerPlan
 from testkit.netlab import Host, Lab, terminate_process
+from worker.data_plane.plan.published_ports import PublishedPort
+from worker.data_plane.userspace.driver import BalancerDriver
+from worker.data_plane.userspace.plan import BalancerPlan
 
 WEB, STREAM, PUBLISHED, PUBLISHED_STREAM = 8000, 5201, 8080, 5202
 PROXY_WEB, PROXY_STREAM = 9080, 9202

@@ -15,8 +15,8 @@ from bench.api import measure_create_rate, three_managers
 from bench.dns import read_cpu_seconds
 from bench.peers import SystemUnderTest
 from bench.report import Measurement, publish_results
-from cluster.aio.batch_window import BatchWindow
 from node_agent.main import main as shoald
+from shoal_common.aio.batch_window import BatchWindow
 
 CONNECTIONS = 8
 NO_WINDOW_COMMAND = "shoald-without-window"

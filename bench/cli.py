@@ -20,13 +20,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from bench.engines import ComparedVersions, add_engine_option, fetch_version_label, use_engine
-from cluster.version import VERSION
+from shoal_common.version import VERSION
 from testkit.netlab import engine_skip_reason
 from testkit.worker_rig import dockerd
 
 RESULTS = Path(__file__).parent / "results" / "cli.json"
 ROOT = Path(__file__).resolve().parents[1]
-SHOAL = [sys.executable, "-S", "-c", "import cli.main; cli.main.main()"]
+SHOAL = [sys.executable, "-S", "-c", "import shoal.cli.main; shoal.cli.main.main()"]
 """Equivalent of the installed entry point, without the import hook overhead of an editable install."""
 TARGET_MS = 60.0
 COMMANDS = {

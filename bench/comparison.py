@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from bench import converge, everyday
+from bench import converge, docker_commands
 from bench.dns import read_cpu_seconds
 from bench.engines import ComparedVersions, add_engine_option, use_engine
 from bench.nomad import Nomad, start_nomad
@@ -25,7 +25,10 @@ from testkit.cluster_rig import Daemon
 SETTLE_TIME = 10.0
 """Seconds between startup and the idle measurements."""
 RESTART_POLL_INTERVAL = 0.005
-TRANSFERS = {"load": f"`load`, {everyday.MIB} MiB", "exec_output": f"`exec`, {everyday.MIB} MiB out"}
+TRANSFERS = {
+    "load": f"`load`, {docker_commands.MIB} MiB",
+    "exec_output": f"`exec`, {docker_commands.MIB} MiB out",
+}
 Run = Callable[[], float]
 
 
@@ -97,13 +100,13 @@ def measure_task_startup(
 
 
 def measure_transfers(sides: Sequence[SystemUnderTest], directory: Path, rounds: int) -> list[Measurement]:
-    nodes = [everyday.Node(side, directory / side.name) for side in sides]
+    nodes = [docker_commands.Node(side, directory / side.name) for side in sides]
     for node in nodes:
         node.directory.mkdir()
-        everyday.prepare_containers(node)
-    table = everyday.Table("Shoal")
-    rows = {f"docker.{name}": everyday.SINGLE_NODE_BENCHMARKS[row] for name, row in TRANSFERS.items()}
-    everyday.measure_rows(rows, "", rounds, nodes, table)
+        docker_commands.prepare_containers(node)
+    table = docker_commands.Table("Shoal")
+    rows = {f"docker.{name}": docker_commands.SINGLE_NODE_BENCHMARKS[row] for name, row in TRANSFERS.items()}
+    docker_commands.measure_rows(rows, "", rounds, nodes, table)
     return [measurement._replace(target="ratio <= 1.2") for measurement in table.to_metrics()]
 
 

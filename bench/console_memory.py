@@ -13,8 +13,8 @@ import tempfile
 from functools import partial
 from pathlib import Path
 
-from cluster.api.teams import TeamRole
-from console.auth.cookies import SESSION_COOKIE
+from shoal.console.auth.cookies import SESSION_COOKIE
+from shoal_common.api.access.teams import TeamRole
 from testkit.api_client import send_request
 from testkit.netlab import terminate_process
 from testkit.sign_in_rig import CONSOLE_NAME, sign_in_rig
@@ -29,7 +29,7 @@ async def main() -> None:
         listen_socket = Path(directory, "visits.sock")
         rig_context = sign_in_rig(Path(directory), ann=TeamRole.ADMIN, bob=TeamRole.DEPLOY, eve=TeamRole.VIEW)
         async with rig_context as rig:
-            command = (sys.executable, "-m", "console.hosted", str(listen_socket), str(rig.socket))
+            command = (sys.executable, "-m", "shoal.console.hosted", str(listen_socket), str(rig.socket))
             with subprocess.Popen(command, stdin=subprocess.PIPE) as process:
                 try:
                     await asyncio.to_thread(

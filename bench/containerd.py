@@ -24,6 +24,7 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 from bench.converge import measure_task_replacement
+from bench.cpu_accounting import BenchmarkCgroup, read_container_cpu_seconds, temporary_cgroup
 from bench.docker_swarm import DockerSwarm
 from bench.engines import ComparedVersions, add_engine_option, fetch_version_label, use_engine
 from bench.orchestrate import measure_rolling_update
@@ -35,15 +36,14 @@ from bench.peers import (
     fetch_running_tasks,
     remove_service,
 )
-from bench.processor_time import BenchmarkCgroup, read_container_cpu_seconds, temporary_cgroup
 from bench.report import Measurement, publish_partial_results, wait_for_idle_cpu
-from containerd_node.engine.creation import NAME_LABEL
 from testkit.cluster_rig import Cluster
 from testkit.commands import run
 from testkit.containerd_rig import IMAGE, Containerd, isolated_containerd, load_image
 from testkit.images import busybox_archive
 from testkit.leftovers import find_processes
 from testkit.waits import wait_until
+from worker.engines.containerd.creation import NAME_LABEL
 
 TASK_COUNTS = {"n1": 1, "n10": 10, "overlay": 10, "n50": 50, "n100": 100}
 """Number of tasks per start scenario. `overlay` attaches its tasks to an overlay network."""

@@ -13,7 +13,7 @@ import signal
 import time
 from collections import defaultdict
 
-from bench.engine_alone import capture_task_container_config, measure_engine_start
+from bench.engine_baseline import capture_task_container_config, measure_engine_start
 from bench.engines import add_engine_option, use_engine
 from bench.peers import (
     Connection,

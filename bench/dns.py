@@ -17,9 +17,9 @@ import time
 from pathlib import Path
 
 from bench.report import Measurement, publish_results, wait_for_idle_cpu
-from data_plane.dns.client import DnsServerClient
-from data_plane.plan.zone import DnsClient, NameTargets, NetworkZone, ServiceNames, Zone
 from testkit.netlab import Host, Lab
+from worker.data_plane.dns.client import DnsServerClient
+from worker.data_plane.plan.zone import DnsClient, NameTargets, NetworkZone, ServiceNames, Zone
 
 GATEWAY = "10.97.0.1"
 SERVICES = 1000

@@ -19,8 +19,8 @@ import sys
 import tempfile
 from pathlib import Path
 
+from bench.drain_chart import draw_drain_chart
 from bench.drain_peer import compare_host_port_updates
-from bench.drain_picture import draw_drain_chart
 from bench.engines import add_engine_option, use_engine
 from bench.report import RESULTS, Measurement, publish_results
 from testkit.drain_rig import Drill, Phase

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from bench.report import Measurement, print_results, publish_partial_results
 from bench.simulated_cluster import KINDS, LOCAL_TASKS, Shape, measured_node, one_machine
-from cluster.rpc import loop
+from shoal_common.rpc import loop
 from testkit.plane_rig import Machines
 
 SHAPES = {

@@ -18,16 +18,16 @@ from pathlib import Path
 import uvloop
 from msgspec.structs import replace
 
-from bench.picture import render_polyline, render_svg, render_y_axis
+from bench.charts import render_polyline, render_svg, render_y_axis
 from bench.report import RESULTS, Measurement, publish_results
 from bench.stall import Member
-from cluster.aio.supervise import background
-from cluster.api.changes import Put, RecordRequest
-from cluster.api.ids import Id
-from cluster.api.objects import Service
-from cluster.api.specs import ContainerSpec, ReplicatedMode, ServiceMode, ServiceSpec, TaskSpec
 from manager.raft.config import RaftConfig
 from node_agent.process import system
+from shoal_common.aio.supervise import background
+from shoal_common.api.changes import Put, RecordRequest
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service
+from shoal_common.api.specs import ContainerSpec, ReplicatedMode, ServiceMode, ServiceSpec, TaskSpec
 from testkit.memory_raft import MemoryNetwork
 from testkit.virtual_nodes import read_rss_bytes
 

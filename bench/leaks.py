@@ -27,16 +27,16 @@ import msgspec
 
 from bench.growth import read_disk_usage_mib
 from bench.report import Measurement, print_results, save_results
-from cluster.api.deployments import DeploymentOptions
-from deploy.manifest import Policies
-from deploy.plan import ApplyRequest
-from deploy.removal import STACK_OBJECT_KINDS
-from deploy.render import StackFiles, render_stack
 from integration.chaos.checkpoints import measure_daemon
 from integration.chaos.growth import INTERVALS, LIMITS
 from integration.chaos.memory_daemon import IMAGE
 from manager.orchestrator.working_version import PROBATION_PERIOD
 from node_agent.process.memory import RELEASE_INTERVAL
+from shoal.deploy.manifest import Policies
+from shoal.deploy.plan import ApplyRequest
+from shoal.deploy.removal import STACK_OBJECT_KINDS
+from shoal.deploy.render import StackFiles, render_stack
+from shoal_common.api.stacks.deployments import DeploymentOptions
 from stack_specs.names import NAMESPACE_LABEL
 from testkit.api_client import filtered, send_request
 from testkit.cluster_rig import Cluster, Daemon

@@ -19,7 +19,7 @@ from testkit.images import busybox_archive
 from testkit.waits import wait_until
 
 IMAGE = "shoal-lab"
-SHOAL = (sys.executable, "-S", "-c", "import cli.main; cli.main.main()")
+SHOAL = (sys.executable, "-S", "-c", "import shoal.cli.main; shoal.cli.main.main()")
 """Equivalent of the installed entry point script."""
 ROOT = Path(__file__).resolve().parents[1]
 SMALL_LOG_LINES, LARGE_LOG_LINES, TASKS, READERS = 60_000, 1_000_000, 10, 8

@@ -18,9 +18,9 @@ from pathlib import Path
 from bench import log_reading
 from bench.engines import add_engine_option, use_engine
 from bench.report import Measurement, publish_partial_results, publish_results
-from cluster.aio.clock import SystemClock
-from containerd_node.engine.logs.task_logs import TaskLogs
+from shoal_common.aio.clock import SystemClock
 from testkit.worker_rig import IMAGE, DockerdRig, dockerd
+from worker.engines.containerd.logs.task_logs import TaskLogs
 
 MEGABYTES = 60
 LINE = "x" * 99

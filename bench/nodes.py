@@ -29,7 +29,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from bench.processor_time import BenchmarkCgroup, temporary_cgroup
+from bench.cpu_accounting import BenchmarkCgroup, temporary_cgroup
 from bench.report import Measurement, print_results, read_cpu_ticks, save_results
 from testkit import api_client, engine_choice, profiled_daemon
 from testkit.cluster_rig import REPOSITORY, SHOALD, Cluster, Daemon

@@ -21,13 +21,13 @@ from pathlib import Path
 
 from bench.dns import read_cpu_seconds
 from bench.report import Measurement, measure_interleaved, publish_results
-from cluster.http.protocol import encode_chunk
-from docker_api.http.listeners import ApiListener
-from docker_api.http.server import ApiServer
-from docker_api.passthrough.engine_proxy import EngineProxy
-from engine.docker.address import parse_engine_address
-from engine.docker.client import EngineClient
+from node_agent.docker_api.http.listeners import ApiListener
+from node_agent.docker_api.http.server import ApiServer
+from node_agent.docker_api.passthrough.engine_proxy import EngineProxy
+from shoal_common.http.protocol import encode_chunk
 from testkit.waits import wait_until
+from worker.engines.docker.address import parse_engine_address
+from worker.engines.docker.client import EngineClient
 
 REQUESTS = 2000
 BODY_MIB = 300

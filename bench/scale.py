@@ -16,13 +16,6 @@ from typing import Any
 import msgspec
 
 from bench.report import Measurement, publish_results
-from cluster.aio.clock import SystemClock
-from cluster.aio.supervise import background
-from cluster.api.changes import Change, ChangeSet, Put, TaskChange, encode_entry
-from cluster.api.ids import Id
-from cluster.api.objects import Cluster
-from cluster.api.reports import TaskStatus
-from cluster.api.states import TaskState
 from manager.allocator.controller import Allocator
 from manager.loops.leader_loop import Controller, LeaderLoop
 from manager.orchestrator.controller import Orchestrator
@@ -31,6 +24,13 @@ from manager.raft.encryption import NONCE_SIZE
 from manager.scheduler.controller import Scheduler
 from manager.store.store import Store
 from node_agent.process.system import tune_gc
+from shoal_common.aio.clock import SystemClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.changes import Change, ChangeSet, Put, TaskChange, encode_entry
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Cluster
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.states import TaskState
 from testkit.memory_proposer import MemoryProposer
 from testkit.virtual_nodes import (
     generate_id,

@@ -16,18 +16,18 @@ import time
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from bench.picture import render_polyline, render_svg, render_y_axis
+from bench.charts import render_polyline, render_svg, render_y_axis
 from bench.report import RESULTS, Measurement, publish_results, wait_for_idle_cpu
-from cluster.aio.clock import SystemClock
-from cluster.aio.supervise import background
-from cluster.api.changes import Change, Put
-from cluster.api.objects import Cluster, Service, Task
-from cluster.api.reports import TaskStatus
-from cluster.api.specs import ContainerSpec, Reservations, Resources, ServiceSpec, TaskSpec
-from cluster.api.states import TaskState
 from manager.loops.leader_loop import LeaderLoop
 from manager.scheduler.controller import Scheduler
 from manager.store.store import Store
+from shoal_common.aio.clock import SystemClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.objects import Cluster, Service, Task
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.specs import ContainerSpec, Reservations, Resources, ServiceSpec, TaskSpec
+from shoal_common.api.states import TaskState
 from testkit.memory_proposer import MemoryProposer
 from testkit.virtual_nodes import generate_id, propose_in_batches, ready_node_changes
 

@@ -19,14 +19,21 @@ from typing import NamedTuple
 
 import msgspec
 
-from bench.processor_time import BenchmarkCgroup, temporary_cgroup
-from cluster.aio.supervise import background
-from cluster.api.assignment import Endpoints, ToNode
-from cluster.api.changes import Change, Put, TaskChange
-from cluster.api.extensions import Extensions, Readiness
-from cluster.api.objects import Attachment, Cluster, Network, Node, NodeStatus, Service, Task
-from cluster.api.reports import ContainerStatus, NodeDescription, TaskStatus
-from cluster.api.specs import (
+from bench.cpu_accounting import BenchmarkCgroup, temporary_cgroup
+from manager.allocator import plan as allocator
+from manager.dispatcher.affected_sessions import find_affected_objects
+from manager.dispatcher.assign import build_full_assignments
+from manager.dispatcher.endpoint_cache import EndpointCache
+from manager.dispatcher.endpoints import build_full_update, build_incremental_update
+from node_agent.process.system import tune_gc
+from shoal_common.aio.supervise import background
+from shoal_common.api.assignment import Endpoints, ToNode
+from shoal_common.api.changes import Change, Put, TaskChange
+from shoal_common.api.ingress.web import Web, WebRoute
+from shoal_common.api.objects import Attachment, Cluster, Network, Node, NodeStatus, Service, Task
+from shoal_common.api.reports import ContainerStatus, NodeDescription, TaskStatus
+from shoal_common.api.services.extensions import Extensions, Readiness
+from shoal_common.api.specs import (
     ContainerSpec,
     EndpointSpec,
     NetworkAttachmentConfig,
@@ -35,18 +42,11 @@ from cluster.api.specs import (
     ServiceSpec,
     TaskSpec,
 )
-from cluster.api.states import NodeState, TaskState
-from cluster.api.web import Web, WebRoute
-from data_plane.kernel_datapath import EXTERNAL_CHANGE_INTERVAL
-from manager.allocator import plan as allocator
-from manager.dispatcher.affected_sessions import find_affected_objects
-from manager.dispatcher.assign import build_full_assignments
-from manager.dispatcher.endpoint_cache import EndpointCache
-from manager.dispatcher.endpoints import build_full_update, build_incremental_update
-from node_agent.process.system import tune_gc
+from shoal_common.api.states import NodeState, TaskState
 from testkit import plane_tasks
 from testkit.plane_rig import Machines, Rig, data_key, machines, rig
 from testkit.snapshots import apply_changes, snapshot_with
+from worker.data_plane.kernel_datapath import EXTERNAL_CHANGE_INTERVAL
 
 KINDS = ("affinity", "sticky", "roles", "ipv6", "prefer-local", "encrypted", "one-address", "hostname")
 """What a service can have in addition to a VIP and a published port. Kinds can be combined."""

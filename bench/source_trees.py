@@ -1,5 +1,6 @@
 """Source trees of other versions, for benchmarks that compare the working tree with one of them."""
 
+import re
 import subprocess
 import tempfile
 from collections.abc import Iterator
@@ -7,6 +8,20 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from testkit.cluster_rig import REPOSITORY
+
+_PACKAGES_OF_RELEASE = (
+    (r"shoal_common\.api\.(access|images|ingress|network|operations|services|stacks|storage)", "cluster.api"),
+    (r"shoal_common", "cluster"),
+    (r"worker\.data_plane", "data_plane"),
+)
+"""The names that the packages which `bench.costs` imports have in release 1.1.0."""
+
+
+def translate_imports(source: str) -> str:
+    """Return a module's source with its imports changed to the layout of release 1.1.0."""
+    for package, former in _PACKAGES_OF_RELEASE:
+        source = re.sub(rf"(?<=from ){package}\b", former, source)
+    return source
 
 
 @contextmanager

@@ -24,13 +24,14 @@ from pathlib import Path
 from bench import costs
 from bench.costs import Row
 from bench.report import Measurement, publish_partial_results, wait_for_idle_cpu
-from bench.source_trees import export_commit
+from bench.source_trees import export_commit, translate_imports
 from testkit.cluster_rig import REPOSITORY
 
 RELEASE, RELEASE_COMMIT = "1.1.0", "639618d"
 _MEASURE_SCRIPT = """
 import importlib, json, pathlib, sys
 values = importlib.import_module(sys.argv[1]).measure(pathlib.Path(sys.argv[2]))
+assert pathlib.Path("shoal_common").exists() or "shoal_common" not in sys.modules, "imported the working tree"
 pathlib.Path(sys.argv[3]).write_text(json.dumps(values))
 """
 
@@ -90,11 +91,13 @@ def main() -> int:
     with export_commit(RELEASE_COMMIT) as release:
         shutil.rmtree(release / "bench")
         shutil.copytree(REPOSITORY / "bench", release / "bench")
+        for path in (release / "bench").rglob("*.py"):
+            path.write_text(translate_imports(path.read_text()))
         # Otherwise, the first round would include compilation.
-        packages = [path.parent.name for path in release.glob("*/__init__.py")]
-        for package in set(packages) - {"tests", "integration"}:
-            for tree in (REPOSITORY, release):
-                compileall.compile_dir(tree / package, quiet=1)
+        for tree in (REPOSITORY, release):
+            for path in tree.glob("*/__init__.py"):
+                if path.parent.name not in ("tests", "integration"):
+                    compileall.compile_dir(path.parent, quiet=1)
         for name in options.subjects or available:
             try:
                 results += compare(name, release, options.rounds)

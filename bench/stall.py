@@ -24,14 +24,6 @@ import uvloop
 from msgspec.structs import replace
 
 from bench.report import Measurement, publish_results
-from cluster.aio.clock import SystemClock
-from cluster.aio.supervise import background
-from cluster.api.changes import Change, Put, TaskChange
-from cluster.api.cluster_spec import ClusterSpec, DispatcherConfig
-from cluster.api.objects import Cluster, Service
-from cluster.api.reports import TaskStatus
-from cluster.api.specs import ContainerSpec, ReplicatedMode, ServiceMode, ServiceSpec, TaskSpec
-from cluster.api.states import TaskState
 from manager.allocator.controller import Allocator
 from manager.dispatcher.dispatcher import LeaderDispatcher
 from manager.loops.leader_loop import RESYNC_INTERVAL, Controller, LeaderLoop
@@ -46,6 +38,14 @@ from manager.raft.proposer import RaftProposer, StoreMachine
 from manager.scheduler.controller import Scheduler
 from manager.store.store import Store
 from node_agent.process.system import tune_gc
+from shoal_common.aio.clock import SystemClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.changes import Change, Put, TaskChange
+from shoal_common.api.cluster_spec import ClusterSpec, DispatcherConfig
+from shoal_common.api.objects import Cluster, Service
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.specs import ContainerSpec, ReplicatedMode, ServiceMode, ServiceSpec, TaskSpec
+from shoal_common.api.states import TaskState
 from testkit.memory_raft import MemoryNetwork
 from testkit.scale_rig import StandaloneLeader
 from testkit.virtual_nodes import generate_id, propose_in_batches, ready_node_changes

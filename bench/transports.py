@@ -33,10 +33,12 @@ from typing import Any, NamedTuple, NoReturn
 import msgspec
 
 from bench.report import Measurement, describe_machine, save_results, wait_for_idle_cpu
-from cluster.aio.byte_stream import BULK_FLOW, INTERACTIVE_FLOW, FlowControl
-from cluster.aio.clock import SystemClock
-from cluster.aio.supervise import background
-from cluster.api.assignment import (
+from manager.ca.authority import create_root_ca, issue_node_certificate
+from node_agent.process.system import generate_id, tune_gc
+from shoal_common.aio.byte_stream import BULK_FLOW, INTERACTIVE_FLOW, FlowControl
+from shoal_common.aio.clock import SystemClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.assignment import (
     FromNode,
     NodeHeartbeat,
     ReportedStatus,
@@ -45,8 +47,8 @@ from cluster.api.assignment import (
     StreamChunk,
     ToNode,
 )
-from cluster.api.commands import CreateService, Outcome
-from cluster.api.contracts import (
+from shoal_common.api.commands import CreateService, Outcome
+from shoal_common.api.contracts import (
     Ack,
     Caller,
     CommandBatch,
@@ -59,20 +61,18 @@ from cluster.api.contracts import (
     Images,
     RaftPeer,
 )
-from cluster.api.errors import Forbidden
-from cluster.api.reports import ContainerStatus, TaskStatus
-from cluster.api.specs import ContainerSpec, ServiceSpec, TaskSpec
-from cluster.api.states import Role, TaskState
-from cluster.rpc import framed_client, loop
-from cluster.rpc.bootstrap import get_bootstrap_address
-from cluster.rpc.bootstrap_server import BootstrapServer
-from cluster.rpc.client import RpcClient
-from cluster.rpc.environment import configure_grpc_environment
-from cluster.rpc.framed_server import FramedServer
-from cluster.rpc.identity import Identity, create_csr, generate_private_key
-from cluster.rpc.server import RpcServer
-from manager.ca.authority import create_root_ca, issue_node_certificate
-from node_agent.process.system import generate_id, tune_gc
+from shoal_common.api.errors import Forbidden
+from shoal_common.api.reports import ContainerStatus, TaskStatus
+from shoal_common.api.specs import ContainerSpec, ServiceSpec, TaskSpec
+from shoal_common.api.states import Role, TaskState
+from shoal_common.rpc import framed_client, loop
+from shoal_common.rpc.bootstrap import get_bootstrap_address
+from shoal_common.rpc.bootstrap_server import BootstrapServer
+from shoal_common.rpc.client import RpcClient
+from shoal_common.rpc.environment import configure_grpc_environment
+from shoal_common.rpc.framed_server import FramedServer
+from shoal_common.rpc.identity import Identity, create_csr, generate_private_key
+from shoal_common.rpc.server import RpcServer
 from testkit.ports import free_manager_address
 from worker.message_stream import MessageStream, make_stream_opener
 

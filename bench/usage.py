@@ -19,16 +19,6 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from bench.report import Measurement, publish_results, wait_for_idle_cpu
-from cluster.aio.clock import SystemClock
-from cluster.aio.steps import run_at_once
-from cluster.api.assignment import NodeUsage, TaskUsage
-from cluster.api.changes import ChangeSet, Put
-from cluster.api.ids import Id
-from cluster.api.objects import Node, Service, Task
-from cluster.api.reports import TaskStatus
-from cluster.api.specs import ServiceSpec
-from cluster.api.states import TaskState
-from engine.cgroups import MEMORY_STAT_REFRESH_SAMPLES, V2, parse_cgroup_mounts
 from manager.load.collector import SAMPLE_INTERVAL
 from manager.load.load_history import (
     BUCKET_SECONDS,
@@ -41,6 +31,16 @@ from manager.store.apply import apply_change_set
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from node_agent.host.usage_meter import SAMPLE_INTERVAL as NODE_SAMPLE_INTERVAL
 from node_agent.host.usage_meter import UsageMeter
+from shoal_common.aio.clock import SystemClock
+from shoal_common.aio.time_slicing import run_at_once
+from shoal_common.api.assignment import NodeUsage, TaskUsage
+from shoal_common.api.changes import ChangeSet, Put
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node, Service, Task
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.specs import ServiceSpec
+from shoal_common.api.states import TaskState
+from worker.engines.cgroups import MEMORY_STAT_REFRESH_SAMPLES, V2, parse_cgroup_mounts
 
 TASKS = 100
 CLUSTER_SIZE = 1000

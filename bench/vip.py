@@ -22,8 +22,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from bench.report import Measurement, Samples, measure_interleaved, parse_wrk_rate, run_benchmark_cli
-from cluster.api.addresses import derive_ipv6
-from cluster.api.endpoint import OverlayNetwork
+from shoal_common.api.network.addresses import derive_ipv6
+from shoal_common.api.network.endpoint import OverlayNetwork
 from testkit.netlab import terminate_process
 from testkit.plane_rig import Rig, machines, network, rig
 from testkit.plane_tasks import Task

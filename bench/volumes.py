@@ -28,10 +28,10 @@ from itertools import pairwise
 from pathlib import Path
 
 from bench.report import Measurement, publish_partial_results
-from engine.cgroups import find_freezer_file
 from testkit import postgres
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.waits import wait_until
+from worker.engines.cgroups import find_freezer_file
 from worker.volumes.fs_snapshot import freeze_cgroups
 
 FILES, PAGES_PER_SECOND = 20_000, 60

@@ -24,7 +24,7 @@ from typing import NamedTuple
 from unittest.mock import patch
 
 from bench.report import Measurement, measure_interleaved, publish_partial_results, publish_results
-from cluster.api.web import (
+from shoal_common.api.ingress.web import (
     FORWARD_AUTH_COOKIE,
     WebCertificate,
     WebLogin,
@@ -34,12 +34,12 @@ from cluster.api.web import (
     WebSite,
     encode_route_fail_closed,
 )
-from data_plane.web.driver import PROXY_SOCKET, WebProxy, lookup_proxy_owner
 from testkit.certificates import self_signed
 from testkit.drain_rig import Drill
 from testkit.netlab import Host, Lab
 from testkit.waits import wait_until
 from testkit.wrk import parse_wrk_output
+from worker.data_plane.web.driver import PROXY_SOCKET, WebProxy, lookup_proxy_owner
 
 HOSTNAME, APP_PORT, HOSTNAME_COUNT = "app.example.org", 30001, 1000
 _TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")

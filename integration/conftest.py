@@ -92,7 +92,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         path: "planes" if path in planes else _group(path, shares_cluster=path in shared)
         for path in {item.path for item in items}
     }
-    items.sort(key=lambda item: item.path.stem not in FIRST_IN_GROUP)
+    items.sort(key=lambda item: (item.path.stem not in FIRST_IN_GROUP, item.path.name))
     items.sort(
         key=lambda item: LONGEST.index(groups[item.path]) if groups[item.path] in LONGEST else len(LONGEST)
     )

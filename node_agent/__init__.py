@@ -8,14 +8,15 @@ other module reads global settings or opens its own connections, so each compone
   membership/lifecycle      loads swarm membership from the state directory and runs the node
   membership/swarm_node     a swarm node: `worker_component`, plus `manager_component` on managers
   manager_client            connections to the managers
-  api/                      listeners and backends for the Docker API and Prometheus
-  engines/                  container engine selection and setup
+  listeners/                listeners and backends for the Docker API and Prometheus
+  docker_api/               the Docker Engine API, and Shoal's additions to it
+  containerd_api/           the API for containers, images and volumes on nodes without dockerd
+  engine_setup/             container engine selection and setup
   host/                     host disks and processes
   docker_socket/            takeover of /var/run/docker.sock
   gitops/                   stack deployment from Git repositories
   snapshots/                periodic snapshots of the swarm state
-
-One-shot administrative subcommands such as `shoald doctor` are in `host_tools/`.
+  host_tools/               subcommands that run once, such as `shoald doctor`
 """
 
 import sys

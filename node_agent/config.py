@@ -13,8 +13,8 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.api.errors import InvalidArgument
-from cluster.api.features import FEATURE_LEVEL, MIN_FEATURE_LEVEL
+from shoal_common.api.errors import InvalidArgument
+from shoal_common.api.features import FEATURE_LEVEL, MIN_FEATURE_LEVEL
 
 DEFAULT_CONFIG_FILE = "/etc/shoal/daemon.json"
 DEFAULT_SOCKET = "unix:///run/shoal/shoal.sock"

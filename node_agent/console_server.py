@@ -13,16 +13,16 @@ from pathlib import Path
 from random import Random
 from subprocess import PIPE
 
-from cluster.aio.backoff import Backoff
-from cluster.aio.byte_stream import ByteStream
-from cluster.aio.clock import Clock
-from cluster.aio.supervise import wait_first
-from cluster.api.errors import Unavailable
-from cluster.api.web import CONSOLE_LABEL
-from cluster.http.connection import AsyncConnection, HangupMonitor
-from cluster.system.python import build_python_command, build_python_environment
-from docker_api.manager_types import Snapshot
+from node_agent.docker_api.manager_types import Snapshot
 from node_agent.manager_types import Store
+from shoal_common.aio.backoff import Backoff
+from shoal_common.aio.byte_stream import ByteStream
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.supervise import wait_first
+from shoal_common.api.errors import Unavailable
+from shoal_common.api.ingress.web import CONSOLE_LABEL
+from shoal_common.http.connection import AsyncConnection, HangupMonitor
+from shoal_common.system.python import build_python_command, build_python_environment
 from worker.interfaces import EngineError
 from worker.subprocesses import spawn_subprocess
 
@@ -63,7 +63,7 @@ class ConsoleServer:
 
     async def _supervise(self) -> None:
         """Run the process, restarting it with backoff when it exits."""
-        argv = build_python_command("-m", "console.hosted")
+        argv = build_python_command("-m", "shoal.console.hosted")
         sockets = (str(self._runtime / SERVER_SOCKET), str(self._runtime / API_SOCKET))
         while True:
             started_at = self._clock.monotonic()

@@ -15,32 +15,23 @@ from pathlib import Path
 
 import msgspec
 
-from cluster.aio.clock import SystemClock
-from cluster.aio.supervise import background, wait_first
-from cluster.api.errors import ShoalError
-from cluster.version import VERSION
-from data_plane.crypt.driver import UnavailableDriver, describe_encryption_driver, get_encryption_driver_name
-from data_plane.datapath_factory import DatapathChoice
-from docker_api.http.listeners import take_activated_sockets
-from docker_api.passthrough.scoped_proxy import ScopedProxy
-from docker_api.resources.node_data import build_node_data_routes
-from docker_api.resources.node_files import ReusedImages
-from docker_api.resources.system import ProductInfo
-from engine.docker.client import EngineClient
-from engine.docker.commands import ExecRunner
-from engine.docker.volumes import DockerVolumes
-from node_agent.api.node_api import NodeApi
-from node_agent.api.sockets import DaemonSockets, open_sockets
-from node_agent.api.swarm_backend import SwarmBackend
 from node_agent.config import Config, get_insecure_api_warnings
 from node_agent.dependencies import NodeDependencies
+from node_agent.docker_api.http.listeners import take_activated_sockets
+from node_agent.docker_api.passthrough.scoped_proxy import ScopedProxy
+from node_agent.docker_api.resources.node_data import build_node_data_routes
+from node_agent.docker_api.resources.node_files import ReusedImages
+from node_agent.docker_api.resources.system import ProductInfo
 from node_agent.docker_socket.controller import DockerSocketController
-from node_agent.engines.components import EngineComponents
-from node_agent.engines.factory import open_engine_components
+from node_agent.engine_setup.components import EngineComponents
+from node_agent.engine_setup.factory import open_engine_components
 from node_agent.host.reboot import reboot_host
 from node_agent.image_gc.engine_images import EngineImages
 from node_agent.image_gc.ledger import ImageLedger
 from node_agent.inventory import DAEMON_ERRORS, Inventory
+from node_agent.listeners.node_api import NodeApi
+from node_agent.listeners.sockets import DaemonSockets, open_sockets
+from node_agent.listeners.swarm_backend import SwarmBackend
 from node_agent.manager_loader import InstallationChanged
 from node_agent.manager_types import Registries
 from node_agent.membership.cleanup import clean_up_after_leave
@@ -55,6 +46,19 @@ from node_agent.process.watchdog import Watchdog
 from node_agent.snapshots.status import SnapshotStatus
 from node_agent.startup import StartupTasks
 from node_agent.state.directory import StateDirectory
+from shoal_common.aio.clock import SystemClock
+from shoal_common.aio.supervise import background, wait_first
+from shoal_common.api.errors import ShoalError
+from shoal_common.version import VERSION
+from worker.data_plane.crypt.driver import (
+    UnavailableDriver,
+    describe_encryption_driver,
+    get_encryption_driver_name,
+)
+from worker.data_plane.datapath_factory import DatapathChoice
+from worker.engines.docker.client import EngineClient
+from worker.engines.docker.commands import ExecRunner
+from worker.engines.docker.volumes import DockerVolumes
 from worker.tasks.start_gate import StartGate
 from worker.volumes.freeze_tracker import FreezeTracker
 
@@ -94,7 +98,7 @@ async def _open_registries(client: EngineClient, config: Config) -> Registries:
     """
 
     def load() -> Registries:
-        from node_agent.engines.registry_client import ImageRegistries  # noqa: PLC0415
+        from node_agent.engine_setup.registry_client import ImageRegistries  # noqa: PLC0415
 
         return ImageRegistries(client, config.engine_options)
 

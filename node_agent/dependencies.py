@@ -6,11 +6,8 @@ from random import Random
 
 from msgspec import Struct, field
 
-from cluster.aio.clock import Clock
-from cluster.api.features import FEATURE_LEVEL
-from data_plane.datapath_factory import DatapathChoice
-from docker_api.resources.event_log import EventLog
-from docker_api.resources.node_files import ReusedImages
+from node_agent.docker_api.resources.event_log import EventLog
+from node_agent.docker_api.resources.node_files import ReusedImages
 from node_agent.image_gc.engine_images import EngineImages
 from node_agent.image_gc.ledger import ImageLedger
 from node_agent.inventory import Inventory
@@ -18,6 +15,9 @@ from node_agent.manager_loader import ManagerLoader
 from node_agent.manager_types import RegistriesFactory, StorageVerifier
 from node_agent.snapshots.status import SnapshotStatus
 from node_agent.state.directory import StateDirectory
+from shoal_common.aio.clock import Clock
+from shoal_common.api.features import FEATURE_LEVEL
+from worker.data_plane.datapath_factory import DatapathChoice
 from worker.engine_proxy import OpenEngineApi
 from worker.interfaces import Engine, EngineNetworks, ImageStore, StreamingExec, VolumeStore
 from worker.tasks.start_gate import StartGate

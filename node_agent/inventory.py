@@ -13,14 +13,20 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import DiskUsage
-from cluster.api.errors import InvalidArgument
-from cluster.api.host_paths import host_access_for_volume
-from cluster.api.ids import Id
-from cluster.api.reports import DISK_PROBLEM, EngineDescription, NodeDescription, RebootFailure
-from cluster.api.specs import (
+from node_agent.config import Config
+from node_agent.host.addresses import read_ipv6_addresses, read_routed_networks
+from node_agent.host.disks import stat_disks
+from node_agent.host.reboot import find_reboot_obstacle
+from node_agent.upgrade.installation import UPGRADE_DIR, detect_host_updates, inspect_installation
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.access.host_paths import host_access_for_volume
+from shoal_common.api.assignment import DiskUsage
+from shoal_common.api.errors import InvalidArgument
+from shoal_common.api.ids import Id
+from shoal_common.api.operations.upgrades import Installation
+from shoal_common.api.reports import DISK_PROBLEM, EngineDescription, NodeDescription, RebootFailure
+from shoal_common.api.specs import (
     DiscreteResource,
     DriverConfig,
     GenericResource,
@@ -28,14 +34,8 @@ from cluster.api.specs import (
     Platform,
     Reservations,
 )
-from cluster.api.upgrades import Installation
-from cluster.api.volume_stacks import get_labeled_stack
-from data_plane.crypt.driver import UnavailableDriver, get_encryption_driver_name
-from node_agent.config import Config
-from node_agent.host.addresses import read_ipv6_addresses, read_routed_networks
-from node_agent.host.disks import stat_disks
-from node_agent.host.reboot import find_reboot_obstacle
-from node_agent.upgrade.installation import UPGRADE_DIR, detect_host_updates, inspect_installation
+from shoal_common.api.stacks.volume_stacks import get_labeled_stack
+from worker.data_plane.crypt.driver import UnavailableDriver, get_encryption_driver_name
 from worker.interfaces import Engine, EngineError, EngineInfo, VolumeStore
 
 log = logging.getLogger(__name__)

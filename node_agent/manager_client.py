@@ -5,8 +5,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any, TypeVar
 
-from cluster.aio.supervise import cancel_and_wait
-from cluster.api.assignment import (
+from shoal_common.aio.supervise import cancel_and_wait
+from shoal_common.api.assignment import (
     Credit,
     FromNode,
     LogChunk,
@@ -16,10 +16,19 @@ from cluster.api.assignment import (
     ToNode,
     Welcome,
 )
-from cluster.api.contracts import Caller, Console, Conversations, Dispatcher, Frame, Images, RaftPeer, Streams
-from cluster.api.errors import Fenced, ShoalError, Unavailable
-from cluster.rpc.client import KEEPALIVE_TIMEOUT, RpcClient, RpcError
-from cluster.rpc.pool import ConnectionPool
+from shoal_common.api.contracts import (
+    Caller,
+    Console,
+    Conversations,
+    Dispatcher,
+    Frame,
+    Images,
+    RaftPeer,
+    Streams,
+)
+from shoal_common.api.errors import Fenced, ShoalError, Unavailable
+from shoal_common.rpc.client import KEEPALIVE_TIMEOUT, RpcClient, RpcError
+from shoal_common.rpc.pool import ConnectionPool
 from worker.message_stream import MessageStream, make_stream_opener
 
 RequestT = TypeVar("RequestT")

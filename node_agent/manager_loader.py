@@ -12,15 +12,20 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from cluster.aio.lazy_import import load_modules
-from cluster.api.errors import Unavailable
-from cluster.system.outdated import read_fingerprint
+from shoal_common.aio.lazy_import import load_modules
+from shoal_common.api.errors import Unavailable
+from shoal_common.system.replaced_code import read_fingerprint
 
 MANAGER_ROLE = "node_agent.manager_role"
 DAEMON_PACKAGES = (
-    "client", "cluster", "containerd_node", "data_plane", "deploy", "docker_api", "engine", "manager",
-    "node_agent", "stack_specs", "worker",
-)  # fmt: skip
+    "manager",
+    "node_agent",
+    "shoal/client",
+    "shoal/deploy",
+    "shoal_common",
+    "stack_specs",
+    "worker",
+)
 
 
 class InstallationChanged(Unavailable):

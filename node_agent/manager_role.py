@@ -4,10 +4,6 @@
 names inside functions that run only after that.
 """
 
-from cluster.api import commands
-from cluster.api.snapshot_archive import encode_archive
-from docker_api.resources.swarm import issuer_info
-from docker_api.resources.views import cluster_to_json
 from manager.access.teams.scope import get_teams
 from manager.allocator.capacity import iter_utilization_warnings
 from manager.ca.user_ca import get_user_ca, issue_server_certificate
@@ -16,12 +12,16 @@ from manager.raft.core.log import LogRolledBack
 from manager.store.frames import encode as snapshot_frames
 from manager.store.manifest import build_manifest
 from manager.store.volumes import filter_sticky_volumes
-from node_agent.api.manager_api import install_manager_api
+from node_agent.docker_api.resources.swarm import issuer_info
+from node_agent.docker_api.resources.views import cluster_to_json
+from node_agent.listeners.manager_api import install_manager_api
 from node_agent.membership.init_cluster import force_new_cluster, init_cluster, preview_restore
 from node_agent.membership.manager_component import run_manager
 from node_agent.membership.rebuild import rebuild_identity
 from node_agent.membership.restore_cluster import list_saved_states
 from node_agent.snapshots.files import SnapshotDirectory
+from shoal_common.api import commands
+from shoal_common.api.storage.snapshot_archive import encode_archive
 
 __all__ = [
     "ImageIndex",

@@ -1,4 +1,7 @@
-"""The manager's types, for the annotations of modules that workers load. See `docker_api.manager_types`."""
+"""The manager's types, for the annotations of modules that workers load.
+
+See `node_agent.docker_api.manager_types`.
+"""
 
 from typing import TYPE_CHECKING, Any
 

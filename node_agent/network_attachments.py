@@ -13,17 +13,17 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock, align_interval
-from cluster.aio.supervise import background, wait_first
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.contracts import Attachments, AttachRequest, AttachResponse, DetachRequest
-from cluster.api.endpoint import NetworkAttachment
-from cluster.api.errors import FailedPrecondition, ShoalError
-from cluster.api.ids import Id, IdGenerator
-from cluster.kernel.netns import get_netns_path, read_netns_inode
-from data_plane.plan.node_state import EngineDnsMode, LocalTask, NodeNetworkState
-from data_plane.plan.object_names import engine_network_name_for
-from data_plane.plane import DataPlane
+from shoal_common.aio.clock import Clock, align_interval
+from shoal_common.aio.supervise import background, wait_first
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.contracts import Attachments, AttachRequest, AttachResponse, DetachRequest
+from shoal_common.api.errors import FailedPrecondition, ShoalError
+from shoal_common.api.ids import Id, IdGenerator
+from shoal_common.api.network.endpoint import NetworkAttachment
+from shoal_common.kernel.netns import get_netns_path, read_netns_inode
+from worker.data_plane.plan.node_state import EngineDnsMode, LocalTask, NodeNetworkState
+from worker.data_plane.plan.object_names import engine_network_name_for
+from worker.data_plane.plane import DataPlane
 from worker.interfaces import AttachedContainer, EngineError, EngineNetworks, SandboxError
 
 log = logging.getLogger(__name__)

@@ -11,11 +11,11 @@ from importlib import import_module
 from pathlib import Path
 from typing import NamedTuple
 
-from cluster.system.raft_storage import has_log
-from data_plane.kernel.probes import check_kernel_support
 from node_agent.manager_loader import MANAGER_ROLE, ManagerLoader
 from node_agent.manager_types import StorageVerifier
 from node_agent.state.directory import get_raft_dir
+from shoal_common.system.raft_storage import has_log
+from worker.data_plane.kernel.probes import check_kernel_support
 
 
 class StartupTasks(NamedTuple):

@@ -21,7 +21,7 @@ from release.apt_repository import compute_sha256, sign, write_repository
 from release.sbom import validate_sboms, write_sbom
 from vendor import fetch
 
-from client.provision.wheel import HOST_FILES, HOST_FILES_DIR
+from shoal.client.provision.wheel import HOST_FILES, HOST_FILES_DIR
 
 REQUIREMENTS = REPOSITORY / "packaging/release/requirements.txt"
 
@@ -104,7 +104,7 @@ def _build_wheel(output: Path, source: Path, tools: Path) -> Path:
     """Build the source distribution, and the wheel from that."""
     copy_source(source)
     # Not the checkout's copy: only a download is verified against the checksums that the SBOM states.
-    if problem := fetch(source / "console/vendor"):
+    if problem := fetch(source / "shoal/console/vendor"):
         sys.exit(f"a release needs the console's terminal emulator: {problem}")
     files = [path.relative_to(source).as_posix() for path in source.rglob("*") if path.is_file()]
     run(str(tools / "bin/pyproject-build"), "--outdir", str(output), str(source))

@@ -58,11 +58,11 @@ install_files() {
         # pip skips a wheel whose version is installed, although the build may differ.
         [ -e "$prefix/lib/incomplete" ] || pip_install --force-reinstall --no-deps "$wheel"
     else
-        "$prefix/bin/python" packaging/vendor.py console/vendor # in the checkout, so that copies for other hosts include it
+        "$prefix/bin/python" packaging/vendor.py shoal/console/vendor # in the checkout, so that copies for other hosts include it
         rm -rf build # pip would reuse stale files from another version
         pip_install .
     fi
-    "$prefix/bin/python" -P -c 'import node_agent.daemon, node_agent.manager_role, cli.main, data_plane.dns.__main__' ||
+    "$prefix/bin/python" -P -c 'import node_agent.daemon, node_agent.manager_role, cli.main, worker.data_plane.dns.__main__' ||
         fail "cannot import the daemon with $python: see the error above. Set PYTHON to another interpreter"
     # The previous version could not be restored after a migration.
     [ -z "${STATE_FORMAT:-}" ] ||

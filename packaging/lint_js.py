@@ -24,8 +24,8 @@ ROOT = Path(__file__).resolve().parents[1]
 CONFIG = ROOT / "packaging" / "jslint"
 TOOLS = ROOT / ".venv" / "jslint"
 MODULES = TOOLS / "node_modules"
-GENERATED = ("build", "dist", "console/vendor")
-BROWSER_DIRECTORIES = ("console/", "integration/console/")
+GENERATED = ("build", "dist", "shoal/console/vendor")
+BROWSER_DIRECTORIES = ("shoal/console/", "integration/console/")
 """Files in these directories see the DOM's globals. All others see those of Node.js."""
 
 
@@ -98,8 +98,8 @@ def run_tsc(root: Path, files: Sequence[str], exempt: Collection[str], *, is_bro
         "types": [] if is_browser else ["node"],
         "typeRoots": [f"{MODULES}/@types"],
         "paths": {
-            "/vendor/*": [f"{root}/console/vendor/*"],
-            "/*": [f"{root}/console/page/*"],
+            "/vendor/*": [f"{root}/shoal/console/vendor/*"],
+            "/*": [f"{root}/shoal/console/page/*"],
             "@eslint/js": [f"{MODULES}/@eslint/js"],
         },
     }

@@ -15,7 +15,7 @@ from playwright._impl._driver import compute_driver_executable
 from vendor import Kept, fetch
 
 ROOT = Path(__file__).resolve().parents[1]
-FOLDERS = ("console/page", "integration", "packaging", "testkit")
+FOLDERS = ("shoal/console/page", "integration", "packaging", "testkit")
 PRETTIER = Kept(
     "prettier@3.10.3",
     "0539c8965b8a0da35e8697aac662dd9c65b3a90ca6929f40edb934a0f70a05e5da4c6ade55ad0a73f5a6bbf4f56da28d09bc6f0cf05509a44fe191827cbd7a40",

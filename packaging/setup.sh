@@ -22,18 +22,18 @@ if [ $# != 0 ]; then
 fi
 
 stamp=.venv/.installed
-wanted=$(cat pyproject.toml cluster/version.py constraints.txt packaging/setup.sh packaging/vendor.py | cksum)${PYTHON:-}
+wanted=$(cat pyproject.toml shoal_common/version.py constraints.txt packaging/setup.sh packaging/vendor.py | cksum)${PYTHON:-}
 if [ ! -f "$stamp" ] || [ "$(cat "$stamp")" != "$wanted" ]; then
     echo "Installing Python packages into .venv"
     "$python" -m venv --clear .venv  # what we need no more goes, too
-    .venv/bin/python packaging/vendor.py console/vendor &
+    .venv/bin/python packaging/vendor.py shoal/console/vendor &
     downloads=$!
     # uv ignores pip's configuration, so it is not used if that selects a mirror or forbids the index.
     if ! .venv/bin/python -m pip config list | grep -qE '\.(index-url|no-index)='; then
         .venv/bin/python -m pip install --quiet --only-binary :all: -c constraints.txt uv >/dev/null 2>&1 || true
     fi
     if [ -n "${WITH_NEWEST_PYTHON:-}" ]; then
-        # `make test-newest` tells what is wrong with it.
+        # `make test-newest-python` tells what is wrong with it.
         .venv/bin/python -m testkit.newest_python --install >/dev/null 2>&1 &
         downloads="$downloads $!"
     fi
@@ -45,6 +45,8 @@ if [ ! -f "$stamp" ] || [ "$(cat "$stamp")" != "$wanted" ]; then
     echo "$said" | grep -v -e '^WARNING: Location' -e '^$' || true
     # shellcheck disable=SC2086
     wait $downloads || true
+    # For `python -m cli.main`, which a wheel gets from setup.py.
+    cp -r packaging/forwarding/cli "$(.venv/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')"
     .venv/bin/python -c 'import grpc, msgspec, lmdb, uvloop, pytest, mypy'
     echo "$wanted" > "$stamp"
 fi

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from cluster.api.objects import DeployedService, Network
+from shoal_common.api.objects import DeployedService, Network
 from stack_specs.document import Document, MappingNode, Node, ScalarNode, SequenceNode, parse
 from stack_specs.edit import CannotEdit, set_yaml_key
 from stack_specs.errors import KeyPath

@@ -9,10 +9,10 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from cluster.api import specs
-from cluster.api.extensions import Extensions
-from cluster.api.objects import DeployedService, Network
-from cluster.api.secret_references import FileReference as Reference
+from shoal_common.api import specs
+from shoal_common.api.objects import DeployedService, Network
+from shoal_common.api.secret_references import FileReference as Reference
+from shoal_common.api.services.extensions import Extensions
 from stack_specs import images, model
 from stack_specs.bind_recursive import BIND_RECURSIVE_FIELDS
 from stack_specs.export_options import export_x_shoal

@@ -1,7 +1,7 @@
 """Export of a service's Shoal extensions as the `x-shoal` key of a stack file. No I/O.
 
-`cluster.api.service_options` defines each option's value syntax. The formatters here are the inverse of the
-parsers in `service_options`.
+`shoal_common.api.services.service_options` defines each option's value syntax. The formatters here are the
+inverse of the parsers in `service_options`.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 
-from cluster.api.extensions import Extensions
-from cluster.api.service_options import OPTIONS, RUN_OPTIONS, SUBOPTIONS, Option, ValueSyntax
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.services.service_options import OPTIONS, RUN_OPTIONS, SUBOPTIONS, Option, ValueSyntax
 from stack_specs import autoscale, forward_auth, hooks, option_values, web
 from stack_specs.service_options import BLKIO_OPTIONS, KEYS, is_cdi_device
 from stack_specs.units import format_go_duration

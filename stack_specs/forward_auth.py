@@ -10,7 +10,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from cluster.text.hostnames import parse_route_path
+from shoal_common.text.hostnames import parse_route_path
 from stack_specs.option_values import parse_string
 
 BUILTIN_AUTH = "swarm"

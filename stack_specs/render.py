@@ -10,7 +10,7 @@ from typing import cast
 import msgspec
 import yaml
 
-from cluster.text.escape import escape_control_chars
+from shoal_common.text.escape import escape_control_chars
 from stack_specs import grammar, schema
 from stack_specs.errors import FieldError
 from stack_specs.model import External, Mount, Service, Stack, StackStruct, Ulimit, Volume

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from cluster.api.values import wire_name
+from shoal_common.api.values import wire_name
 from stack_specs.errors import StackError
 
 

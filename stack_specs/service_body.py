@@ -9,7 +9,7 @@ allows the whole stack to be validated before anything is sent.
 import re
 from collections.abc import Iterable, Mapping, Sequence
 
-from cluster.api.sidecars import NETWORK, parse_main_service
+from shoal_common.api.services.sidecars import NETWORK, parse_main_service
 from stack_specs import capabilities, images, units, x_shoal
 from stack_specs.errors import FieldError, KeyPath
 from stack_specs.model import (

@@ -1,18 +1,18 @@
 """Parsing of the options that Shoal adds to Docker services. No I/O.
 
-Options are defined in `cluster.api.service_options` and set by a flag, a label or an `x-shoal` key. `FLAGS`,
-`LABELS` and `KEYS` map these names to the same option, and `parse_service_options` parses all three, so their
-meanings cannot diverge. Some options have suboptions, such as the readiness interval. An `OptionPath` is an
-option name followed by an optional suboption name.
+Options are defined in `shoal_common.api.services.service_options` and set by a flag, a label or an `x-shoal`
+key. `FLAGS`, `LABELS` and `KEYS` map these names to the same option, and `parse_service_options` parses all
+three, so their meanings cannot diverge. Some options have suboptions, such as the readiness interval. An
+`OptionPath` is an option name followed by an optional suboption name.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
-from cluster.api import service_options as rows
-from cluster.api.service_options import Option, ValueSyntax
-from cluster.text.percentages import RATE_OFF, parse_percentage
+from shoal_common.api.services import service_options as rows
+from shoal_common.api.services.service_options import Option, ValueSyntax
+from shoal_common.text.percentages import RATE_OFF, parse_percentage
 from stack_specs import autoscale, forward_auth, hooks, hot_reload, option_values, units, web
 from stack_specs.option_values import parse_string
 

@@ -11,7 +11,7 @@ from ipaddress import ip_network
 from itertools import chain
 from typing import Any
 
-from cluster.text.hostnames import H2C, HTTPS, PROTOCOLS, parse_route_path, parse_route_url
+from shoal_common.text.hostnames import H2C, HTTPS, PROTOCOLS, parse_route_path, parse_route_url
 from stack_specs.option_values import parse_list, parse_string
 
 ApiFields = dict[str, Any]

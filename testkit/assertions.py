@@ -13,7 +13,7 @@ from typing import TypeVar
 
 import pytest
 
-from cluster.api.errors import ShoalError
+from shoal_common.api.errors import ShoalError
 from testkit.commands import CommandFailed
 
 GOLDEN_DIR = Path(__file__).parent.parent / "tests" / "golden"

@@ -6,12 +6,12 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
-from cli.framework.command import Command
+from shoal.cli.framework.command import Command
 
 ROOT = Path(__file__).parents[1]
 MODULES = {
     ".".join(path.relative_to(ROOT).with_suffix("").parts): path
-    for package in ("cli", "client", "deploy")
+    for package in ("shoal/cli", "shoal/client", "shoal/deploy")
     for path in (ROOT / package).rglob("*.py")
 }
 

@@ -8,13 +8,13 @@ from typing import NamedTuple
 
 import click
 
-from cli.framework.command import Command, CommandGroup
-from cli.framework.examples import NOTES, format_examples
-from cli.framework.usage import format_flag_help
-from cli.main import GLOBAL_FLAGS, SECTIONS, RootCommand
-from client.flags.parser import Flag
 from node_agent.commands import COMMAND_ALIASES
 from node_agent.main import main as shoald
+from shoal.cli.framework.command import Command, CommandGroup
+from shoal.cli.framework.examples import NOTES, format_examples
+from shoal.cli.framework.usage import format_flag_help
+from shoal.cli.main import GLOBAL_FLAGS, SECTIONS, RootCommand
+from shoal.client.flags.parser import Flag
 
 
 class OptionHelp(NamedTuple):

@@ -69,7 +69,7 @@ def console(daemon: Daemon, *flags: str, team: tuple[str, str] | None = None) ->
     command = (
         sys.executable,
         "-m",
-        "cli.main",
+        "shoal.cli.main",
         "-H",
         team[0] if team else daemon.url,
         "console",

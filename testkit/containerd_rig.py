@@ -18,13 +18,20 @@ from uuid import uuid4
 
 import pytest
 
-from containerd_node.engine.client import MIN_CONTAINERD_VERSION, ContainerdClient, parse_version
-from containerd_node.engine.messages import KILL, LIST_CONTAINERS, LIST_TASKS, Empty, KillRequest, ListRequest
-from containerd_node.engine.networks import netns_name
-from containerd_node.engine.transfer import TransferService
 from testkit.images import saved_image
 from testkit.leftovers import delete_runc_containers, mounts_under
 from testkit.waits import is_listening, wait_until
+from worker.engines.containerd.client import MIN_CONTAINERD_VERSION, ContainerdClient, parse_version
+from worker.engines.containerd.messages import (
+    KILL,
+    LIST_CONTAINERS,
+    LIST_TASKS,
+    Empty,
+    KillRequest,
+    ListRequest,
+)
+from worker.engines.containerd.networks import netns_name
+from worker.engines.containerd.transfer import TransferService
 from worker.interfaces import EngineError
 
 REPOSITORY = Path(__file__).parent.parent

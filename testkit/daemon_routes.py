@@ -3,10 +3,10 @@
 from typing import Any
 from unittest.mock import MagicMock, patch
 
-from docker_api.http import server
-from docker_api.http.routing import Route, Router
-from node_agent.api import manager_api
-from node_agent.api.node_api import NodeApi
+from node_agent.docker_api.http import server
+from node_agent.docker_api.http.routing import Route, Router
+from node_agent.listeners import manager_api
+from node_agent.listeners.node_api import NodeApi
 
 
 def daemon_routes(swarm: Any, clock: Any) -> list[Route]:

@@ -12,11 +12,11 @@ from typing import Protocol
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.assignment import LogRange
-from cluster.api.specs import ContainerSpec, DriverConfig, Mount, VolumeOptions
-from engine.cgroups import find_cgroup_dir, list_cgroup_pids
+from shoal_common.api.assignment import LogRange
+from shoal_common.api.specs import ContainerSpec, DriverConfig, Mount, VolumeOptions
 from testkit.memory_engine import ContainerBehavior
 from testkit.waits import WAIT_TIMEOUT
+from worker.engines.cgroups import find_cgroup_dir, list_cgroup_pids
 from worker.interfaces import (
     CLUSTER_LABEL,
     SUBSCRIBED_EVENT,

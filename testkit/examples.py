@@ -3,7 +3,7 @@
 import shlex
 from collections.abc import Mapping
 
-from cli.framework.examples import EXAMPLES
+from shoal.cli.framework.examples import EXAMPLES
 
 
 def split_example(line: str) -> list[str]:

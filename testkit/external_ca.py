@@ -21,8 +21,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from cluster.rpc.identity import generate_private_key, load_key
 from manager.ca.authority import create_root_ca
+from shoal_common.rpc.identity import generate_private_key, load_key
 
 
 def make_ca(directory: Path) -> None:

@@ -31,78 +31,6 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
-from cli.session import Session
-from client.connection.endpoint import parse_endpoint
-from cluster.aio.supervise import background
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import AssignedTask, Assignments, DiskUsage, LogChunk, NodeUsage, TaskUsage
-from cluster.api.changes import Put
-from cluster.api.commands import Command, CreateNetwork, Outcome, RemoveNetwork
-from cluster.api.contracts import AutoscaleReport, NodeUsageReport, UsagePage
-from cluster.api.errors import Conflict
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.ids import Id
-from cluster.api.membership import ManagerView
-from cluster.api.notifications import DeliveryTestResult
-from cluster.api.objects import Node, NodeStatus, Template
-from cluster.api.reports import ContainerStatus, NodeDescription, TaskStatus
-from cluster.api.specs import SECOND, NetworkSpec, Reservations
-from cluster.api.states import Kind, NodeState, Role, TaskState
-from cluster.rpc import loop
-from cluster.rpc.environment import configure_grpc_environment
-from console.api_client import DaemonClient
-from console.auth.local import ConsoleSettings
-from console.guards import AccessGuard
-from console.server import run_server
-from docker_api.http.listeners import bind_unix
-from docker_api.http.messages import (
-    ApiRequest,
-    ApiResponse,
-    Response,
-    StreamingResponse,
-    json_response,
-    no_content,
-)
-from docker_api.http.routing import Route
-from docker_api.http.server import ApiServer
-from docker_api.resources import views
-from docker_api.resources.audit import AuditResource
-from docker_api.resources.cluster_backups import ClusterBackupHandlers
-from docker_api.resources.data_locations import DataLocationsResource
-from docker_api.resources.errors import with_grpc_prefix
-from docker_api.resources.event_log import EventLog
-from docker_api.resources.events import EventsResource
-from docker_api.resources.explanations import ExplanationsResource
-from docker_api.resources.gitops import GitOpsResource
-from docker_api.resources.gitops_preview import GitOpsPreviewResource
-from docker_api.resources.interfaces import AdminSwarm
-from docker_api.resources.lists import encode_list_response
-from docker_api.resources.live_events import LiveEvents
-from docker_api.resources.nodes import NodeHandlers
-from docker_api.resources.planner_api import PlannerThreads, ReadOnlyRoutes
-from docker_api.resources.progress import ProgressHandlers
-from docker_api.resources.reboots import RebootHandlers
-from docker_api.resources.rebuilds import RebuildHandlers
-from docker_api.resources.requests import convert_json, resolve_object
-from docker_api.resources.rollouts import RolloutHandlers
-from docker_api.resources.runs import JobRunHandlers
-from docker_api.resources.secrets import SecretConfigHandlers
-from docker_api.resources.service_logs import LogHandlers
-from docker_api.resources.services import ServiceHandlers
-from docker_api.resources.shared_images import SharedImages
-from docker_api.resources.stack_check import StackCheckHandlers
-from docker_api.resources.stack_deploys import StackDeployHandlers
-from docker_api.resources.stack_plans import StackDeployer, StackPlanHandlers
-from docker_api.resources.stack_revisions import StackRevisionHandlers
-from docker_api.resources.stacks import StackFileHandlers
-from docker_api.resources.status import StatusHandlers
-from docker_api.resources.tasks import TaskHandlers
-from docker_api.resources.usage import UsageHandlers
-from docker_api.resources.volume_moves import VolumeMoveHandlers
-from docker_api.resources.volumes import VolumeHandlers
-from docker_api.resources.webhooks import WebhookHandlers
-from engine.docker.address import EngineAddress
-from engine.docker.client import EngineClient
 from manager.load.load_history import BUCKET_SECONDS, BUCKETS_PER_DAY, CLUSTER_SERIES_ID, UsagePoint
 from manager.load.utilization_history import CapacityResource, Forecast
 from manager.store.snapshot import Snapshot
@@ -110,12 +38,84 @@ from manager.streams.image_broker import ImageLocation
 from manager.streams.logs.selection import LogRequest
 from manager.volumes.backups.nodes import RepositoryBackup
 from manager.web.traffic import TrafficHistory
+from node_agent.docker_api.http.listeners import bind_unix
+from node_agent.docker_api.http.messages import (
+    ApiRequest,
+    ApiResponse,
+    Response,
+    StreamingResponse,
+    json_response,
+    no_content,
+)
+from node_agent.docker_api.http.routing import Route
+from node_agent.docker_api.http.server import ApiServer
+from node_agent.docker_api.resources import views
+from node_agent.docker_api.resources.audit import AuditResource
+from node_agent.docker_api.resources.cluster_backups import ClusterBackupHandlers
+from node_agent.docker_api.resources.data_locations import DataLocationsResource
+from node_agent.docker_api.resources.errors import with_grpc_prefix
+from node_agent.docker_api.resources.event_log import EventLog
+from node_agent.docker_api.resources.events import EventsResource
+from node_agent.docker_api.resources.explanations import ExplanationsResource
+from node_agent.docker_api.resources.gitops import GitOpsResource
+from node_agent.docker_api.resources.gitops_preview import GitOpsPreviewResource
+from node_agent.docker_api.resources.interfaces import AdminSwarm
+from node_agent.docker_api.resources.lists import encode_list_response
+from node_agent.docker_api.resources.live_events import LiveEvents
+from node_agent.docker_api.resources.nodes import NodeHandlers
+from node_agent.docker_api.resources.planner_api import PlannerThreads, ReadOnlyRoutes
+from node_agent.docker_api.resources.progress import ProgressHandlers
+from node_agent.docker_api.resources.reboots import RebootHandlers
+from node_agent.docker_api.resources.rebuilds import RebuildHandlers
+from node_agent.docker_api.resources.requests import convert_json, resolve_object
+from node_agent.docker_api.resources.rollouts import RolloutHandlers
+from node_agent.docker_api.resources.runs import JobRunHandlers
+from node_agent.docker_api.resources.secrets import SecretConfigHandlers
+from node_agent.docker_api.resources.service_logs import LogHandlers
+from node_agent.docker_api.resources.services import ServiceHandlers
+from node_agent.docker_api.resources.shared_images import SharedImages
+from node_agent.docker_api.resources.stack_check import StackCheckHandlers
+from node_agent.docker_api.resources.stack_deploys import StackDeployHandlers
+from node_agent.docker_api.resources.stack_plans import StackDeployer, StackPlanHandlers
+from node_agent.docker_api.resources.stack_revisions import StackRevisionHandlers
+from node_agent.docker_api.resources.stacks import StackFileHandlers
+from node_agent.docker_api.resources.status import StatusHandlers
+from node_agent.docker_api.resources.tasks import TaskHandlers
+from node_agent.docker_api.resources.usage import UsageHandlers
+from node_agent.docker_api.resources.volume_moves import VolumeMoveHandlers
+from node_agent.docker_api.resources.volumes import VolumeHandlers
+from node_agent.docker_api.resources.webhooks import WebhookHandlers
 from node_agent.gitops.controller import GitOpsController
 from node_agent.gitops.plan_subprocess import DeployPlanner
 from node_agent.gitops.preview import GitOpsPreviewer
 from node_agent.process import system
+from shoal.cli.session import Session
+from shoal.client.connection.endpoint import parse_endpoint
+from shoal.console.api_client import DaemonClient
+from shoal.console.auth.local import ConsoleSettings
+from shoal.console.guards import AccessGuard
+from shoal.console.server import run_server
+from shoal_common.aio.supervise import background
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import AssignedTask, Assignments, DiskUsage, LogChunk, NodeUsage, TaskUsage
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import Command, CreateNetwork, Outcome, RemoveNetwork
+from shoal_common.api.contracts import AutoscaleReport, NodeUsageReport, UsagePage
+from shoal_common.api.errors import Conflict
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node, NodeStatus, Template
+from shoal_common.api.operations.membership import ManagerView
+from shoal_common.api.operations.notifications import DeliveryTestResult
+from shoal_common.api.reports import ContainerStatus, NodeDescription, TaskStatus
+from shoal_common.api.specs import SECOND, NetworkSpec, Reservations
+from shoal_common.api.states import Kind, NodeState, Role, TaskState
+from shoal_common.rpc import loop
+from shoal_common.rpc.environment import configure_grpc_environment
 from testkit.scale_process import SessionStats, SimulatedNode, SimulatedTasks, rng
 from testkit.scale_rig import StandaloneLeader, clock
+from worker.engines.docker.address import EngineAddress
+from worker.engines.docker.client import EngineClient
 from worker.reporter import StatusReporter
 
 NODE_CAPACITY = Reservations(nano_cpus=8 * SECOND, memory_bytes=32 << 30)
@@ -236,7 +236,7 @@ class FakeSwarm:
         if self.local_snapshot().get_by_name(Kind.NETWORK, name) is not None:
             raise Conflict(f"network with name {name} already exists")
 
-    # -- endpoints that docker_api cannot serve without an engine --------------------------------------------
+    # -- endpoints that the Docker API cannot serve without an engine -----------------------------------------
     def routes(self) -> Sequence[Route]:
         return (
             Route("GET", "/info", self._info),

@@ -1,7 +1,7 @@
 """Runs `shoal` through a fork server with its modules preloaded.
 
 Python startup takes five times as long as a typical command. Tests of startup itself need a fresh process;
-see integration/test_cli_startup.py.
+see integration/clients/test_cli_startup.py.
 """
 
 import atexit
@@ -23,14 +23,13 @@ from contextlib import nullcontext
 from functools import cache
 from pathlib import Path
 
-import cli
-import client
-import cluster.template
-import compose_specs
-import deploy
+import shoal.cli
+import shoal.client
+import shoal.deploy
+import shoal_common.template
 import stack_specs
-from cli.main import main
-from cluster.kernel.netns import enter_netns
+from shoal.cli.main import main
+from shoal_common.kernel.netns import enter_netns
 from testkit.waits import is_listening, wait_until
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -133,7 +132,7 @@ class _Server(socketserver.ForkingMixIn, socketserver.UnixStreamServer):
 
 
 def _serve(address: str, parent_pid: int) -> None:
-    for package in (cli, client, cluster.template, compose_specs, deploy, stack_specs):
+    for package in (shoal.cli, shoal.client, shoal.deploy, shoal_common.template, stack_specs):
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             importlib.import_module(module.name)
     gc.freeze()  # a collection in a child would copy the pages of all preloaded objects

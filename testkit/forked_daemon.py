@@ -27,14 +27,14 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
-from cluster.kernel.netns import enter_netns
-from cluster.kernel.syscalls import pidfd_open
-from cluster.rpc.environment import configure_grpc_environment
+from shoal_common.kernel.netns import enter_netns
+from shoal_common.kernel.syscalls import pidfd_open
+from shoal_common.rpc.environment import configure_grpc_environment
 from testkit.waits import is_listening, wait_until
 
 ROOT = Path(__file__).resolve().parents[1]
 DAEMON = "node_agent.main"
-_LAZY_IMPORTS = ("cluster.rpc.loop", "cryptography.hazmat.backends.openssl.backend")
+_LAZY_IMPORTS = ("shoal_common.rpc.loop", "cryptography.hazmat.backends.openssl.backend")
 """Modules that the daemon imports during startup."""
 _INITIAL_ENV = dict(os.environ)
 _SERVER_LOCK = threading.Lock()

@@ -9,16 +9,16 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
-from cluster.aio.clock import SystemClock
-from cluster.aio.supervise import background
-from cluster.api.contracts import IssuedCertificate, JoinedNode, NodeJoinRequest
-from cluster.api.states import Role
-from cluster.rpc.bootstrap import BOOTSTRAP_PORT_OFFSET
-from cluster.rpc.bootstrap_server import BootstrapServer
-from cluster.rpc.identity import Identity, create_csr, generate_private_key
-from cluster.rpc.pending_connections import REQUEST_TIMEOUT
-from cluster.rpc.tls import load_identity
 from manager.ca.authority import create_root_ca, issue_node_certificate
+from shoal_common.aio.clock import SystemClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.contracts import IssuedCertificate, JoinedNode, NodeJoinRequest
+from shoal_common.api.states import Role
+from shoal_common.rpc.bootstrap import BOOTSTRAP_PORT_OFFSET
+from shoal_common.rpc.bootstrap_server import BootstrapServer
+from shoal_common.rpc.identity import Identity, create_csr, generate_private_key
+from shoal_common.rpc.pending_connections import REQUEST_TIMEOUT
+from shoal_common.rpc.tls import load_identity
 
 HOST = "127.0.0.1"
 CLUSTER = "c"

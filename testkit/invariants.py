@@ -8,15 +8,15 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from cluster.api.labels import DRAIN_FORCE
-from cluster.api.objects import Task, Volume
-from cluster.api.snapshot_archive import ArchiveReader
-from cluster.api.specs import replica_count
-from cluster.api.state_digest import StateDigest
-from cluster.api.states import Availability, NodeState, TaskState
-from cluster.api.volumes import MovePhase, RestorePhase
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import get_pinned_volumes_with_sidecars
+from shoal_common.api.labels import DRAIN_FORCE
+from shoal_common.api.objects import Task, Volume
+from shoal_common.api.specs import replica_count
+from shoal_common.api.state_digest import StateDigest
+from shoal_common.api.states import Availability, NodeState, TaskState
+from shoal_common.api.storage.snapshot_archive import ArchiveReader
+from shoal_common.api.storage.volumes import MovePhase, RestorePhase
 from testkit.api_client import stream_response
 from testkit.cluster_rig import Daemon
 from testkit.histories import NamedObjectModel

@@ -20,7 +20,7 @@ def install_client(directory: Path) -> tuple[Path, Path]:
     names = run(("git", "-C", str(REPOSITORY), "ls-files", "-z", "-co", "--exclude-standard")).split("\0")
     for name in (
         *names,
-        *(str(path.relative_to(REPOSITORY)) for path in REPOSITORY.glob("console/vendor/*")),
+        *(str(path.relative_to(REPOSITORY)) for path in REPOSITORY.glob("shoal/console/vendor/*")),
     ):
         if (REPOSITORY / name).is_file():
             (source / name).parent.mkdir(parents=True, exist_ok=True)

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from cluster.aio.clock import Clock
+from shoal_common.aio.clock import Clock
 from testkit.memory_images import MemoryImageStore
 from worker.images import ImageFetcher, TaskImageProvider
 from worker.interfaces import Engine

@@ -1,7 +1,7 @@
 """In-memory fake of the container engine, scripted by the test.
 
 Deterministic, works with any clock, and passes the engine contract tests
-(tests/unit/engine/test_conformance.py).
+(tests/unit/worker/engines/test_conformance.py).
 """
 
 import asyncio
@@ -9,12 +9,12 @@ from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.aio.supervise import wait_first
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import LogRange
-from cluster.api.values import Value
-from cluster.api.volume_options import collect_volume_options, local_volume_names
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.supervise import wait_first
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import LogRange
+from shoal_common.api.storage.volume_options import collect_volume_options, local_volume_names
+from shoal_common.api.values import Value
 from worker.interfaces import (
     SUBSCRIBED_EVENT,
     TASK_LABEL,

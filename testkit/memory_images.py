@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from engine.docker.image_store import count_common_layers
+from worker.engines.docker.image_store import count_common_layers
 from worker.interfaces import EngineError, LocalImage
 
 _TAR_TRAILER = bytes(1024)

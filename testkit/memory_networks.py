@@ -5,8 +5,8 @@ from ipaddress import IPv4Network
 
 import msgspec
 
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.specs import DNSConfig
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.specs import DNSConfig
 from worker.interfaces import AttachedContainer, BridgeNetwork, EngineError, EngineNetwork
 
 

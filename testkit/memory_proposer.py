@@ -5,11 +5,11 @@ Entries are still encoded and split, so changes that are too large or cannot be 
 
 from collections.abc import Sequence
 
-from cluster.aio.clock import Clock
-from cluster.api.changes import Change, ChangeSet
-from cluster.api.errors import StaleSnapshot
 from manager.store.staging import split_change_set
 from manager.store.store import Store
+from shoal_common.aio.clock import Clock
+from shoal_common.api.changes import Change, ChangeSet
+from shoal_common.api.errors import StaleSnapshot
 
 
 class MemoryProposer:

@@ -23,8 +23,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, TypeVar
 
-from cluster.kernel.netns import enter_netns
-from data_plane.kernel import tap
+from shoal_common.kernel.netns import enter_netns
 from testkit.api_client import get, import_image, send_request
 from testkit.certificates import trusted_authority
 from testkit.engine_choice import is_containerd, skip_without_dockerd
@@ -33,6 +32,7 @@ from testkit.images import busybox_archive
 from testkit.leftovers import remove_engine, terminate_all
 from testkit.slow_link import LinkQuality, SlowLink
 from testkit.waits import wait_until
+from worker.data_plane.kernel import tap
 
 T = TypeVar("T")
 R = TypeVar("R")

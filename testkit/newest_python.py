@@ -19,13 +19,13 @@ from pathlib import Path
 REPOSITORY = Path(__file__).resolve().parents[1]  # only the standard library is available during installation
 VERSION = "3.14"
 DEFAULT_TESTS = (
-    "tests/unit/cluster/http",
-    "tests/unit/cluster/rpc/test_bootstrap_client.py",
-    "tests/unit/cluster/aio/test_helper_process.py",
-    "tests/unit/cluster/rpc/test_framed_transport.py",
-    "tests/unit/cluster/rpc/test_session_dialer.py",
-    "tests/unit/cluster/kernel/test_syscalls.py",
-    "tests/unit/docker_api/http",
+    "tests/unit/shoal_common/http",
+    "tests/unit/shoal_common/rpc/test_bootstrap_client.py",
+    "tests/unit/shoal_common/aio/test_helper_process.py",
+    "tests/unit/shoal_common/rpc/test_framed_transport.py",
+    "tests/unit/shoal_common/rpc/test_session_dialer.py",
+    "tests/unit/shoal_common/kernel/test_syscalls.py",
+    "tests/unit/node_agent/docker_api/http",
     "tests/unit/node_agent/process/test_system.py",
 )
 SKIP_REASON = "needs Python {} with venv, from PATH, pyenv or micromamba"

@@ -2,9 +2,9 @@
 
 from collections.abc import Sequence
 
-from docker_api.http.messages import Json
-from docker_api.passthrough.cluster_networks import EngineEndpoint, NetworkIdentity
-from docker_api.passthrough.prune import PruneCriteria
+from node_agent.docker_api.http.messages import Json
+from node_agent.docker_api.passthrough.cluster_networks import EngineEndpoint, NetworkIdentity
+from node_agent.docker_api.passthrough.prune import PruneCriteria
 
 
 class NoClusterNetworks:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.formats.resolv_conf import parse_resolv_conf
+from shoal_common.formats.resolv_conf import parse_resolv_conf
 from testkit.certificates import Authority
 from testkit.netlab import Host, terminate_process
 from testkit.waits import WAIT_TIMEOUT, wait_until

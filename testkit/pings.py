@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from itertools import pairwise
 from types import TracebackType
 
-from data_plane.peer_monitor import build_echo_request, is_echo_reply
 from testkit.netlab import Host
+from worker.data_plane.peer_monitor import build_echo_request, is_echo_reply
 
 PING_INTERVAL = 0.05
 """Seconds between pings for each pair."""

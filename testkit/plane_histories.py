@@ -6,7 +6,8 @@ from random import Random
 import msgspec
 from msgspec.structs import replace
 
-from cluster.api.endpoint import (
+from shoal_common.api.ingress.web import WebSite
+from shoal_common.api.network.endpoint import (
     Backend,
     BackendChanges,
     EndpointUpdate,
@@ -18,10 +19,9 @@ from cluster.api.endpoint import (
     ServiceNetwork,
     sort_backends,
 )
-from cluster.api.roles import PRIMARY, REPLICA
-from cluster.api.specs import PortConfig
-from cluster.api.web import WebSite
-from data_plane.plan.node_state import (
+from shoal_common.api.services.roles import PRIMARY, REPLICA
+from shoal_common.api.specs import PortConfig
+from worker.data_plane.plan.node_state import (
     EndpointView,
     LocalTask,
     NodeNetworkState,

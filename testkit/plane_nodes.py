@@ -3,17 +3,17 @@
 from contextlib import AsyncExitStack, closing, suppress
 from pathlib import Path
 
-from cluster.aio.clock import SystemClock
-from cluster.api.endpoint import Peer
-from data_plane.crypt.driver import EncryptionController
-from data_plane.kernel_datapath import KernelDatapath
-from data_plane.plane import DataPlane
-from data_plane.userspace_datapath import UserspaceDatapath
-from data_plane.web.driver import PROXY_SOCKET, WebProxy
-from engine.docker.address import parse_engine_address
-from engine.docker.client import EngineClient
-from engine.docker.networks import DockerNetworks
+from shoal_common.aio.clock import SystemClock
+from shoal_common.api.network.endpoint import Peer
 from testkit.netlab import Engine, Host
+from worker.data_plane.crypt.driver import EncryptionController
+from worker.data_plane.kernel_datapath import KernelDatapath
+from worker.data_plane.plane import DataPlane
+from worker.data_plane.userspace_datapath import UserspaceDatapath
+from worker.data_plane.web.driver import PROXY_SOCKET, WebProxy
+from worker.engines.docker.address import parse_engine_address
+from worker.engines.docker.client import EngineClient
+from worker.engines.docker.networks import DockerNetworks
 
 
 class Node:

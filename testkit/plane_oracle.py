@@ -10,14 +10,14 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from cluster.api.ids import Id
-from cluster.kernel.netns import enter_netns, get_netns_path
-from data_plane.plan.balancing import AFFINITY_BUCKETS, DRAW_MAP, index_key
-from data_plane.plan.desired import KernelPlan, build_kernel_plan
-from data_plane.plan.node_state import NodeNetworkState
-from data_plane.plan.object_names import TABLE
-from data_plane.plan.service_state import ServiceTracker
-from data_plane.plan.tables import Table, collect_elements
+from shoal_common.api.ids import Id
+from shoal_common.kernel.netns import enter_netns, get_netns_path
+from worker.data_plane.plan.balancing import AFFINITY_BUCKETS, DRAW_MAP, index_key
+from worker.data_plane.plan.desired import KernelPlan, build_kernel_plan
+from worker.data_plane.plan.node_state import NodeNetworkState
+from worker.data_plane.plan.object_names import TABLE
+from worker.data_plane.plan.service_state import ServiceTracker
+from worker.data_plane.plan.tables import Table, collect_elements
 
 Elements = dict[str, dict[str, str]]
 """Elements by set name."""

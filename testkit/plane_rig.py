@@ -11,9 +11,11 @@ from pathlib import Path
 
 import msgspec
 
-from cluster.api.addresses import derive_ipv6
-from cluster.api.assignment import AssignedAttachment, AssignedTask
-from cluster.api.endpoint import (
+from manager.dispatcher.service_endpoints import diff_endpoints
+from shoal_common.api.assignment import AssignedAttachment, AssignedTask
+from shoal_common.api.ingress.web import WebProxyConfig, WebSite
+from shoal_common.api.network.addresses import derive_ipv6
+from shoal_common.api.network.endpoint import (
     Backend,
     BackendChanges,
     DataKey,
@@ -22,17 +24,15 @@ from cluster.api.endpoint import (
     ServiceEndpoint,
     ServiceNetwork,
 )
-from cluster.api.specs import ContainerSpec, NetworkAttachmentConfig, PortConfig, TaskSpec
-from cluster.api.states import TaskState
-from cluster.api.web import WebProxyConfig, WebSite
-from data_plane.plane import DataPlane
-from manager.dispatcher.service_endpoints import diff_endpoints
+from shoal_common.api.specs import ContainerSpec, NetworkAttachmentConfig, PortConfig, TaskSpec
+from shoal_common.api.states import TaskState
 from testkit.leftovers import terminate_all
 from testkit.netlab import IMAGE, Engine, Host, Lab, run_parallel
 from testkit.plane_nodes import Node
 from testkit.plane_tasks import Task, remove_task_veths, start_container, start_process
 from testkit.plane_traffic import PORT, greet_and_echo, serve_udp
 from testkit.waits import engine_start_lock, eventually
+from worker.data_plane.plane import DataPlane
 
 INGRESS_SUBNET = "10.96.0.0/20"
 

@@ -10,13 +10,13 @@ import os
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, suppress
 
-from cluster.api.assignment import AssignedTask
-from cluster.api.endpoint import OverlayNetwork
-from data_plane.plan.object_names import bridge_name_for, engine_network_name_for
+from shoal_common.api.assignment import AssignedTask
+from shoal_common.api.network.endpoint import OverlayNetwork
 from testkit.leftovers import terminate_all
 from testkit.netlab import IMAGE, Engine, Host, in_namespace_of
 from testkit.plane_nodes import Node
 from testkit.waits import wait_until
+from worker.data_plane.plan.object_names import bridge_name_for, engine_network_name_for
 from worker.interfaces import ContainerState, EngineNetwork, SandboxPlan
 
 _BARE_PROCESS_PREFIX = "by-hand-"

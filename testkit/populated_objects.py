@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from cluster.api.objects import Object
+from shoal_common.api.objects import Object
 
 
 def one_of_everything() -> Sequence[Object]:

@@ -7,7 +7,7 @@ a concurrent test may get it next. A manager needs two ports, `BOOTSTRAP_PORT_OF
 import secrets
 import socket
 
-from cluster.rpc.bootstrap import BOOTSTRAP_PORT_OFFSET
+from shoal_common.rpc.bootstrap import BOOTSTRAP_PORT_OFFSET
 
 HOST = "127.0.0.1"
 NON_EPHEMERAL_PORTS = range(

@@ -23,17 +23,6 @@ from typing import Any, NoReturn
 import msgspec
 import uvloop
 
-from cluster.aio.clock import SystemClock
-from cluster.aio.supervise import background
-from cluster.api.contracts import Ack, Caller, Frame, RaftPeer
-from cluster.api.errors import Unavailable
-from cluster.rpc.bootstrap import get_bootstrap_address
-from cluster.rpc.bootstrap_server import BootstrapServer
-from cluster.rpc.environment import configure_grpc_environment
-from cluster.rpc.framed_server import FramedServer
-from cluster.rpc.identity import Identity
-from cluster.rpc.pool import ConnectionPool
-from cluster.rpc.server import RpcServer
 from manager.raft.bootstrap import bootstrap
 from manager.raft.config import RaftConfig
 from manager.raft.core.configuration import Member, MemberId
@@ -42,6 +31,17 @@ from manager.raft.errors import NotLeader, ProposalLost, TooBusy
 from manager.raft.open_storage import open_storage
 from manager.raft.transport import Dial, PeerStreams
 from node_agent.manager_client import make_raft_dialer
+from shoal_common.aio.clock import SystemClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.contracts import Ack, Caller, Frame, RaftPeer
+from shoal_common.api.errors import Unavailable
+from shoal_common.rpc.bootstrap import get_bootstrap_address
+from shoal_common.rpc.bootstrap_server import BootstrapServer
+from shoal_common.rpc.environment import configure_grpc_environment
+from shoal_common.rpc.framed_server import FramedServer
+from shoal_common.rpc.identity import Identity
+from shoal_common.rpc.pool import ConnectionPool
+from shoal_common.rpc.server import RpcServer
 
 Receive = Callable[[MemberId, bytes], None]
 _LENGTH = struct.Struct(">I")

@@ -16,9 +16,9 @@ from typing import Any
 
 import msgspec
 
-from cluster.api.states import Role
-from cluster.rpc.identity import Identity, create_csr, generate_private_key
 from manager.ca.authority import CAKeyPair, create_root_ca, issue_node_certificate
+from shoal_common.api.states import Role
+from shoal_common.rpc.identity import Identity, create_csr, generate_private_key
 from testkit.ports import free_manager_address
 from testkit.raft_member_process import MemberConfig
 from testkit.waits import WAIT_TIMEOUT

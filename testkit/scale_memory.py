@@ -13,8 +13,8 @@ from random import Random
 
 from msgspec.structs import replace
 
-from cluster.aio.supervise import background
-from cluster.api.assignment import (
+from shoal_common.aio.supervise import background
+from shoal_common.api.assignment import (
     Assignments,
     Endpoints,
     EndpointsApplied,
@@ -25,10 +25,10 @@ from cluster.api.assignment import (
     Statuses,
     Welcome,
 )
-from cluster.api.contracts import Caller
-from cluster.api.ids import Id
-from cluster.api.reports import TaskStatus
-from cluster.api.states import Role, TaskState
+from shoal_common.api.contracts import Caller
+from shoal_common.api.ids import Id
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.states import Role, TaskState
 from testkit.scale_process import SessionStats
 from testkit.scale_rig import StandaloneLeader
 from testkit.virtual_nodes import make_node_description

@@ -20,10 +20,11 @@ from random import Random
 import msgspec
 from msgspec.structs import replace
 
-from cluster.aio.clock import SystemClock
-from cluster.aio.supervise import background
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import (
+from node_agent.manager_client import make_session_dialer
+from shoal_common.aio.clock import SystemClock
+from shoal_common.aio.supervise import background
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import (
     Assignments,
     Endpoints,
     LogStreamRequest,
@@ -32,15 +33,14 @@ from cluster.api.assignment import (
     OpenStreamRequest,
     Welcome,
 )
-from cluster.api.errors import ShoalError
-from cluster.api.ids import Id
-from cluster.api.reports import ContainerStatus, NodeDescription, TaskStatus
-from cluster.api.states import TaskState
-from cluster.rpc import loop
-from cluster.rpc.environment import configure_grpc_environment
-from cluster.rpc.identity import Identity
-from cluster.rpc.pool import ConnectionPool
-from node_agent.manager_client import make_session_dialer
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.ids import Id
+from shoal_common.api.reports import ContainerStatus, NodeDescription, TaskStatus
+from shoal_common.api.states import TaskState
+from shoal_common.rpc import loop
+from shoal_common.rpc.environment import configure_grpc_environment
+from shoal_common.rpc.identity import Identity
+from shoal_common.rpc.pool import ConnectionPool
 from testkit.virtual_nodes import make_node_description
 from worker.reporter import StatusReporter
 from worker.session import Session, SessionSettings

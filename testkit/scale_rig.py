@@ -16,20 +16,6 @@ from typing import NoReturn
 
 import msgspec
 
-from cluster.aio.clock import SystemClock
-from cluster.aio.supervise import background
-from cluster.api.changes import ChangeSet, encode_entry
-from cluster.api.cluster_spec import WEB_DEFAULTS_LABEL, ClusterSpec
-from cluster.api.errors import Forbidden
-from cluster.api.ids import Id
-from cluster.api.states import Role
-from cluster.rpc.bootstrap import get_bootstrap_address
-from cluster.rpc.bootstrap_server import BootstrapServer
-from cluster.rpc.framed_server import FramedServer
-from cluster.rpc.identity import Identity, create_csr, generate_private_key
-from cluster.rpc.pending_connections import MAX_PENDING_TOTAL
-from cluster.rpc.pool import ConnectionPool
-from cluster.rpc.server import RpcServer
 from manager.ca.authority import create_root_ca, issue_node_certificate
 from manager.ca.bootstrap import BootstrapConfig, build_bootstrap_changes
 from manager.manager import Manager, ManagerDependencies
@@ -42,6 +28,20 @@ from manager.raft.transport import PeerStreams
 from manager.store.store import Store
 from node_agent.manager_client import make_raft_dialer
 from node_agent.process.system import generate_id, generate_key, generate_serial
+from shoal_common.aio.clock import SystemClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.changes import ChangeSet, encode_entry
+from shoal_common.api.cluster_spec import WEB_DEFAULTS_LABEL, ClusterSpec
+from shoal_common.api.errors import Forbidden
+from shoal_common.api.ids import Id
+from shoal_common.api.states import Role
+from shoal_common.rpc.bootstrap import get_bootstrap_address
+from shoal_common.rpc.bootstrap_server import BootstrapServer
+from shoal_common.rpc.framed_server import FramedServer
+from shoal_common.rpc.identity import Identity, create_csr, generate_private_key
+from shoal_common.rpc.pending_connections import MAX_PENDING_TOTAL
+from shoal_common.rpc.pool import ConnectionPool
+from shoal_common.rpc.server import RpcServer
 from testkit.ports import free_manager_address
 from testkit.scale_process import SessionStats, WorkerPoolConfig
 

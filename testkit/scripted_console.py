@@ -11,11 +11,11 @@ from itertools import count
 from pathlib import Path
 from typing import TypeVar
 
-from client.connection.endpoint import parse_endpoint
-from console.api_client import DaemonClient
-from console.auth.local import ConsoleSettings
-from console.guards import AccessGuard
-from console.server import run_server
+from shoal.client.connection.endpoint import parse_endpoint
+from shoal.console.api_client import DaemonClient
+from shoal.console.auth.local import ConsoleSettings
+from shoal.console.guards import AccessGuard
+from shoal.console.server import run_server
 from testkit.fake_api_data import FakeApiData
 from testkit.scripted_daemon import ScriptedDaemon, serve_daemon
 

@@ -12,37 +12,37 @@ from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.accounts import Accounts, Password
-from cluster.api.changes import Put
-from cluster.api.cluster_spec import ClusterSpec
-from cluster.api.commands import AttributedCommand, Outcome, UnattributedCommand
-from cluster.api.contracts import Caller
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.objects import Cluster, Object
-from cluster.api.root_ca import JoinTokens
-from cluster.api.specs import Labels
-from cluster.api.states import Role
-from cluster.api.teams import Team, TeamRole, Teams
-from cluster.api.web import CONSOLE_LABEL
-from docker_api.http.audit_context import AUDIT_ACTOR
-from docker_api.http.listeners import bind_unix
-from docker_api.http.server import ApiServer
-from docker_api.resources.accounts import AccountsResource
-from docker_api.resources.passwords import PasswordVerifier
-from docker_api.resources.teams import TeamAdminHandlers
-from docker_api.teams.console_listener import create_console_gateway
-from docker_api.teams.gateway import TeamGateway
-from docker_api.teams.own_teams import TeamMemberHandlers
-from docker_api.teams.sessions import SessionManager
 from manager.access.accounts.passwords import hash_password
 from manager.access.teams.scope import get_teams
 from manager.controlapi.control import Control
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
-from node_agent.api.metrics_endpoint import NotFoundUpstream
+from node_agent.docker_api.http.audit_context import AUDIT_ACTOR
+from node_agent.docker_api.http.listeners import bind_unix
+from node_agent.docker_api.http.server import ApiServer
+from node_agent.docker_api.resources.accounts import AccountsResource
+from node_agent.docker_api.resources.passwords import PasswordVerifier
+from node_agent.docker_api.resources.teams import TeamAdminHandlers
+from node_agent.docker_api.teams.console_listener import create_console_gateway
+from node_agent.docker_api.teams.gateway import TeamGateway
+from node_agent.docker_api.teams.own_teams import TeamMemberHandlers
+from node_agent.docker_api.teams.sessions import SessionManager
+from node_agent.listeners.metrics_endpoint import NotFoundUpstream
 from node_agent.process import system
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.access.accounts import Accounts, Password
+from shoal_common.api.access.root_ca import JoinTokens
+from shoal_common.api.access.teams import Team, TeamRole, Teams
+from shoal_common.api.changes import Put
+from shoal_common.api.cluster_spec import ClusterSpec
+from shoal_common.api.commands import AttributedCommand, Outcome, UnattributedCommand
+from shoal_common.api.contracts import Caller
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.ingress.web import CONSOLE_LABEL
+from shoal_common.api.objects import Cluster, Object
+from shoal_common.api.specs import Labels
+from shoal_common.api.states import Role
 from testkit.api_client import ClientResponse, send_request
 from testkit.memory_proposer import MemoryProposer
 

@@ -1,9 +1,9 @@
 """Test helpers that build store snapshots with the store's real `apply` function."""
 
-from cluster.api.changes import Change, ChangeSet, Put
-from cluster.api.objects import Object
 from manager.store.apply import apply_change_set
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from shoal_common.api.changes import Change, ChangeSet, Put
+from shoal_common.api.objects import Object
 
 
 def apply_changes(snapshot: Snapshot, *changes: Change, at: int = 1) -> Snapshot:

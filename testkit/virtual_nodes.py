@@ -8,12 +8,13 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from random import Random
 
-from cluster.api.changes import Change, Put
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.ids import Id, id_from_bytes
-from cluster.api.objects import Network, Node, NodeStatus, Service
-from cluster.api.reports import NodeDescription
-from cluster.api.specs import (
+from manager.store.proposer import Proposer
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.ids import Id, id_from_bytes
+from shoal_common.api.objects import Network, Node, NodeStatus, Service
+from shoal_common.api.reports import NodeDescription
+from shoal_common.api.specs import (
     SECOND,
     ContainerSpec,
     NetworkAttachmentConfig,
@@ -24,8 +25,7 @@ from cluster.api.specs import (
     ServiceSpec,
     TaskSpec,
 )
-from cluster.api.states import NodeState
-from manager.store.proposer import Proposer
+from shoal_common.api.states import NodeState
 
 AMPLE_RESOURCES = Reservations(nano_cpus=1_000 * SECOND, memory_bytes=1 << 50)
 rng = Random(1)

@@ -56,7 +56,7 @@ def count_calls() -> Iterator[Counter[str]]:
 
 
 def _run_cli(output: Path) -> None:
-    from cli.main import main  # noqa: PLC0415 - only in the subprocess
+    from shoal.cli.main import main  # noqa: PLC0415 - only in the subprocess
 
     lines = Counter[CodeType]()
 

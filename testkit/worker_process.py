@@ -13,13 +13,13 @@ from random import Random
 
 import msgspec
 
-from cluster.aio.clock import SystemClock
-from cluster.aio.supervise import background, wait_first
-from cluster.api.assignment import Assignments
-from engine.docker.address import parse_engine_address
-from engine.docker.engine import DockerEngine
+from shoal_common.aio.clock import SystemClock
+from shoal_common.aio.supervise import background, wait_first
+from shoal_common.api.assignment import Assignments
 from testkit.local_images import local_images
 from testkit.memory_sandbox import MemorySandbox
+from worker.engines.docker.address import parse_engine_address
+from worker.engines.docker.engine import DockerEngine
 from worker.reporter import StatusReporter
 from worker.tasks.container_plan import HostInfo
 from worker.tasks.context import WorkerDependencies

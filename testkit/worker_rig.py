@@ -13,13 +13,13 @@ from random import Random
 
 import pytest
 
-from cluster.aio.clock import SystemClock
-from cluster.aio.supervise import background
-from engine.launcher import EngineLauncher
+from shoal_common.aio.clock import SystemClock
+from shoal_common.aio.supervise import background
 from testkit.images import busybox_archive
 from testkit.leftovers import mounts_under, remove_engine
 from testkit.netlab import Host, Lab, engine_skip_reason
 from testkit.waits import wait_until
+from worker.engines.launcher import EngineLauncher
 
 IMAGE = "shoal-test:1"
 

@@ -6,4 +6,6 @@ runner.py       per-task loop: inspects the container and performs the next acti
 lifecycle.py    state machine that selects the action (no I/O)
 journal.py      state that must survive a daemon restart
 interfaces.py   engine and network interfaces
+engines/        Docker, Podman and containerd drivers
+data_plane/     task networking
 """

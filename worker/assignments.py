@@ -9,10 +9,10 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from cluster.api.assignment import AssignedConfig, AssignedSecret, AssignedTask, Assignments
-from cluster.api.endpoint import OverlayNetwork
-from cluster.api.ids import Id
-from cluster.api.values import Value
+from shoal_common.api.assignment import AssignedConfig, AssignedSecret, AssignedTask, Assignments
+from shoal_common.api.ids import Id
+from shoal_common.api.network.endpoint import OverlayNetwork
+from shoal_common.api.values import Value
 
 T = TypeVar("T")
 

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 
-from cluster.aio.byte_stream import (
+from shoal_common.aio.byte_stream import (
     BULK_FLOW,
     INTERACTIVE_FLOW,
     LINGER_TIMEOUT,
@@ -19,11 +19,11 @@ from cluster.aio.byte_stream import (
     SendWindow,
     relay,
 )
-from cluster.aio.clock import Clock
-from cluster.api.assignment import PORT_CONNECTED, NodeImageRequest, OpenStreamRequest, StreamChunk
-from cluster.api.errors import ShoalError
-from cluster.api.ids import Id
-from cluster.api.volume_transfer import VolumeRequest
+from shoal_common.aio.clock import Clock
+from shoal_common.api.assignment import PORT_CONNECTED, NodeImageRequest, OpenStreamRequest, StreamChunk
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.ids import Id
+from shoal_common.api.storage.volume_transfer import VolumeRequest
 from worker.message_stream import MessageStream
 
 MAX_OPEN_STREAMS = 256

@@ -20,16 +20,16 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
-from cluster.aio.byte_stream import ByteStream
-from cluster.api.assignment import AssignedTask, LogRange
-from cluster.api.endpoint import OverlayNetwork
-from cluster.api.errors import ShoalError
-from cluster.api.extensions import Device, DeviceRequest
-from cluster.api.ids import Id
-from cluster.api.port_mismatch import Listeners
-from cluster.api.run_options import RunOptions
-from cluster.api.specs import ContainerSpec, DNSConfig, HealthConfig, LogDriver, PortConfig, Resources
-from cluster.api.values import Value
+from shoal_common.aio.byte_stream import ByteStream
+from shoal_common.api.assignment import AssignedTask, LogRange
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.ids import Id
+from shoal_common.api.network.endpoint import OverlayNetwork
+from shoal_common.api.network.port_mismatch import Listeners
+from shoal_common.api.services.extensions import Device, DeviceRequest
+from shoal_common.api.services.run_options import RunOptions
+from shoal_common.api.specs import ContainerSpec, DNSConfig, HealthConfig, LogDriver, PortConfig, Resources
+from shoal_common.api.values import Value
 
 CLUSTER_LABEL = "shoal.cluster"
 NODE_LABEL = "com.docker.swarm.node.id"

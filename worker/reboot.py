@@ -7,9 +7,9 @@ repeated one never causes a second reboot.
 import logging
 from collections.abc import Awaitable, Callable
 
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import RebootOrder
-from cluster.api.reports import RebootFailure
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import RebootOrder
+from shoal_common.api.reports import RebootFailure
 
 log = logging.getLogger(__name__)
 

@@ -7,13 +7,13 @@ entries.
 
 from collections.abc import AsyncIterator, Mapping
 
-from cluster.aio.clock import Clock
-from cluster.aio.supervise import wait_first
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import ReportedStatus, Statuses
-from cluster.api.ids import Id
-from cluster.api.reports import TaskStatus
-from cluster.api.states import TaskState
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.supervise import wait_first
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import ReportedStatus, Statuses
+from shoal_common.api.ids import Id
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.states import TaskState
 
 MAX_BATCH_SIZE = 200
 """Statuses per message, about 60 KiB."""

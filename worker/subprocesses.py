@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
-from cluster.aio.supervise import run_shielded
+from shoal_common.aio.supervise import run_shielded
 from worker.interfaces import EngineError
 
 _INSTALL_SUBCOMMANDS = {

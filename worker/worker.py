@@ -11,17 +11,17 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from msgspec.structs import asdict
 
-from cluster.aio.backoff import Backoff
-from cluster.aio.clock import align_interval
-from cluster.aio.supervise import wait_first
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import AssignedTask, Assignments
-from cluster.api.endpoint import OverlayNetwork
-from cluster.api.ids import Id
-from cluster.api.reports import TaskStatus
-from cluster.api.specs import SECOND, TaskSpec
-from cluster.api.states import TaskState
-from cluster.api.templates import TemplateError
+from shoal_common.aio.backoff import Backoff
+from shoal_common.aio.clock import align_interval
+from shoal_common.aio.supervise import wait_first
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import AssignedTask, Assignments
+from shoal_common.api.ids import Id
+from shoal_common.api.network.endpoint import OverlayNetwork
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.services.templates import TemplateError
+from shoal_common.api.specs import SECOND, TaskSpec
+from shoal_common.api.states import TaskState
 from worker.assignments import AssignmentSet, apply_assignments
 from worker.interfaces import (
     CLUSTER_LABEL,

@@ -6,7 +6,7 @@ from statistics import median
 from bench.costs import Row
 from bench.endpoints import SHAPES, measure_shape
 from bench.simulated_cluster import one_machine
-from cluster.rpc import loop
+from shoal_common.rpc import loop
 
 ROWS = (
     Row(10, "change", "CPU per endpoint change, 90 nodes and 270 replicas", "ms", "ratio <= 0.25"),

@@ -6,7 +6,7 @@ from statistics import median
 
 from bench.costs import Row
 from bench.simulated_cluster import MeasuredNode, Shape, measured_node, one_machine
-from cluster.rpc import loop
+from shoal_common.rpc import loop
 from testkit.plane_rig import Machines
 
 ROWS = (

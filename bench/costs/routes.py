@@ -13,11 +13,11 @@ from pathlib import Path
 from statistics import median
 
 from bench.costs import Row
-from cluster.kernel.netlink import Netlink
-from cluster.kernel.netns import enter_new_netns
-from data_plane.kernel.reconcile import ReturnPaths  # type: ignore[attr-defined]  # Both versions have it here.
-from data_plane.plan.marks import node_mark
-from data_plane.plan.object_names import ROUTING_MESH_DEVICE, routing_mesh_address
+from shoal_common.kernel.netlink import Netlink
+from shoal_common.kernel.netns import enter_new_netns
+from worker.data_plane.kernel.reconcile import ReturnPaths  # type: ignore[attr-defined]  # Both versions have it here.
+from worker.data_plane.plan.marks import node_mark
+from worker.data_plane.plan.object_names import ROUTING_MESH_DEVICE, routing_mesh_address
 
 ROWS = (
     Row(50, "route", "Cost of a route lookup with 1,000 nodes against none", "x", "<= 1.1"),

@@ -2192,7 +2192,7 @@ components:
       description: The request failed.
       content: {application/json: {schema: {$ref: '#/components/schemas/Error'}}}
   schemas:
-    FileListing: {type: object, description: 'A local tree: `Listing` in cluster/api/project_files.py.'}
+    FileListing: {type: object, description: 'A local tree: `Listing` in shoal_common/api/stacks/project_files.py.'}
     FileComparison: {type: object, description: 'The effect of an upload: `Comparison` in the same file.'}
     Error:
       description: Errors relayed from the container engine may have only `message`.

@@ -14,7 +14,7 @@ import pytest
 
 from integration.apps.examples import POSTGRES
 from integration.apps.image_builder import build_images, read_tagged_name
-from integration.test_backup_repositories import RCLONE
+from integration.storage.test_backup_repositories import RCLONE
 from testkit.assertions import mentions
 from testkit.cluster_rig import REPOSITORY
 from testkit.commands import run

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from integration.apps.image_builder import build_images
-from integration.test_backup_repositories import RCLONE
+from integration.storage.test_backup_repositories import RCLONE
 from testkit.assertions import mentions
 from testkit.commands import run
 from testkit.laptop import Laptop, install_client

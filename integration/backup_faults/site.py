@@ -16,8 +16,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from integration.test_backup_repositories import RCLONE
-from integration.test_volume_full_disk import disk_of
+from integration.storage.test_backup_repositories import RCLONE
+from integration.storage.test_volume_full_disk import disk_of
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
 from testkit.forked_cli import shoal
 from testkit.images import busybox_archive

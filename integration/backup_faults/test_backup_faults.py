@@ -23,7 +23,7 @@ from integration.backup_faults.site import (
     run,
     start_site,
 )
-from integration.test_volume_full_disk import disk_of
+from integration.storage.test_volume_full_disk import disk_of
 from testkit.assertions import mentions
 from testkit.cluster_rig import REPOSITORY, Daemon
 from testkit.restic_repository import run_restic, write_lock

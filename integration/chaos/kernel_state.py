@@ -13,11 +13,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from cluster.kernel.netns import enter_netns
-from data_plane.plan.node_state import NodeNetworkState
-from data_plane.plan.object_names import derive_mac
-from data_plane.runtime_files import STATE_FILE, StateFile
+from shoal_common.kernel.netns import enter_netns
 from testkit.plane_oracle import compute_plan, find_drift
+from worker.data_plane.plan.node_state import NodeNetworkState
+from worker.data_plane.plan.object_names import derive_mac
+from worker.data_plane.runtime_files import STATE_FILE, StateFile
 
 if TYPE_CHECKING:  # A daemon must configure gRPC before anything imports it.
     from testkit.cluster_rig import Daemon
@@ -65,10 +65,10 @@ def read_comparisons(daemon: "Daemon") -> tuple[int, list[str]]:
 
 
 def main() -> None:
-    from data_plane.kernel_datapath import KernelDatapath  # noqa: PLC0415 - only the daemon needs these
     from node_agent import main as shoald  # noqa: PLC0415
+    from worker.data_plane.kernel_datapath import KernelDatapath  # noqa: PLC0415 - only the daemon needs these
 
-    apply, log = KernelDatapath.apply, logging.getLogger("data_plane")
+    apply, log = KernelDatapath.apply, logging.getLogger("worker.data_plane")
     applied: dict[KernelDatapath, NodeNetworkState] = {}
 
     async def compare_and_apply(

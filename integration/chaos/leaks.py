@@ -12,9 +12,9 @@ from ipaddress import ip_address, ip_network
 from pathlib import Path
 from typing import Any
 
-from cluster.kernel.syscalls import pidfd_getfd, pidfd_open
 from integration.chaos import workloads
 from integration.chaos.machines import Machine, read_command_name
+from shoal_common.kernel.syscalls import pidfd_getfd, pidfd_open
 from testkit.api_client import get
 from worker.interfaces import TASK_LABEL
 

@@ -14,7 +14,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from cluster.rpc.environment import configure_grpc_environment
+from shoal_common.rpc.environment import configure_grpc_environment
 
 MAX_TRACKED_REQUESTS = 1_000
 _MALLINFO_FIELDS = "arena ordblks smblks hblks hblkhd usmblks fsmblks uordblks fordblks keepcost"
@@ -40,7 +40,7 @@ def _lower_capacities() -> None:
     vars(config).update(RaftConfig=ShortLog)
     vars(snapshot).update(MAX_TRACKED_REQUESTS=MAX_TRACKED_REQUESTS, MAX_AUDIT_RECORDS=500)
 
-    from docker_api.resources import event_log  # noqa: PLC0415
+    from node_agent.docker_api.resources import event_log  # noqa: PLC0415
 
     vars(event_log).update(MAX_EVENTS=200, MAX_TASK_EVENTS=200, MAX_PROBLEM_EVENTS=40)
 

@@ -13,13 +13,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
 from integration.chaos import measured_daemon
 from manager.raft.core import state
 from node_agent.config import Config
-from node_agent.engines import factory
-from node_agent.engines.components import EngineComponents
-from node_agent.engines.factory import open_engine_components
+from node_agent.engine_setup import factory
+from node_agent.engine_setup.components import EngineComponents
+from node_agent.engine_setup.factory import open_engine_components
+from shoal_common.aio.clock import Clock
 from testkit.memory_engine import ContainerBehavior, MemoryEngine
 from testkit.memory_images import MemoryImageStore
 from testkit.memory_networks import MemoryNetworks

@@ -18,7 +18,7 @@ from typing import Protocol
 import pytest
 from playwright.sync_api import Browser, BrowserContext, Page, expect, sync_playwright
 
-from console.undo import MAX_UNDO_ENTRIES
+from shoal.console.undo import MAX_UNDO_ENTRIES
 from testkit.api_client import send_request
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.console_rig import BROWSER_FLAGS, CHROMIUM, RunningConsole, console

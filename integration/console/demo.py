@@ -60,7 +60,7 @@ def main() -> int:
             fill(first)
             with suppress(KeyboardInterrupt):
                 subprocess.run(
-                    (sys.executable, "-m", "cli.main", "-H", first.url, "console"),
+                    (sys.executable, "-m", "shoal.cli.main", "-H", first.url, "console"),
                     cwd=REPOSITORY,
                     check=False,
                 )

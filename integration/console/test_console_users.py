@@ -15,11 +15,11 @@ import pytest
 from aiohttp import web
 from playwright.sync_api import Browser, Page, expect
 
-from cluster.api.teams import TeamRole
-from console.auth.hosted import HostedAuthenticator
-from console.auth.session import WebSocketRegistry
-from console.server import Console
 from integration.console.tables import table_entries
+from shoal.console.auth.hosted import HostedAuthenticator
+from shoal.console.auth.session import WebSocketRegistry
+from shoal.console.server import Console
+from shoal_common.api.access.teams import TeamRole
 from testkit.certificates import Authority
 from testkit.sign_in_rig import PASSWORD, sign_in_rig
 

@@ -15,8 +15,8 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from host_tools.recovery.inventory import read_log
-from integration.expired_certs import LIFETIME, age, authority_of
+from integration.access.expired_certs import LIFETIME, age, authority_of
+from node_agent.host_tools.recovery.inventory import read_log
 from node_agent.state.quarantine import list_quarantined_logs
 from testkit.api_client import RequestFailed
 from testkit.cluster_rig import Cluster, Daemon

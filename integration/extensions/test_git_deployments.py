@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from cluster.api.images import DIRECTORY_IMAGE_LABEL
-from cluster.api.specs import STACK_LABEL
+from shoal_common.api.images.images import DIRECTORY_IMAGE_LABEL
+from shoal_common.api.specs import STACK_LABEL
 from testkit.assertions import mentions
 from testkit.git_server import Repository, serve_repository
 from testkit.images import FOREVER

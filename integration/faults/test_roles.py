@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.rpc.identity import parse_certificate
 from integration.faults.rig import create, local_state, managers_but, nodes, reachable, running, states
+from shoal_common.rpc.identity import parse_certificate
 from testkit.assertions import fails_with
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.commands import CommandFailed

@@ -187,7 +187,18 @@ def test_no_acknowledged_transaction_is_lost_in_ten_moves_and_by_a_killed_leader
 
 
 def begin_move(asked: Daemon, target: Daemon, name: str = "count") -> "subprocess.Popen[str]":
-    command = (sys.executable, "-P", "-m", "cli.main", "-H", asked.url, "volume", "move", name, target.name)
+    command = (
+        sys.executable,
+        "-P",
+        "-m",
+        "shoal.cli.main",
+        "-H",
+        asked.url,
+        "volume",
+        "move",
+        name,
+        target.name,
+    )
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
 

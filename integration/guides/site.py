@@ -18,7 +18,7 @@ import yaml
 
 from integration.apps.examples import POSTGRES
 from integration.apps.image_builder import build_images, read_tagged_name
-from integration.test_backup_repositories import RCLONE
+from integration.storage.test_backup_repositories import RCLONE
 from testkit.cloud_lab import Cloud
 from testkit.cluster_rig import REPOSITORY
 from testkit.commands import CommandFailed

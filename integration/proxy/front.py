@@ -10,19 +10,19 @@ from typing import Any
 
 import uvloop
 
-from cluster.aio.clock import SystemClock
-from docker_api.http.listeners import ApiListener, bind_tcp, bind_unix
-from docker_api.http.server import ApiServer
-from docker_api.passthrough.engine_proxy import EngineProxy
-from docker_api.passthrough.request_rewriter import RequestRewriter
-from docker_api.resources.event_merge import Event
-from docker_api.resources.events import EventsResource
-from docker_api.resources.system import ProductInfo, SystemHandlers
-from engine.docker.address import parse_engine_address
-from engine.docker.client import EngineClient
-from node_agent.api.sockets import load_api_tls_context
 from node_agent.config import Config
+from node_agent.docker_api.http.listeners import ApiListener, bind_tcp, bind_unix
+from node_agent.docker_api.http.server import ApiServer
+from node_agent.docker_api.passthrough.engine_proxy import EngineProxy
+from node_agent.docker_api.passthrough.request_rewriter import RequestRewriter
+from node_agent.docker_api.resources.event_merge import Event
+from node_agent.docker_api.resources.events import EventsResource
+from node_agent.docker_api.resources.system import ProductInfo, SystemHandlers
+from node_agent.listeners.sockets import load_api_tls_context
+from shoal_common.aio.clock import SystemClock
 from testkit.no_cluster_networks import NoClusterNetworks
+from worker.engines.docker.address import parse_engine_address
+from worker.engines.docker.client import EngineClient
 
 
 class OutsideASwarm:

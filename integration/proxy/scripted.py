@@ -13,14 +13,14 @@ from typing import Any
 import pytest
 import uvloop
 
-from cluster.aio.supervise import background
-from docker_api.http.listeners import ApiListener, bind_unix
-from docker_api.http.routing import Route
-from docker_api.http.server import ApiServer
-from docker_api.passthrough.engine_proxy import EngineProxy
-from engine.docker.address import parse_engine_address
-from engine.docker.client import EngineClient
+from node_agent.docker_api.http.listeners import ApiListener, bind_unix
+from node_agent.docker_api.http.routing import Route
+from node_agent.docker_api.http.server import ApiServer
+from node_agent.docker_api.passthrough.engine_proxy import EngineProxy
+from shoal_common.aio.supervise import background
 from testkit.waits import WAIT_TIMEOUT
+from worker.engines.docker.address import parse_engine_address
+from worker.engines.docker.client import EngineClient
 
 Script = Callable[[str, asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 

@@ -86,7 +86,7 @@ class Client:
         return done.stdout.decode().strip()
 
     def at_terminal(self, *words: str) -> Terminal:
-        return Terminal([sys.executable, "-m", "cli.main", *self.where, *words], cwd=ROOT)
+        return Terminal([sys.executable, "-m", "shoal.cli.main", *self.where, *words], cwd=ROOT)
 
 
 @pytest.fixture(scope="module")
@@ -250,7 +250,7 @@ WITH_ITS_PEAK = """
 import re, runpy
 from pathlib import Path
 try:
-    runpy.run_module("cli.main", run_name="__main__", alter_sys=True)
+    runpy.run_module("shoal.cli.main", run_name="__main__", alter_sys=True)
 finally:
     Path("peak").write_text(re.search(r"VmHWM:\\s+(\\d+)", Path("/proc/self/status").read_text())[1])
 """

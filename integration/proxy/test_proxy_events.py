@@ -11,21 +11,21 @@ from urllib.parse import quote
 
 import pytest
 
-from cluster.aio.clock import SystemClock
-from cluster.aio.supervise import background
-from docker_api.http.listeners import bind_unix
-from docker_api.http.server import ApiServer
-from docker_api.passthrough.engine_proxy import EngineProxy
-from docker_api.resources.event_merge import Actor, Event
-from docker_api.resources.events import EventsResource
-from engine.docker.address import parse_engine_address
-from engine.docker.client import EngineClient
 from integration.proxy.conftest import Docker
 from integration.proxy.front import front
 from integration.proxy.scripted import Client, ScriptedEngine
+from node_agent.docker_api.http.listeners import bind_unix
+from node_agent.docker_api.http.server import ApiServer
+from node_agent.docker_api.passthrough.engine_proxy import EngineProxy
+from node_agent.docker_api.resources.event_merge import Actor, Event
+from node_agent.docker_api.resources.events import EventsResource
+from shoal_common.aio.clock import SystemClock
+from shoal_common.aio.supervise import background
 from testkit.assertions import mentions
 from testkit.netlab import Engine
 from testkit.waits import WAIT_TIMEOUT
+from worker.engines.docker.address import parse_engine_address
+from worker.engines.docker.client import EngineClient
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from cluster.api.errors import Conflict, NotFound, OutOfSequence, Unavailable
-from docker_api.http.messages import (
+from integration.proxy.scripted import Stage, on_both_loops
+from node_agent.docker_api.http.messages import (
     ApiRequest,
     ApiResponse,
     ByteStream,
@@ -16,8 +16,8 @@ from docker_api.http.messages import (
     StreamingResponse,
     json_response,
 )
-from docker_api.http.routing import Route
-from integration.proxy.scripted import Stage, on_both_loops
+from node_agent.docker_api.http.routing import Route
+from shoal_common.api.errors import Conflict, NotFound, OutOfSequence, Unavailable
 
 ERRORS = {
     "conflict": Conflict("taken"),

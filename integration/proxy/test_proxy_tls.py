@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from cluster.http.connection import AsyncConnection, HangupMonitor
-from cluster.http.tls import TlsCodec
-from docker_api.http.listeners import bind_tcp
 from integration.proxy.conftest import ROOT, Docker, terminate_process
 from integration.proxy.front import verified_tls
 from integration.proxy.scripted import staged
+from node_agent.docker_api.http.listeners import bind_tcp
+from shoal_common.http.connection import AsyncConnection, HangupMonitor
+from shoal_common.http.tls import TlsCodec
 from testkit.certificates import Authority
 from testkit.netlab import Engine
 from testkit.ports import free_port
@@ -164,7 +164,7 @@ def test_our_own_command_line_accepts_what_dockers_does(remote: Docker, shown: P
         line = [
             sys.executable,
             "-m",
-            "cli.main",
+            "shoal.cli.main",
             "-H",
             remote.env["DOCKER_HOST"],
             "--tlsverify",

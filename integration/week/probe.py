@@ -9,8 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from cluster.kernel.netns import enter_netns
 from integration.week.application import IMAGE, MAIN, SERVICES, SYNTAX_ERROR
+from shoal_common.kernel.netns import enter_netns
 from testkit.api_client import filtered, get
 from testkit.cluster_rig import Daemon
 from testkit.images import busybox_archive

@@ -9,19 +9,19 @@ import re
 from collections.abc import Iterator
 from shlex import quote
 
-from cluster.api.cluster_spec import ALLOW_HOST_PATHS_LABEL, ALLOW_PRIVILEGED_LABEL
-from cluster.api.errors import Forbidden
-from cluster.api.extensions import Extensions
-from cluster.api.host_paths import (
+from manager.store.snapshot import Snapshot
+from shoal_common.api.access.host_paths import (
     HostAccess,
     host_access_for_path,
     host_access_for_volume,
     is_host_access_allowed,
 )
-from cluster.api.objects import Service
-from cluster.api.run_options import RunOptions
-from cluster.api.specs import Mount, Privileges, ServiceSpec
-from manager.store.snapshot import Snapshot
+from shoal_common.api.cluster_spec import ALLOW_HOST_PATHS_LABEL, ALLOW_PRIVILEGED_LABEL
+from shoal_common.api.errors import Forbidden
+from shoal_common.api.objects import Service
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.services.run_options import RunOptions
+from shoal_common.api.specs import Mount, Privileges, ServiceSpec
 
 SAFE_CAPABILITIES = frozenset(
     {

@@ -8,9 +8,9 @@ from collections.abc import Collection, Mapping
 from ipaddress import IPv4Address, IPv4Network
 from itertools import chain
 
-from cluster.api.objects import Network
-from cluster.api.specs import IPAMConfig
 from manager.allocator.subnets import parse_ipv4_network
+from shoal_common.api.objects import Network
+from shoal_common.api.specs import IPAMConfig
 
 
 class AddressPool:

@@ -2,13 +2,13 @@
 
 from collections.abc import Iterator
 
-from cluster.api.ids import Id
-from cluster.api.objects import Network, Service
-from cluster.api.specs import Mode, ServiceSpec, replica_count, service_mode
-from cluster.api.states import Kind
 from manager.allocator.addresses import AddressPool, create_address_pool
 from manager.allocator.context import list_swarm_attachments
 from manager.store.snapshot import Snapshot
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Network, Service
+from shoal_common.api.specs import Mode, ServiceSpec, replica_count, service_mode
+from shoal_common.api.states import Kind
 
 NEARLY_FULL_THRESHOLD = 0.8
 """Address utilization at which a network triggers a warning."""

@@ -6,16 +6,16 @@ The snapshot is immutable, so allocations made during the pass are layered on to
 from collections.abc import Mapping
 from functools import cached_property
 
-from cluster.api.ids import Id
-from cluster.api.objects import Network, Service
-from cluster.api.specs import PREDEFINED_NETWORKS, NetworkAttachmentConfig, TaskSpec
-from cluster.api.web import WebRoute
 from manager.allocator.addresses import AddressPool
 from manager.allocator.ports import PortAllocator
 from manager.allocator.subnets import parse_ipv4_network
 from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.web import routes
+from shoal_common.api.ids import Id
+from shoal_common.api.ingress.web import WebRoute
+from shoal_common.api.objects import Network, Service
+from shoal_common.api.specs import PREDEFINED_NETWORKS, NetworkAttachmentConfig, TaskSpec
 
 
 class AllocationContext:

@@ -5,9 +5,6 @@ See manager/loops/leader_loop.py.
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from cluster.api.ids import Id
-from cluster.api.objects import Service
-from cluster.api.states import Kind, TaskState
 from manager.allocator.plan import AllocationKey, list_allocation_keys, plan
 from manager.loops.leader_loop import NEVER, Proposal, StoreDelta, WorkQueue
 from manager.store.indexes import get_published_ports
@@ -16,6 +13,9 @@ from manager.store.snapshot import Changes, Snapshot
 from manager.web.routes import get_protected_scopes, get_traefik_routes
 from manager.web.traefik.labels import TraefikTranslation
 from manager.web.traefik.rules import MatchScope
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service
+from shoal_common.api.states import Kind, TaskState
 
 
 class Allocator:

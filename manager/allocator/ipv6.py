@@ -7,13 +7,13 @@ allocated. It is one of 65,536 in the cluster's unique local address range (RFC 
 import hashlib
 from ipaddress import IPv6Network, ip_network
 
-from cluster.api.addresses import MIN_IPV6_MTU
-from cluster.api.endpoint import is_encrypted, parse_mtu_option
-from cluster.api.features import IPV6
-from cluster.api.ids import Id
-from cluster.api.objects import Network
-from cluster.api.specs import IPAM, NetworkSpec
 from manager.store.snapshot import Snapshot
+from shoal_common.api.features import IPV6
+from shoal_common.api.ids import Id
+from shoal_common.api.network.addresses import MIN_IPV6_MTU
+from shoal_common.api.network.endpoint import is_encrypted, parse_mtu_option
+from shoal_common.api.objects import Network
+from shoal_common.api.specs import IPAM, NetworkSpec
 
 _MAX_PREFIX_LENGTH = 96
 """Longest prefix that leaves 32 bits for the IPv4 address."""

@@ -2,9 +2,9 @@
 
 from collections.abc import Sequence
 
-from cluster.api.changes import Change, Remove
-from cluster.api.states import Kind
 from manager.store.snapshot import Snapshot
+from shoal_common.api.changes import Change, Remove
+from shoal_common.api.states import Kind
 
 
 def plan(snapshot: Snapshot) -> Sequence[Change]:

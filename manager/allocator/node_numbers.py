@@ -7,10 +7,10 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Put
-from cluster.api.ids import Id
 from manager.store.peers import iter_free_node_numbers
 from manager.store.snapshot import Snapshot
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.ids import Id
 
 
 def plan(snapshot: Snapshot, nodes: Iterable[Id]) -> list[Change]:

@@ -6,11 +6,11 @@ from zlib import crc32
 
 from msgspec.structs import replace
 
-from cluster.api.ids import Id
-from cluster.api.objects import Service
-from cluster.api.specs import PortConfig
 from manager.store.indexes import PortKey
 from manager.store.snapshot import Snapshot
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service
+from shoal_common.api.specs import PortConfig
 
 DYNAMIC_PORTS = range(30000, 32768)
 _PREFERRED_WEB_PORTS = DYNAMIC_PORTS[-1000:]

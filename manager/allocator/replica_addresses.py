@@ -7,12 +7,12 @@ released it and its last task has terminated.
 
 from collections.abc import Mapping
 
-from cluster.api.ids import Id
-from cluster.api.objects import Endpoint, Service
-from cluster.api.specs import replica_count
 from manager.allocator.addresses import AddressPool
 from manager.allocator.context import AllocationContext, list_swarm_attachments
 from manager.store.snapshot import Snapshot
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Endpoint, Service
+from shoal_common.api.specs import replica_count
 
 
 def allocate_replica_addresses(service: Service, context: AllocationContext) -> dict[Id, Mapping[int, str]]:

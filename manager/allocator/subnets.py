@@ -8,8 +8,8 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Network, ip_address, ip_network
 
-from cluster.api.objects import Network, Node
 from manager.store.snapshot import Snapshot
+from shoal_common.api.objects import Network, Node
 
 AddressRange = tuple[int, int]
 """Inclusive range of IPv4 addresses, as integers."""

@@ -13,11 +13,11 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from msgspec import Struct
 
-from cluster.api.errors import InvalidArgument
-from cluster.api.ids import Id
-from cluster.api.states import Role
-from cluster.rpc import cert_validity
-from cluster.rpc.identity import load_key, role_name
+from shoal_common.api.errors import InvalidArgument
+from shoal_common.api.ids import Id
+from shoal_common.api.states import Role
+from shoal_common.rpc import cert_validity
+from shoal_common.rpc.identity import load_key, role_name
 
 NOT_BEFORE_BACKDATE = datetime.timedelta(seconds=cert_validity.CERT_BACKDATE_SECONDS)
 ROOT_LIFETIME = datetime.timedelta(days=365 * 20)

@@ -4,18 +4,18 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from cluster.api.changes import Change, Put
-from cluster.api.cluster_spec import ClusterSpec
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.ids import Id
-from cluster.api.objects import Cluster, Network, Node, NodeStatus, RaftMember
-from cluster.api.reports import NodeDescription
-from cluster.api.root_ca import JoinTokens, RootCA
-from cluster.api.specs import NetworkSpec, NodeSpec
-from cluster.api.states import Availability, Role
-from cluster.api.wireguard import WireGuardStatus
-from cluster.rpc.tokens import JoinToken, ca_digest
 from manager.ca.authority import CAKeyPair
+from shoal_common.api.access.root_ca import JoinTokens, RootCA
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.cluster_spec import ClusterSpec
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.ids import Id
+from shoal_common.api.network.wireguard import WireGuardStatus
+from shoal_common.api.objects import Cluster, Network, Node, NodeStatus, RaftMember
+from shoal_common.api.reports import NodeDescription
+from shoal_common.api.specs import NetworkSpec, NodeSpec
+from shoal_common.api.states import Availability, Role
+from shoal_common.rpc.tokens import JoinToken, ca_digest
 
 
 class BootstrapConfig(Struct, frozen=True, kw_only=True):

@@ -7,10 +7,10 @@ into a GET, which cannot carry a signing request.
 import ssl
 from urllib.parse import urljoin
 
-from cluster.api.errors import InvalidArgument
-from cluster.http.client import HttpResponse, send_request
-from cluster.http.dial import connect, resolve_host
-from cluster.http.urls import ParsedUrl, parse_url, strip_url_credentials
+from shoal_common.api.errors import InvalidArgument
+from shoal_common.http.client import HttpResponse, send_request
+from shoal_common.http.dial import connect, resolve_host
+from shoal_common.http.urls import ParsedUrl, parse_url, strip_url_credentials
 
 MAX_RESPONSE_BYTES = 256 * 1024
 _MAX_REDIRECTS = 10

@@ -14,17 +14,17 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from msgspec import Struct
 
-from cluster.api.cluster_spec import ExternalCA
-from cluster.api.errors import InvalidArgument, ShoalError, Unavailable
-from cluster.api.ids import Id
-from cluster.api.objects import Cluster
-from cluster.api.states import Role
-from cluster.http.trust import load_client_context
-from cluster.http.urls import strip_url_credentials
-from cluster.rpc.identity import CertificateInfo, Identity, parse_certificate, role_name
-from cluster.rpc.tls import load_identity
 from manager.ca.cfssl import post_sign_request
 from manager.ca.trust import get_issuing_ca, get_trust_bundle
+from shoal_common.api.cluster_spec import ExternalCA
+from shoal_common.api.errors import InvalidArgument, ShoalError, Unavailable
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Cluster
+from shoal_common.api.states import Role
+from shoal_common.http.trust import load_client_context
+from shoal_common.http.urls import strip_url_credentials
+from shoal_common.rpc.identity import CertificateInfo, Identity, parse_certificate, role_name
+from shoal_common.rpc.tls import load_identity
 
 log = logging.getLogger(__name__)
 

@@ -7,22 +7,22 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Put
-from cluster.api.contracts import NodeJoinRequest
-from cluster.api.errors import Conflict, FailedPrecondition, InvalidArgument, NodeRemoved, Unauthorized
-from cluster.api.features import format_level_mismatch
-from cluster.api.ids import Id, is_id
-from cluster.api.objects import Cluster, Node, NodeStatus
-from cluster.api.reports import NodeDescription
-from cluster.api.specs import NodeSpec
-from cluster.api.states import NodeState, Role
-from cluster.api.wireguard import WireGuardPhase, compute_mesh_address
-from cluster.rpc.expired_renewal import ExpiredRenewalRequest, is_issued_by_roots
-from cluster.rpc.identity import parse_issuer
-from cluster.rpc.tokens import matches_token_secret
 from manager.ca.trust import get_trust_bundle
 from manager.store.peers import MAX_NODE_NUMBER, iter_free_node_numbers
 from manager.store.snapshot import Snapshot
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.contracts import NodeJoinRequest
+from shoal_common.api.errors import Conflict, FailedPrecondition, InvalidArgument, NodeRemoved, Unauthorized
+from shoal_common.api.features import format_level_mismatch
+from shoal_common.api.ids import Id, is_id
+from shoal_common.api.network.wireguard import WireGuardPhase, compute_mesh_address
+from shoal_common.api.objects import Cluster, Node, NodeStatus
+from shoal_common.api.reports import NodeDescription
+from shoal_common.api.specs import NodeSpec
+from shoal_common.api.states import NodeState, Role
+from shoal_common.rpc.expired_renewal import ExpiredRenewalRequest, is_issued_by_roots
+from shoal_common.rpc.identity import parse_issuer
+from shoal_common.rpc.tokens import matches_token_secret
 
 
 class IssuanceDecision(Struct, frozen=True, kw_only=True):

@@ -8,16 +8,16 @@ from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.cluster_spec import CAConfig
-from cluster.api.errors import InvalidArgument
-from cluster.api.objects import Cluster, Node
-from cluster.api.root_ca import JoinTokens, RootCA, RootRotation
-from cluster.rpc.identity import generate_private_key, parse_issuer
-from cluster.rpc.tokens import rebind_token_to_root
 from manager.ca.authority import CAKeyPair, create_root_ca, cross_sign, import_root_ca
 from manager.ca.trust import get_issuing_ca
 from manager.store.snapshot import Snapshot
+from shoal_common.api.access.root_ca import JoinTokens, RootCA, RootRotation
+from shoal_common.api.changes import Put
+from shoal_common.api.cluster_spec import CAConfig
+from shoal_common.api.errors import InvalidArgument
+from shoal_common.api.objects import Cluster, Node
+from shoal_common.rpc.identity import generate_private_key, parse_issuer
+from shoal_common.rpc.tokens import rebind_token_to_root
 
 SerialGenerator = Callable[[], int]
 

@@ -5,26 +5,6 @@ from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.api.assignment import ManagerAddr
-from cluster.api.changes import Change, Put
-from cluster.api.contracts import (
-    Ack,
-    Caller,
-    CertificateRequest,
-    IssuedCertificate,
-    JoinedNode,
-    NodeJoinRequest,
-    WireGuardAssignment,
-    WireGuardReport,
-)
-from cluster.api.errors import FailedPrecondition, NodeRemoved, Unavailable
-from cluster.api.ids import Id
-from cluster.api.objects import Cluster
-from cluster.api.specs import SECOND
-from cluster.api.states import Role
-from cluster.rpc.cert_validity import describe_validity_error
-from cluster.rpc.expired_renewal import ExpiredRenewalRequest, verify_renewal_request
 from manager.ca.authority import issue_node_certificate, parse_root_certificate
 from manager.ca.external import Signer, get_active_external_cas
 from manager.ca.join import (
@@ -41,6 +21,26 @@ from manager.loops.commit import commit_with_retry
 from manager.store.peers import get_bootstrap_peers
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
+from shoal_common.aio.clock import Clock
+from shoal_common.api.assignment import ManagerAddr
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.contracts import (
+    Ack,
+    Caller,
+    CertificateRequest,
+    IssuedCertificate,
+    JoinedNode,
+    NodeJoinRequest,
+    WireGuardAssignment,
+    WireGuardReport,
+)
+from shoal_common.api.errors import FailedPrecondition, NodeRemoved, Unavailable
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Cluster
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import Role
+from shoal_common.rpc.cert_validity import describe_validity_error
+from shoal_common.rpc.expired_renewal import ExpiredRenewalRequest, verify_renewal_request
 
 
 def get_wireguard_assignment(snapshot: Snapshot, node_id: Id) -> WireGuardAssignment | None:

@@ -3,8 +3,8 @@
 The bundle contains only the issuing root, except during a rotation.
 """
 
-from cluster.api.objects import Cluster
 from manager.ca.authority import CAKeyPair
+from shoal_common.api.objects import Cluster
 
 
 def get_issuing_ca(cluster: Cluster) -> CAKeyPair:

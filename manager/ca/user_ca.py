@@ -13,9 +13,6 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from msgspec import Struct
 
-from cluster.api.ids import Id
-from cluster.api.teams import Teams
-from cluster.rpc.identity import Identity, generate_private_key, load_key
 from manager.ca.authority import (
     NOT_BEFORE_BACKDATE,
     CAKeyPair,
@@ -24,6 +21,9 @@ from manager.ca.authority import (
     create_root_ca,
     parse_signing_key,
 )
+from shoal_common.api.access.teams import Teams
+from shoal_common.api.ids import Id
+from shoal_common.rpc.identity import Identity, generate_private_key, load_key
 
 _SERVER_COMMON_NAME = "shoal-managers"
 

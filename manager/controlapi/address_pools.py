@@ -8,13 +8,13 @@ from ipaddress import IPv4Network
 
 from msgspec.structs import replace
 
-from cluster.api.address_pools import ADDRESS_POOL_LABEL, parse_address_pools
-from cluster.api.changes import Change, Put
-from cluster.api.errors import InvalidArgument
-from cluster.api.objects import Cluster
 from manager.allocator import subnets
 from manager.controlapi.networks import get_requested_subnets
 from manager.store.snapshot import Snapshot
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.errors import InvalidArgument
+from shoal_common.api.network.address_pools import ADDRESS_POOL_LABEL, parse_address_pools
+from shoal_common.api.objects import Cluster
 
 
 def apply_pool_setting(snapshot: Snapshot, cluster: Cluster) -> tuple[Cluster, tuple[Change, ...]]:

@@ -6,12 +6,12 @@ compares admission with and without every function in this module.
 
 import msgspec
 
-from cluster.api.extensions import Extensions
-from cluster.api.objects import Service
-from cluster.api.specs import ServiceSpec
 from manager.store.service_keys import iter_service_keys
 from manager.store.snapshot import Snapshot
 from manager.store.templates import NO_EXTENSIONS
+from shoal_common.api.objects import Service
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import ServiceSpec
 
 
 def has_options(extensions: Extensions | None) -> bool:

@@ -1,18 +1,21 @@
 """Audit log entries, as shown by `shoal audit`. Pure.
 
-Each command in `cluster.api.commands` supplies its own description. Object names are resolved from the store.
+Each command in `shoal_common.api.commands` supplies its own description. Object names are resolved from the
+store.
 """
 
 from typing import assert_never
 
-from cluster.api.accounts import Session
-from cluster.api.changes import AuditEntry
-from cluster.api.commands import ObjectRef, UnattributedCommand, UpdateCluster
-from cluster.api.ids import Id
-from cluster.api.objects import Config, Network, Secret, Service
-from cluster.api.specs import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
-from cluster.api.states import Kind
-from cluster.api.teams import (
+from manager.access.teams.scope import get_teams, infer_stack, resolve_stack
+from manager.controlapi.setting_changes import (
+    describe_receivers,
+    describe_swarm_changes,
+    describe_team_changes,
+)
+from manager.store.snapshot import Snapshot
+from manager.store.volume_stacks import get_volume_stacks
+from shoal_common.api.access.accounts import Session
+from shoal_common.api.access.teams import (
     CredentialChange,
     PutCertificate,
     PutIdentity,
@@ -31,14 +34,12 @@ from cluster.api.teams import (
     Token,
     TouchSessions,
 )
-from manager.access.teams.scope import get_teams, infer_stack, resolve_stack
-from manager.controlapi.setting_changes import (
-    describe_receivers,
-    describe_swarm_changes,
-    describe_team_changes,
-)
-from manager.store.snapshot import Snapshot
-from manager.store.volume_stacks import get_volume_stacks
+from shoal_common.api.changes import AuditEntry
+from shoal_common.api.commands import ObjectRef, UnattributedCommand, UpdateCluster
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Config, Network, Secret, Service
+from shoal_common.api.specs import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
+from shoal_common.api.states import Kind
 
 
 def build_audit_entry(snapshot: Snapshot, command: UnattributedCommand, actor: str) -> AuditEntry:

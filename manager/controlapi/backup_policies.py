@@ -9,15 +9,6 @@ from shlex import quote
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, ChangeSet, Put, Remove
-from cluster.api.commands import AsUser, Command, CreateService, DeployStack, SetBackupPolicy, UpdateService
-from cluster.api.errors import Conflict, InvalidArgument
-from cluster.api.features import BACKUP_POLICIES
-from cluster.api.ids import Id
-from cluster.api.objects import Service, Volume
-from cluster.api.states import Kind
-from cluster.api.volume_backups import merge_retention
-from cluster.api.volumes import SCHEDULE_OFF, BackupPolicy
 from manager.controlapi.admission import Admission, admit_update
 from manager.controlapi.backup_repository import require_backup_repository
 from manager.controlapi.volume_moves import resolve_pinned_volume
@@ -31,6 +22,22 @@ from manager.store.backup_policies import (
 from manager.store.service_keys import has_backup_options
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import service_mounts_volume
+from shoal_common.api.changes import Change, ChangeSet, Put, Remove
+from shoal_common.api.commands import (
+    AsUser,
+    Command,
+    CreateService,
+    DeployStack,
+    SetBackupPolicy,
+    UpdateService,
+)
+from shoal_common.api.errors import Conflict, InvalidArgument
+from shoal_common.api.features import BACKUP_POLICIES
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service, Volume
+from shoal_common.api.states import Kind
+from shoal_common.api.storage.volume_backups import merge_retention
+from shoal_common.api.storage.volumes import SCHEDULE_OFF, BackupPolicy
 
 
 # -- changes to a volume -------------------------------------------------------------------------------------

@@ -1,15 +1,15 @@
 """Backup repository settings and credentials, sent to nodes with each request. Pure."""
 
-from cluster.api.backup_settings import (
+from manager.secrets.secret_consumers import SecretParser, get_usable_secret_data, parse_ssh_key
+from manager.store.snapshot import Snapshot
+from shoal_common.api.errors import FailedPrecondition
+from shoal_common.api.storage.backup_settings import (
     BackupSettings,
     build_repository_url,
     parse_backup_settings,
     parse_restic_environment,
 )
-from cluster.api.errors import FailedPrecondition
-from cluster.api.volume_backups import BackupStore
-from manager.secrets.secret_consumers import SecretParser, get_usable_secret_data, parse_ssh_key
-from manager.store.snapshot import Snapshot
+from shoal_common.api.storage.volume_backups import BackupStore
 
 BACKUP_SETUP_COMMAND = "shoal cluster backup enable REPOSITORY --credentials FILE --recovery-file FILE"
 

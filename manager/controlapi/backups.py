@@ -8,29 +8,6 @@ from shlex import quote
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Put, RecordRequest
-from cluster.api.cluster_backups import LOST_NODE, PENDING_RESTORE_NODE
-from cluster.api.commands import BackUpVolume, RestoreService, RestoreVolume, StopVolumeJob
-from cluster.api.errors import Conflict, FailedPrecondition, NotFound
-from cluster.api.features import BACKUPS
-from cluster.api.ids import Id
-from cluster.api.objects import Node, Service, Volume
-from cluster.api.specs import replica_count
-from cluster.api.states import Kind, NodeState, TaskState
-from cluster.api.sticky_paths import describe_volume
-from cluster.api.volumes import (
-    CANCELED_BY_USER,
-    EMPTY_BACKUP,
-    PREVIOUS_FILES_ID,
-    BackupRun,
-    RestorePhase,
-    RestoreSignal,
-    SkippedBackup,
-    VolumeBackup,
-    VolumeJobResult,
-    VolumeRestore,
-    find_previous_files,
-)
 from manager.controlapi.admission import Admission, admit_update
 from manager.controlapi.backup_repository import check_cluster_active, require_backup_repository
 from manager.controlapi.volume_moves import resolve_pinned_volume
@@ -47,6 +24,29 @@ from manager.store.volumes import (
     has_replica_on,
     may_be_last_copy,
     service_mounts_volume,
+)
+from shoal_common.api.changes import Put, RecordRequest
+from shoal_common.api.commands import BackUpVolume, RestoreService, RestoreVolume, StopVolumeJob
+from shoal_common.api.errors import Conflict, FailedPrecondition, NotFound
+from shoal_common.api.features import BACKUPS
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node, Service, Volume
+from shoal_common.api.specs import replica_count
+from shoal_common.api.states import Kind, NodeState, TaskState
+from shoal_common.api.storage.cluster_backups import LOST_NODE, PENDING_RESTORE_NODE
+from shoal_common.api.storage.sticky_paths import describe_volume
+from shoal_common.api.storage.volumes import (
+    CANCELED_BY_USER,
+    EMPTY_BACKUP,
+    PREVIOUS_FILES_ID,
+    BackupRun,
+    RestorePhase,
+    RestoreSignal,
+    SkippedBackup,
+    VolumeBackup,
+    VolumeJobResult,
+    VolumeRestore,
+    find_previous_files,
 )
 
 

@@ -6,33 +6,6 @@ from typing import assert_never
 
 from msgspec.structs import replace
 
-from cluster.api.backup_settings import (
-    BACKUP_KEYS_LABEL,
-    BACKUP_KNOWN_HOSTS_LABEL,
-    BACKUP_LABELS,
-    BACKUP_REPOSITORY_LABEL,
-    BACKUP_SSH_KEY_LABEL,
-    build_repository_url,
-    check_repository_access,
-    encode_credentials,
-)
-from cluster.api.changes import Change, Put
-from cluster.api.cluster_backups import (
-    PENDING_RESTORE_NODE,
-    ClusterBackupRun,
-    ClusterBackups,
-    RepositoryAccess,
-    VerificationRun,
-)
-from cluster.api.commands import ControlClusterBackups, EnableClusterBackups
-from cluster.api.errors import FailedPrecondition, InvalidArgument, NotFound
-from cluster.api.features import FULL_COVERAGE
-from cluster.api.ids import Id
-from cluster.api.objects import Cluster, Secret
-from cluster.api.specs import SecretSpec
-from cluster.api.volume_backups import BackupStore, merge_retention
-from cluster.api.volumes import SCHEDULE_OFF
-from cluster.formats.age import parse_recipients
 from manager.controlapi.admission import Admission, admit_update
 from manager.controlapi.backup_repository import (
     BACKUP_SETUP_COMMAND,
@@ -43,6 +16,33 @@ from manager.controlapi.backup_repository import (
 from manager.jobs.cron import validate_schedule
 from manager.secrets.secret_consumers import parse_ssh_key
 from manager.store.snapshot import Snapshot
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.commands import ControlClusterBackups, EnableClusterBackups
+from shoal_common.api.errors import FailedPrecondition, InvalidArgument, NotFound
+from shoal_common.api.features import FULL_COVERAGE
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Cluster, Secret
+from shoal_common.api.specs import SecretSpec
+from shoal_common.api.storage.backup_settings import (
+    BACKUP_KEYS_LABEL,
+    BACKUP_KNOWN_HOSTS_LABEL,
+    BACKUP_LABELS,
+    BACKUP_REPOSITORY_LABEL,
+    BACKUP_SSH_KEY_LABEL,
+    build_repository_url,
+    check_repository_access,
+    encode_credentials,
+)
+from shoal_common.api.storage.cluster_backups import (
+    PENDING_RESTORE_NODE,
+    ClusterBackupRun,
+    ClusterBackups,
+    RepositoryAccess,
+    VerificationRun,
+)
+from shoal_common.api.storage.volume_backups import BackupStore, merge_retention
+from shoal_common.api.storage.volumes import SCHEDULE_OFF
+from shoal_common.formats.age import parse_recipients
 
 
 def enable(snapshot: Snapshot, command: EnableClusterBackups) -> Admission:

@@ -9,9 +9,9 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from cluster.api.accounts import Account, Accounts, Identity, Invitation, Passkey
-from cluster.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
-from cluster.api.teams import (
+from manager.access.accounts.rate_limit import normalize_client_address
+from shoal_common.api.access.accounts import Account, Accounts, Identity, Invitation, Passkey
+from shoal_common.api.access.teams import (
     MAX_USER_CERT_LIFETIME,
     PutPassword,
     Teams,
@@ -19,7 +19,7 @@ from cluster.api.teams import (
     UserCertificate,
     is_group,
 )
-from manager.access.accounts.rate_limit import normalize_client_address
+from shoal_common.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
 
 MAX_TOKENS, MAX_CERTIFICATES, MAX_PASSKEYS = 2_000, 2_000, 2_000
 MAX_SESSIONS, MAX_SESSIONS_PER_USER = 2_000, 20

@@ -8,13 +8,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.api.changes import ChangeSet, Put
-from cluster.api.errors import Conflict
-from cluster.api.ids import Id
-from cluster.api.objects import Service
-from cluster.api.specs import Mode, replica_count, service_mode
-from cluster.api.sticky_paths import describe_volume, is_host_path
-from cluster.text.humanize import join_names
 from manager.controlapi.admission import Admission
 from manager.store.apply import apply_change_set
 from manager.store.disruption import is_serving
@@ -23,6 +16,13 @@ from manager.store.roles import list_primaries
 from manager.store.snapshot import Snapshot
 from manager.store.volume_data import get_data_volumes, is_mounted
 from manager.store.volumes import VolumeUsers
+from shoal_common.api.changes import ChangeSet, Put
+from shoal_common.api.errors import Conflict
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service
+from shoal_common.api.specs import Mode, replica_count, service_mode
+from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path
+from shoal_common.text.humanize import join_names
 
 
 def warn_data_risks(snapshot: Snapshot, admission: Admission) -> Admission:

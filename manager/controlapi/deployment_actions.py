@@ -9,19 +9,19 @@ from contextlib import nullcontext
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Expect, Put
-from cluster.api.commands import AsUser, AttributedCommand, RollbackStack, UpdateService
-from cluster.api.deployments import Deployment
-from cluster.api.errors import Forbidden, StaleSnapshot
-from cluster.api.ids import IdGenerator
-from cluster.api.objects import Service
-from cluster.api.states import Kind
 from manager.access.teams.scope import get_user_scope
 from manager.controlapi.control import admit
 from manager.controlapi.rollback_images import CheckImages, check_no_images
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
+from shoal_common.api.changes import Change, Expect, Put
+from shoal_common.api.commands import AsUser, AttributedCommand, RollbackStack, UpdateService
+from shoal_common.api.errors import Forbidden, StaleSnapshot
+from shoal_common.api.ids import IdGenerator
+from shoal_common.api.objects import Service
+from shoal_common.api.stacks.deployments import Deployment
+from shoal_common.api.states import Kind
 
 
 class AdmittedActions:

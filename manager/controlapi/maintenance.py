@@ -2,22 +2,6 @@
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, RecordRequest
-from cluster.api.commands import (
-    CancelMaintenance,
-    CancelUpgrade,
-    RebootNodes,
-    ResumeMaintenance,
-    UpgradeCluster,
-)
-from cluster.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
-from cluster.api.ids import Id
-from cluster.api.maintenance import Maintenance, MaintenanceState, Reboot, Upgrade
-from cluster.api.objects import Node
-from cluster.api.specs import SECOND
-from cluster.api.states import NodeState
-from cluster.api.upgrades import parse_release
-from cluster.text.humanize import join_names
 from manager.controlapi.admission import Admission
 from manager.maintenance import rolling
 from manager.maintenance.reboot import find_reboot_obstacle, release_node
@@ -25,6 +9,22 @@ from manager.maintenance.upgrade import find_upgrade_obstacle
 from manager.store.maintenance import get_maintenance, is_rebooting, is_upgrading
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import format_node_name
+from shoal_common.api.changes import Change, RecordRequest
+from shoal_common.api.commands import (
+    CancelMaintenance,
+    CancelUpgrade,
+    RebootNodes,
+    ResumeMaintenance,
+    UpgradeCluster,
+)
+from shoal_common.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node
+from shoal_common.api.operations.maintenance import Maintenance, MaintenanceState, Reboot, Upgrade
+from shoal_common.api.operations.upgrades import parse_release
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import NodeState
+from shoal_common.text.humanize import join_names
 
 
 def reboot_nodes(snapshot: Snapshot, command: RebootNodes) -> Admission:

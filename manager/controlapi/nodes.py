@@ -4,18 +4,6 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from cluster.api.certificates import WEB_ADDRESS_LABEL
-from cluster.api.changes import Expect, RecordRequest, Remove, TaskChange
-from cluster.api.commands import RemoveNode, UpdateNode
-from cluster.api.dns_failover import parse_node_addresses
-from cluster.api.errors import FailedPrecondition, InvalidArgument, NotFound, OutOfSequence
-from cluster.api.features import format_level_mismatch
-from cluster.api.ids import Id
-from cluster.api.labels import DRAIN_FORCE
-from cluster.api.objects import Node
-from cluster.api.states import Availability, Kind, NodeState, Role, TaskState
-from cluster.api.sticky_paths import describe_volume
-from cluster.text.humanize import join_names
 from manager.controlapi.admission import Admission, admit_update, check_labels
 from manager.controlapi.networks import release_node_attachments
 from manager.controlapi.rebuild import can_rebuild
@@ -23,6 +11,18 @@ from manager.controlapi.wireguard import check_wireguard_port
 from manager.store.identity import iter_replica_nodes
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import has_fixed_primary, has_replica_on, may_be_last_copy
+from shoal_common.api.changes import Expect, RecordRequest, Remove, TaskChange
+from shoal_common.api.commands import RemoveNode, UpdateNode
+from shoal_common.api.errors import FailedPrecondition, InvalidArgument, NotFound, OutOfSequence
+from shoal_common.api.features import format_level_mismatch
+from shoal_common.api.ids import Id
+from shoal_common.api.ingress.certificates import WEB_ADDRESS_LABEL
+from shoal_common.api.ingress.dns_failover import parse_node_addresses
+from shoal_common.api.labels import DRAIN_FORCE
+from shoal_common.api.objects import Node
+from shoal_common.api.states import Availability, Kind, NodeState, Role, TaskState
+from shoal_common.api.storage.sticky_paths import describe_volume
+from shoal_common.text.humanize import join_names
 
 
 def update(snapshot: Snapshot, command: UpdateNode) -> Admission:

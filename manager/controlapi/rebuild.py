@@ -14,14 +14,6 @@ from shlex import quote
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Expect, Put, RecordRequest
-from cluster.api.commands import RebuildReplica
-from cluster.api.errors import FailedPrecondition, InvalidArgument, NotFound, ShoalError
-from cluster.api.ids import Id
-from cluster.api.objects import Service, Task, Volume
-from cluster.api.specs import replica_count
-from cluster.api.states import Kind
-from cluster.api.sticky_paths import is_host_path
 from manager.controlapi.admission import Admission
 from manager.controlapi.volumes import check_volume_idle, reassign_primary_node, retire_task
 from manager.scheduler.volume_affinity import describe_node_unavailability
@@ -43,6 +35,14 @@ from manager.store.volumes import (
     has_stale_copy,
     is_primary_available,
 )
+from shoal_common.api.changes import Change, Expect, Put, RecordRequest
+from shoal_common.api.commands import RebuildReplica
+from shoal_common.api.errors import FailedPrecondition, InvalidArgument, NotFound, ShoalError
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service, Task, Volume
+from shoal_common.api.specs import replica_count
+from shoal_common.api.states import Kind
+from shoal_common.api.storage.sticky_paths import is_host_path
 
 
 def rebuild_replica(snapshot: Snapshot, command: RebuildReplica) -> Admission:

@@ -11,14 +11,14 @@ from itertools import count
 
 from msgspec.structs import replace
 
-from cluster.api.errors import FailedPrecondition
-from cluster.api.objects import Service, Volume
-from cluster.api.specs import replica_count
-from cluster.api.stateful import replica_hostname
 from manager.store.replicas import get_task_hostname
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
 from manager.store.volumes import get_slot_pinned_volumes, has_fixed_primary
+from shoal_common.api.errors import FailedPrecondition
+from shoal_common.api.objects import Service, Volume
+from shoal_common.api.services.stateful import replica_hostname
+from shoal_common.api.specs import replica_count
 
 _PLAIN_HOSTNAME = re.compile(r"[A-Za-z0-9-]+")
 """Kept names are not checked against team policy, so they must not be public names or another stack's."""

@@ -9,26 +9,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Expect, Put, Remove
-from cluster.api.commands import DeployStack
-from cluster.api.deployments import (
-    ChangeSummary,
-    Deployment,
-    DeploymentOptions,
-    DeploymentSource,
-    DeploymentState,
-    FileVersion,
-    Revision,
-    revision_id,
-)
-from cluster.api.features import REVISION_DETAILS, REVISION_ORIGINS
-from cluster.api.images import split_tag
-from cluster.api.objects import DeployedService, Network, Service
-from cluster.api.origins import Origin, clean_origin
-from cluster.api.progress import ProgressState
-from cluster.api.project_data import STOP_CONSTRAINT, STOPPED_REPLICAS
-from cluster.api.specs import STACK_LABEL, Placement, ReplicatedMode, ServiceMode, ServiceSpec, StackSpec
-from cluster.api.states import Kind, UpdateState
 from manager.deployments.images import observe_images
 from manager.deployments.migrations import list_one_shot_services, list_skipped_jobs, should_migrate
 from manager.deployments.probation import end_probation
@@ -43,6 +23,26 @@ from manager.store.secret_versions import get_file_references, with_latest_versi
 from manager.store.snapshot import DataKey, Snapshot
 from manager.store.stack_compression import decompress_services
 from manager.store.update_order import is_rolling_back
+from shoal_common.api.changes import Change, Expect, Put, Remove
+from shoal_common.api.commands import DeployStack
+from shoal_common.api.features import REVISION_DETAILS, REVISION_ORIGINS
+from shoal_common.api.images.images import split_tag
+from shoal_common.api.objects import DeployedService, Network, Service
+from shoal_common.api.services.progress import ProgressState
+from shoal_common.api.specs import STACK_LABEL, Placement, ReplicatedMode, ServiceMode, ServiceSpec, StackSpec
+from shoal_common.api.stacks.deployments import (
+    ChangeSummary,
+    Deployment,
+    DeploymentOptions,
+    DeploymentSource,
+    DeploymentState,
+    FileVersion,
+    Revision,
+    revision_id,
+)
+from shoal_common.api.stacks.origins import Origin, clean_origin
+from shoal_common.api.stacks.project_data import STOP_CONSTRAINT, STOPPED_REPLICAS
+from shoal_common.api.states import Kind, UpdateState
 
 MAX_REVISIONS = 10
 MAX_HISTORY_BYTES = 4 * 1024 * 1024

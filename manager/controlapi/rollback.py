@@ -13,34 +13,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.api.commands import (
-    CreateNetwork,
-    CreateService,
-    DeployCommand,
-    DeployStack,
-    RemoveService,
-    Renewal,
-    RollbackStack,
-    UpdateConfigObject,
-    UpdateSecret,
-    UpdateService,
-)
-from cluster.api.deployments import (
-    ChangeSummary,
-    DeploymentOptions,
-    DeploymentSource,
-    DeploymentState,
-    FileVersion,
-    Revision,
-)
-from cluster.api.errors import FailedPrecondition
-from cluster.api.gitops import IMAGE_MISSING, Commit, GitOpsState
-from cluster.api.ids import Id, IdGenerator, id_from_bytes
-from cluster.api.images import FROM_NODES_AUTO
-from cluster.api.objects import Config, DeployedService, Secret, Service
-from cluster.api.project_data import STOPPED_REPLICAS
-from cluster.api.specs import STACK_LABEL, service_mode
-from cluster.api.states import Kind
 from manager.controlapi.references import list_dependencies
 from manager.controlapi.revisions import (
     Services,
@@ -62,6 +34,34 @@ from manager.store.secret_history import get_version_data
 from manager.store.secret_versions import get_file_references, with_data_versions
 from manager.store.snapshot import Snapshot
 from manager.web.routes import get_traefik_config_names
+from shoal_common.api.commands import (
+    CreateNetwork,
+    CreateService,
+    DeployCommand,
+    DeployStack,
+    RemoveService,
+    Renewal,
+    RollbackStack,
+    UpdateConfigObject,
+    UpdateSecret,
+    UpdateService,
+)
+from shoal_common.api.errors import FailedPrecondition
+from shoal_common.api.ids import Id, IdGenerator, id_from_bytes
+from shoal_common.api.images.images import FROM_NODES_AUTO
+from shoal_common.api.objects import Config, DeployedService, Secret, Service
+from shoal_common.api.specs import STACK_LABEL, service_mode
+from shoal_common.api.stacks.deployments import (
+    ChangeSummary,
+    DeploymentOptions,
+    DeploymentSource,
+    DeploymentState,
+    FileVersion,
+    Revision,
+)
+from shoal_common.api.stacks.gitops import IMAGE_MISSING, Commit, GitOpsState
+from shoal_common.api.stacks.project_data import STOPPED_REPLICAS
+from shoal_common.api.states import Kind
 
 
 class Rollback(NamedTuple):

@@ -8,12 +8,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 
-from cluster.aio.clock import Clock
-from cluster.api.deployments import Revision
-from cluster.api.errors import ShoalError
-from cluster.api.file_deliveries import VERSION_MISSING, DeliveryResult, FileDelivery, TreeUpdate
-from cluster.api.ids import Id
-from cluster.api.volume_transfer import OP_PREVIEW_FILES, VolumeRequest
 from manager.controlapi.revisions import list_stack_services
 from manager.store.file_deliveries import (
     build_delivery_request,
@@ -23,6 +17,12 @@ from manager.store.file_deliveries import (
 )
 from manager.store.revisions import unpack_content
 from manager.store.snapshot import Snapshot
+from shoal_common.aio.clock import Clock
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.ids import Id
+from shoal_common.api.stacks.deployments import Revision
+from shoal_common.api.storage.file_deliveries import VERSION_MISSING, DeliveryResult, FileDelivery, TreeUpdate
+from shoal_common.api.storage.volume_transfer import OP_PREVIEW_FILES, VolumeRequest
 
 PREVIEW_TIMEOUT = 8.0
 ChangedMounts = Mapping[str, tuple[str, ...] | None]

@@ -13,13 +13,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.api.commands import CreateService, RollbackStack, UpdateService
-from cluster.api.deployments import ObservedImage
-from cluster.api.errors import ShoalError
-from cluster.api.ids import Id
-from cluster.api.images import FROM_NODES, FROM_NODES_AUTO, ImageOffer, directory_image_tag, image_digest
-from cluster.api.states import NodeState
 from manager.controlapi.rollback import Rollback, build_rollback, unavailable_error
 from manager.controlapi.rollback_files import AskNode, ChangedMounts, preview_files
 from manager.deployments.images import observe_images
@@ -27,6 +20,19 @@ from manager.deployments.migrations import list_skipped_jobs
 from manager.store.revisions import unpack_content
 from manager.store.snapshot import Snapshot
 from manager.streams.image_broker import MAX_CONCURRENT_QUERIES
+from shoal_common.aio.clock import Clock
+from shoal_common.api.commands import CreateService, RollbackStack, UpdateService
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.ids import Id
+from shoal_common.api.images.images import (
+    FROM_NODES,
+    FROM_NODES_AUTO,
+    ImageOffer,
+    directory_image_tag,
+    image_digest,
+)
+from shoal_common.api.stacks.deployments import ObservedImage
+from shoal_common.api.states import NodeState
 
 NODE_TIMEOUT, REGISTRY_TIMEOUT, AUTOMATIC_CHECK_TIMEOUT = 5.0, 8.0, 12.0
 MAX_CONCURRENT_IMAGES = 8

@@ -12,30 +12,6 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.commands import (
-    CreateConfig,
-    CreateSecret,
-    RemoveConfig,
-    RemoveSecret,
-    Renewal,
-    UpdateConfigObject,
-    UpdateSecret,
-)
-from cluster.api.deployments import PROTECT_REVISIONS_LABEL
-from cluster.api.errors import (
-    Conflict,
-    FailedPrecondition,
-    InvalidArgument,
-    NotFound,
-    NotSupported,
-    OutOfSequence,
-)
-from cluster.api.ids import Id
-from cluster.api.objects import Config, Secret
-from cluster.api.secret_versions import DataVersions
-from cluster.api.specs import ConfigSpec, DriverConfig, SecretSpec
-from cluster.api.states import Kind
 from manager.controlapi.admission import (
     Admission,
     admit_removal,
@@ -52,6 +28,30 @@ from manager.store.kinds import kind_of
 from manager.store.secret_history import get_version_data
 from manager.store.snapshot import Snapshot
 from manager.web.routes import get_traefik_config_names
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import (
+    CreateConfig,
+    CreateSecret,
+    RemoveConfig,
+    RemoveSecret,
+    Renewal,
+    UpdateConfigObject,
+    UpdateSecret,
+)
+from shoal_common.api.errors import (
+    Conflict,
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    NotSupported,
+    OutOfSequence,
+)
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Config, Secret
+from shoal_common.api.services.secret_versions import DataVersions
+from shoal_common.api.specs import ConfigSpec, DriverConfig, SecretSpec
+from shoal_common.api.stacks.deployments import PROTECT_REVISIONS_LABEL
+from shoal_common.api.states import Kind
 
 DATA_SIZE_LIMITS = {Kind.SECRET: 500 * 1024, Kind.CONFIG: 1000 * 1024}
 """In bytes."""

@@ -8,11 +8,11 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import asdict
 
-from cluster.api.cluster_spec import ClusterSpec
-from cluster.api.notifications import NOTIFY_LABEL, parse_receivers
-from cluster.api.specs import SECOND
-from cluster.api.teams import Team
-from cluster.text.escape import escape_control_chars
+from shoal_common.api.access.teams import Team
+from shoal_common.api.cluster_spec import ClusterSpec
+from shoal_common.api.operations.notifications import NOTIFY_LABEL, parse_receivers
+from shoal_common.api.specs import SECOND
+from shoal_common.text.escape import escape_control_chars
 
 MAX_VALUE_LENGTH = 120
 _PREFIX = "io.shoal."

@@ -9,15 +9,15 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from cluster.api.objects import Service
-from cluster.api.project_data import STOPPED_REPLICAS
-from cluster.api.specs import STACK_LABEL, Mode, Mount, replica_count, service_mode
-from cluster.api.sticky_paths import describe_volume, is_host_path, sticky_path_error
-from cluster.api.volume_options import is_local_volume
 from manager.store.replicas import has_replica_volumes
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
 from manager.store.volumes import get_slot_pinned_volumes, resolve_volume_name
+from shoal_common.api.objects import Service
+from shoal_common.api.specs import STACK_LABEL, Mode, Mount, replica_count, service_mode
+from shoal_common.api.stacks.project_data import STOPPED_REPLICAS
+from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path, sticky_path_error
+from shoal_common.api.storage.volume_options import is_local_volume
 
 _PER_TASK_TEMPLATE = re.compile(r"\{\{[^}]*\.Task\.")
 _DATABASE = re.compile(

@@ -9,25 +9,6 @@ from collections.abc import Callable, Iterator, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, ChangeSet, Expect, ExpectPorts, Put, RecordRequest, Remove
-from cluster.api.commands import (
-    Command,
-    DeployStack,
-    RemoveStack,
-    RollbackStack,
-    SetStackRepository,
-    UpdateService,
-)
-from cluster.api.deployments import DeploymentSource
-from cluster.api.errors import FailedPrecondition, Forbidden, InvalidArgument, NotFound, OutOfSequence
-from cluster.api.features import DEPLOYMENTS
-from cluster.api.file_deliveries import FileDelivery
-from cluster.api.gitops import MIN_POLL_INTERVAL, Commit, GitLocation, Repository, validate_git_location
-from cluster.api.ids import Id
-from cluster.api.objects import DeployedService, Service, Stack, Volume
-from cluster.api.project_data import is_tree_volume
-from cluster.api.specs import SECOND, STACK_LABEL, StackSpec
-from cluster.api.states import Kind
 from manager.access.teams.git_syncs import explain_revoked_sync
 from manager.controlapi.admission import Admission, admit_update
 from manager.controlapi.revisions import (
@@ -49,6 +30,31 @@ from manager.store.revisions import unpack_content
 from manager.store.secret_versions import list_held_back_files
 from manager.store.snapshot import Snapshot
 from manager.store.stack_compression import compress_services, decompress_services
+from shoal_common.api.changes import Change, ChangeSet, Expect, ExpectPorts, Put, RecordRequest, Remove
+from shoal_common.api.commands import (
+    Command,
+    DeployStack,
+    RemoveStack,
+    RollbackStack,
+    SetStackRepository,
+    UpdateService,
+)
+from shoal_common.api.errors import FailedPrecondition, Forbidden, InvalidArgument, NotFound, OutOfSequence
+from shoal_common.api.features import DEPLOYMENTS
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import DeployedService, Service, Stack, Volume
+from shoal_common.api.specs import SECOND, STACK_LABEL, StackSpec
+from shoal_common.api.stacks.deployments import DeploymentSource
+from shoal_common.api.stacks.gitops import (
+    MIN_POLL_INTERVAL,
+    Commit,
+    GitLocation,
+    Repository,
+    validate_git_location,
+)
+from shoal_common.api.stacks.project_data import is_tree_volume
+from shoal_common.api.states import Kind
+from shoal_common.api.storage.file_deliveries import FileDelivery
 
 Admit = Callable[[Snapshot, Command], Admission]
 MAX_STACK_FILE_BYTES = 1000 * 1024

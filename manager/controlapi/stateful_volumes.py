@@ -6,19 +6,19 @@ errors and warnings, and records where the data of replica 1 is.
 
 from collections.abc import Iterator
 
-from cluster.api.changes import Put
-from cluster.api.errors import FailedPrecondition, InvalidArgument
-from cluster.api.objects import Service, Volume
-from cluster.api.specs import Mount, replica_count
-from cluster.api.stateful import replica_volume_name
-from cluster.api.stateful_mounts import has_varying_source, is_numbered_per_replica
-from cluster.api.sticky_paths import is_subpath, sticky_path_error
-from cluster.api.volume_options import is_local_volume
 from manager.store.sidecars import find_main_service, find_sidecars
 from manager.store.snapshot import Snapshot
 from manager.store.stateful_volumes import find_data_conflicts, find_volume_mounters, list_numbered_volumes
 from manager.store.templates import build_task_template
 from manager.store.volumes import VolumeUsers, resolve_volume_name
+from shoal_common.api.changes import Put
+from shoal_common.api.errors import FailedPrecondition, InvalidArgument
+from shoal_common.api.objects import Service, Volume
+from shoal_common.api.services.stateful import replica_volume_name
+from shoal_common.api.services.stateful_mounts import has_varying_source, is_numbered_per_replica
+from shoal_common.api.specs import Mount, replica_count
+from shoal_common.api.storage.sticky_paths import is_subpath, sticky_path_error
+from shoal_common.api.storage.volume_options import is_local_volume
 
 
 def admit_replica_volumes(snapshot: Snapshot, before: Service | None, after: Service) -> list[Put]:

@@ -10,12 +10,18 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from cluster.api.changes import RecordRequest
-from cluster.api.commands import ChangeTeams, RecordFailedLogins
-from cluster.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
-from cluster.api.notifications import parse_receivers
-from cluster.api.specs import Limits, Resources
-from cluster.api.teams import (
+from manager.access.teams.scope import (
+    find_competing_patterns,
+    get_teams,
+    is_stack_owner,
+    list_stack_patterns,
+    match_object_stack,
+)
+from manager.controlapi import credentials
+from manager.controlapi.admission import Admission, admit_update
+from manager.controlapi.validate_service import check_resources
+from manager.store.snapshot import Snapshot
+from shoal_common.api.access.teams import (
     GROUP_PREFIX,
     CredentialChange,
     PutCertificate,
@@ -40,17 +46,11 @@ from cluster.api.teams import (
     is_valid_name,
     is_valid_user_name,
 )
-from manager.access.teams.scope import (
-    find_competing_patterns,
-    get_teams,
-    is_stack_owner,
-    list_stack_patterns,
-    match_object_stack,
-)
-from manager.controlapi import credentials
-from manager.controlapi.admission import Admission, admit_update
-from manager.controlapi.validate_service import check_resources
-from manager.store.snapshot import Snapshot
+from shoal_common.api.changes import RecordRequest
+from shoal_common.api.commands import ChangeTeams, RecordFailedLogins
+from shoal_common.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
+from shoal_common.api.operations.notifications import parse_receivers
+from shoal_common.api.specs import Limits, Resources
 
 MAX_TEAMS, MAX_TEAM_MEMBERS = 500, 1_000
 """Every manager holds all teams in memory, and any change rewrites all of them."""

@@ -9,22 +9,22 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from cluster.api.canaries import is_canary_enabled
-from cluster.api.errors import Conflict, InvalidArgument
-from cluster.api.extensions import Extensions
-from cluster.api.hostnames import dns_label_length_error
-from cluster.api.ids import Id
-from cluster.api.objects import Service
-from cluster.api.replicas import CONTAINER_NAME_LABEL
-from cluster.api.specs import STACK_LABEL, START_FIRST, Mode, ServiceSpec, replica_count, service_mode
-from cluster.api.stateful import base_hostname, get_primary_ports, replica_hostname
-from cluster.api.states import Kind
-from cluster.text.humanize import format_count
 from manager.allocator.context import list_swarm_attachments
 from manager.orchestrator.identity import list_candidate_nodes
 from manager.store.indexes import get_published_ports
 from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
+from shoal_common.api.errors import Conflict, InvalidArgument
+from shoal_common.api.ids import Id
+from shoal_common.api.network.hostnames import dns_label_length_error
+from shoal_common.api.objects import Service
+from shoal_common.api.services.canaries import is_canary_enabled
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.services.replicas import CONTAINER_NAME_LABEL
+from shoal_common.api.services.stateful import base_hostname, get_primary_ports, replica_hostname
+from shoal_common.api.specs import STACK_LABEL, START_FIRST, Mode, ServiceSpec, replica_count, service_mode
+from shoal_common.api.states import Kind
+from shoal_common.text.humanize import format_count
 
 MAX_STATEFUL_REPLICAS = 1000
 """Keeps SHOAL_PEERS below the kernel's limit of 128 KiB for one environment variable."""

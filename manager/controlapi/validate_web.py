@@ -4,10 +4,10 @@ import re
 from collections.abc import Sequence
 from ipaddress import ip_network
 
-from cluster.api.errors import InvalidArgument
-from cluster.api.web import LOG_MODES, Web, WebLogin, WebRoute, parse_rate_limit
-from cluster.text.hostnames import H2C, HTTPS, PROTOCOLS, normalize_hostname, normalize_route_path
 from manager.web.traefik.middlewares import parse_traefik_file
+from shoal_common.api.errors import InvalidArgument
+from shoal_common.api.ingress.web import LOG_MODES, Web, WebLogin, WebRoute, parse_rate_limit
+from shoal_common.text.hostnames import H2C, HTTPS, PROTOCOLS, normalize_hostname, normalize_route_path
 
 MAX_WEB_ROUTES = 250
 """Per-service limit. Each route adds an entry to the proxy configuration on every node."""

@@ -8,25 +8,25 @@ from shlex import quote
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Put, RecordRequest
-from cluster.api.commands import CancelVolumeMove, MoveVolume
-from cluster.api.errors import Conflict, FailedPrecondition, NotFound
-from cluster.api.features import REPLICA_IDENTITY, STICKY_PATHS, VOLUME_PINNING
-from cluster.api.objects import Node, Volume
-from cluster.api.sticky_paths import (
+from manager.controlapi.admission import Admission
+from manager.controlapi.volumes import check_volume_idle
+from manager.store.snapshot import Snapshot
+from manager.store.volume_stacks import record_volume_stacks
+from manager.store.volumes import VolumeUsers, abort_move, format_node_name, get_pinned_volumes
+from shoal_common.api.changes import Put, RecordRequest
+from shoal_common.api.commands import CancelVolumeMove, MoveVolume
+from shoal_common.api.errors import Conflict, FailedPrecondition, NotFound
+from shoal_common.api.features import REPLICA_IDENTITY, STICKY_PATHS, VOLUME_PINNING
+from shoal_common.api.objects import Node, Volume
+from shoal_common.api.storage.sticky_paths import (
     describe_volume,
     find_overlapping_paths,
     is_host_path,
     is_subpath,
     sticky_path_error,
 )
-from cluster.api.volumes import VolumeMove
-from cluster.text.humanize import join_names
-from manager.controlapi.admission import Admission
-from manager.controlapi.volumes import check_volume_idle
-from manager.store.snapshot import Snapshot
-from manager.store.volume_stacks import record_volume_stacks
-from manager.store.volumes import VolumeUsers, abort_move, format_node_name, get_pinned_volumes
+from shoal_common.api.storage.volumes import VolumeMove
+from shoal_common.text.humanize import join_names
 
 
 def start_move(snapshot: Snapshot, command: MoveVolume) -> Admission:

@@ -8,16 +8,6 @@ from shlex import quote
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Put, RecordRequest
-from cluster.api.commands import DisableVolumeReplication, ReplicateVolume
-from cluster.api.errors import FailedPrecondition, InvalidArgument, NotFound
-from cluster.api.features import VOLUME_REPLICATION
-from cluster.api.fencing import ON_DISCONNECT_STOP
-from cluster.api.objects import Node, Service, Volume
-from cluster.api.specs import SECOND
-from cluster.api.states import NodeState
-from cluster.api.sticky_paths import describe_volume
-from cluster.api.volume_replicas import SYNC_INTERVAL_LABEL, VolumeReplica, validate_replication_duration
 from manager.controlapi.admission import Admission
 from manager.controlapi.volume_moves import check_target_node, resolve_volume_group
 from manager.controlapi.volumes import check_volume_idle
@@ -29,6 +19,20 @@ from manager.store.volumes import (
     is_primary_available,
     may_be_last_copy,
     without_replica,
+)
+from shoal_common.api.changes import Change, Put, RecordRequest
+from shoal_common.api.commands import DisableVolumeReplication, ReplicateVolume
+from shoal_common.api.errors import FailedPrecondition, InvalidArgument, NotFound
+from shoal_common.api.features import VOLUME_REPLICATION
+from shoal_common.api.objects import Node, Service, Volume
+from shoal_common.api.services.fencing import ON_DISCONNECT_STOP
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import NodeState
+from shoal_common.api.storage.sticky_paths import describe_volume
+from shoal_common.api.storage.volume_replicas import (
+    SYNC_INTERVAL_LABEL,
+    VolumeReplica,
+    validate_replication_duration,
 )
 
 

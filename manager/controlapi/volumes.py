@@ -12,22 +12,6 @@ from shlex import quote
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Put, RecordRequest, Remove, TaskChange
-from cluster.api.cluster_backups import LOST_NODE, PENDING_RESTORE_NODE
-from cluster.api.commands import ReleaseVolumeCopy, RemoveVolumeCopy, SetVolumePrimary
-from cluster.api.constraints import InvalidConstraint, matches_constraints, parse_constraints
-from cluster.api.errors import FailedPrecondition, InvalidArgument, NotFound
-from cluster.api.extensions import Extensions
-from cluster.api.features import EXPLICIT_PRIMARY
-from cluster.api.ids import Id
-from cluster.api.objects import Node, Service, Task, Volume
-from cluster.api.specs import SECOND, START_FIRST, Mode, Mount, ServiceSpec, replica_count, service_mode
-from cluster.api.states import Kind, NodeState, TaskState
-from cluster.api.sticky_paths import describe_volume, is_host_path, is_subpath, sticky_path_error
-from cluster.api.volume_options import is_local_volume
-from cluster.api.volume_replicas import VolumeFailover
-from cluster.api.volumes import STICKY_LABEL, StaleCopy
-from cluster.text.humanize import format_utc_time
 from manager.controlapi.admission import Admission, admit_update
 from manager.controlapi.backup_repository import BACKUP_SETUP_COMMAND, get_backup_settings
 from manager.controlapi.shared_volumes import find_shared_volumes
@@ -57,6 +41,22 @@ from manager.store.volumes import (
     should_retain_record,
     without_replica,
 )
+from shoal_common.api.changes import Change, Put, RecordRequest, Remove, TaskChange
+from shoal_common.api.commands import ReleaseVolumeCopy, RemoveVolumeCopy, SetVolumePrimary
+from shoal_common.api.constraints import InvalidConstraint, matches_constraints, parse_constraints
+from shoal_common.api.errors import FailedPrecondition, InvalidArgument, NotFound
+from shoal_common.api.features import EXPLICIT_PRIMARY
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node, Service, Task, Volume
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import SECOND, START_FIRST, Mode, Mount, ServiceSpec, replica_count, service_mode
+from shoal_common.api.states import Kind, NodeState, TaskState
+from shoal_common.api.storage.cluster_backups import LOST_NODE, PENDING_RESTORE_NODE
+from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path, is_subpath, sticky_path_error
+from shoal_common.api.storage.volume_options import is_local_volume
+from shoal_common.api.storage.volume_replicas import VolumeFailover
+from shoal_common.api.storage.volumes import STICKY_LABEL, StaleCopy
+from shoal_common.text.humanize import format_utc_time
 
 _VOLUME_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+\Z")
 

@@ -8,12 +8,13 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from cluster.api import features
-from cluster.api.commands import UpdateCluster
-from cluster.api.errors import Conflict, InvalidArgument
-from cluster.api.ids import Id
-from cluster.api.objects import Cluster, Node
-from cluster.api.wireguard import (
+from manager.allocator import subnets
+from manager.store.snapshot import Snapshot
+from shoal_common.api import features
+from shoal_common.api.commands import UpdateCluster
+from shoal_common.api.errors import Conflict, InvalidArgument
+from shoal_common.api.ids import Id
+from shoal_common.api.network.wireguard import (
     WIREGUARD_LABEL,
     WIREGUARD_PORT_LABEL,
     WIREGUARD_PREFIX_LENGTH,
@@ -21,8 +22,7 @@ from cluster.api.wireguard import (
     list_candidate_subnets,
     parse_wireguard_port,
 )
-from manager.allocator import subnets
-from manager.store.snapshot import Snapshot
+from shoal_common.api.objects import Cluster, Node
 
 
 def apply_wireguard_setting(snapshot: Snapshot, cluster: Cluster, command: UpdateCluster) -> Cluster:

@@ -4,15 +4,15 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Put
-from cluster.api.deployments import Deployment, DeploymentSource, DeploymentState, Revision
-from cluster.api.extensions import Extensions
-from cluster.api.objects import Service
-from cluster.api.specs import ServiceMode, ServiceSpec
 from manager.store.image_versions import omit_image_copy_hint
 from manager.store.revisions import is_revisioned, unpack_content
 from manager.store.secret_versions import get_file_references, with_data_versions
 from manager.store.snapshot import Snapshot
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.objects import Service
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import ServiceMode, ServiceSpec
+from shoal_common.api.stacks.deployments import Deployment, DeploymentSource, DeploymentState, Revision
 
 ROLLBACK_FAILED = "rollback_failed"
 """Code of a failed deployment whose automatic rollback was rejected."""

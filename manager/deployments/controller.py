@@ -15,14 +15,6 @@ from typing import Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.aio.stall_detector import StallDetector
-from cluster.api.changes import Change, Put
-from cluster.api.deployments import Deployment, DeploymentState
-from cluster.api.errors import ShoalError, StaleSnapshot, Unavailable
-from cluster.api.ids import Id
-from cluster.api.objects import Service
-from cluster.api.specs import STACK_LABEL
 from manager.deployments.auto_rollback import ROLLBACK_FAILED, choose_rollback, mark_commit_rejected
 from manager.deployments.images import uses_node_local_images
 from manager.deployments.outcome import NEVER, RolloutTimers, Step, mark_failed, plan_step
@@ -33,6 +25,14 @@ from manager.orchestrator.volatile_state import ClockReading
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Changes, Snapshot
 from manager.store.store import Store
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.stall_detector import StallDetector
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.errors import ShoalError, StaleSnapshot, Unavailable
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service
+from shoal_common.api.specs import STACK_LABEL
+from shoal_common.api.stacks.deployments import Deployment, DeploymentState
 
 log = logging.getLogger(__name__)
 

@@ -6,11 +6,6 @@ from collections.abc import Mapping
 from contextlib import aclosing, suppress
 from typing import NamedTuple
 
-from cluster.aio.clock import Clock
-from cluster.aio.stall_detector import StallDetector
-from cluster.api.errors import ShoalError, Unavailable
-from cluster.api.ids import Id
-from cluster.api.states import TaskState
 from manager.deployments.images import (
     SharedImage,
     find_shared_images,
@@ -28,6 +23,11 @@ from manager.streams.image_sources import (
     list_image_sharing_nodes,
     rank_copy_nodes,
 )
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.stall_detector import StallDetector
+from shoal_common.api.errors import ShoalError, Unavailable
+from shoal_common.api.ids import Id
+from shoal_common.api.states import TaskState
 
 log = logging.getLogger(__name__)
 

@@ -11,18 +11,6 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from cluster.aio.byte_stream import ByteStream
-from cluster.aio.clock import Clock
-from cluster.api.contracts import Caller
-from cluster.api.deployments import ObservedImage, Revision
-from cluster.api.errors import ShoalError
-from cluster.api.extensions import Extensions
-from cluster.api.features import REVISION_DETAILS
-from cluster.api.ids import Id
-from cluster.api.image_gc import IMAGE_GC_LABEL, NodeImage, ReferenceSet, RetentionRequest, RetentionResponse
-from cluster.api.images import FROM_NODES, FROM_NODES_AUTO, FROM_REGISTRY, directory_image_tag, image_digest
-from cluster.api.specs import STACK_LABEL, ServiceSpec
-from cluster.api.states import Kind, NodeState
 from manager.orchestrator.dependencies import creation_order
 from manager.store.image_versions import get_spec_image
 from manager.store.revisions import unpack_content
@@ -36,6 +24,30 @@ from manager.streams.image_sources import (
     rank_copy_nodes,
 )
 from manager.streams.stream_broker import NodeStream, StreamBroker
+from shoal_common.aio.byte_stream import ByteStream
+from shoal_common.aio.clock import Clock
+from shoal_common.api.contracts import Caller
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.features import REVISION_DETAILS
+from shoal_common.api.ids import Id
+from shoal_common.api.images.image_gc import (
+    IMAGE_GC_LABEL,
+    NodeImage,
+    ReferenceSet,
+    RetentionRequest,
+    RetentionResponse,
+)
+from shoal_common.api.images.images import (
+    FROM_NODES,
+    FROM_NODES_AUTO,
+    FROM_REGISTRY,
+    directory_image_tag,
+    image_digest,
+)
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import STACK_LABEL, ServiceSpec
+from shoal_common.api.stacks.deployments import ObservedImage, Revision
+from shoal_common.api.states import Kind, NodeState
 
 log = logging.getLogger(__name__)
 

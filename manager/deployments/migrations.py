@@ -9,14 +9,14 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from cluster.api.deployments import DeploymentState, Revision
-from cluster.api.extensions import Extensions
-from cluster.api.features import SKIPPED_JOBS
-from cluster.api.objects import DeployedService, Service, UpdateStatus
-from cluster.api.states import UpdateState
 from manager.orchestrator.dependencies import COMPLETED
 from manager.store.revisions import unpack_content
 from manager.store.snapshot import Snapshot
+from shoal_common.api.features import SKIPPED_JOBS
+from shoal_common.api.objects import DeployedService, Service, UpdateStatus
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.stacks.deployments import DeploymentState, Revision
+from shoal_common.api.states import UpdateState
 
 
 def should_migrate(snapshot: Snapshot, target: Revision) -> bool:

@@ -10,14 +10,6 @@ from collections.abc import Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.api.deployments import Deployment, DeploymentState, PendingRestart, Revision, revision_id
-from cluster.api.features import LATE_FAILURES
-from cluster.api.ids import Id
-from cluster.api.objects import Service
-from cluster.api.progress import STABILITY_PERIOD, STABILITY_PERIOD_AFTER_FAILURE, ProgressCode, ProgressState
-from cluster.api.specs import SECOND
-from cluster.api.states import Kind
-from cluster.api.update_codes import UpdateCode
 from manager.deployments.progress import ServiceProgress, add_discovery_deadlock, get_service_progress
 from manager.deployments.rollout import can_restart, with_sidecars
 from manager.orchestrator.dependencies import find_all_dependencies
@@ -26,6 +18,25 @@ from manager.orchestrator.update_deadline import format_timeout, get_progress_ti
 from manager.orchestrator.volatile_state import ClockReading
 from manager.store.file_deliveries import find_failed_delivery, is_awaiting_files
 from manager.store.snapshot import Snapshot
+from shoal_common.api.features import LATE_FAILURES
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service
+from shoal_common.api.services.progress import (
+    STABILITY_PERIOD,
+    STABILITY_PERIOD_AFTER_FAILURE,
+    ProgressCode,
+    ProgressState,
+)
+from shoal_common.api.specs import SECOND
+from shoal_common.api.stacks.deployments import (
+    Deployment,
+    DeploymentState,
+    PendingRestart,
+    Revision,
+    revision_id,
+)
+from shoal_common.api.states import Kind
+from shoal_common.api.update_codes import UpdateCode
 
 MAX_MESSAGE_LENGTH = 1000
 DELIVERY_FAILED = "file_delivery_failed"

@@ -9,10 +9,6 @@ Probation ends with the next revision, because that one may be what breaks the o
 
 from msgspec.structs import replace
 
-from cluster.api.deployments import Deployment, DeploymentState, Revision
-from cluster.api.ids import Id
-from cluster.api.objects import Service
-from cluster.api.progress import ProgressState
 from manager.deployments.auto_rollback import was_modified
 from manager.deployments.outcome import Step, mark_failed
 from manager.deployments.progress import get_service_progress
@@ -21,6 +17,10 @@ from manager.orchestrator.late_rollback import can_roll_back
 from manager.orchestrator.outages import Outages
 from manager.orchestrator.working_version import group_current_tasks
 from manager.store.snapshot import Snapshot
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service
+from shoal_common.api.services.progress import ProgressState
+from shoal_common.api.stacks.deployments import Deployment, DeploymentState, Revision
 
 
 def plan_probation(

@@ -10,17 +10,6 @@ from collections.abc import Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.api.constraints import matches_constraints
-from cluster.api.exit_reasons import PROCESS_EXITED, format_task_error
-from cluster.api.ids import Id
-from cluster.api.objects import Service, Task
-from cluster.api.progress import STABILITY_PERIOD_AFTER_FAILURE, ProgressCode, ProgressState
-from cluster.api.project_data import STOPPED_REPLICAS
-from cluster.api.schedules import RunState
-from cluster.api.specs import Mode, replica_count
-from cluster.api.states import Availability, TaskState, UpdateState
-from cluster.api.update_codes import UpdateCode, get_update_failure
-from cluster.text.humanize import format_count
 from manager.deployments.unopened_ports import find_unopened_ports
 from manager.jobs.states import get_active_run, get_effective_mode
 from manager.orchestrator.budget_waits import find_update_wait
@@ -57,6 +46,17 @@ from manager.store.secret_versions import with_latest_versions
 from manager.store.sidecars import find_main_service, is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
 from manager.store.update_order import is_rolling_back
+from shoal_common.api.constraints import matches_constraints
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service, Task
+from shoal_common.api.services.exit_reasons import PROCESS_EXITED, format_task_error
+from shoal_common.api.services.progress import STABILITY_PERIOD_AFTER_FAILURE, ProgressCode, ProgressState
+from shoal_common.api.services.schedules import RunState
+from shoal_common.api.specs import Mode, replica_count
+from shoal_common.api.stacks.project_data import STOPPED_REPLICAS
+from shoal_common.api.states import Availability, TaskState, UpdateState
+from shoal_common.api.update_codes import UpdateCode, get_update_failure
+from shoal_common.text.humanize import format_count
 
 _JOB_MODES = (Mode.REPLICATED_JOB, Mode.GLOBAL_JOB)
 _GLOBAL_MODES = (Mode.GLOBAL, Mode.GLOBAL_JOB)

@@ -5,17 +5,17 @@ To a deployment, a replica is healthy while its old task serves. To the command 
 
 from msgspec.structs import replace
 
-from cluster.api.exit_reasons import format_task_error
-from cluster.api.ids import Id
-from cluster.api.objects import Service, Task
-from cluster.api.progress import ProgressCode, ProgressState
-from cluster.api.states import Availability, TaskState
-from cluster.api.update_codes import UpdateCode
 from manager.deployments.progress import ServiceProgress, get_service_progress
 from manager.orchestrator.dependencies import creation_order
 from manager.orchestrator.drift import is_task_unschedulable
 from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD
 from manager.store.snapshot import Snapshot
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service, Task
+from shoal_common.api.services.exit_reasons import format_task_error
+from shoal_common.api.services.progress import ProgressCode, ProgressState
+from shoal_common.api.states import Availability, TaskState
+from shoal_common.api.update_codes import UpdateCode
 
 
 def get_restart_progress(

@@ -4,13 +4,6 @@ from collections.abc import Iterable, Mapping
 
 from msgspec import Struct
 
-from cluster.api.deployments import Deployment, DeploymentOptions, DeploymentState, PendingRestart
-from cluster.api.ids import Id
-from cluster.api.objects import Service, Task
-from cluster.api.project_data import RESTARTS_AFTER_LABEL
-from cluster.api.sidecars import parse_main_service
-from cluster.api.specs import STACK_LABEL
-from cluster.api.states import TaskState
 from manager.orchestrator.drift import (
     has_equivalent_template,
     is_equivalent_ignoring_files,
@@ -22,6 +15,13 @@ from manager.store.revisions import is_revisioned
 from manager.store.secret_versions import get_hot_reload_option, with_latest_versions
 from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service, Task
+from shoal_common.api.services.sidecars import parse_main_service
+from shoal_common.api.specs import STACK_LABEL
+from shoal_common.api.stacks.deployments import Deployment, DeploymentOptions, DeploymentState, PendingRestart
+from shoal_common.api.stacks.project_data import RESTARTS_AFTER_LABEL
+from shoal_common.api.states import TaskState
 
 
 class Rollout(Struct, frozen=True, gc=False):

@@ -10,11 +10,11 @@ or readiness check while it listens nowhere else, such as a worker with a debugg
 the image's health check, so it applies the second exception (`PortMismatch.never_opened`).
 """
 
-from cluster.api.ids import Id
-from cluster.api.objects import Service
-from cluster.api.values import Value
 from manager.store.snapshot import Snapshot
 from manager.web.routes import get_allocated_routes, list_target_ports
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service
+from shoal_common.api.values import Value
 
 
 class UnopenedPorts(Value, frozen=True, kw_only=True):

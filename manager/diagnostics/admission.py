@@ -2,13 +2,13 @@
 
 from msgspec.structs import replace
 
-from cluster.api.commands import Command, RemoveNode, SetVolumePrimary, UpdateNode
-from cluster.api.errors import ShoalError
-from cluster.api.ids import Id
-from cluster.api.objects import Node
-from cluster.api.states import Role
 from manager.controlapi.control import admit
 from manager.store.snapshot import Snapshot
+from shoal_common.api.commands import Command, RemoveNode, SetVolumePrimary, UpdateNode
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node
+from shoal_common.api.states import Role
 
 
 def is_admitted(snapshot: Snapshot, command: Command) -> bool:

@@ -12,13 +12,6 @@ from itertools import chain, count
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, ChangeSet, Put
-from cluster.api.errors import Internal
-from cluster.api.ids import Id
-from cluster.api.labels import DRAIN_FORCE, DRAIN_ORDER
-from cluster.api.objects import Node, Service, Task
-from cluster.api.specs import STOP_FIRST
-from cluster.api.states import Availability, Kind, NodeState, TaskState
 from manager.allocator import plan as allocator
 from manager.diagnostics.explain_budget import explain_held_task
 from manager.orchestrator import plan as orchestrator
@@ -32,6 +25,13 @@ from manager.store.apply import apply_change_set
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import get_pinned_volumes
+from shoal_common.api.changes import Change, ChangeSet, Put
+from shoal_common.api.errors import Internal
+from shoal_common.api.ids import Id
+from shoal_common.api.labels import DRAIN_FORCE, DRAIN_ORDER
+from shoal_common.api.objects import Node, Service, Task
+from shoal_common.api.specs import STOP_FIRST
+from shoal_common.api.states import Availability, Kind, NodeState, TaskState
 
 PER_SERVICE = "per-service"
 """The order reported when none is specified and some services start their replacements first."""

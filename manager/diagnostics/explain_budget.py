@@ -5,10 +5,6 @@ from shlex import quote
 
 from msgspec import Struct
 
-from cluster.api.errors import Details
-from cluster.api.objects import Node, Service, Task
-from cluster.api.states import Availability, TaskState
-from cluster.api.sticky_paths import describe_volume
 from manager.orchestrator.budget_waits import find_eviction_waits, find_update_wait
 from manager.orchestrator.dependencies import get_wait_reason
 from manager.orchestrator.drift import is_node_down, should_drain_start_first
@@ -16,6 +12,10 @@ from manager.store.disruption import Decision, describe_decision, find_budget
 from manager.store.snapshot import Snapshot
 from manager.store.volume_stops import StopRequest, find_refusal
 from manager.store.volumes import is_awaiting_volume_move
+from shoal_common.api.errors import Details
+from shoal_common.api.objects import Node, Service, Task
+from shoal_common.api.states import Availability, TaskState
+from shoal_common.api.storage.sticky_paths import describe_volume
 
 
 class BudgetWait(Struct, frozen=True, kw_only=True, gc=False):

@@ -1,10 +1,10 @@
 """Explains why a service with a primary check has no primary, or several. No I/O."""
 
-from cluster.api.objects import Service
-from cluster.api.states import Kind, TaskState
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.store.roles import list_primaries
 from manager.store.snapshot import Snapshot
+from shoal_common.api.objects import Service
+from shoal_common.api.states import Kind, TaskState
 
 
 def find_role_problem(snapshot: Snapshot, service: Service) -> Problem | None:

@@ -13,16 +13,6 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from cluster.api.constraints import matches_constraints
-from cluster.api.errors import Details
-from cluster.api.exit_reasons import PROMOTION_COUNTDOWN
-from cluster.api.ids import Id
-from cluster.api.objects import Service, Task
-from cluster.api.reports import PORT_CONFLICT
-from cluster.api.specs import SECOND, Mode, replica_count, service_mode
-from cluster.api.states import NodeState, TaskState, UpdateState
-from cluster.api.update_codes import UpdateCode, get_update_code
-from cluster.text.humanize import format_count
 from manager.access.host_access import find_forbidden_access
 from manager.allocator.addresses import create_address_pool
 from manager.allocator.capacity import is_nearly_full
@@ -78,6 +68,16 @@ from manager.web.routes import (
     group_failed_ingress_nodes,
 )
 from manager.web.traefik.labels import EMPTY_TRANSLATION
+from shoal_common.api.constraints import matches_constraints
+from shoal_common.api.errors import Details
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service, Task
+from shoal_common.api.reports import PORT_CONFLICT
+from shoal_common.api.services.exit_reasons import PROMOTION_COUNTDOWN
+from shoal_common.api.specs import SECOND, Mode, replica_count, service_mode
+from shoal_common.api.states import NodeState, TaskState, UpdateState
+from shoal_common.api.update_codes import UpdateCode, get_update_code
+from shoal_common.text.humanize import format_count
 
 MAX_EXPLAINED_TASKS = 200
 MAX_EXPLAINED_NODES = 100

@@ -9,12 +9,6 @@ from datetime import UTC, datetime
 from shlex import quote
 from typing import NamedTuple
 
-from cluster.api.exit_reasons import format_task_error
-from cluster.api.objects import Node, Task, Volume
-from cluster.api.port_mismatch import format_port_list
-from cluster.api.specs import SECOND, Mode, Mount
-from cluster.api.states import Availability, NodeState, TaskState
-from cluster.text.humanize import format_utc_time
 from manager.controlapi.rebuild import can_rebuild
 from manager.diagnostics.admission import can_set_primary
 from manager.jobs.states import get_effective_mode
@@ -28,6 +22,12 @@ from manager.store.image_versions import omit_unusable_hint
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import format_node_name, is_same_host
+from shoal_common.api.network.port_mismatch import format_port_list
+from shoal_common.api.objects import Node, Task, Volume
+from shoal_common.api.services.exit_reasons import format_task_error
+from shoal_common.api.specs import SECOND, Mode, Mount
+from shoal_common.api.states import Availability, NodeState, TaskState
+from shoal_common.text.humanize import format_utc_time
 
 _RESTARTABLE_STATES = (TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED)
 """Terminal states that are subject to the restart policy."""

@@ -4,13 +4,13 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence, Set
 from contextlib import suppress
 
-from cluster.aio.clock import Clock
-from cluster.api.errors import ShoalError
-from cluster.api.ids import Id
 from manager.diagnostics.checks.images import list_images_at_risk, list_prunable_images
 from manager.store.snapshot import Snapshot
 from manager.streams.image_broker import ImageLocation
 from manager.streams.image_sources import MIN_COPIES, list_image_sharing_nodes
+from shoal_common.aio.clock import Clock
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.ids import Id
 
 CACHE_TTL = 60.0
 SINGLE_COPY_TTL = 5.0

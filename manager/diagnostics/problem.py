@@ -5,10 +5,10 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from cluster.api.errors import Details
-from cluster.api.ids import Id
-from cluster.api.states import Kind
 from manager.diagnostics.codes import PROBLEM_CODES
+from shoal_common.api.errors import Details
+from shoal_common.api.ids import Id
+from shoal_common.api.states import Kind
 
 MAX_LISTED_NAMES = 3
 """Number of names shown before a list is truncated."""

@@ -8,11 +8,6 @@ from collections.abc import Iterable, Iterator
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.api.endpoint import Backend
-from cluster.api.ids import Id
-from cluster.api.objects import Node, Service, Task
-from cluster.api.states import NodeState, TaskState
-from cluster.api.wireguard import WireGuardPhase
 from manager.dispatcher.nodes import is_node_lost
 from manager.dispatcher.peers import data_plane_settings
 from manager.dispatcher.service_endpoints import task_to_backend
@@ -22,6 +17,11 @@ from manager.store.secret_versions import get_hot_reload_option
 from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Changes, Snapshot
 from manager.web.routes import get_allocated_routes
+from shoal_common.api.ids import Id
+from shoal_common.api.network.endpoint import Backend
+from shoal_common.api.network.wireguard import WireGuardPhase
+from shoal_common.api.objects import Node, Service, Task
+from shoal_common.api.states import NodeState, TaskState
 
 
 class AffectedObjects(Struct, frozen=True, kw_only=True, gc=False):

@@ -6,8 +6,8 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from cluster.api.assignment import Assignments, Endpoints
-from cluster.api.endpoint import EndpointUpdate, ServiceEndpoint
+from shoal_common.api.assignment import Assignments, Endpoints
+from shoal_common.api.network.endpoint import EndpointUpdate, ServiceEndpoint
 
 MAX_CHUNK_BYTES = 2 << 20
 """Half of the 4 MiB message limit, so that a single oversized item still fits in its own chunk."""

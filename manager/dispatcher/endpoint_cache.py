@@ -11,19 +11,6 @@ from typing import NamedTuple, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.api.assignment import Endpoints
-from cluster.api.endpoint import (
-    BackendChanges,
-    DataKey,
-    EndpointUpdate,
-    OverlayNetwork,
-    Peer,
-    PeerChanges,
-    ServiceEndpoint,
-    is_encrypted,
-)
-from cluster.api.ids import Id
-from cluster.api.web import WebProxyConfig
 from manager.dispatcher import web
 from manager.dispatcher.affected_sessions import AffectedObjects, is_service_gone
 from manager.dispatcher.assign import to_overlay_network
@@ -36,6 +23,19 @@ from manager.dispatcher.service_endpoints import (
     update_backends,
 )
 from manager.store.snapshot import Snapshot
+from shoal_common.api.assignment import Endpoints
+from shoal_common.api.ids import Id
+from shoal_common.api.ingress.web import WebProxyConfig
+from shoal_common.api.network.endpoint import (
+    BackendChanges,
+    DataKey,
+    EndpointUpdate,
+    OverlayNetwork,
+    Peer,
+    PeerChanges,
+    ServiceEndpoint,
+    is_encrypted,
+)
 
 T = TypeVar("T")
 EMPTY_SCOPE: frozenset[Id] = frozenset()

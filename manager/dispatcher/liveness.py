@@ -19,7 +19,7 @@ Expiry is also deferred in three cases:
 from collections import deque
 from collections.abc import Callable, Collection
 
-from cluster.api.ids import Id
+from shoal_common.api.ids import Id
 
 MAX_MISSED_HEARTBEATS = 3
 RECONNECT_GRACE_FACTOR = 1.5

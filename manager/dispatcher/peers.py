@@ -2,10 +2,10 @@
 
 from msgspec import Struct
 
-from cluster.api.endpoint import Peer
-from cluster.api.wireguard import WireGuardPlan
 from manager.store.peers import build_peer, build_wireguard_plan
 from manager.store.snapshot import Snapshot
+from shoal_common.api.network.endpoint import Peer
+from shoal_common.api.network.wireguard import WireGuardPlan
 
 
 class DataPlaneSettings(Struct, frozen=True, gc=False):

@@ -15,20 +15,20 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, TaskChange
-from cluster.api.extensions import Readiness
-from cluster.api.ids import Id
-from cluster.api.objects import Task
-from cluster.api.reports import TaskStatus
-from cluster.api.roles import (
+from manager.store.snapshot import Snapshot
+from shoal_common.api.changes import Change, TaskChange
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Task
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.services.extensions import Readiness
+from shoal_common.api.services.roles import (
     PRIMARY,
     get_check_interval,
     get_check_retries,
     get_check_timeout,
     get_reported_role,
 )
-from cluster.api.states import TaskState
-from manager.store.snapshot import Snapshot
+from shoal_common.api.states import TaskState
 
 CONFIRMATION_SLACK = 0.75
 """Seconds by which a confirmation may be late."""

@@ -2,16 +2,16 @@
 
 from collections.abc import Awaitable, Callable
 
-from cluster.aio.clock import Clock
-from cluster.aio.stall_detector import StallDetector
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import Statuses
-from cluster.api.changes import Change
 from manager.dispatcher.batching import PROGRESS_REPORT_DELAY, WriteBudget
 from manager.dispatcher.primary_claims import PrimaryClaims
 from manager.dispatcher.session import NodeSession
 from manager.dispatcher.statuses import StatusQueue, is_progress_update, plan_status_changes
 from manager.store.store import Store
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.stall_detector import StallDetector
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import Statuses
+from shoal_common.api.changes import Change
 
 Propose = Callable[[list[Change]], Awaitable[bool]]
 """Returns True if the changes were committed, or False if they must be planned again."""

@@ -1,13 +1,13 @@
 """The ports on which a task must listen to become ready, and to stay ready. Pure."""
 
-from cluster.api.objects import Service, Task
-from cluster.api.port_mismatch import PortHistory
-from cluster.api.sidecars import NETWORK, parse_main_service
-from cluster.api.specs import START_FIRST
 from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from manager.store.update_order import get_update_config
 from manager.web.routes import get_allocated_routes
+from shoal_common.api.network.port_mismatch import PortHistory
+from shoal_common.api.objects import Service, Task
+from shoal_common.api.services.sidecars import NETWORK, parse_main_service
+from shoal_common.api.specs import START_FIRST
 
 _MIN_RANGE_LENGTH = 5
 

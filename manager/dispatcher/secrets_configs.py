@@ -8,14 +8,14 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
-from cluster.api.assignment import AssignedConfig, AssignedSecret
-from cluster.api.ids import Id
-from cluster.api.objects import Config, Secret
-from cluster.api.secret_references import FileReference
-from cluster.api.specs import TaskSpec
 from manager.store.secret_history import get_version_data
 from manager.store.secret_versions import get_file_references
 from manager.store.snapshot import DataKey, Snapshot
+from shoal_common.api.assignment import AssignedConfig, AssignedSecret
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Config, Secret
+from shoal_common.api.secret_references import FileReference
+from shoal_common.api.specs import TaskSpec
 
 
 def reference_key(reference: FileReference) -> DataKey:

@@ -9,21 +9,6 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from cluster.api.endpoint import (
-    CLIENT_IP,
-    Backend,
-    BackendChanges,
-    ServiceEndpoint,
-    ServiceNetwork,
-    sort_backends,
-)
-from cluster.api.ids import Id
-from cluster.api.objects import Endpoint, Service, Task, Template
-from cluster.api.replicas import RUN_OF, compose_container_name
-from cluster.api.specs import STACK_LABEL, PortConfig, replica_count
-from cluster.api.stateful import get_primary_ports, replica_hostname
-from cluster.api.states import NodeState, TaskState
-from cluster.api.templates import TemplateError
 from manager.dispatcher import web
 from manager.dispatcher.nodes import is_node_lost
 from manager.dispatcher.shared_addresses import get_routed_addresses, is_backend
@@ -32,6 +17,21 @@ from manager.store.replicas import expand_for_task, format_replica_name, get_pro
 from manager.store.roles import get_role
 from manager.store.snapshot import Snapshot
 from manager.web.port_moves import get_backend_ports
+from shoal_common.api.ids import Id
+from shoal_common.api.network.endpoint import (
+    CLIENT_IP,
+    Backend,
+    BackendChanges,
+    ServiceEndpoint,
+    ServiceNetwork,
+    sort_backends,
+)
+from shoal_common.api.objects import Endpoint, Service, Task, Template
+from shoal_common.api.services.replicas import RUN_OF, compose_container_name
+from shoal_common.api.services.stateful import get_primary_ports, replica_hostname
+from shoal_common.api.services.templates import TemplateError
+from shoal_common.api.specs import STACK_LABEL, PortConfig, replica_count
+from shoal_common.api.states import NodeState, TaskState
 
 
 def build_service_endpoint(snapshot: Snapshot, service_id: Id) -> ServiceEndpoint | None:

@@ -7,15 +7,15 @@ Only affected sessions are woken, so the cost of a change does not depend on the
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 
-from cluster.api.assignment import ToNode
-from cluster.api.errors import NodeRemoved, ShoalError, Unavailable
-from cluster.api.ids import Id
-from cluster.api.objects import Node
-from cluster.api.states import NodeState, Role
 from manager.dispatcher.affected_sessions import AffectedObjects, find_affected_objects
 from manager.dispatcher.endpoint_cache import EndpointCache, UpdateScope
 from manager.dispatcher.session import NodeSession, PendingChanges, SessionContext
 from manager.store.snapshot import Snapshot
+from shoal_common.api.assignment import ToNode
+from shoal_common.api.errors import NodeRemoved, ShoalError, Unavailable
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node
+from shoal_common.api.states import NodeState, Role
 
 
 class SessionRegistry:

@@ -5,10 +5,10 @@ replacement, and after a replica on an unreachable node was rebuilt. Nodes recei
 backend, so their forwarding entries and DNS records never conflict, whichever version they run.
 """
 
-from cluster.api.ids import Id
-from cluster.api.objects import Task
-from cluster.api.states import TaskState
 from manager.store.snapshot import Snapshot
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Task
+from shoal_common.api.states import TaskState
 
 
 def is_backend(task: Task) -> bool:

@@ -6,12 +6,12 @@ others.
 
 import logging
 
-from cluster.aio.clock import Clock
-from cluster.api.changes import Change
-from cluster.api.errors import StaleSnapshot, TooLarge, Unavailable
 from manager.dispatcher.nodes import describe_node_transitions
 from manager.store.proposer import Proposer
 from manager.store.store import Store
+from shoal_common.aio.clock import Clock
+from shoal_common.api.changes import Change
+from shoal_common.api.errors import StaleSnapshot, TooLarge, Unavailable
 
 RETRY_DELAY = 0.1
 

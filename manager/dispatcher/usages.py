@@ -5,9 +5,9 @@ Does no I/O. Callers supply the time.
 
 from collections.abc import Set
 
-from cluster.api.assignment import NodeUsage
-from cluster.api.contracts import NodeUsageReport, UsagePage
-from cluster.api.ids import Id
+from shoal_common.api.assignment import NodeUsage
+from shoal_common.api.contracts import NodeUsageReport, UsagePage
+from shoal_common.api.ids import Id
 
 MAX_TASKS_PER_PAGE = 20_000
 """Keeps a page under 1 MiB, not counting its last node."""

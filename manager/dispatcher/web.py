@@ -5,9 +5,15 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from cluster.api.ids import Id
-from cluster.api.objects import Service
-from cluster.api.web import (
+from manager.secrets.secret_consumers import get_usable_secret_data
+from manager.secrets.web_secrets import get_allowed_auth_digests, parse_basic_auth, parse_certificate_bundle
+from manager.store import peers
+from manager.store.service_keys import ServiceKey
+from manager.store.snapshot import Snapshot
+from manager.web import routes as web_routes
+from manager.web.certificates import challenges
+from shoal_common.api.ids import Id
+from shoal_common.api.ingress.web import (
     WebCertificate,
     WebProxyConfig,
     WebRoute,
@@ -16,13 +22,7 @@ from cluster.api.web import (
     parse_rate_limit,
     parse_trusted_proxies,
 )
-from manager.secrets.secret_consumers import get_usable_secret_data
-from manager.secrets.web_secrets import get_allowed_auth_digests, parse_basic_auth, parse_certificate_bundle
-from manager.store import peers
-from manager.store.service_keys import ServiceKey
-from manager.store.snapshot import Snapshot
-from manager.web import routes as web_routes
-from manager.web.certificates import challenges
+from shoal_common.api.objects import Service
 
 
 def build_web_site(snapshot: Snapshot, service: Service) -> WebSite | None:

@@ -8,13 +8,6 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 
-from cluster.aio.clock import Clock, align_interval
-from cluster.aio.stall_detector import StallDetector
-from cluster.api.changes import Change
-from cluster.api.errors import ShoalError, Unavailable
-from cluster.api.ids import Id, IdGenerator
-from cluster.api.images import strip_digest
-from cluster.api.objects import Service
 from manager.image_updates import plan
 from manager.image_updates.selection import ImageSelector, Registries, placement_platforms, required_platforms
 from manager.loops.commit import commit_with_retry
@@ -23,6 +16,13 @@ from manager.store.image_versions import get_spec_image
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
+from shoal_common.aio.clock import Clock, align_interval
+from shoal_common.aio.stall_detector import StallDetector
+from shoal_common.api.changes import Change
+from shoal_common.api.errors import ShoalError, Unavailable
+from shoal_common.api.ids import Id, IdGenerator
+from shoal_common.api.images.images import strip_digest
+from shoal_common.api.objects import Service
 
 log = logging.getLogger(__name__)
 

@@ -11,27 +11,27 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Put
-from cluster.api.commands import UpdateService
-from cluster.api.features import AUTO_UPDATES, UPDATE_HINTS
-from cluster.api.ids import Id
-from cluster.api.image_updates import (
-    AUTO_UPDATE_AT,
-    DEFAULT_AUTO_UPDATE_SCHEDULE,
-    DIGEST_POLICY,
-    ImageUpdateState,
-    try_parse_update_policy,
-)
-from cluster.api.images import strip_digest
-from cluster.api.objects import Service
-from cluster.api.specs import SECOND, Platform
-from cluster.api.states import UpdateState
 from manager.controlapi.audit import build_audit_entry
 from manager.controlapi.control import admit
 from manager.image_updates.selection import Selection
 from manager.jobs.cron import ParsedSchedule, parse_schedule_or_never
 from manager.store.image_versions import get_spec_image, is_automatic_update, with_image
 from manager.store.snapshot import Snapshot
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.commands import UpdateService
+from shoal_common.api.features import AUTO_UPDATES, UPDATE_HINTS
+from shoal_common.api.ids import Id
+from shoal_common.api.images.image_updates import (
+    AUTO_UPDATE_AT,
+    DEFAULT_AUTO_UPDATE_SCHEDULE,
+    DIGEST_POLICY,
+    ImageUpdateState,
+    try_parse_update_policy,
+)
+from shoal_common.api.images.images import strip_digest
+from shoal_common.api.objects import Service
+from shoal_common.api.specs import SECOND, Platform
+from shoal_common.api.states import UpdateState
 
 AUDIT_ACTOR = "auto-update"
 """Actor name in the audit log."""

@@ -3,20 +3,20 @@
 from collections.abc import Iterator
 from datetime import UTC, datetime
 
-from cluster.api.image_updates import (
-    AUTO_UPDATE_AT,
-    DEFAULT_AUTO_UPDATE_SCHEDULE,
-    ImageUpdateState,
-    try_parse_update_policy,
-)
-from cluster.api.images import split_tag, strip_digest
-from cluster.api.objects import Service
-from cluster.api.specs import SECOND
 from manager.image_updates.plan import get_update_schedule
 from manager.image_updates.versions import required_policy
 from manager.jobs.cron import load_timezone_or_utc, parse_timezone_prefix
 from manager.store.image_versions import get_spec_image
 from manager.store.snapshot import Snapshot
+from shoal_common.api.images.image_updates import (
+    AUTO_UPDATE_AT,
+    DEFAULT_AUTO_UPDATE_SCHEDULE,
+    ImageUpdateState,
+    try_parse_update_policy,
+)
+from shoal_common.api.images.images import split_tag, strip_digest
+from shoal_common.api.objects import Service
+from shoal_common.api.specs import SECOND
 
 
 def explain_image_updates(snapshot: Snapshot, service: Service, now: int) -> Iterator[str]:

@@ -10,15 +10,15 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
-from cluster.api.constraints import matches_platform, normalize_architecture
-from cluster.api.errors import NotFound, ShoalError
-from cluster.api.image_updates import DIGEST_POLICY, ImageUpdateState, try_parse_update_policy
-from cluster.api.images import image_digest, split_tag, strip_digest
-from cluster.api.objects import Service
-from cluster.api.specs import SECOND, Platform
 from manager.image_updates import versions
 from manager.store.image_versions import get_spec_image
 from manager.store.snapshot import Snapshot
+from shoal_common.api.constraints import matches_platform, normalize_architecture
+from shoal_common.api.errors import NotFound, ShoalError
+from shoal_common.api.images.image_updates import DIGEST_POLICY, ImageUpdateState, try_parse_update_policy
+from shoal_common.api.images.images import image_digest, split_tag, strip_digest
+from shoal_common.api.objects import Service
+from shoal_common.api.specs import SECOND, Platform
 
 T = TypeVar("T")
 

@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from cluster.api.image_updates import PINNED_VERSION_COMPONENTS
+from shoal_common.api.images.image_updates import PINNED_VERSION_COMPONENTS
 
 _NUMBER = re.compile(r"[0-9]+")
 _COMMIT = re.compile(r"(?=[0-9a-f]*[a-f])(?=[a-f]*[0-9])[0-9a-f]{7,}")

@@ -14,9 +14,9 @@ from zoneinfo import ZoneInfo, available_timezones
 
 from cronsim import CronSim, CronSimError
 
-from cluster.api.objects import Service
-from cluster.api.schedules import Schedule
-from cluster.api.specs import SECOND
+from shoal_common.api.objects import Service
+from shoal_common.api.services.schedules import Schedule
+from shoal_common.api.specs import SECOND
 
 OFF = "off"
 DAILY = "0 0 * * *"

@@ -8,9 +8,9 @@ import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from cluster.api.schedules import Schedule
-from cluster.api.specs import Mode, ServiceSpec, replica_count, service_mode
 from manager.store.snapshot import Snapshot
+from shoal_common.api.services.schedules import Schedule
+from shoal_common.api.specs import Mode, ServiceSpec, replica_count, service_mode
 
 CRONJOB_LABEL_PREFIX = "swarm.cronjob."
 CRONJOB_ENABLE_LABEL = CRONJOB_LABEL_PREFIX + "enable"

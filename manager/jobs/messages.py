@@ -3,13 +3,13 @@
 from collections.abc import Iterator
 from datetime import UTC, datetime
 
-from cluster.api.objects import Service
-from cluster.api.schedules import JobRun, RunState
-from cluster.api.specs import SECOND
 from manager.jobs import cronjob
 from manager.jobs.cron import get_schedule_timezone, load_timezone_or_utc, next_run_time, validate_schedule
 from manager.jobs.states import get_active_run
 from manager.store.snapshot import Snapshot
+from shoal_common.api.objects import Service
+from shoal_common.api.services.schedules import JobRun, RunState
+from shoal_common.api.specs import SECOND
 
 
 def explain_schedule(snapshot: Snapshot, service: Service) -> Iterator[str]:

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from cluster.api.objects import Service, Task
-from cluster.api.schedules import NOT_RUN_STATES, JobRun, JobRuns, RunState, Schedule
-from cluster.api.specs import Mode, service_mode
-from cluster.api.states import NodeState
 from manager.store.snapshot import Snapshot
+from shoal_common.api.objects import Service, Task
+from shoal_common.api.services.schedules import NOT_RUN_STATES, JobRun, JobRuns, RunState, Schedule
+from shoal_common.api.specs import Mode, service_mode
+from shoal_common.api.states import NodeState
 
 DEFAULT_RUN_HISTORY_LIMIT = 5
 """Number of runs retained, unless the schedule overrides it."""

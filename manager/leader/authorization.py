@@ -1,4 +1,4 @@
-"""Authorization of node RPCs on a manager. See cluster.rpc.server.
+"""Authorization of node RPCs on a manager. See shoal_common.rpc.server.
 
 The certificate authenticates the caller. The store determines whether the caller is still in the cluster, and
 whether it is still a manager. Managers excluded by `--force-new-cluster` are *fenced* and must rejoin.
@@ -6,17 +6,17 @@ whether it is still a manager. Managers excluded by `--force-new-cluster` are *f
 
 from collections.abc import Sequence
 
-from cluster.aio.clock import Clock
-from cluster.api.contracts import Caller
-from cluster.api.errors import Fenced, NodeRemoved, NoLeader, Unavailable
-from cluster.api.ids import Id
-from cluster.api.states import Role
-from cluster.rpc.authorization import parse_peer_address
 from manager.leader.leader_watch import LeaderWatch
 from manager.raft.core.configuration import MemberId
 from manager.raft.driver import Raft
 from manager.recovery.recovery import is_fenced, should_fence
 from manager.store.store import Store
+from shoal_common.aio.clock import Clock
+from shoal_common.api.contracts import Caller
+from shoal_common.api.errors import Fenced, NodeRemoved, NoLeader, Unavailable
+from shoal_common.api.ids import Id
+from shoal_common.api.states import Role
+from shoal_common.rpc.authorization import parse_peer_address
 
 _UNKNOWN_NODE_TTL = 60.0
 """Seconds for which an unknown node is reported. A node without a session retries every few seconds."""

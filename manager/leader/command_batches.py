@@ -12,11 +12,11 @@ from collections.abc import Awaitable, Callable
 
 import msgspec
 
-from cluster.aio.batch_window import BatchWindow
-from cluster.api.commands import Command, Outcome
-from cluster.api.contracts import CommandBatch, CommandResult
-from cluster.api.errors import FailedPrecondition, ShoalError, error_from_wire
-from cluster.rpc.client import RpcError
+from shoal_common.aio.batch_window import BatchWindow
+from shoal_common.api.commands import Command, Outcome
+from shoal_common.api.contracts import CommandBatch, CommandResult
+from shoal_common.api.errors import FailedPrecondition, ShoalError, error_from_wire
+from shoal_common.rpc.client import RpcError
 
 MAX_BATCH_COMMANDS, MAX_BATCH_BYTES = 64, 1024 * 1024
 """Limits per RPC. A larger command is sent in its own batch."""

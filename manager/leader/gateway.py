@@ -20,9 +20,13 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from cluster.api.assignment import FromNode, LogStreamRequest, OpenStreamRequest, ToNode
-from cluster.api.commands import Command, Outcome
-from cluster.api.contracts import (
+from manager.controlapi.control import Control
+from manager.leader.command_batches import MAX_BATCH_BYTES, CommandBatcher
+from manager.leader.leader import LeaderState
+from manager.store.staging import MAX_CHANGE_SET_BYTES
+from shoal_common.api.assignment import FromNode, LogStreamRequest, OpenStreamRequest, ToNode
+from shoal_common.api.commands import Command, Outcome
+from shoal_common.api.contracts import (
     Ack,
     AttachRequest,
     AttachResponse,
@@ -49,7 +53,7 @@ from cluster.api.contracts import (
     UsageRequest,
     WireGuardReport,
 )
-from cluster.api.errors import (
+from shoal_common.api.errors import (
     Internal,
     InvalidArgument,
     NoLeader,
@@ -58,15 +62,11 @@ from cluster.api.errors import (
     Unavailable,
     wire_class_name,
 )
-from cluster.api.ids import Id
-from cluster.rpc.client import RpcError
-from cluster.rpc.expired_renewal import ExpiredRenewalRequest
-from cluster.rpc.pool import ConnectionPool
-from cluster.rpc.transfers import MAX_TRANSFER_SECONDS, TRANSFERS
-from manager.controlapi.control import Control
-from manager.leader.command_batches import MAX_BATCH_BYTES, CommandBatcher
-from manager.leader.leader import LeaderState
-from manager.store.staging import MAX_CHANGE_SET_BYTES
+from shoal_common.api.ids import Id
+from shoal_common.rpc.client import RpcError
+from shoal_common.rpc.expired_renewal import ExpiredRenewalRequest
+from shoal_common.rpc.pool import ConnectionPool
+from shoal_common.rpc.transfers import MAX_TRANSFER_SECONDS, TRANSFERS
 
 ResponseT = TypeVar("ResponseT")
 RequestT = TypeVar("RequestT")

@@ -11,14 +11,14 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.aio.stall_detector import StallDetector
-from cluster.api.changes import Put
-from cluster.api.endpoint import DataKey, is_encrypted
 from manager.loops.commit import try_commit
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.stall_detector import StallDetector
+from shoal_common.api.changes import Put
+from shoal_common.api.network.endpoint import DataKey, is_encrypted
 
 log = logging.getLogger(__name__)
 

@@ -4,13 +4,13 @@ from collections.abc import Callable, Sequence
 
 from msgspec import Struct
 
-from cluster.api.contracts import AutoscaleReport
 from manager.ca.service import CertificateService
 from manager.controlapi.control import Control
 from manager.dispatcher.dispatcher import LeaderDispatcher
 from manager.leader.membership import MembershipController
 from manager.leader.network_attachments import AttachmentService
 from manager.loops.supervisor import CriticalLoop, RestartableLoop
+from shoal_common.api.contracts import AutoscaleReport
 
 
 class LeaderState(Struct, frozen=True, kw_only=True):

@@ -8,17 +8,17 @@ import asyncio
 import logging
 from contextlib import suppress
 
-from cluster.aio.clock import Clock
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.errors import LeaderTimeout, ManagerDiskUnwritable, NoLeader, Unavailable
-from cluster.api.ids import Id
-from cluster.rpc.transfers import MAX_TRANSFER_SECONDS, TRANSFERS
 from manager.leader.leader import LeaderState
 from manager.raft.core.configuration import MemberId, Suffrage
 from manager.raft.driver import Raft
 from manager.raft.status import Leadership, MemberStatus
 from manager.recovery.quorum import VoterStatus, describe_quorum_loss, has_quorum
 from manager.store.store import Store
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.errors import LeaderTimeout, ManagerDiskUnwritable, NoLeader, Unavailable
+from shoal_common.api.ids import Id
+from shoal_common.rpc.transfers import MAX_TRANSFER_SECONDS, TRANSFERS
 
 log = logging.getLogger(__name__)
 

@@ -10,32 +10,6 @@ from collections.abc import Callable, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.aio.log_throttle import LogThrottle, format_repeat_suffix
-from cluster.aio.stall_detector import StallDetector
-from cluster.aio.watched_value import wait_any_change
-from cluster.api.changes import Put
-from cluster.api.contracts import (
-    Ack,
-    Caller,
-    MemberRequest,
-    MemberResponse,
-    SplitBrainClaim,
-    SplitBrainVerdict,
-)
-from cluster.api.errors import (
-    FailedPrecondition,
-    Fenced,
-    Forbidden,
-    InvalidArgument,
-    NodeRemoved,
-    ShoalError,
-    Unavailable,
-)
-from cluster.api.features import RECOVERIES, format_level_mismatch
-from cluster.api.ids import Id
-from cluster.api.objects import Node, NodeStatus, RaftMember
-from cluster.api.states import NODE_LEFT_MESSAGE, NodeState, Role
 from manager.loops.commit import commit_with_retry
 from manager.loops.leader_loop import Proposal
 from manager.raft.core.configuration import MemberId
@@ -46,6 +20,32 @@ from manager.recovery.split_brain import find_unshared_recoveries, should_claima
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.log_throttle import LogThrottle, format_repeat_suffix
+from shoal_common.aio.stall_detector import StallDetector
+from shoal_common.aio.watched_value import wait_any_change
+from shoal_common.api.changes import Put
+from shoal_common.api.contracts import (
+    Ack,
+    Caller,
+    MemberRequest,
+    MemberResponse,
+    SplitBrainClaim,
+    SplitBrainVerdict,
+)
+from shoal_common.api.errors import (
+    FailedPrecondition,
+    Fenced,
+    Forbidden,
+    InvalidArgument,
+    NodeRemoved,
+    ShoalError,
+    Unavailable,
+)
+from shoal_common.api.features import RECOVERIES, format_level_mismatch
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node, NodeStatus, RaftMember
+from shoal_common.api.states import NODE_LEFT_MESSAGE, NodeState, Role
 
 log = logging.getLogger(__name__)
 

@@ -3,15 +3,15 @@
 Translates node requests into control API commands.
 """
 
-from cluster.aio.clock import Clock
-from cluster.aio.supervise import wait_first
-from cluster.api.commands import AttachContainer, DetachContainer
-from cluster.api.contracts import Ack, AttachRequest, AttachResponse, Caller, DetachRequest
-from cluster.api.errors import Unavailable
 from manager.controlapi.control import Control
 from manager.controlapi.networks import is_awaiting_subnet
 from manager.dispatcher.assign import to_overlay_network
 from manager.store.store import Store
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.supervise import wait_first
+from shoal_common.api.commands import AttachContainer, DetachContainer
+from shoal_common.api.contracts import Ack, AttachRequest, AttachResponse, Caller, DetachRequest
+from shoal_common.api.errors import Unavailable
 
 SUBNET_ALLOCATION_TIMEOUT = 5.0
 """Seconds to wait for a new network's subnet. An allocator pass takes milliseconds."""

@@ -1,18 +1,18 @@
 """Live migration of a cluster into or out of the WireGuard mesh. No I/O.
 
 A phase ends when all ready nodes report that they have completed it. Nodes that are down catch up when they
-return. See `cluster.api.wireguard.WireGuardPhase`.
+return. See `shoal_common.api.network.wireguard.WireGuardPhase`.
 """
 
 from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Put
-from cluster.api.objects import Cluster, Node
-from cluster.api.states import NodeState
-from cluster.api.wireguard import WireGuardPhase, is_mesh_address
 from manager.store.snapshot import Snapshot
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.network.wireguard import WireGuardPhase, is_mesh_address
+from shoal_common.api.objects import Cluster, Node
+from shoal_common.api.states import NodeState
 
 _NEXT_PHASE = {
     WireGuardPhase.DEVICES: WireGuardPhase.TRAFFIC,

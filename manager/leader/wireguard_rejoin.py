@@ -8,19 +8,19 @@ import logging
 
 import msgspec
 
-from cluster.aio.clock import Clock
-from cluster.api.contracts import Caller, WireGuardAssignment, WireGuardReport
-from cluster.api.errors import InvalidArgument, NotFound, ShoalError, Unauthorized
-from cluster.api.ids import Id
-from cluster.api.wireguard import WireGuardPhase, WireGuardStatus
-from cluster.rpc.expired_renewal import is_issued_by_roots
-from cluster.rpc.wireguard_rejoin import WireGuardRejoinRequest, verify_rejoin_request
 from manager.ca.join import require_cluster
 from manager.ca.service import get_wireguard_assignment, list_manager_addresses
 from manager.ca.trust import get_trust_bundle
 from manager.leader.gateway import Gateway
 from manager.recovery.recovery import is_fenced
 from manager.store.store import Store
+from shoal_common.aio.clock import Clock
+from shoal_common.api.contracts import Caller, WireGuardAssignment, WireGuardReport
+from shoal_common.api.errors import InvalidArgument, NotFound, ShoalError, Unauthorized
+from shoal_common.api.ids import Id
+from shoal_common.api.network.wireguard import WireGuardPhase, WireGuardStatus
+from shoal_common.rpc.expired_renewal import is_issued_by_roots
+from shoal_common.rpc.wireguard_rejoin import WireGuardRejoinRequest, verify_rejoin_request
 
 log = logging.getLogger(__name__)
 
@@ -31,7 +31,7 @@ packets.
 
 
 class WireGuardRejoinHandler:
-    """Implements `cluster.rpc.bootstrap_server.WireGuardHandler`."""
+    """Implements `shoal_common.rpc.bootstrap_server.WireGuardHandler`."""
 
     def __init__(self, local_caller: Caller, store: Store, gateway: Gateway, clock: Clock) -> None:
         self._local_caller = local_caller

@@ -14,21 +14,6 @@ from typing import NamedTuple, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock, align_interval
-from cluster.aio.steps import Steps, run_with_pauses
-from cluster.api.assignment import NodeUsage
-from cluster.api.contracts import (
-    Caller,
-    LoadHistory,
-    TrafficPage,
-    TrafficRequest,
-    UsageBucket,
-    UsageBuckets,
-    UsageHistoryRequest,
-)
-from cluster.api.errors import ShoalError
-from cluster.api.ids import Id
-from cluster.rpc.pool import ConnectionPool
 from manager.load.load_history import (
     BUCKET_SECONDS,
     BucketHistory,
@@ -50,6 +35,21 @@ from manager.load.utilization_history import (
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from manager.web.traffic import TrafficHistory
+from shoal_common.aio.clock import Clock, align_interval
+from shoal_common.aio.time_slicing import Steps, run_with_pauses
+from shoal_common.api.assignment import NodeUsage
+from shoal_common.api.contracts import (
+    Caller,
+    LoadHistory,
+    TrafficPage,
+    TrafficRequest,
+    UsageBucket,
+    UsageBuckets,
+    UsageHistoryRequest,
+)
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.ids import Id
+from shoal_common.rpc.pool import ConnectionPool
 
 log = logging.getLogger(__name__)
 

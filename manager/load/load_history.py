@@ -20,12 +20,12 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.aio.steps import Steps, iter_batches
-from cluster.api.assignment import NodeUsage
-from cluster.api.contracts import UsageBucket
-from cluster.api.ids import Id
-from cluster.api.states import TaskState
 from manager.store.snapshot import Snapshot
+from shoal_common.aio.time_slicing import Steps, iter_batches
+from shoal_common.api.assignment import NodeUsage
+from shoal_common.api.contracts import UsageBucket
+from shoal_common.api.ids import Id
+from shoal_common.api.states import TaskState
 
 BUCKET_SECONDS = 300
 BUCKETS_PER_DAY = 288

@@ -3,15 +3,15 @@
 import logging
 from collections.abc import Callable
 
-from cluster.aio.clock import Clock, align_interval
-from cluster.api.contracts import LoadHistory, TrafficRequest
-from cluster.api.errors import ShoalError
-from cluster.rpc.pool import ConnectionPool
 from manager.load.collector import SYNC_TIMEOUT
 from manager.store.service_keys import ServiceKey
 from manager.store.store import Store
 from manager.web.routes import get_allocated_routes
 from manager.web.traffic import SAMPLE_SECONDS, TrafficHistory
+from shoal_common.aio.clock import Clock, align_interval
+from shoal_common.api.contracts import LoadHistory, TrafficRequest
+from shoal_common.api.errors import ShoalError
+from shoal_common.rpc.pool import ConnectionPool
 
 log = logging.getLogger(__name__)
 

@@ -8,11 +8,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from struct import Struct as BinaryStruct
 from typing import NamedTuple
 
-from cluster.api.assignment import DiskUsage, NodeUsage
-from cluster.api.contracts import UsageBucket
-from cluster.api.ids import Id
-from cluster.api.specs import TaskSpec
-from cluster.api.states import TaskState
 from manager.load.forecasts import (
     HIGH_DISK_LEVEL,
     HIGH_MEMORY_LEVEL,
@@ -22,6 +17,11 @@ from manager.load.forecasts import (
 )
 from manager.load.load_history import BucketHistory, UsagePoint
 from manager.store.snapshot import Snapshot
+from shoal_common.api.assignment import DiskUsage, NodeUsage
+from shoal_common.api.contracts import UsageBucket
+from shoal_common.api.ids import Id
+from shoal_common.api.specs import TaskSpec
+from shoal_common.api.states import TaskState
 
 SECONDS_PER_HOUR = 3600
 """Duration of a bucket."""

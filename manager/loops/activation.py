@@ -1,8 +1,8 @@
 """Holds back the controllers that act on the outside world until a restored cluster is activated."""
 
-from cluster.aio.stall_detector import StallDetector
 from manager.loops.supervisor import Loop
 from manager.store.store import Store
+from shoal_common.aio.stall_detector import StallDetector
 
 
 class AfterActivation:

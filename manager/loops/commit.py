@@ -10,9 +10,9 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Protocol, TypeVar
 
-from cluster.api.changes import Change
-from cluster.api.errors import StaleSnapshot, Unavailable
 from manager.store.proposer import Proposer
+from shoal_common.api.changes import Change
+from shoal_common.api.errors import StaleSnapshot, Unavailable
 
 log = logging.getLogger(__name__)
 

@@ -10,8 +10,12 @@ from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Put
-from cluster.api.commands import (
+from manager.store.kinds import kind_of
+from manager.store.proposer import Proposer
+from manager.store.snapshot import Snapshot
+from manager.store.store import Store
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.commands import (
     AsUser,
     AttributedCommand,
     Command,
@@ -20,18 +24,14 @@ from cluster.api.commands import (
     UpdateNode,
     UpdateService,
 )
-from cluster.api.errors import FeatureLevelTooLow, NotFound
-from cluster.api.feature_gates import feature_for_changes, feature_for_command
-from cluster.api.features import FEATURE_LEVEL, STACK_FILES, Feature
-from cluster.api.ids import Id
-from cluster.api.objects import Node, Object
-from cluster.api.reports import NodeDescription
-from cluster.api.states import NodeState, Role
-from cluster.api.upgrades import InstallationState
-from manager.store.kinds import kind_of
-from manager.store.proposer import Proposer
-from manager.store.snapshot import Snapshot
-from manager.store.store import Store
+from shoal_common.api.errors import FeatureLevelTooLow, NotFound
+from shoal_common.api.feature_gates import feature_for_changes, feature_for_command
+from shoal_common.api.features import FEATURE_LEVEL, STACK_FILES, Feature
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node, Object
+from shoal_common.api.operations.upgrades import InstallationState
+from shoal_common.api.reports import NodeDescription
+from shoal_common.api.states import NodeState, Role
 
 
 # -- raising the level ---------------------------------------------------------------------------------------

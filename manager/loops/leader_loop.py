@@ -12,14 +12,14 @@ from typing import Generic, Protocol, TypeVar, runtime_checkable
 
 from msgspec import Struct
 
-from cluster.aio.clock import Clock
-from cluster.aio.stall_detector import StallDetector
-from cluster.api.changes import Change
-from cluster.api.errors import FeatureLevelTooLow, ShoalError, StaleSnapshot, TooLarge, Unavailable
-from cluster.api.objects import Service
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Changes, Snapshot
 from manager.store.store import Store
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.stall_detector import StallDetector
+from shoal_common.api.changes import Change
+from shoal_common.api.errors import FeatureLevelTooLow, ShoalError, StaleSnapshot, TooLarge, Unavailable
+from shoal_common.api.objects import Service
 
 log = logging.getLogger(__name__)
 

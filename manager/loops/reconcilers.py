@@ -11,14 +11,14 @@ from collections.abc import Callable, Sequence
 
 from msgspec import Struct
 
-from cluster.aio.clock import Clock, align_interval
-from cluster.aio.stall_detector import StallDetector
-from cluster.api.changes import Change
-from cluster.api.errors import FeatureLevelTooLow
 from manager.loops.commit import try_commit
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
+from shoal_common.aio.clock import Clock, align_interval
+from shoal_common.aio.stall_detector import StallDetector
+from shoal_common.api.changes import Change
+from shoal_common.api.errors import FeatureLevelTooLow
 
 log = logging.getLogger(__name__)
 

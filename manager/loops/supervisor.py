@@ -19,12 +19,12 @@ from typing import Any, Protocol
 
 from msgspec import Struct
 
-from cluster.aio.backoff import Backoff
-from cluster.aio.clock import Clock, align_interval
-from cluster.aio.stall_detector import StallDetector
-from cluster.aio.supervise import LoopReturned, wait_first
-from cluster.api.reports import LOOP_FAILURE
-from cluster.rpc.transfers import TRANSFERS
+from shoal_common.aio.backoff import Backoff
+from shoal_common.aio.clock import Clock, align_interval
+from shoal_common.aio.stall_detector import StallDetector
+from shoal_common.aio.supervise import LoopReturned, wait_first
+from shoal_common.api.reports import LOOP_FAILURE
+from shoal_common.rpc.transfers import TRANSFERS
 
 log = logging.getLogger(__name__)
 

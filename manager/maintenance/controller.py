@@ -7,13 +7,6 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from cluster.aio.clock import Clock
-from cluster.aio.stall_detector import StallDetector
-from cluster.api.assignment import MaintenanceOrder
-from cluster.api.errors import Unavailable
-from cluster.api.ids import Id
-from cluster.api.maintenance import Maintenance, MaintenanceState
-from cluster.api.specs import SECOND
 from manager.loops.commit import try_commit
 from manager.maintenance.reboot import plan_reboot
 from manager.maintenance.rolling import LeaderView, store_operation
@@ -23,6 +16,13 @@ from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from manager.store.volumes import format_node_name
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.stall_detector import StallDetector
+from shoal_common.api.assignment import MaintenanceOrder
+from shoal_common.api.errors import Unavailable
+from shoal_common.api.ids import Id
+from shoal_common.api.operations.maintenance import Maintenance, MaintenanceState
+from shoal_common.api.specs import SECOND
 
 log = logging.getLogger(__name__)
 

@@ -9,20 +9,20 @@ from typing import assert_never
 
 from msgspec.structs import replace
 
-from cluster.api.assignment import RebootOrder
-from cluster.api.changes import Change, Expect, Put
-from cluster.api.features import NODE_REBOOTS
-from cluster.api.labels import DRAIN_FORCE, DRAIN_ORDER
-from cluster.api.maintenance import Maintenance, MaintenanceState, NodeReboot, RebootPhase
-from cluster.api.objects import Node
-from cluster.api.specs import NodeSpec
-from cluster.api.states import Availability, Kind
-from cluster.api.upgrades import BROKEN_INSTALLATION
-from cluster.api.volumes import DRAIN_VOLUMES
 from manager.maintenance import rolling, workloads
 from manager.maintenance.rolling import TRANSFERRING_LEADERSHIP, LeaderView, Plan
 from manager.store.snapshot import Snapshot
 from manager.web.dns_records.plan import find_withdrawal_blocker
+from shoal_common.api.assignment import RebootOrder
+from shoal_common.api.changes import Change, Expect, Put
+from shoal_common.api.features import NODE_REBOOTS
+from shoal_common.api.labels import DRAIN_FORCE, DRAIN_ORDER
+from shoal_common.api.objects import Node
+from shoal_common.api.operations.maintenance import Maintenance, MaintenanceState, NodeReboot, RebootPhase
+from shoal_common.api.operations.upgrades import BROKEN_INSTALLATION
+from shoal_common.api.specs import NodeSpec
+from shoal_common.api.states import Availability, Kind
+from shoal_common.api.storage.volumes import DRAIN_VOLUMES
 
 
 def find_reboot_obstacle(snapshot: Snapshot, node: Node) -> str:

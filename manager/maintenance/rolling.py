@@ -9,18 +9,18 @@ from datetime import timedelta
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.api.assignment import MaintenanceOrder
-from cluster.api.changes import Change, Put
-from cluster.api.ids import Id
-from cluster.api.maintenance import Maintenance, MaintenanceState
-from cluster.api.objects import Node
-from cluster.api.specs import SECOND
-from cluster.api.states import NodeState
-from cluster.api.upgrades import InstallationState
-from cluster.text.humanize import humanize_duration, join_names
 from manager.store.roles import list_primaries
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import format_node_name
+from shoal_common.api.assignment import MaintenanceOrder
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node
+from shoal_common.api.operations.maintenance import Maintenance, MaintenanceState
+from shoal_common.api.operations.upgrades import InstallationState
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import NodeState
+from shoal_common.text.humanize import humanize_duration, join_names
 
 MIN_FAULT_TOLERANT_MANAGERS = 3
 TRANSFERRING_LEADERSHIP = "transferring leadership"

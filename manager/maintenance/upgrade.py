@@ -8,14 +8,19 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from cluster.api.assignment import UpgradeOrder
-from cluster.api.ids import Id
-from cluster.api.maintenance import Maintenance, MaintenanceState, Upgrade
-from cluster.api.objects import Node
-from cluster.api.upgrades import BROKEN_INSTALLATION, InstallationState, Package, UpgradeAction
 from manager.maintenance import rolling
 from manager.maintenance.rolling import TRANSFERRING_LEADERSHIP, LeaderView, Plan
 from manager.store.snapshot import Snapshot
+from shoal_common.api.assignment import UpgradeOrder
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node
+from shoal_common.api.operations.maintenance import Maintenance, MaintenanceState, Upgrade
+from shoal_common.api.operations.upgrades import (
+    BROKEN_INSTALLATION,
+    InstallationState,
+    Package,
+    UpgradeAction,
+)
 
 MAX_CONCURRENT_PREPARATIONS = 10
 """Limits the load on the managers and on the package index."""

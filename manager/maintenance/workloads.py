@@ -8,14 +8,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.constraints import matches_constraints
-from cluster.api.ids import Id
-from cluster.api.maintenance import NodeReboot
-from cluster.api.objects import Node, Rebalance, Service, Task
-from cluster.api.specs import replica_count
-from cluster.api.states import Availability
-from cluster.api.sticky_paths import describe_volume
 from manager.orchestrator.dependencies import get_wait_reason
 from manager.orchestrator.drift import (
     get_placement_constraints,
@@ -34,6 +26,14 @@ from manager.store.disruption import (
     is_serving,
 )
 from manager.store.snapshot import Snapshot
+from shoal_common.api.changes import Put
+from shoal_common.api.constraints import matches_constraints
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node, Rebalance, Service, Task
+from shoal_common.api.operations.maintenance import NodeReboot
+from shoal_common.api.specs import replica_count
+from shoal_common.api.states import Availability
+from shoal_common.api.storage.sticky_paths import describe_volume
 
 
 def _list_serving(snapshot: Snapshot, tasks: Mapping[Id, Task]) -> list[Task]:

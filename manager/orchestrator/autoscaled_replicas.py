@@ -2,11 +2,11 @@
 
 from msgspec.structs import replace
 
-from cluster.api.autoscale import Autoscale, resolve_autoscale
-from cluster.api.extensions import Extensions
-from cluster.api.objects import Service
-from cluster.api.specs import Mode, ReplicatedMode, ServiceMode, ServiceSpec, replica_count, service_mode
 from manager.store.snapshot import Snapshot
+from shoal_common.api.objects import Service
+from shoal_common.api.services.autoscale import Autoscale, resolve_autoscale
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import Mode, ReplicatedMode, ServiceMode, ServiceSpec, replica_count, service_mode
 
 
 def resolve_replica_count(

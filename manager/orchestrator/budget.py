@@ -13,11 +13,6 @@ before the commit, the stop is decided again.
 import enum
 from collections.abc import Collection, Iterator, Sequence
 
-from cluster.api.changes import Change, Expect, TaskChange
-from cluster.api.constraints import matches_constraints
-from cluster.api.ids import Id
-from cluster.api.objects import Service, Task
-from cluster.api.states import Availability, Kind, TaskState
 from manager.orchestrator.context import ReconcileContext, Slots, filter_desired
 from manager.orchestrator.drift import EvictionReason, get_placement_constraints
 from manager.orchestrator.policies import is_updating
@@ -42,6 +37,11 @@ from manager.store.disruption import (
 from manager.store.indexes import Slot, slot_of
 from manager.store.volume_stops import find_stop_requests, plan_stop_tasks
 from manager.store.volumes import get_pinned_volumes_with_sidecars, is_draining_volumes, is_slot_pinned
+from shoal_common.api.changes import Change, Expect, TaskChange
+from shoal_common.api.constraints import matches_constraints
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service, Task
+from shoal_common.api.states import Availability, Kind, TaskState
 
 CONFIRMATION_POLL_INTERVAL = 0.2
 """Seconds between checks for the heartbeats that a stop is waiting for."""

@@ -4,7 +4,6 @@ Waits are derived from a snapshot, so any manager can report them. They omit the
 and elections, which only the leader knows about.
 """
 
-from cluster.api.objects import Service, Task
 from manager.orchestrator.budget import is_budgeted_eviction, is_irreplaceable
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.drift import should_drain_start_first
@@ -22,6 +21,7 @@ from manager.store.disruption import (
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
 from manager.store.update_order import should_start_first
+from shoal_common.api.objects import Service, Task
 
 
 def find_update_wait(snapshot: Snapshot, service: Service) -> Decision | None:

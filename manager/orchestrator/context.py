@@ -11,15 +11,6 @@ from functools import cached_property
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Expect, Put, Remove, TaskChange
-from cluster.api.constraints import Constraint, matches_constraints
-from cluster.api.features import AFFINITY_INDEXES
-from cluster.api.ids import Id, IdGenerator
-from cluster.api.objects import Service, Task, Template
-from cluster.api.port_mismatch import PortHistory
-from cluster.api.reports import TaskStatus
-from cluster.api.specs import replica_count
-from cluster.api.states import Kind, NodeState, TaskState
 from manager.jobs.cronjob import find_cronjob_service
 from manager.orchestrator.dependencies import (
     get_wait_reason,
@@ -48,6 +39,15 @@ from manager.store.replicas import choose_replica_hostname
 from manager.store.sidecars import is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import get_pinned_volumes_with_sidecars, is_awaiting_volume_move, is_volume_blocked
+from shoal_common.api.changes import Change, Expect, Put, Remove, TaskChange
+from shoal_common.api.constraints import Constraint, matches_constraints
+from shoal_common.api.features import AFFINITY_INDEXES
+from shoal_common.api.ids import Id, IdGenerator
+from shoal_common.api.network.port_mismatch import PortHistory
+from shoal_common.api.objects import Service, Task, Template
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.specs import replica_count
+from shoal_common.api.states import Kind, NodeState, TaskState
 
 MAX_CHANGES_PER_PASS = 500
 """About 20 ms of work, including apply. Remaining work is deferred to the next pass."""

@@ -8,9 +8,6 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from itertools import chain
 
-from cluster.aio.clock import Clock
-from cluster.aio.steps import Steps, iter_batches
-from cluster.api.ids import Id, IdGenerator
 from manager.loops.leader_loop import NEVER, Proposal, StoreDelta, WorkQueue
 from manager.orchestrator.context import FeasibilityCheck, ReconcileKey
 from manager.orchestrator.drift import is_node_schedulable
@@ -19,6 +16,9 @@ from manager.orchestrator.plan import find_affected_keys, list_service_keys, pla
 from manager.orchestrator.volatile_state import ClockReading, VolatileState
 from manager.store.snapshot import Snapshot
 from manager.web.traffic import TrafficHistory
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.time_slicing import Steps, iter_batches
+from shoal_common.api.ids import Id, IdGenerator
 
 REMOVAL_DEBOUNCE, MAX_REMOVAL_DELAY = 0.025, 0.5
 """Seconds to defer stopping the tasks of removed services, measured from the last and the first removal.

@@ -7,9 +7,6 @@ services therefore rank the nodes alike. This only orders stops; the budget stil
 
 from collections.abc import Iterable
 
-from cluster.api.ids import Id
-from cluster.api.objects import Service
-from cluster.api.states import Availability
 from manager.orchestrator.context import Slots
 from manager.orchestrator.primary_order import sort_primary_last
 from manager.store.disruption import find_budget, is_running
@@ -17,6 +14,9 @@ from manager.store.indexes import Slot
 from manager.store.roles import is_primary
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import get_pinned_volumes_with_sidecars
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service
+from shoal_common.api.states import Availability
 
 
 def sort_for_stopping(snapshot: Snapshot, service: Service, slots: Slots) -> Iterable[Slot]:

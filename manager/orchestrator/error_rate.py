@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from math import inf, log, sqrt
 from typing import NamedTuple
 
-from cluster.api.traffic import RequestCounts, sum_counts
 from manager.web.traffic import MIN_ERRORS
+from shoal_common.api.ingress.traffic import RequestCounts, sum_counts
 
 BASELINE_MARGIN, OBSERVED_MARGIN = 2.0, 3.0
 """In standard deviations."""

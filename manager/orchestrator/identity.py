@@ -11,10 +11,6 @@ and so make it look like a replica that has run before.
 from collections.abc import Sequence
 from functools import cached_property
 
-from cluster.api.constraints import matches_constraints
-from cluster.api.objects import Node, Service, Task
-from cluster.api.specs import replica_count
-from cluster.api.states import Availability, NodeState, TaskState
 from manager.orchestrator.drift import (
     get_placement_constraints,
     is_node_down,
@@ -24,6 +20,10 @@ from manager.orchestrator.drift import (
 from manager.store.identity import find_leftover_holders, holds_identity
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import get_slot_pinned_volumes
+from shoal_common.api.constraints import matches_constraints
+from shoal_common.api.objects import Node, Service, Task
+from shoal_common.api.specs import replica_count
+from shoal_common.api.states import Availability, NodeState, TaskState
 
 
 class StartGate:

@@ -11,11 +11,6 @@ from collections.abc import Callable, Mapping, Sequence
 
 from msgspec import Struct
 
-from cluster.api.ids import Id
-from cluster.api.objects import Service, Task
-from cluster.api.progress import ProgressCode
-from cluster.api.states import TaskState
-from cluster.api.update_codes import UpdateCode
 from manager.orchestrator.drift import is_task_unreachable
 from manager.orchestrator.outages import Outages
 from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD, is_paused
@@ -28,6 +23,11 @@ from manager.orchestrator.working_version import (
 )
 from manager.store.indexes import Slot
 from manager.store.snapshot import Snapshot
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service, Task
+from shoal_common.api.services.progress import ProgressCode
+from shoal_common.api.states import TaskState
+from shoal_common.api.update_codes import UpdateCode
 
 MAX_PROBATION = 300.0
 """Seconds up to which incidents extend a probation."""

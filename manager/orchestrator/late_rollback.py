@@ -6,10 +6,6 @@ minute after it. `late_failures` has the rule.
 
 from msgspec.structs import replace
 
-from cluster.api.objects import Service
-from cluster.api.specs import SECOND
-from cluster.api.states import UpdateState
-from cluster.api.update_codes import UpdateFailure
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.late_failures import MAX_PROBATION, Probation, Release
 from manager.orchestrator.update import fail_update, get_failure_action
@@ -17,6 +13,10 @@ from manager.orchestrator.update_deadline import MAX_CAUSE_LENGTH
 from manager.orchestrator.working_version import PROBATION_PERIOD, has_failed_early
 from manager.store.references import ROLLBACK
 from manager.store.update_order import get_update_config
+from shoal_common.api.objects import Service
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import UpdateState
+from shoal_common.api.update_codes import UpdateFailure
 
 
 def plan(service: Service, context: ReconcileContext) -> bool:

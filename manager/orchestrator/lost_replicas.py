@@ -4,12 +4,12 @@ Any other stateful task stays on its down node, because it may still be running 
 lease does not prove otherwise: the host may have lost its watchdog together with its daemon.
 """
 
-from cluster.api.changes import TaskChange
-from cluster.api.objects import Service
-from cluster.api.reports import TaskStatus
-from cluster.api.states import TaskState
 from manager.orchestrator.context import ReconcileContext
 from manager.store.identity import is_on_down_node
+from shoal_common.api.changes import TaskChange
+from shoal_common.api.objects import Service
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.states import TaskState
 
 
 def plan(service: Service, context: ReconcileContext) -> bool:

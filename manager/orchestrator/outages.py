@@ -7,10 +7,6 @@ excuses a failure only if it went down after the release began, and the release 
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
-from cluster.api.ids import Id
-from cluster.api.objects import Service, Task
-from cluster.api.specs import STACK_LABEL, replica_count
-from cluster.api.states import Kind, TaskState
 from manager.orchestrator.dependencies import creation_order, find_all_dependencies
 from manager.orchestrator.drift import is_task_unreachable, is_task_unschedulable
 from manager.orchestrator.working_version import has_crashed
@@ -18,6 +14,10 @@ from manager.store.indexes import Slot, slot_of
 from manager.store.revisions import unpack_content
 from manager.store.snapshot import Snapshot
 from manager.store.unconfirmed_tasks import has_writable_mounts
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service, Task
+from shoal_common.api.specs import STACK_LABEL, replica_count
+from shoal_common.api.states import Kind, TaskState
 
 _Group = tuple[Kind, str]
 """A stack or a network."""

@@ -9,13 +9,13 @@ in an image, which the managers cannot read.
 
 import re
 
-from cluster.api.exit_reasons import UNHEALTHY
-from cluster.api.objects import Service, Task
-from cluster.api.specs import STACK_LABEL, Mode, service_mode
-from cluster.api.stateful import base_hostname
-from cluster.api.states import Kind, TaskState
-from cluster.text.humanize import join_names
 from manager.store.snapshot import Snapshot
+from shoal_common.api.objects import Service, Task
+from shoal_common.api.services.exit_reasons import UNHEALTHY
+from shoal_common.api.services.stateful import base_hostname
+from shoal_common.api.specs import STACK_LABEL, Mode, service_mode
+from shoal_common.api.states import Kind, TaskState
+from shoal_common.text.humanize import join_names
 
 _NAME = re.compile(r"[a-z0-9_][a-z0-9_.-]*")
 _MAX_CONFIG_BYTES = 16_384

@@ -6,14 +6,14 @@ predecessors listened on it. Each new task stores that knowledge, which thereby 
 
 from collections.abc import Sequence
 
-from cluster.api.features import PORT_HISTORY
-from cluster.api.objects import Service, Task
-from cluster.api.port_mismatch import PortHistory
 from manager.orchestrator.dependencies import creation_order
 from manager.orchestrator.drift import list_equivalent_versions
 from manager.store.snapshot import Snapshot
 from manager.store.update_order import is_rolling_back
 from manager.web.port_moves import find_task_moves
+from shoal_common.api.features import PORT_HISTORY
+from shoal_common.api.network.port_mismatch import PortHistory
+from shoal_common.api.objects import Service, Task
 
 
 def build_port_history(snapshot: Snapshot, service: Service) -> PortHistory | None:

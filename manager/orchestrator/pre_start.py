@@ -14,22 +14,6 @@ If a hook fails, the update's failure action (pause or rollback) applies before 
 
 from msgspec.structs import replace
 
-from cluster.api.extensions import Extensions, options_by_field
-from cluster.api.hooks import Hook, HookRun, pre_start_job_name
-from cluster.api.objects import JobStatus, Service, Task
-from cluster.api.service_options import Inheritor, iter_uninherited_options
-from cluster.api.specs import (
-    EndpointSpec,
-    HealthConfig,
-    Mount,
-    ReplicatedJobMode,
-    RestartPolicy,
-    ServiceMode,
-    ServiceSpec,
-)
-from cluster.api.stateful_mounts import to_replica_mount
-from cluster.api.states import TaskState
-from cluster.api.update_codes import UpdateCode, UpdateFailure
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.dependencies import (
     creation_order,
@@ -43,6 +27,22 @@ from manager.orchestrator.update import fail_update
 from manager.store.templates import NO_EXTENSIONS, build_task_template
 from manager.store.update_order import is_rolling_back
 from manager.store.volumes import resolve_volume_name
+from shoal_common.api.objects import JobStatus, Service, Task
+from shoal_common.api.services.extensions import Extensions, options_by_field
+from shoal_common.api.services.hooks import Hook, HookRun, pre_start_job_name
+from shoal_common.api.services.service_options import Inheritor, iter_uninherited_options
+from shoal_common.api.services.stateful_mounts import to_replica_mount
+from shoal_common.api.specs import (
+    EndpointSpec,
+    HealthConfig,
+    Mount,
+    ReplicatedJobMode,
+    RestartPolicy,
+    ServiceMode,
+    ServiceSpec,
+)
+from shoal_common.api.states import TaskState
+from shoal_common.api.update_codes import UpdateCode, UpdateFailure
 
 _HOOK_RESTART_POLICY = RestartPolicy(condition=UNSTARTED, max_attempts=5)
 """Retry a hook on another node if it could not start, but never after it ran and failed."""

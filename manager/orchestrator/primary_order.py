@@ -6,12 +6,12 @@ follow the roles of their main service.
 
 from collections.abc import Iterable, Set
 
-from cluster.api.objects import Service
 from manager.orchestrator.context import ReconcileContext
 from manager.store.disruption import get_main_service, is_serving
 from manager.store.indexes import Slot, slot_of
 from manager.store.roles import list_primaries
 from manager.store.snapshot import Snapshot
+from shoal_common.api.objects import Service
 
 ELECTION_TIMEOUT = 30.0
 """Seconds to wait for a service to have a primary. The limit lets a fix for a failed election roll out."""

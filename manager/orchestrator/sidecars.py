@@ -2,22 +2,22 @@
 
 A sidecar mirrors its main service's slots, up to the sidecar's replica count. A sidecar task is created once
 the main task is assigned to a node. It is replaced as soon as the main task exits or is marked for shutdown,
-because it shares that task's network. See `cluster.api.sidecars`.
+because it shares that task's network. See `shoal_common.api.services.sidecars`.
 """
 
 from collections.abc import Iterable
 from itertools import count
 
-from cluster.api.exit_reasons import WAITING_FOR_SERVICE
-from cluster.api.objects import Service, Task, Template
-from cluster.api.sidecars import is_one_off, parse_main_service
-from cluster.api.specs import Mode, replica_count, service_mode
-from cluster.api.states import NodeState, TaskState
 from manager.orchestrator.drift import is_node_schedulable
 from manager.store.indexes import Slot
 from manager.store.sidecars import find_main_service, find_main_slots, find_main_tasks
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import is_awaiting_volume_move
+from shoal_common.api.objects import Service, Task, Template
+from shoal_common.api.services.exit_reasons import WAITING_FOR_SERVICE
+from shoal_common.api.services.sidecars import is_one_off, parse_main_service
+from shoal_common.api.specs import Mode, replica_count, service_mode
+from shoal_common.api.states import NodeState, TaskState
 
 
 def get_sidecar_template(snapshot: Snapshot, service: Service) -> Template | None:

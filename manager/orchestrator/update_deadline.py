@@ -13,12 +13,6 @@ from datetime import timedelta
 
 from msgspec.structs import replace
 
-from cluster.api.deployments import DEFAULT_PROGRESS_DEADLINE
-from cluster.api.objects import Service, Task
-from cluster.api.specs import SECOND
-from cluster.api.states import TaskState, UpdateState
-from cluster.api.update_codes import UpdateCode, UpdateFailure
-from cluster.text.humanize import humanize_duration
 from manager.orchestrator.budget_waits import find_update_wait
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.dependencies import (
@@ -34,6 +28,12 @@ from manager.store.image_versions import is_automatic_update
 from manager.store.references import ROLLBACK
 from manager.store.snapshot import Snapshot
 from manager.store.update_order import get_update_config
+from shoal_common.api.objects import Service, Task
+from shoal_common.api.specs import SECOND
+from shoal_common.api.stacks.deployments import DEFAULT_PROGRESS_DEADLINE
+from shoal_common.api.states import TaskState, UpdateState
+from shoal_common.api.update_codes import UpdateCode, UpdateFailure
+from shoal_common.text.humanize import humanize_duration
 
 AUTO_UPDATE_DEADLINE = 30 * 60.0
 """Default progress deadline of an automatic image update, in seconds."""

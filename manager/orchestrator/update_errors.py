@@ -12,12 +12,6 @@ from math import inf
 
 from msgspec.structs import replace
 
-from cluster.api.endpoint import CLIENT_IP
-from cluster.api.objects import Service
-from cluster.api.specs import SECOND
-from cluster.api.traffic import ErrorCheck, RequestCounts
-from cluster.text.humanize import format_count
-from cluster.text.percentages import format_percentage, parse_percentage
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.drift import is_task_unreachable
 from manager.orchestrator.error_rate import Observation, find_regression, select_baseline
@@ -34,6 +28,12 @@ from manager.web.traffic import (
     list_failing_paths,
     measure_stall,
 )
+from shoal_common.api.ingress.traffic import ErrorCheck, RequestCounts
+from shoal_common.api.network.endpoint import CLIENT_IP
+from shoal_common.api.objects import Service
+from shoal_common.api.specs import SECOND
+from shoal_common.text.humanize import format_count
+from shoal_common.text.percentages import format_percentage, parse_percentage
 
 EVALUATION_INTERVAL = 2
 MIN_REQUESTS = 30

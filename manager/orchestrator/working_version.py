@@ -10,11 +10,6 @@ from itertools import chain
 
 from msgspec.structs import replace
 
-from cluster.api.features import LATE_FAILURES
-from cluster.api.objects import Service, Task
-from cluster.api.specs import SECOND
-from cluster.api.states import TaskState, UpdateState
-from cluster.api.update_codes import UpdateCode, get_update_code
 from manager.orchestrator.dependencies import creation_order
 from manager.orchestrator.drift import is_task_unreachable, make_up_to_date_predicate, with_template
 from manager.orchestrator.policies import (
@@ -29,6 +24,11 @@ from manager.store.sidecars import is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
 from manager.web.routes import get_allocated_routes
+from shoal_common.api.features import LATE_FAILURES
+from shoal_common.api.objects import Service, Task
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import TaskState, UpdateState
+from shoal_common.api.update_codes import UpdateCode, get_update_code
 
 PROBATION_PERIOD = 60.0
 """Seconds after its rollout within which a failure is blamed on the new version."""

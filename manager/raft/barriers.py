@@ -8,8 +8,8 @@ them.
 
 import asyncio
 
-from cluster.api.errors import ManagerStopped
 from manager.raft.core.events import ReadIndex
+from shoal_common.api.errors import ManagerStopped
 
 Waiter = asyncio.Future[int]
 

@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from cluster.api.errors import FailedPrecondition, Internal, TooLarge, Unavailable
 from manager.raft.core.configuration import MemberId
+from shoal_common.api.errors import FailedPrecondition, Internal, TooLarge, Unavailable
 
 
 class NotLeader(Unavailable):

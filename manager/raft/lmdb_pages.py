@@ -12,7 +12,7 @@ import struct
 from collections.abc import Iterator
 from pathlib import Path
 
-from cluster.system.raft_storage import StorageCorrupted
+from shoal_common.system.raft_storage import StorageCorrupted
 
 _META = struct.Struct("<16xII16x48s48sQQ")
 """magic, version, (address, map size), free tree, main tree, last page, transaction"""

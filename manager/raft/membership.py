@@ -6,7 +6,6 @@ Operations are retried while another change is in progress.
 import asyncio
 from typing import Protocol
 
-from cluster.aio.watched_value import WatchedValue
 from manager.raft.config import RaftConfig
 from manager.raft.core.configuration import (
     Add,
@@ -22,6 +21,7 @@ from manager.raft.core.configuration import (
 from manager.raft.errors import MembershipChangeRejected, NotLeader
 from manager.raft.proposals import RetryableMembershipError
 from manager.raft.status import Leadership
+from shoal_common.aio.watched_value import WatchedValue
 
 
 class Driver(Protocol):

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import msgspec
 
-from cluster.system.python import build_python_command, build_python_environment
-from cluster.system.raft_storage import StorageCorrupted, has_log
 from manager.raft.errors import StorageUnverified, WrongKey
 from manager.raft.storage import DEFAULT_MAP_SIZE, LmdbStorage
+from shoal_common.system.python import build_python_command, build_python_environment
+from shoal_common.system.raft_storage import StorageCorrupted, has_log
 
 WRONG_KEY_STATUS = 3
 CORRUPTED_STATUS = 4

@@ -6,11 +6,11 @@ Each driver iteration submits the queued payloads as one batch.
 import asyncio
 from collections.abc import Callable
 
-from cluster.aio.batch_window import BatchWindow
 from manager.raft.core.configuration import Change, MemberId
 from manager.raft.core.effects import ProposalRejected, Proposed, RejectionReason
 from manager.raft.core.events import ChangeConfiguration, Propose
 from manager.raft.errors import MembershipChangeRejected, NotLeader, ProposalLost, ProposalTooLarge, TooBusy
+from shoal_common.aio.batch_window import BatchWindow
 
 Waiter = asyncio.Future[object]
 

@@ -9,16 +9,16 @@ from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 
-from cluster.aio.clock import Clock
-from cluster.api.changes import Change, ChangeSet
-from cluster.api.errors import FailedPrecondition, NoLeader, StaleSnapshot
-from cluster.api.features import FEATURE_LEVEL
 from manager.raft.driver import Raft
 from manager.raft.errors import NotLeader, ProposalLost
 from manager.raft.interfaces import Capture
 from manager.store.apply import ChangeRejection
 from manager.store.staging import split_change_set
 from manager.store.store import Store
+from shoal_common.aio.clock import Clock
+from shoal_common.api.changes import Change, ChangeSet
+from shoal_common.api.errors import FailedPrecondition, NoLeader, StaleSnapshot
+from shoal_common.api.features import FEATURE_LEVEL
 
 
 class ApplyResult(Struct, frozen=True, gc=False):

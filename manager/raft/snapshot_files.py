@@ -13,11 +13,11 @@ import struct
 from collections.abc import Iterator
 from pathlib import Path
 
-from cluster.system.fsync import fsync_paths
-from cluster.system.raft_storage import StorageCorrupted
 from manager.raft.core.entries import SnapshotMeta
 from manager.raft.encryption import DecryptionError, RecordCipher
 from manager.raft.errors import StorageFailed, StorageFull
+from shoal_common.system.fsync import fsync_paths
+from shoal_common.system.raft_storage import StorageCorrupted
 
 _LENGTH = struct.Struct(">I")
 _CHUNK, _LAST = b"chunk", b"last"

@@ -9,7 +9,6 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine
 
-from cluster.rpc.transfers import TRANSFERS
 from manager.raft.applier import Applier
 from manager.raft.codec import SnapshotAck, SnapshotChunk, WireMessage
 from manager.raft.config import RaftConfig
@@ -20,6 +19,7 @@ from manager.raft.core.events import Event, SnapshotArrived, SnapshotSaved, Snap
 from manager.raft.errors import StorageFull
 from manager.raft.interfaces import Capture, SnapshotReader, SnapshotSink, StateMachine, Storage
 from manager.raft.writer import Writer
+from shoal_common.rpc.transfers import TRANSFERS
 
 log = logging.getLogger(__name__)
 

@@ -23,14 +23,14 @@ from pathlib import Path
 import lmdb
 import msgspec
 
-from cluster.system.fsync import fsync_paths
-from cluster.system.raft_storage import StorageCorrupted
 from manager.raft.core.entries import Entry, HardState, SnapshotMeta, StoredState
 from manager.raft.encryption import DecryptionError, RecordCipher
 from manager.raft.errors import StorageFailed, StorageFull, StorageUnverified, WrongKey
 from manager.raft.interfaces import SnapshotSink
 from manager.raft.snapshot_files import FileReader, FileSink
 from manager.raft.write_ahead import WriteAheadFile
+from shoal_common.system.fsync import fsync_paths
+from shoal_common.system.raft_storage import StorageCorrupted
 
 _U64 = struct.Struct(">Q")
 _METADATA_KEY, _KEY_CHECK_KEY, _KEY_CHECK_VALUE = b"tip", b"key", b"this key opens this log"

@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from random import Random
 
-from cluster.aio.backoff import Backoff
 from manager.raft.core.configuration import MemberId
+from shoal_common.aio.backoff import Backoff
 
 log = logging.getLogger(__name__)
 

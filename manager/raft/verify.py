@@ -10,11 +10,11 @@ from pathlib import Path
 import lmdb
 import msgspec
 
-from cluster.system.raft_storage import StorageCorrupted
 from manager.raft.errors import StorageUnverified, WrongKey
 from manager.raft.lmdb_pages import check_pages
 from manager.raft.open_storage import CORRUPTED_STATUS, STARTED_LINE, WRONG_KEY_STATUS, VerifyRequest
 from manager.raft.storage import LmdbStorage
+from shoal_common.system.raft_storage import StorageCorrupted
 
 
 def verify_storage(path: Path, request: VerifyRequest) -> None:

@@ -20,10 +20,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from cluster.system.fsync import fsync_paths
-from cluster.system.raft_storage import StorageCorrupted
 from manager.raft.encryption import DecryptionError, RecordCipher
 from manager.raft.errors import StorageFailed
+from shoal_common.system.fsync import fsync_paths
+from shoal_common.system.raft_storage import StorageCorrupted
 
 WAL_SIZE = 256 * 1024
 _POSITION = struct.Struct(">QQ")

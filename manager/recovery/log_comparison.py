@@ -8,8 +8,8 @@ identical up to the end of the shorter one.
 from collections.abc import Mapping
 from itertools import takewhile
 
-from cluster.api.contracts import ManagerReport
 from manager.recovery.recovery import format_objects
+from shoal_common.api.contracts import ManagerReport
 
 
 def includes_log(report: ManagerReport, other: ManagerReport) -> bool:

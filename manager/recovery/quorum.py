@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import msgspec
 from msgspec import Struct
 
-from cluster.text.humanize import join_names
+from shoal_common.text.humanize import join_names
 
 
 class VoterStatus(Struct, frozen=True, kw_only=True):

@@ -8,16 +8,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, ChangeSet, Put, encode_entry
-from cluster.api.contracts import ManagerReport, ObjectSummary
-from cluster.api.errors import FailedPrecondition
-from cluster.api.features import EXCLUDED_MANAGERS, RECOVERIES
-from cluster.api.ids import Id
-from cluster.api.objects import Cluster, Node, NodeStatus, RaftMember, Volume
-from cluster.api.recoveries import Recovery
-from cluster.api.specs import SECOND, NodeSpec
-from cluster.api.states import Kind, NodeState, Role
-from cluster.api.volumes import MoveResult
 from manager.ca.authority import CAKeyPair
 from manager.ca.rotation import with_new_root
 from manager.raft.core.configuration import Configuration, MemberId
@@ -29,6 +19,16 @@ from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from manager.store.unconfirmed_tasks import AWAITING_RECONNECT_MESSAGE
 from manager.store.volumes import without_replica
+from shoal_common.api.changes import Change, ChangeSet, Put, encode_entry
+from shoal_common.api.contracts import ManagerReport, ObjectSummary
+from shoal_common.api.errors import FailedPrecondition
+from shoal_common.api.features import EXCLUDED_MANAGERS, RECOVERIES
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Cluster, Node, NodeStatus, RaftMember, Volume
+from shoal_common.api.operations.recoveries import Recovery
+from shoal_common.api.specs import SECOND, NodeSpec
+from shoal_common.api.states import Kind, NodeState, Role
+from shoal_common.api.storage.volumes import MoveResult
 
 DEMOTED_MESSAGE = "demoted to worker: a new cluster was forced without this manager"
 

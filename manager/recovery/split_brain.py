@@ -15,18 +15,18 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock, align_interval
-from cluster.api.changes import Put
-from cluster.api.contracts import SplitBrainClaim
-from cluster.api.features import RECOVERIES
-from cluster.api.ids import Id
-from cluster.api.objects import Cluster
-from cluster.api.recoveries import Outage, Recovery
-from cluster.api.specs import SECOND
-from cluster.api.states import NodeState
 from manager.raft.driver import Raft
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
+from shoal_common.aio.clock import Clock, align_interval
+from shoal_common.api.changes import Put
+from shoal_common.api.contracts import SplitBrainClaim
+from shoal_common.api.features import RECOVERIES
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Cluster
+from shoal_common.api.operations.recoveries import Outage, Recovery
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import NodeState
 
 MIN_OUTAGE_DURATION = 3_000_000_000
 """Nanoseconds. A shorter leaderless period is treated as a normal election."""

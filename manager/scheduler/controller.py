@@ -6,15 +6,15 @@ Runs on the leader; see manager/loops/leader_loop.py.
 from collections.abc import Iterable, Sequence
 from itertools import islice
 
-from cluster.aio.clock import Clock
-from cluster.api.ids import Id
-from cluster.api.states import TaskState
 from manager.loops.leader_loop import NEVER, Proposal, StoreDelta
 from manager.scheduler.feasibility_cache import FeasibilityCache
 from manager.scheduler.node_failures import FailureTracker
 from manager.scheduler.plan import schedule_tasks
 from manager.store.indexes import TemplateKey, slot_of
 from manager.store.snapshot import Changes, Snapshot
+from shoal_common.aio.clock import Clock
+from shoal_common.api.ids import Id
+from shoal_common.api.states import TaskState
 
 PendingTaskKey = tuple[TemplateKey, Id]
 """Queue key of a pending task: (template key, task ID)."""

@@ -6,14 +6,14 @@ rebuilds it when the map changes.
 
 from collections import Counter
 
-from cluster.api.ids import Id
-from cluster.api.objects import Node
-from cluster.api.states import Availability, NodeState
 from manager.scheduler.filters import Filter, check_node_filters
 from manager.scheduler.requirements import NO_NODE_REQUIREMENTS, NodeRequirements
 from manager.store.snapshot import Snapshot
 from manager.store.tables import Map
 from manager.store.volumes import is_draining_volumes
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node
+from shoal_common.api.states import Availability, NodeState
 
 MAX_CACHE_ENTRIES = 1_000
 

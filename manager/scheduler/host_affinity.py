@@ -1,4 +1,4 @@
-"""Selects the preferred node of a Compose project's host group (`cluster.api.host_groups`). Pure.
+"""Selects the preferred node of a Compose project's host group (`shoal_common.api.stacks.host_groups`). Pure.
 
 This is a preference and not a constraint: the group fails over as a whole, and a service that its data or
 its constraints tie to another node still runs.
@@ -6,10 +6,6 @@ its constraints tie to another node still runs.
 
 from collections import Counter
 
-from cluster.api.host_groups import find_host_groups
-from cluster.api.ids import Id
-from cluster.api.objects import Node, Service, Task, Template
-from cluster.api.specs import STACK_LABEL
 from manager.scheduler.feasibility_cache import is_schedulable
 from manager.scheduler.filters import check_node_filters
 from manager.scheduler.requirements import build_requirements
@@ -17,6 +13,10 @@ from manager.store.indexes import slot_of
 from manager.store.replicas import get_project_id
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import get_slot_pinned_volumes
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node, Service, Task, Template
+from shoal_common.api.specs import STACK_LABEL
+from shoal_common.api.stacks.host_groups import find_host_groups
 
 
 class HostAffinityResolver:

@@ -8,11 +8,11 @@ next attempt goes to another node.
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from cluster.api.ids import Id
-from cluster.api.states import TaskState
 from manager.scheduler.spread import FAILURE_THRESHOLD
 from manager.store.indexes import TemplateKey
 from manager.store.snapshot import Snapshot
+from shoal_common.api.ids import Id
+from shoal_common.api.states import TaskState
 
 WINDOW_SECONDS = 300.0
 

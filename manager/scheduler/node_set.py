@@ -11,15 +11,15 @@ from collections.abc import Collection, Iterator, Mapping
 
 from msgspec.structs import replace
 
-from cluster.api.ids import Id
-from cluster.api.objects import Task
-from cluster.api.specs import NamedResource
-from cluster.api.states import TaskState
 from manager.scheduler.feasibility_cache import FeasibilityCache, FeasibleNodes
 from manager.scheduler.filters import NodeCapacity
 from manager.scheduler.requirements import Requirements
 from manager.store.snapshot import Snapshot
 from manager.store.usage import UsageDraft, counts_as_replica, holds_resources
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Task
+from shoal_common.api.specs import NamedResource
+from shoal_common.api.states import TaskState
 
 
 class NodeSet:

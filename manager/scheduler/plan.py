@@ -11,14 +11,6 @@ from operator import attrgetter
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Expect, TaskChange
-from cluster.api.cluster_backups import LOST_NODE, PENDING_RESTORE_NODE
-from cluster.api.ids import Id
-from cluster.api.objects import Node, Task, Template
-from cluster.api.reports import TaskStatus
-from cluster.api.specs import NamedResource
-from cluster.api.states import Kind, TaskState
-from cluster.api.sticky_paths import describe_volume
 from manager.scheduler.feasibility_cache import FeasibilityCache, is_schedulable
 from manager.scheduler.filters import Filter, check_node_filters, format_scheduling_error
 from manager.scheduler.host_affinity import HostAffinityResolver
@@ -54,6 +46,14 @@ from manager.store.volumes import (
     is_awaiting_volume_move,
     may_be_pinned,
 )
+from shoal_common.api.changes import Change, Expect, TaskChange
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node, Task, Template
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.specs import NamedResource
+from shoal_common.api.states import Kind, TaskState
+from shoal_common.api.storage.cluster_backups import LOST_NODE, PENDING_RESTORE_NODE
+from shoal_common.api.storage.sticky_paths import describe_volume
 
 MAX_CHANGES_PER_PASS = 500
 """Maximum number of changes in one proposal. Remaining tasks are deferred to the next pass."""

@@ -9,8 +9,9 @@ from collections.abc import Iterable
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.api.constraints import Constraint, InvalidConstraint, parse_constraints
-from cluster.api.features import (
+from manager.store.usage import GPU, HostPort, count_requested_gpus
+from shoal_common.api.constraints import Constraint, InvalidConstraint, parse_constraints
+from shoal_common.api.features import (
     LIFECYCLE_HOOKS,
     RUN_OPTIONS,
     SHARED_IMAGES,
@@ -18,11 +19,17 @@ from cluster.api.features import (
     STATEFUL_SERVICES,
     Feature,
 )
-from cluster.api.ids import Id
-from cluster.api.images import FROM_NODES, FROM_NODES_AUTO
-from cluster.api.objects import Template
-from cluster.api.specs import PREDEFINED_NETWORKS, Placement, Platform, PortConfig, Reservations, TaskSpec
-from manager.store.usage import GPU, HostPort, count_requested_gpus
+from shoal_common.api.ids import Id
+from shoal_common.api.images.images import FROM_NODES, FROM_NODES_AUTO
+from shoal_common.api.objects import Template
+from shoal_common.api.specs import (
+    PREDEFINED_NETWORKS,
+    Placement,
+    Platform,
+    PortConfig,
+    Reservations,
+    TaskSpec,
+)
 
 
 class NodeRequirements(Struct, frozen=True, kw_only=True, gc=False):

@@ -8,12 +8,12 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from heapq import heapify, heappop, heappush
 
-from cluster.api.constraints import get_node_attribute
-from cluster.api.ids import Id
-from cluster.api.specs import NamedResource
 from manager.scheduler.filters import Filter
 from manager.scheduler.node_set import NodeSet
 from manager.scheduler.requirements import Requirements
+from shoal_common.api.constraints import get_node_attribute
+from shoal_common.api.ids import Id
+from shoal_common.api.specs import NamedResource
 
 FAILURE_THRESHOLD = 5
 """Number of failures of a service within five minutes that deprioritizes a node.

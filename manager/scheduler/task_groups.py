@@ -8,12 +8,6 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from cluster.api.extensions import Extensions
-from cluster.api.ids import Id
-from cluster.api.objects import Node
-from cluster.api.project_data import GroupPlacement
-from cluster.api.specs import ServiceSpec, replica_count
-from cluster.api.states import Kind
 from manager.scheduler.feasibility_cache import is_schedulable
 from manager.scheduler.filters import Filter, NodeCapacity, check_node_filters, format_scheduling_error
 from manager.scheduler.requirements import Requirements, build_requirements
@@ -21,6 +15,12 @@ from manager.store.snapshot import Snapshot
 from manager.store.tables import Map
 from manager.store.templates import build_task_template
 from manager.store.usage import NO_USAGE, Usage, UsageDraft
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import ServiceSpec, replica_count
+from shoal_common.api.stacks.project_data import GroupPlacement
+from shoal_common.api.states import Kind
 
 MAX_SIMULATED_REPLICAS = 100
 """Replicas of one service that count toward the choice. Bounds the work for each node."""

@@ -13,12 +13,6 @@ from shlex import quote
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Expect, Put
-from cluster.api.ids import Id
-from cluster.api.objects import Task, Volume
-from cluster.api.states import Availability, Kind, NodeState, TaskState
-from cluster.api.sticky_paths import describe_volume
-from cluster.api.volumes import RestorePhase, VolumeClaim
 from manager.store.file_deliveries import is_awaiting_files
 from manager.store.identity import is_on_down_node
 from manager.store.replicas import has_replica_volumes
@@ -36,6 +30,12 @@ from manager.store.volumes import (
     is_volume_blocked,
     predates_image_volumes,
 )
+from shoal_common.api.changes import Change, Expect, Put
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Task, Volume
+from shoal_common.api.states import Availability, Kind, NodeState, TaskState
+from shoal_common.api.storage.sticky_paths import describe_volume
+from shoal_common.api.storage.volumes import RestorePhase, VolumeClaim
 
 
 class VolumeAffinity(Struct, frozen=True, kw_only=True, gc=False):

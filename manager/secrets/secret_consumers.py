@@ -16,25 +16,29 @@ from typing import NamedTuple
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_pem_private_key, load_ssh_private_key
 
-from cluster.api.backup_settings import BACKUP_KEYS_LABEL, BACKUP_SSH_KEY_LABEL, parse_restic_environment
-from cluster.api.certificates import ACME_DNS_LABEL, ACME_EAB_LABEL
-from cluster.api.dns_failover import DNS_PROVIDER_LABEL
-from cluster.api.dns_providers import parse_dns_credentials
-from cluster.api.eab_key import parse_eab_key
-from cluster.api.errors import InvalidArgument
-from cluster.api.gitops import Repository, is_ssh_url
-from cluster.api.ids import Id
-from cluster.api.notifications import configured_receivers, parse_receiver_address
-from cluster.api.objects import Secret, Service, Stack
-from cluster.api.oidc_settings import oidc_settings_from_labels
-from cluster.api.specs import Labels
-from cluster.api.states import Kind
-from cluster.api.web import Web
-from cluster.formats.age import parse_identities
 from manager.secrets.web_secrets import parse_basic_auth, parse_certificate_bundle
 from manager.store.secret_history import get_version_data
 from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import DataKey, Snapshot
+from shoal_common.api.access.oidc_settings import oidc_settings_from_labels
+from shoal_common.api.errors import InvalidArgument
+from shoal_common.api.ids import Id
+from shoal_common.api.ingress.certificates import ACME_DNS_LABEL, ACME_EAB_LABEL
+from shoal_common.api.ingress.dns_failover import DNS_PROVIDER_LABEL
+from shoal_common.api.ingress.dns_providers import parse_dns_credentials
+from shoal_common.api.ingress.eab_key import parse_eab_key
+from shoal_common.api.ingress.web import Web
+from shoal_common.api.objects import Secret, Service, Stack
+from shoal_common.api.operations.notifications import configured_receivers, parse_receiver_address
+from shoal_common.api.specs import Labels
+from shoal_common.api.stacks.gitops import Repository, is_ssh_url
+from shoal_common.api.states import Kind
+from shoal_common.api.storage.backup_settings import (
+    BACKUP_KEYS_LABEL,
+    BACKUP_SSH_KEY_LABEL,
+    parse_restic_environment,
+)
+from shoal_common.formats.age import parse_identities
 
 SecretParser = Callable[[bytes], object]
 """Parses secret data. Raises ValueError, whose message must not include any of the data."""

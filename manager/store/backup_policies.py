@@ -5,12 +5,12 @@ deployment, a rollback or the removal of a service never ends a schedule or shor
 `manager.controlapi.backup_policies` writes that record.
 """
 
-from cluster.api.objects import Service
-from cluster.api.volume_backups import merge_retention
-from cluster.api.volumes import BackupPolicy
 from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import service_mounts_volume
+from shoal_common.api.objects import Service
+from shoal_common.api.storage.volume_backups import merge_retention
+from shoal_common.api.storage.volumes import BackupPolicy
 
 _NO_POLICY = BackupPolicy()
 

@@ -14,18 +14,18 @@ from itertools import count, islice
 
 from msgspec import Struct
 
-from cluster.api.ids import Id
-from cluster.api.labels import DRAIN_FORCE
-from cluster.api.objects import Node, Service, Task, Volume
-from cluster.api.specs import replica_count
-from cluster.api.stateful import get_max_unavailable
-from cluster.api.states import Availability, NodeState, TaskState
-from cluster.api.sticky_paths import describe_volume
-from cluster.api.volumes import RestorePhase
-from cluster.text.humanize import format_count
 from manager.store.sidecars import find_main_service, find_sidecars, is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import get_pinned_volumes_with_sidecars, is_draining_volumes, is_volume_blocked
+from shoal_common.api.ids import Id
+from shoal_common.api.labels import DRAIN_FORCE
+from shoal_common.api.objects import Node, Service, Task, Volume
+from shoal_common.api.services.stateful import get_max_unavailable
+from shoal_common.api.specs import replica_count
+from shoal_common.api.states import Availability, NodeState, TaskState
+from shoal_common.api.storage.sticky_paths import describe_volume
+from shoal_common.api.storage.volumes import RestorePhase
+from shoal_common.text.humanize import format_count
 
 MAX_LISTED_REPLICAS = 3
 

@@ -2,14 +2,14 @@
 
 from collections.abc import Iterator
 
-from cluster.api.changes import Expect
-from cluster.api.features import FENCING
-from cluster.api.fencing import ON_DISCONNECT_STOP, NodeOutage, fence_timeout
-from cluster.api.objects import Node, Task, Volume
-from cluster.api.specs import SECOND
-from cluster.api.states import Kind, TaskState
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import get_movable_volumes
+from shoal_common.api.changes import Expect
+from shoal_common.api.features import FENCING
+from shoal_common.api.objects import Node, Task, Volume
+from shoal_common.api.services.fencing import ON_DISCONNECT_STOP, NodeOutage, fence_timeout
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import Kind, TaskState
 
 DEFAULT_DRAIN_TIMEOUT = 5 * SECOND
 """Connection drain timeout of a stopping task, in nanoseconds, unless the service sets --drain-timeout."""

@@ -1,13 +1,16 @@
-"""Lookups for the volumes that hold a project's writable files. See `cluster.api.file_deliveries`. Pure."""
+"""Lookups for the volumes that hold a project's writable files.
+
+See `shoal_common.api.storage.file_deliveries`. Pure.
+"""
 
 from collections.abc import Iterator, Mapping
 
-from cluster.api.deployments import Revision
-from cluster.api.file_deliveries import DeliveryRequest, FileDelivery
-from cluster.api.objects import Volume
-from cluster.api.project_data import is_tree_volume
-from cluster.api.specs import ServiceSpec
 from manager.store.snapshot import Snapshot
+from shoal_common.api.objects import Volume
+from shoal_common.api.specs import ServiceSpec
+from shoal_common.api.stacks.deployments import Revision
+from shoal_common.api.stacks.project_data import is_tree_volume
+from shoal_common.api.storage.file_deliveries import DeliveryRequest, FileDelivery
 
 
 def get_tree_versions(snapshot: Snapshot, revision: Revision | None) -> Mapping[str, str]:

@@ -11,13 +11,13 @@ from collections.abc import Iterable, Iterator
 import msgspec
 from msgspec import Struct
 
-from cluster.api.changes import CHANGE_SET_FORMAT, EntryChunk
-from cluster.api.ids import Id
-from cluster.api.objects import Cluster, Object, Task, Template
 from manager.store.kinds import kind_of
 from manager.store.objects import ObjectsDraft
 from manager.store.snapshot import AuditRecord, DataKey, Snapshot
 from manager.store.tables import Map, TableDraft
+from shoal_common.api.changes import CHANGE_SET_FORMAT, EntryChunk
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Cluster, Object, Task, Template
 
 MAX_FRAME_BYTES = 1 << 18
 """Frame size limit, chosen so that a frame decodes in about 10 ms.

@@ -7,12 +7,12 @@ failover of its volume, the removal of its node, and `service rebuild`. See docs
 
 from collections.abc import Iterator, Sequence
 
-from cluster.api.ids import Id
-from cluster.api.objects import Service, Task
-from cluster.api.states import NodeState, TaskState
 from manager.store.indexes import fold_name
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import get_pinned_volumes
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service, Task
+from shoal_common.api.states import NodeState, TaskState
 
 
 def holds_identity(snapshot: Snapshot, task: Task) -> bool:

@@ -9,15 +9,19 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from cluster.api.exit_reasons import IMAGE_COPY_HINT
-from cluster.api.extensions import Extensions
-from cluster.api.hooks import get_hook_owner_name
-from cluster.api.image_updates import ImageUpdateState, parse_update_policy, try_parse_update_policy
-from cluster.api.images import split_tag, strip_digest
-from cluster.api.objects import Service, Task
-from cluster.api.specs import Placement, Platform, ServiceSpec
-from cluster.api.states import Kind
 from manager.store.snapshot import Snapshot
+from shoal_common.api.images.image_updates import (
+    ImageUpdateState,
+    parse_update_policy,
+    try_parse_update_policy,
+)
+from shoal_common.api.images.images import split_tag, strip_digest
+from shoal_common.api.objects import Service, Task
+from shoal_common.api.services.exit_reasons import IMAGE_COPY_HINT
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.services.hooks import get_hook_owner_name
+from shoal_common.api.specs import Placement, Platform, ServiceSpec
+from shoal_common.api.states import Kind
 
 
 def get_spec_image(spec: ServiceSpec | None) -> str:

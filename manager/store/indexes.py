@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, Any, TypeVar, get_origin, get_type_hints
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.api.ids import Id
-from cluster.api.objects import Config, Network, Secret, Service, Task, Template, Volume
-from cluster.api.sidecars import parse_main_service
-from cluster.api.specs import STACK_LABEL, PortConfig, ServiceSpec
-from cluster.api.states import Kind, TaskState
 from manager.store.service_keys import ServiceKey, iter_service_keys
 from manager.store.tables import ClaimsDraft, CountsDraft, GroupsDraft, Map, TableDraft
 from manager.store.usage import Usage, UsageDraft, counts_as_replica, holds_resources
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Config, Network, Secret, Service, Task, Template, Volume
+from shoal_common.api.services.sidecars import parse_main_service
+from shoal_common.api.specs import STACK_LABEL, PortConfig, ServiceSpec
+from shoal_common.api.states import Kind, TaskState
 
 K = TypeVar("K")
 

@@ -3,8 +3,7 @@
 from collections.abc import Mapping
 from typing import assert_never
 
-from cluster.api.deployments import Deployment, Revision
-from cluster.api.objects import (
+from shoal_common.api.objects import (
     Certificate,
     Cluster,
     Config,
@@ -17,7 +16,8 @@ from cluster.api.objects import (
     Task,
     Volume,
 )
-from cluster.api.states import Kind
+from shoal_common.api.stacks.deployments import Deployment, Revision
+from shoal_common.api.states import Kind
 
 TABLES: Mapping[Kind, str] = {
     Kind.NODE: "nodes",

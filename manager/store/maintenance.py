@@ -1,8 +1,8 @@
 """Queries about rolling maintenance for the controllers that it affects. Pure."""
 
-from cluster.api.ids import Id
-from cluster.api.maintenance import Maintenance, NodeReboot, RebootPhase
 from manager.store.snapshot import Snapshot
+from shoal_common.api.ids import Id
+from shoal_common.api.operations.maintenance import Maintenance, NodeReboot, RebootPhase
 
 
 def get_maintenance(snapshot: Snapshot) -> Maintenance | None:

@@ -2,10 +2,10 @@
 
 import datetime
 
-from cluster.api.objects import Cluster
-from cluster.api.snapshot_archive import Manifest
-from cluster.api.states import Role
 from manager.store.snapshot import Snapshot
+from shoal_common.api.objects import Cluster
+from shoal_common.api.states import Role
+from shoal_common.api.storage.snapshot_archive import Manifest
 
 
 def build_manifest(

@@ -2,13 +2,13 @@
 
 from typing import Any
 
-from cluster.api.ids import Id
-from cluster.api.objects import Object, Service, Task, Template
-from cluster.api.states import Kind
 from manager.store.indexes import IndexDraft
 from manager.store.kinds import TABLES
 from manager.store.snapshot import Snapshot
 from manager.store.tables import TableDraft
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Object, Service, Task, Template
+from shoal_common.api.states import Kind
 
 
 class ObjectsDraft:

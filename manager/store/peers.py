@@ -4,13 +4,12 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
-from cluster.api.cluster_spec import WEB_NODES_LABEL
-from cluster.api.constraints import matches_constraints, parse_constraint_list
-from cluster.api.endpoint import Peer
-from cluster.api.ids import Id
-from cluster.api.objects import Cluster, Node
-from cluster.api.states import NodeMembership, NodeState
-from cluster.api.wireguard import (
+from manager.store.snapshot import Snapshot
+from shoal_common.api.cluster_spec import WEB_NODES_LABEL
+from shoal_common.api.constraints import matches_constraints, parse_constraint_list
+from shoal_common.api.ids import Id
+from shoal_common.api.network.endpoint import Peer
+from shoal_common.api.network.wireguard import (
     RELAY_LABEL,
     WireGuardPhase,
     WireGuardPlan,
@@ -19,7 +18,8 @@ from cluster.api.wireguard import (
     parse_wireguard_mtu,
     parse_wireguard_port,
 )
-from manager.store.snapshot import Snapshot
+from shoal_common.api.objects import Cluster, Node
+from shoal_common.api.states import NodeMembership, NodeState
 
 MAX_NODE_NUMBER = 4094
 """The routing mesh subnet can be as small as a /20, in which offset 4095 is the broadcast address."""

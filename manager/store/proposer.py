@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Protocol
 
-from cluster.api.changes import Change
+from shoal_common.api.changes import Change
 
 
 class Proposer(Protocol):

@@ -2,12 +2,12 @@
 
 from collections.abc import Iterator
 
-from cluster.api.ids import Id
-from cluster.api.objects import Service
-from cluster.api.specs import PortConfig, ServiceSpec
-from cluster.api.states import Kind, UpdateState
 from manager.store.indexes import get_published_ports, get_spec_references
 from manager.store.snapshot import Snapshot
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service
+from shoal_common.api.specs import PortConfig, ServiceSpec
+from shoal_common.api.states import Kind, UpdateState
 
 PREDEFINED_NETWORKS = ("host", "bridge", "none")
 """Networks built into every engine. Services can reference them, but they have no store object."""

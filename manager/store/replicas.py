@@ -1,7 +1,8 @@
 """Replica identity in Compose projects and stateful services: what outlives a task. Pure.
 
 **Named volumes** of a stateful service and of its sidecars exist once per replica
-(`cluster.api.stateful_mounts`). Use `get_replica_mounts`, not the template, to learn what a task mounts.
+(`shoal_common.api.services.stateful_mounts`). Use `get_replica_mounts`, not the template, to learn what a
+task mounts.
 
 **Anonymous volumes** are declared by `volumes: [/path]` or by the image's VOLUME instruction. Only the node
 can inspect the image, so it names these volumes and reports them in the task status. Once that status is
@@ -20,22 +21,32 @@ from functools import lru_cache
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.features import REPLICA_IDENTITY
-from cluster.api.ids import Id
-from cluster.api.objects import Service, Task, Template
-from cluster.api.replicas import ANONYMOUS_VOLUMES, RUN_OF, anonymous_volume_name, default_hostname
-from cluster.api.sidecars import NETWORK, parse_main_service
-from cluster.api.specs import STACK_LABEL, Mount, VolumeOptions
-from cluster.api.stateful import replica_hostname
-from cluster.api.stateful_mounts import to_replica_mount
-from cluster.api.states import TaskState
-from cluster.api.templates import TemplateContext, TemplateError, build_template_data, expand_template
-from cluster.api.volume_options import is_local_volume
-from cluster.api.volumes import STICKY_LABEL
 from manager.store.indexes import Slot, slot_of
 from manager.store.sidecars import find_main_service
 from manager.store.snapshot import Snapshot
+from shoal_common.api.changes import Put
+from shoal_common.api.features import REPLICA_IDENTITY
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service, Task, Template
+from shoal_common.api.services.replicas import (
+    ANONYMOUS_VOLUMES,
+    RUN_OF,
+    anonymous_volume_name,
+    default_hostname,
+)
+from shoal_common.api.services.sidecars import NETWORK, parse_main_service
+from shoal_common.api.services.stateful import replica_hostname
+from shoal_common.api.services.stateful_mounts import to_replica_mount
+from shoal_common.api.services.templates import (
+    TemplateContext,
+    TemplateError,
+    build_template_data,
+    expand_template,
+)
+from shoal_common.api.specs import STACK_LABEL, Mount, VolumeOptions
+from shoal_common.api.states import TaskState
+from shoal_common.api.storage.volume_options import is_local_volume
+from shoal_common.api.storage.volumes import STICKY_LABEL
 
 _SHORT_ID_LENGTH = 12
 

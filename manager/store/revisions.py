@@ -5,15 +5,15 @@ from collections.abc import Mapping
 
 import msgspec
 
-from cluster.api.deployments import Deployment, DeploymentState, Revision, revision_id
-from cluster.api.errors import NotFound
-from cluster.api.features import REVISION_ORIGINS
-from cluster.api.objects import DeployedService, Service
-from cluster.api.origins import describe_commit
-from cluster.api.replicas import RUN_OF
-from cluster.api.specs import STACK_LABEL, NetworkSpec, StackSpec
-from cluster.api.values import Value
 from manager.store.snapshot import Snapshot
+from shoal_common.api.errors import NotFound
+from shoal_common.api.features import REVISION_ORIGINS
+from shoal_common.api.objects import DeployedService, Service
+from shoal_common.api.services.replicas import RUN_OF
+from shoal_common.api.specs import STACK_LABEL, NetworkSpec, StackSpec
+from shoal_common.api.stacks.deployments import Deployment, DeploymentState, Revision, revision_id
+from shoal_common.api.stacks.origins import describe_commit
+from shoal_common.api.values import Value
 
 
 class RevisionContent(Value, frozen=True, kw_only=True):

@@ -5,11 +5,11 @@ not down, unless the leader has marked the claim as stale (`manager.dispatcher.p
 task keeps its role, because it may still accept writes.
 """
 
-from cluster.api.ids import Id
-from cluster.api.objects import Task
-from cluster.api.roles import PRIMARY, get_reported_role
-from cluster.api.states import NodeState, TaskState
 from manager.store.snapshot import Snapshot
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Task
+from shoal_common.api.services.roles import PRIMARY, get_reported_role
+from shoal_common.api.states import NodeState, TaskState
 
 
 def get_role(snapshot: Snapshot, task: Task) -> str:

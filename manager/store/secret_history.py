@@ -9,10 +9,10 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from cluster.api.objects import Config, Secret
-from cluster.api.secret_versions import DataVersions, PreviousDataVersion
 from manager.store.snapshot import DataKey, Snapshot
 from manager.store.tables import Map, TableDraft
+from shoal_common.api.objects import Config, Secret
+from shoal_common.api.services.secret_versions import DataVersions, PreviousDataVersion
 
 File = TypeVar("File", bound=Secret | Config)
 

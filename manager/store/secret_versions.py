@@ -10,13 +10,13 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from cluster.api.ids import Id
-from cluster.api.objects import Config, Secret, Service
-from cluster.api.secret_references import ConfigReference, FileReference, SecretReference
-from cluster.api.specs import ServiceSpec, TaskSpec
-from cluster.api.states import Kind
 from manager.store.secret_history import get_version_data
 from manager.store.snapshot import Snapshot
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Config, Secret, Service
+from shoal_common.api.secret_references import ConfigReference, FileReference, SecretReference
+from shoal_common.api.specs import ServiceSpec, TaskSpec
+from shoal_common.api.states import Kind
 
 Reference = TypeVar("Reference", SecretReference, ConfigReference)
 

@@ -8,13 +8,13 @@ newer and would overwrite the rest: one without a backup is emptied.
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from cluster.api.objects import Service, Volume
-from cluster.api.specs import replica_count
-from cluster.api.volumes import EMPTY_BACKUP, VolumeBackup
 from manager.store.replicas import get_replica_mounts
 from manager.store.snapshot import Snapshot
 from manager.store.stateful_volumes import get_replica_volumes
 from manager.store.volumes import VolumeUsers, is_primary_available, service_mounts_volume
+from shoal_common.api.objects import Service, Volume
+from shoal_common.api.specs import replica_count
+from shoal_common.api.storage.volumes import EMPTY_BACKUP, VolumeBackup
 
 
 class ServiceBackups(NamedTuple):

@@ -7,8 +7,8 @@ every service that the rule can match.
 from collections.abc import Iterator
 from enum import StrEnum, auto
 
-from cluster.api.image_gc import normalize_image_name
-from cluster.api.objects import Service
+from shoal_common.api.images.image_gc import normalize_image_name
+from shoal_common.api.objects import Service
 
 TRAEFIK_IMAGE_NAME = "traefik"
 """Last path component of the Traefik image name."""

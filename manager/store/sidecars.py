@@ -1,19 +1,19 @@
 """Lookups between main services and their sidecars. Pure.
 
-See `cluster.api.sidecars`. Sidecar and main tasks are paired by slot. A sidecar task is bound to one main
-task for its lifetime, because a container cannot change namespaces.
+See `shoal_common.api.services.sidecars`. Sidecar and main tasks are paired by slot. A sidecar task is bound
+to one main task for its lifetime, because a container cannot change namespaces.
 """
 
 from collections.abc import Mapping
 from itertools import islice
 
-from cluster.api.ids import Id
-from cluster.api.objects import Service, Task, Template
-from cluster.api.sidecars import is_one_off, parse_main_service
-from cluster.api.specs import replica_count
-from cluster.api.states import Kind, TaskState
 from manager.store.indexes import Slot
 from manager.store.snapshot import Snapshot
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service, Task, Template
+from shoal_common.api.services.sidecars import is_one_off, parse_main_service
+from shoal_common.api.specs import replica_count
+from shoal_common.api.states import Kind, TaskState
 
 
 def find_sidecars(snapshot: Snapshot, service_id: Id) -> Mapping[Id, Template]:

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from cluster.api.objects import DeployedService, Stack
+from shoal_common.api.objects import DeployedService, Stack
 
 _decoder = msgspec.msgpack.Decoder(dict[str, DeployedService])
 

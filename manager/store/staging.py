@@ -12,12 +12,12 @@ import hashlib
 import msgspec
 from msgspec.structs import replace
 
-from cluster.api.changes import ChangeSet, EntryChunk, LogEntry, decode_entry, encode_entry
-from cluster.api.errors import TooLarge
-from cluster.api.features import SLOW_STAGING, STAGED_CHANGES
-from cluster.api.specs import SECOND
 from manager.store.apply import ChangeRejection, apply_change_set
 from manager.store.snapshot import Snapshot
+from shoal_common.api.changes import ChangeSet, EntryChunk, LogEntry, decode_entry, encode_entry
+from shoal_common.api.errors import TooLarge
+from shoal_common.api.features import SLOW_STAGING, STAGED_CHANGES
+from shoal_common.api.specs import SECOND
 
 MAX_ENTRY_BYTES = 2 * 1024 * 1024
 """Raft's limit for one entry. It also limits one object, which must fit in a message to a node."""

@@ -9,15 +9,6 @@ from posixpath import normpath
 from shlex import quote
 from typing import NamedTuple
 
-from cluster.api.ids import Id
-from cluster.api.objects import Service, Task, Template, Volume
-from cluster.api.sidecars import parse_main_service
-from cluster.api.specs import Mode, replica_count, service_mode
-from cluster.api.stateful import replica_volume_name
-from cluster.api.stateful_mounts import is_numbered_per_replica
-from cluster.api.states import TaskState
-from cluster.api.volume_options import is_local_volume
-from cluster.text.humanize import join_names
 from manager.store.indexes import fold_name
 from manager.store.replicas import get_project_id, has_replica_volumes
 from manager.store.sidecars import find_main_service
@@ -31,6 +22,15 @@ from manager.store.volumes import (
     has_fixed_primary,
     resolve_volume_name,
 )
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service, Task, Template, Volume
+from shoal_common.api.services.sidecars import parse_main_service
+from shoal_common.api.services.stateful import replica_volume_name
+from shoal_common.api.services.stateful_mounts import is_numbered_per_replica
+from shoal_common.api.specs import Mode, replica_count, service_mode
+from shoal_common.api.states import TaskState
+from shoal_common.api.storage.volume_options import is_local_volume
+from shoal_common.text.humanize import join_names
 
 
 class DataConflict(NamedTuple):

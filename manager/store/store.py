@@ -4,13 +4,13 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator
 
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.changes import decode_entry
 from manager.store import frames
 from manager.store.apply import ChangeRejection
 from manager.store.frames import SnapshotRestorer
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from manager.store.staging import apply_entry
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.changes import decode_entry
 
 MAX_BUFFERED_SNAPSHOTS = 1_000
 """Maximum number of snapshots buffered for each `Store.watch_all` consumer."""

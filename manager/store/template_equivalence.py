@@ -4,9 +4,9 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from cluster.api.objects import Template
-from cluster.api.specs import SECOND, ContainerSpec, Mount, Resources, RestartPolicy
-from cluster.api.values import Value
+from shoal_common.api.objects import Template
+from shoal_common.api.specs import SECOND, ContainerSpec, Mount, Resources, RestartPolicy
+from shoal_common.api.values import Value
 
 DEFAULT_RESTART_CONDITION = "any"
 DEFAULT_RESTART_DELAY = 5 * SECOND

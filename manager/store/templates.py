@@ -4,13 +4,13 @@ A template is stored once for all of its tasks, versioned by the index of the lo
 deleted once no task, service or rollback spec references it.
 """
 
-from cluster.api.extensions import Extensions
-from cluster.api.ids import Id
-from cluster.api.objects import Service, Task, Template
-from cluster.api.specs import ServiceSpec
 from manager.store.indexes import IndexDraft, TemplateKey, get_published_ports
 from manager.store.snapshot import Snapshot
 from manager.store.tables import Map, TableDraft
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service, Task, Template
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import ServiceSpec
 
 NO_EXTENSIONS = Extensions()
 

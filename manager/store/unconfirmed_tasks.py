@@ -7,11 +7,11 @@ the meantime.
 
 from collections.abc import Mapping, Sequence
 
-from cluster.api.ids import Id
-from cluster.api.objects import Node, Task, Template
-from cluster.api.specs import SECOND
-from cluster.api.states import NodeState, TaskState
 from manager.store.snapshot import Snapshot
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node, Task, Template
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import NodeState, TaskState
 
 AWAITING_RECONNECT_MESSAGE = "has not come back since the swarm was recovered"
 """Status message of a node that has not reconnected since a recovery.

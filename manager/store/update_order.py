@@ -3,10 +3,6 @@
 The orchestrator orders the two tasks accordingly, and the scheduler reserves room for one or both.
 """
 
-from cluster.api.ids import Id
-from cluster.api.objects import Service
-from cluster.api.specs import START_FIRST, UpdateConfig
-from cluster.api.states import UpdateState
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import (
@@ -16,6 +12,10 @@ from manager.store.volumes import (
     is_slot_pinned,
     predates_image_volumes,
 )
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service
+from shoal_common.api.specs import START_FIRST, UpdateConfig
+from shoal_common.api.states import UpdateState
 
 _ROLLING_BACK = (UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED)
 

@@ -6,10 +6,10 @@ from typing import TypeVar
 
 from msgspec import Struct
 
-from cluster.api.ids import Id
-from cluster.api.objects import Task, Template
-from cluster.api.states import TaskState
 from manager.store.tables import Map
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Task, Template
+from shoal_common.api.states import TaskState
 
 K = TypeVar("K")
 

@@ -3,10 +3,6 @@
 Read-only mounts, caches (volumes labeled as not sticky) and uploaded project directories hold no such data.
 """
 
-from cluster.api.ids import Id
-from cluster.api.images import directory_image_tag
-from cluster.api.objects import Template
-from cluster.api.sticky_paths import is_host_path, is_subpath
 from manager.store.replicas import get_replica_mounts, keeps_anonymous_volumes
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import (
@@ -15,6 +11,10 @@ from manager.store.volumes import (
     resolve_volume_name,
     service_mounts_volume,
 )
+from shoal_common.api.ids import Id
+from shoal_common.api.images.images import directory_image_tag
+from shoal_common.api.objects import Template
+from shoal_common.api.storage.sticky_paths import is_host_path, is_subpath
 
 
 def get_data_volumes(snapshot: Snapshot, template: Template, service_id: Id, slot: int) -> set[str]:

@@ -1,19 +1,20 @@
 """The recorded owners of a volume, which decide who may access it. No I/O.
 
 Engine labels are lost when a volume is moved or restored, so they are copied to its record. Owners are only
-added: a volume that two stacks have used holds the data of both. See also `cluster.api.volume_stacks`.
+added: a volume that two stacks have used holds the data of both. See also
+`shoal_common.api.stacks.volume_stacks`.
 """
 
 from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
-from cluster.api.features import VOLUME_STACKS
-from cluster.api.objects import Volume
-from cluster.api.project_data import is_tree_volume
-from cluster.api.volume_stacks import get_implied_stack, get_labeled_stack
-from cluster.api.volumes import STICKY_LABEL
 from manager.store.snapshot import Snapshot
+from shoal_common.api.features import VOLUME_STACKS
+from shoal_common.api.objects import Volume
+from shoal_common.api.stacks.project_data import is_tree_volume
+from shoal_common.api.stacks.volume_stacks import get_implied_stack, get_labeled_stack
+from shoal_common.api.storage.volumes import STICKY_LABEL
 
 
 def get_volume_stacks(snapshot: Snapshot, name: str) -> tuple[str, ...]:

@@ -10,15 +10,15 @@ from collections.abc import Iterable, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Put
-from cluster.api.features import BACKUP_MAINTENANCE
-from cluster.api.ids import Id
-from cluster.api.objects import Task, Volume
-from cluster.api.states import NodeState
-from cluster.api.volumes import MovePhase, RestorePhase
 from manager.store.disruption import Decision, assess_budget, decide_disruption, find_budgets, is_forced_drain
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import VolumeUsers, is_draining_volumes
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.features import BACKUP_MAINTENANCE
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Task, Volume
+from shoal_common.api.states import NodeState
+from shoal_common.api.storage.volumes import MovePhase, RestorePhase
 
 
 class StopRequest(Struct, frozen=True, kw_only=True, gc=False):

@@ -1,7 +1,7 @@
 """Sticky volume queries: the volumes that pin a task, and the nodes that hold their data. Pure.
 
-A sticky volume exists once in the cluster, on its primary node (`cluster.api.objects.Volume`). A volume is
-made sticky by the `io.shoal.sticky` mount label or by the cluster-wide default. The first task to mount it
+A sticky volume exists once in the cluster, on its primary node (`shoal_common.api.objects.Volume`). A volume
+is made sticky by the `io.shoal.sticky` mount label or by the cluster-wide default. The first task to mount it
 determines the primary node. Every later task that mounts a volume of that name is pinned to that node, unless
 its mount sets the label to `false`.
 
@@ -12,8 +12,9 @@ These mounts never pin a task:
 - names that vary by node or task, such as `{{.Node.Hostname}}`, because a new task never reuses the old
   volume.
 
-Host paths that the service lists (`cluster.api.sticky_paths`) and anonymous volumes of Compose projects
-(`manager.store.replicas`) pin tasks in the same way. Every local volume of a stateful service is sticky.
+Host paths that the service lists (`shoal_common.api.storage.sticky_paths`) and anonymous volumes of Compose
+projects (`manager.store.replicas`) pin tasks in the same way. Every local volume of a stateful service is
+sticky.
 """
 
 import posixpath
@@ -22,30 +23,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from cluster.api.canaries import is_canary_enabled
-from cluster.api.changes import Change, Put
-from cluster.api.cluster_spec import STICKY_VOLUMES_LABEL
-from cluster.api.feature_gates import downgrade_volume
-from cluster.api.features import BACKUP_MAINTENANCE, VOLUME_PINNING
-from cluster.api.ids import Id
-from cluster.api.objects import Node, Service, Task, Template, Volume
-from cluster.api.project_data import DIRECTORY_LABEL, is_file_volume
-from cluster.api.specs import Mode, Mount, service_mode
-from cluster.api.states import Availability, NodeState, TaskState
-from cluster.api.sticky_paths import is_subpath
-from cluster.api.templates import TemplateContext, TemplateError, expand_template
-from cluster.api.volume_options import is_local_volume
-from cluster.api.volumes import (
-    DRAIN_VOLUMES,
-    STICKY_LABEL,
-    TASK_ENDED_BEFORE_RECOVERY,
-    TASK_RECORD_LOST,
-    MovePhase,
-    MoveResult,
-    RestorePhase,
-    StaleCopy,
-)
-from cluster.template.values import Struct
 from manager.store.indexes import Slot, TemplateKey, slot_of
 from manager.store.replicas import (
     get_anonymous_volumes,
@@ -56,6 +33,30 @@ from manager.store.replicas import (
 from manager.store.sidecars import find_sidecars, has_sidecar_in_slot
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.cluster_spec import STICKY_VOLUMES_LABEL
+from shoal_common.api.feature_gates import downgrade_volume
+from shoal_common.api.features import BACKUP_MAINTENANCE, VOLUME_PINNING
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node, Service, Task, Template, Volume
+from shoal_common.api.services.canaries import is_canary_enabled
+from shoal_common.api.services.templates import TemplateContext, TemplateError, expand_template
+from shoal_common.api.specs import Mode, Mount, service_mode
+from shoal_common.api.stacks.project_data import DIRECTORY_LABEL, is_file_volume
+from shoal_common.api.states import Availability, NodeState, TaskState
+from shoal_common.api.storage.sticky_paths import is_subpath
+from shoal_common.api.storage.volume_options import is_local_volume
+from shoal_common.api.storage.volumes import (
+    DRAIN_VOLUMES,
+    STICKY_LABEL,
+    TASK_ENDED_BEFORE_RECOVERY,
+    TASK_RECORD_LOST,
+    MovePhase,
+    MoveResult,
+    RestorePhase,
+    StaleCopy,
+)
+from shoal_common.template.values import Struct
 
 NEVER = 1 << 62
 """Far-future timestamp, in nanoseconds."""

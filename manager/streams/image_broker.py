@@ -15,23 +15,6 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from cluster.aio.byte_stream import BULK_FLOW, ByteStream, StreamInterrupted
-from cluster.aio.clock import Clock
-from cluster.aio.json_lines import JsonLineReader
-from cluster.aio.memory_stream import memory_stream_pair
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import NodeImageRequest, StreamChunk
-from cluster.api.contracts import Caller
-from cluster.api.errors import Forbidden, InvalidArgument, NotFound, ShoalError, Unavailable
-from cluster.api.ids import Id
-from cluster.api.images import (
-    MAX_CONCURRENT_IMAGE_SENDS,
-    SENDER_BUSY_MESSAGE,
-    ImageOffer,
-    ImageProgress,
-    ImageRequest,
-    ImageSource,
-)
 from manager.store.store import Store
 from manager.streams.image_sources import (
     MIN_COPIES,
@@ -45,6 +28,23 @@ from manager.streams.stream_broker import (
     StreamBroker,
     StreamHandler,
     get_node_name,
+)
+from shoal_common.aio.byte_stream import BULK_FLOW, ByteStream, StreamInterrupted
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.json_lines import JsonLineReader
+from shoal_common.aio.memory_stream import memory_stream_pair
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import NodeImageRequest, StreamChunk
+from shoal_common.api.contracts import Caller
+from shoal_common.api.errors import Forbidden, InvalidArgument, NotFound, ShoalError, Unavailable
+from shoal_common.api.ids import Id
+from shoal_common.api.images.images import (
+    MAX_CONCURRENT_IMAGE_SENDS,
+    SENDER_BUSY_MESSAGE,
+    ImageOffer,
+    ImageProgress,
+    ImageRequest,
+    ImageSource,
 )
 
 MAX_CONCURRENT_QUERIES = 32

@@ -8,17 +8,17 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
-from cluster.api.constraints import Constraint, InvalidConstraint, matches_constraints, parse_constraints
-from cluster.api.extensions import Extensions
-from cluster.api.features import SHARED_IMAGES
-from cluster.api.ids import Id
-from cluster.api.images import directory_image_tag
-from cluster.api.objects import Node, Service, Task
-from cluster.api.reports import DISK_PROBLEM
-from cluster.api.sidecars import parse_main_service
-from cluster.api.specs import ServiceSpec
-from cluster.api.states import Availability, Kind, NodeState, TaskState
 from manager.store.snapshot import Snapshot
+from shoal_common.api.constraints import Constraint, InvalidConstraint, matches_constraints, parse_constraints
+from shoal_common.api.features import SHARED_IMAGES
+from shoal_common.api.ids import Id
+from shoal_common.api.images.images import directory_image_tag
+from shoal_common.api.objects import Node, Service, Task
+from shoal_common.api.reports import DISK_PROBLEM
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.services.sidecars import parse_main_service
+from shoal_common.api.specs import ServiceSpec
+from shoal_common.api.states import Availability, Kind, NodeState, TaskState
 
 MIN_COPIES = 2
 """Number of available nodes that must have an image that no registry has."""

@@ -3,14 +3,14 @@
 from shlex import quote
 from typing import NamedTuple
 
-from cluster.api.errors import FailedPrecondition, Unavailable
-from cluster.api.ids import Id
-from cluster.api.objects import Service, Task
-from cluster.api.roles import PRIMARY, ROLE_SUFFIXES
-from cluster.api.states import TaskState
 from manager.store.roles import get_primary, get_role
 from manager.store.snapshot import Snapshot
 from manager.streams.stream_broker import get_node_name, is_node_lost
+from shoal_common.api.errors import FailedPrecondition, Unavailable
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service, Task
+from shoal_common.api.services.roles import PRIMARY, ROLE_SUFFIXES
+from shoal_common.api.states import TaskState
 
 
 class TaskFilter(NamedTuple):

@@ -14,18 +14,18 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from cluster.aio.byte_stream import INTERACTIVE_FLOW, ByteStream, FlowControl, StreamInterrupted, relay
-from cluster.aio.clock import Clock
-from cluster.aio.supervise import wait_first
-from cluster.api.assignment import PORT_CONNECTED, NodeImageRequest, OpenStreamRequest, StreamChunk
-from cluster.api.contracts import Ack, Caller, NodePair
-from cluster.api.errors import FailedPrecondition, Forbidden, NotFound, ShoalError, TooLarge, Unavailable
-from cluster.api.features import PORT_FORWARDING, REMOTE_CONTAINERS, REMOTE_ENGINES, Feature
-from cluster.api.ids import Id, IdGenerator
-from cluster.api.states import NodeState
-from cluster.api.volume_transfer import VolumeRequest
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
+from shoal_common.aio.byte_stream import INTERACTIVE_FLOW, ByteStream, FlowControl, StreamInterrupted, relay
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.supervise import wait_first
+from shoal_common.api.assignment import PORT_CONNECTED, NodeImageRequest, OpenStreamRequest, StreamChunk
+from shoal_common.api.contracts import Ack, Caller, NodePair
+from shoal_common.api.errors import FailedPrecondition, Forbidden, NotFound, ShoalError, TooLarge, Unavailable
+from shoal_common.api.features import PORT_FORWARDING, REMOTE_CONTAINERS, REMOTE_ENGINES, Feature
+from shoal_common.api.ids import Id, IdGenerator
+from shoal_common.api.states import NodeState
+from shoal_common.api.storage.volume_transfer import VolumeRequest
 
 STREAM_OPEN_TIMEOUT = 5.0
 """Seconds to wait for a node to open a requested stream."""

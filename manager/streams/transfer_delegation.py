@@ -5,14 +5,14 @@ import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 
-from cluster.aio.byte_stream import StreamInterrupted
-from cluster.aio.supervise import wait_first
-from cluster.api.contracts import Conversations, NodePair
-from cluster.api.errors import NotSupported
-from cluster.api.ids import Id
-from cluster.rpc.client import RpcError
-from cluster.rpc.pool import ConnectionPool
 from manager.streams.stream_broker import StreamBroker
+from shoal_common.aio.byte_stream import StreamInterrupted
+from shoal_common.aio.supervise import wait_first
+from shoal_common.api.contracts import Conversations, NodePair
+from shoal_common.api.errors import NotSupported
+from shoal_common.api.ids import Id
+from shoal_common.rpc.client import RpcError
+from shoal_common.rpc.pool import ConnectionPool
 
 _log = logging.getLogger(__name__)
 

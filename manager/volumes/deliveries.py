@@ -10,20 +10,20 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.api.changes import Change, Put
-from cluster.api.errors import ShoalError, Unavailable
-from cluster.api.features import FILE_REVISIONS
-from cluster.api.file_deliveries import DeliveryResult
-from cluster.api.ids import Id
-from cluster.api.objects import Volume
-from cluster.api.volume_transfer import OP_DELIVER_FILES, VolumeRequest
 from manager.store.file_deliveries import build_delivery_request, is_awaiting_files
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from manager.store.volumes import format_node_name, is_volume_blocked
 from manager.volumes.jobs import STEP_RETRY_DELAY, VolumeJobRunner
+from shoal_common.aio.clock import Clock
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.errors import ShoalError, Unavailable
+from shoal_common.api.features import FILE_REVISIONS
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Volume
+from shoal_common.api.storage.file_deliveries import DeliveryResult
+from shoal_common.api.storage.volume_transfer import OP_DELIVER_FILES, VolumeRequest
 
 DELIVERY_TIMEOUT = 1800.0
 """Seconds that a node may take to apply an upload, which can have 10 GB."""

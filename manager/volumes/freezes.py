@@ -12,12 +12,12 @@ for the other kind again, and opens a new window.
 from collections.abc import Iterable
 from functools import cached_property
 
-from cluster.aio.clock import Clock
 from manager.store.disruption import find_budgets, get_main_service
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from manager.store.volumes import VolumeUsers
 from manager.volumes.jobs import STEP_RETRY_DELAY, VolumeJobRunner
+from shoal_common.aio.clock import Clock
 
 FREEZE_WINDOW = 30.0
 """Seconds after its start within which a job is expected to have taken its snapshot."""

@@ -11,13 +11,6 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
-from cluster.aio.clock import Clock, align_interval
-from cluster.aio.stall_detector import StallDetector
-from cluster.aio.supervise import scoped_task, wait_first
-from cluster.api.changes import Change
-from cluster.api.errors import FailedPrecondition, ShoalError, StaleSnapshot
-from cluster.api.ids import Id
-from cluster.api.objects import Volume
 from manager.loops.commit import commit_with_retry, try_commit
 from manager.loops.leader_loop import Proposal
 from manager.store.proposer import Proposer
@@ -25,6 +18,13 @@ from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from manager.store.volumes import downgrade_volume_changes
 from manager.volumes.steps import Wait
+from shoal_common.aio.clock import Clock, align_interval
+from shoal_common.aio.stall_detector import StallDetector
+from shoal_common.aio.supervise import scoped_task, wait_first
+from shoal_common.api.changes import Change
+from shoal_common.api.errors import FailedPrecondition, ShoalError, StaleSnapshot
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Volume
 
 STEP_RETRY_DELAY = 1.0
 """Seconds before retrying a failed or blocked step."""

@@ -7,15 +7,15 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from cluster.api.objects import Task, Volume
-from cluster.api.specs import Mount
-from cluster.api.sticky_paths import is_host_path
-from cluster.api.templates import TemplateError
-from cluster.api.volume_options import is_local_volume
 from manager.store.indexes import slot_of
 from manager.store.replicas import expand_for_task, get_replica_mounts, keeps_anonymous_volumes
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import VolumeUsers, get_pinned_volumes
+from shoal_common.api.objects import Task, Volume
+from shoal_common.api.services.templates import TemplateError
+from shoal_common.api.specs import Mount
+from shoal_common.api.storage.sticky_paths import is_host_path
+from shoal_common.api.storage.volume_options import is_local_volume
 
 _REMOTE_FS_NOTES = {"nfs": "on an NFS server", "nfs4": "on an NFS server", "cifs": "on a CIFS share"}
 

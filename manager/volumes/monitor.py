@@ -12,21 +12,21 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock, align_interval
-from cluster.aio.stall_detector import StallDetector
-from cluster.api.changes import Change, Put, Remove
-from cluster.api.errors import ShoalError
-from cluster.api.features import BACKUP_MAINTENANCE, STICKY_PATHS, Feature
-from cluster.api.ids import Id
-from cluster.api.objects import Node, Volume
-from cluster.api.states import Kind, NodeState
-from cluster.api.sticky_paths import is_host_path
-from cluster.api.volumes import VolumeJobResult
 from manager.loops.commit import try_commit
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from manager.store.volumes import format_node_name, should_retain_record
+from shoal_common.aio.clock import Clock, align_interval
+from shoal_common.aio.stall_detector import StallDetector
+from shoal_common.api.changes import Change, Put, Remove
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.features import BACKUP_MAINTENANCE, STICKY_PATHS, Feature
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node, Volume
+from shoal_common.api.states import Kind, NodeState
+from shoal_common.api.storage.sticky_paths import is_host_path
+from shoal_common.api.storage.volumes import VolumeJobResult
 
 POLL_INTERVAL = 10.0
 """Seconds between polling passes."""

@@ -9,11 +9,11 @@ from pathlib import PurePosixPath
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Put, Remove
-from cluster.api.objects import Volume
-from cluster.api.states import Kind
-from cluster.api.sticky_paths import is_host_path, is_subpath
 from manager.store.snapshot import Snapshot
+from shoal_common.api.changes import Change, Put, Remove
+from shoal_common.api.objects import Volume
+from shoal_common.api.states import Kind
+from shoal_common.api.storage.sticky_paths import is_host_path, is_subpath
 
 
 def merge_nested_paths(snapshot: Snapshot) -> Sequence[Change]:

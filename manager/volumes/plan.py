@@ -15,13 +15,6 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.features import REPLICA_IDENTITY
-from cluster.api.ids import Id
-from cluster.api.objects import Task, Volume
-from cluster.api.replicas import RUN_OF
-from cluster.api.specs import STACK_LABEL
-from cluster.api.volumes import VolumeOwner
 from manager.store.indexes import slot_of
 from manager.store.replicas import (
     get_anonymous_volumes,
@@ -32,6 +25,13 @@ from manager.store.replicas import (
 from manager.store.snapshot import Snapshot
 from manager.store.volume_stacks import record_volume_stacks
 from manager.store.volumes import VolumeUsers, get_pinned_volumes, may_be_pinned
+from shoal_common.api.changes import Put
+from shoal_common.api.features import REPLICA_IDENTITY
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Task, Volume
+from shoal_common.api.services.replicas import RUN_OF
+from shoal_common.api.specs import STACK_LABEL
+from shoal_common.api.storage.volumes import VolumeOwner
 
 
 def reconcile_volumes(snapshot: Snapshot, task_ids: Iterable[Id]) -> Iterator[Put]:

@@ -10,12 +10,12 @@ from typing import TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.api.ids import Id
-from cluster.api.objects import Task
-from cluster.api.volumes import StaleCopy
 from manager.store.disruption import describe_decision
 from manager.store.snapshot import Snapshot
 from manager.store.volume_stops import find_refusal
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Task
+from shoal_common.api.storage.volumes import StaleCopy
 
 MAX_CONSECUTIVE_FAILURES = 3
 """Consecutive step failures after which a move or restore is aborted."""

@@ -1,18 +1,14 @@
 """Detects ingress access rules that lock everyone out or can be bypassed. No I/O.
 
-The rules are enforced on each node by `data_plane/web/rules.lua`. A forward auth service is called through
-its public route, so it needs a hostname without basic auth or forward auth. For cluster accounts, the console
-is the auth server.
+The rules are enforced on each node by `worker/data_plane/web/rules.lua`. A forward auth service is called
+through its public route, so it needs a hostname without basic auth or forward auth. For cluster accounts, the
+console is the auth server.
 """
 
 from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
-from cluster.api.extensions import Extensions
-from cluster.api.objects import Service
-from cluster.api.states import Kind
-from cluster.api.web import WebLogin, WebRoute, WebSite, find_forward_auth_port, is_subpath
 from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.web.routes import (
@@ -22,6 +18,10 @@ from manager.web.routes import (
     get_requested_web,
     route_key,
 )
+from shoal_common.api.ingress.web import WebLogin, WebRoute, WebSite, find_forward_auth_port, is_subpath
+from shoal_common.api.objects import Service
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.states import Kind
 
 
 def find_auth_errors(snapshot: Snapshot, service: Service) -> Iterator[str]:

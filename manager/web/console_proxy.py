@@ -7,12 +7,12 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, suppress
 
-from cluster.aio.byte_stream import ByteStream, relay
-from cluster.aio.clock import Clock
-from cluster.aio.supervise import scoped_task
-from cluster.api.assignment import StreamChunk
-from cluster.api.contracts import Caller
-from cluster.api.errors import ShoalError, Unavailable
+from shoal_common.aio.byte_stream import ByteStream, relay
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.supervise import scoped_task
+from shoal_common.api.assignment import StreamChunk
+from shoal_common.api.contracts import Caller
+from shoal_common.api.errors import ShoalError, Unavailable
 
 OpenConsole = Callable[[], AbstractAsyncContextManager[ByteStream]]
 """Opens a stream to the local console server. Raises Unavailable if it is not running."""

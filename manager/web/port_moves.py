@@ -14,10 +14,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.api.endpoint import format_port_key
-from cluster.api.objects import PastSpec, Service, Task
-from cluster.api.specs import PortConfig
-from cluster.api.web import Web
 from manager.store.indexes import get_published_ports
 from manager.store.snapshot import Snapshot
 from manager.store.template_equivalence import are_equivalent_templates
@@ -30,6 +26,10 @@ from manager.web.routes import (
     should_use_traefik_labels,
 )
 from manager.web.traefik.labels import translate_labels
+from shoal_common.api.ingress.web import Web
+from shoal_common.api.network.endpoint import format_port_key
+from shoal_common.api.objects import PastSpec, Service, Task
+from shoal_common.api.specs import PortConfig
 
 State = Service | PastSpec
 

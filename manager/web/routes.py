@@ -15,21 +15,6 @@ from urllib.parse import unquote
 
 from msgspec.structs import replace
 
-from cluster.api.cluster_spec import TRAEFIK_FILES_LABEL, TRAEFIK_LABELS, WEB_NODES_LABEL
-from cluster.api.constraints import matches_constraints, parse_constraint_list
-from cluster.api.features import HTTP_INGRESS
-from cluster.api.ids import Id
-from cluster.api.objects import Config, Node, Service
-from cluster.api.specs import STACK_LABEL, Labels, Mode, ServiceSpec, replica_count, service_mode
-from cluster.api.states import Kind, NodeState
-from cluster.api.web import (
-    INGRESS_UNAVAILABLE_PREFIX,
-    Web,
-    WebRoute,
-    WebRules,
-    WebSite,
-    parse_console_hostname,
-)
 from manager.store.service_keys import TRAEFIK_IMAGE_NAME, ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.web.traefik.labels import (
@@ -45,6 +30,21 @@ from manager.web.traefik.labels import (
 )
 from manager.web.traefik.middlewares import TraefikFile, parse_traefik_file, split_comma_list
 from manager.web.traefik.rules import MatchScope
+from shoal_common.api.cluster_spec import TRAEFIK_FILES_LABEL, TRAEFIK_LABELS, WEB_NODES_LABEL
+from shoal_common.api.constraints import matches_constraints, parse_constraint_list
+from shoal_common.api.features import HTTP_INGRESS
+from shoal_common.api.ids import Id
+from shoal_common.api.ingress.web import (
+    INGRESS_UNAVAILABLE_PREFIX,
+    Web,
+    WebRoute,
+    WebRules,
+    WebSite,
+    parse_console_hostname,
+)
+from shoal_common.api.objects import Config, Node, Service
+from shoal_common.api.specs import STACK_LABEL, Labels, Mode, ServiceSpec, replica_count, service_mode
+from shoal_common.api.states import Kind, NodeState
 
 OUTDATED_NODE_REASON = "an older version of Shoal is installed"
 """Reason reported for a node that predates HTTP ingress."""

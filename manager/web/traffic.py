@@ -12,11 +12,17 @@ from math import inf
 from typing import NamedTuple
 from urllib.parse import quote
 
-from cluster.api.ids import Id
-from cluster.api.objects import Service
-from cluster.api.specs import SECOND
-from cluster.api.traffic import NodeTraffic, RequestCounts, TrafficSample, merge_counts, sum_counts
 from manager.web.routes import get_allocated_routes
+from shoal_common.api.ids import Id
+from shoal_common.api.ingress.traffic import (
+    NodeTraffic,
+    RequestCounts,
+    TrafficSample,
+    merge_counts,
+    sum_counts,
+)
+from shoal_common.api.objects import Service
+from shoal_common.api.specs import SECOND
 
 SAMPLE_SECONDS = 5
 TRAFFIC_RETENTION = 600

@@ -13,11 +13,11 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from cluster.aio.clock import Clock, align_interval
 from node_agent.config import Config
 from node_agent.docker_socket.symlink import SocketSymlink
 from node_agent.docker_socket.systemd import SystemdDropIn
 from node_agent.state.durable import write_file
+from shoal_common.aio.clock import Clock, align_interval
 
 TAKEOVER_FILE = "docker-socket"
 """File in the state directory that records the takeover."""

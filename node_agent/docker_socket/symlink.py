@@ -11,7 +11,7 @@ import struct
 from pathlib import Path
 from typing import NamedTuple
 
-from engine.docker.address import relocated_socket_path
+from worker.engines.docker.address import relocated_socket_path
 
 
 class Listener(NamedTuple):

@@ -9,7 +9,7 @@ import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
-from cluster.api.errors import Unavailable
+from shoal_common.api.errors import Unavailable
 
 Systemctl = Callable[..., str]
 _SHOAL_SOCKET_UNIT = "shoald.socket"

@@ -5,10 +5,10 @@ import json
 import logging
 from pathlib import Path
 
-from cluster.aio.clock import Clock
-from cluster.aio.detached_process import DetachedProcess
-from cluster.system.python import build_python_command
 from node_agent.fencing import process
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.detached_process import DetachedProcess
+from shoal_common.system.python import build_python_command
 from worker.tasks.fencing import Leases
 
 log = logging.getLogger(__name__)

@@ -18,22 +18,12 @@ from random import Random
 import msgspec
 from msgspec.structs import replace
 
-from cluster.aio.backoff import Backoff
-from cluster.aio.clock import Clock
-from cluster.api.commands import DeployStack, SetStackRepository
-from cluster.api.errors import OutOfSequence, ShoalError
-from cluster.api.gitops import IMAGE_MISSING, ROLLED_BACK, Commit, GitOpsState
-from cluster.api.objects import Stack
-from cluster.api.specs import SECOND, StackSpec
-from cluster.text.escape import escape_control_chars
-from deploy.git.messages import PreparedCommit
-from deploy.plan import DRIFT, OTHER_SERVICES, PRUNE_ALL, SHARED_VOLUME, ApplyRequest
-from docker_api.resources.interfaces import Swarm
-from docker_api.resources.stack_check import DeployRequest
-from docker_api.resources.stack_deploys import build_deploy_commands
-from docker_api.resources.stack_plans import StackDeployer
 from manager.access.teams.git_syncs import explain_revoked_sync
 from manager.store.snapshot import Snapshot
+from node_agent.docker_api.resources.interfaces import Swarm
+from node_agent.docker_api.resources.stack_check import DeployRequest
+from node_agent.docker_api.resources.stack_deploys import build_deploy_commands
+from node_agent.docker_api.resources.stack_plans import StackDeployer
 from node_agent.gitops.git import Checkout, RepositoryError, temporary_checkout
 from node_agent.gitops.plan import (
     build_deployment_options,
@@ -51,6 +41,16 @@ from node_agent.gitops.plan_subprocess import (
     get_git_credential,
     summarize_rejection,
 )
+from shoal.deploy.git.messages import PreparedCommit
+from shoal.deploy.plan import DRIFT, OTHER_SERVICES, PRUNE_ALL, SHARED_VOLUME, ApplyRequest
+from shoal_common.aio.backoff import Backoff
+from shoal_common.aio.clock import Clock
+from shoal_common.api.commands import DeployStack, SetStackRepository
+from shoal_common.api.errors import OutOfSequence, ShoalError
+from shoal_common.api.objects import Stack
+from shoal_common.api.specs import SECOND, StackSpec
+from shoal_common.api.stacks.gitops import IMAGE_MISSING, ROLLED_BACK, Commit, GitOpsState
+from shoal_common.text.escape import escape_control_chars
 from stack_specs.redact import make_secret_predicate, mask_secret_values
 
 log = logging.getLogger(__name__)

@@ -20,14 +20,14 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from urllib.parse import urljoin, urlsplit
 
-from cluster.api.errors import ShoalError
-from cluster.api.gitops import Commit, Repository, is_ssh_url, url_userinfo
-from cluster.http.external_client import request
-from cluster.http.protocol import RemoteProtocolError
-from cluster.http.trust import load_client_context
-from cluster.http.urls import strip_url_credentials
-from cluster.system.ssh import ssh_command
-from cluster.text.escape import escape_control_chars, truncate_preserving_urls
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.stacks.gitops import Commit, Repository, is_ssh_url, url_userinfo
+from shoal_common.http.external_client import request
+from shoal_common.http.protocol import RemoteProtocolError
+from shoal_common.http.trust import load_client_context
+from shoal_common.http.urls import strip_url_credentials
+from shoal_common.system.ssh import ssh_command
+from shoal_common.text.escape import escape_control_chars, truncate_preserving_urls
 
 COMMAND_TIMEOUT, FETCH_TIMEOUT = 30.0, 300.0
 """Seconds."""

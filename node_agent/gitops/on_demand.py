@@ -8,13 +8,13 @@ from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from cluster.aio.clock import Clock
-from cluster.aio.lazy_import import load_modules
-from cluster.api.errors import Unavailable
-from docker_api.resources.gitops_preview import PreviewRequest
-from docker_api.resources.interfaces import Swarm
-from docker_api.resources.stack_plans import StackDeployer
 from manager.store.snapshot import Snapshot
+from node_agent.docker_api.resources.gitops_preview import PreviewRequest
+from node_agent.docker_api.resources.interfaces import Swarm
+from node_agent.docker_api.resources.stack_plans import StackDeployer
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.lazy_import import load_modules
+from shoal_common.api.errors import Unavailable
 
 if TYPE_CHECKING:
     from node_agent.gitops.plan_subprocess import DeployPlanner

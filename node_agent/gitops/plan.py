@@ -6,18 +6,18 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import replace
 
-from cluster.api.deployments import DeploymentOptions, DeploymentSource
-from cluster.api.errors import OutOfSequence, ShoalError, Unavailable
-from cluster.api.features import DEFERRED_COMMITS, DEPLOYMENTS
-from cluster.api.gitops import Commit, GitOpsState
-from cluster.api.objects import Service, Stack
-from cluster.api.progress import ProgressState
-from cluster.api.specs import STACK_LABEL
-from deploy.manifest import Manifest
 from manager.deployments.progress import get_service_progress
 from manager.diagnostics.problem import format_name_list
 from manager.store.revisions import find_rollback_cause, has_failed
 from manager.store.snapshot import Snapshot
+from shoal.deploy.manifest import Manifest
+from shoal_common.api.errors import OutOfSequence, ShoalError, Unavailable
+from shoal_common.api.features import DEFERRED_COMMITS, DEPLOYMENTS
+from shoal_common.api.objects import Service, Stack
+from shoal_common.api.services.progress import ProgressState
+from shoal_common.api.specs import STACK_LABEL
+from shoal_common.api.stacks.deployments import DeploymentOptions, DeploymentSource
+from shoal_common.api.stacks.gitops import Commit, GitOpsState
 
 
 def build_deployment_options(

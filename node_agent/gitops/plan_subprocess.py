@@ -1,6 +1,6 @@
 """Turns a commit into a manifest in two subprocesses, and looks up the secrets that they need.
 
-See `deploy.git.render` and `deploy.git.prepare`.
+See `shoal.deploy.git.render` and `shoal.deploy.git.prepare`.
 """
 
 import asyncio
@@ -13,13 +13,6 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.api.errors import Unavailable
-from cluster.api.features import DEFERRED_COMMITS
-from cluster.api.gitops import IMAGE_MISSING, Commit, Repository, normalize_path
-from cluster.system.python import build_python_command, build_python_environment
-from cluster.text.escape import escape_control_chars
-from deploy.git.messages import PreparedCommit, PrepareJob, RenderedCommit, RenderJob
 from manager.secrets.secret_consumers import (
     SecretParser,
     get_credential_parser,
@@ -28,6 +21,13 @@ from manager.secrets.secret_consumers import (
 )
 from manager.store.snapshot import Snapshot
 from node_agent.gitops.git import RepositoryError
+from shoal.deploy.git.messages import PreparedCommit, PrepareJob, RenderedCommit, RenderJob
+from shoal_common.aio.clock import Clock
+from shoal_common.api.errors import Unavailable
+from shoal_common.api.features import DEFERRED_COMMITS
+from shoal_common.api.stacks.gitops import IMAGE_MISSING, Commit, Repository, normalize_path
+from shoal_common.system.python import build_python_command, build_python_environment
+from shoal_common.text.escape import escape_control_chars
 
 PLAN_TIMEOUT = 300.0
 """Seconds for each subprocess, including image builds."""
@@ -107,7 +107,7 @@ class DeployPlanner:
         is_preview: bool,
         is_retry: bool = False,
     ) -> tuple[RenderedCommit, PreparedCommit]:
-        rendered = await self._run_module("deploy.git.render", job, RenderedCommit, directory)
+        rendered = await self._run_module("shoal.deploy.git.render", job, RenderedCommit, directory)
         if rendered.refusal:
             return rendered, PreparedCommit(refusal=rendered.refusal)
         prepare_job = PrepareJob(
@@ -120,7 +120,7 @@ class DeployPlanner:
             is_preview=is_preview,
             is_retry=is_retry,
         )
-        prepared = await self._run_module("deploy.git.prepare", prepare_job, PreparedCommit, directory)
+        prepared = await self._run_module("shoal.deploy.git.prepare", prepare_job, PreparedCommit, directory)
         warnings = (*(" ".join(text.split()) for text in rendered.warnings), *prepared.warnings)
         return rendered, replace(prepared, warnings=warnings)
 

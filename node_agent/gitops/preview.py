@@ -7,13 +7,13 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from cluster.api.gitops import GitLocation, InvalidGitLocation, is_ssh_url, validate_git_location
-from docker_api.resources.gitops_preview import PreviewRequest
-from docker_api.resources.interfaces import Swarm
 from manager.secrets.secret_consumers import get_credential_parser
+from node_agent.docker_api.resources.gitops_preview import PreviewRequest
+from node_agent.docker_api.resources.interfaces import Swarm
 from node_agent.gitops.git import RepositoryError, temporary_checkout
 from node_agent.gitops.known_hosts import format_fingerprints, scan_host_keys
 from node_agent.gitops.plan_subprocess import DeployPlanner, get_git_credential, summarize_rejection
+from shoal_common.api.stacks.gitops import GitLocation, InvalidGitLocation, is_ssh_url, validate_git_location
 
 _PLACEHOLDER_PATH = "compose.yaml"
 """Used for validation when the stack file has not been located yet."""

@@ -9,12 +9,12 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
 
-from cluster.api.addresses import is_ip_address, join_host_port
-from cluster.api.errors import Conflict, InvalidArgument
-from cluster.formats.resolv_conf import parse_resolv_conf
-from cluster.kernel.netlink import Netlink
-from cluster.kernel.rtnetlink import list_all_routes, list_links
-from engine.host_dns import read_host_resolv_conf
+from shoal_common.api.errors import Conflict, InvalidArgument
+from shoal_common.api.network.addresses import is_ip_address, join_host_port
+from shoal_common.formats.resolv_conf import parse_resolv_conf
+from shoal_common.kernel.netlink import Netlink
+from shoal_common.kernel.rtnetlink import list_all_routes, list_links
+from worker.engines.host_dns import read_host_resolv_conf
 
 DEFAULT_PORT = 2377
 _TCP_ESTABLISHED = "01"

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from cluster.api.values import Value
+from shoal_common.api.values import Value
 
 MIN_FREE_BYTES = 1 << 28
 """Below this, image pulls fail and a manager's Raft log may stall."""

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import msgspec
 
-from cluster.api.errors import FailedPrecondition, Unavailable
-from cluster.api.values import Value
-from engine.processes import identify_process
 from node_agent.host.processes import find_pids_in_netns, has_open_file_under
+from shoal_common.api.errors import FailedPrecondition, Unavailable
+from shoal_common.api.values import Value
+from worker.engines.processes import identify_process
 from worker.interfaces import Process
 
 DOCKERD_CONFIG_FILE = "/etc/docker/daemon.json"

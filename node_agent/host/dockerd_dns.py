@@ -9,11 +9,11 @@ from collections.abc import Sequence
 
 import msgspec
 
-from cluster.api.specs import DNSConfig
-from cluster.formats.resolv_conf import merge_dns_configs
-from engine.host_dns import EMPTY_DNS_CONFIG, DnsSettings
-from engine.processes import identify_process
 from node_agent.host.dockerd import find_dockerd_pid, get_config_path, parse_repeated_flag, read_cmdline
+from shoal_common.api.specs import DNSConfig
+from shoal_common.formats.resolv_conf import merge_dns_configs
+from worker.engines.host_dns import EMPTY_DNS_CONFIG, DnsSettings
+from worker.engines.processes import identify_process
 from worker.interfaces import Process
 
 

@@ -5,10 +5,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from cluster.aio.watched_value import WatchedValue, wait_any_change
-from cluster.api.reports import NodeDescription, TLSInfo
-from cluster.api.wireguard import WireGuardStatus
-from cluster.rpc.identity import Identity, find_issuer
+from shoal_common.aio.watched_value import WatchedValue, wait_any_change
+from shoal_common.api.network.wireguard import WireGuardStatus
+from shoal_common.api.reports import NodeDescription, TLSInfo
+from shoal_common.rpc.identity import Identity, find_issuer
 
 
 def build_tls_info(identity: Identity) -> TLSInfo:

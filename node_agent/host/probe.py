@@ -1,11 +1,11 @@
 """Liveness probe for the host of a node whose daemon is unresponsive."""
 
-from cluster.api.ids import Id
-from data_plane.peer_monitor import probe_node
-from data_plane.plan.object_names import routing_mesh_address
 from manager.dispatcher.peers import data_plane_settings
 from manager.store.peers import build_peer
 from manager.store.snapshot import Snapshot
+from shoal_common.api.ids import Id
+from worker.data_plane.peer_monitor import probe_node
+from worker.data_plane.plan.object_names import routing_mesh_address
 
 
 async def probe_host(snapshot: Snapshot, node_id: Id) -> bool:

@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from cluster.kernel.polling import wait_readable
-from cluster.kernel.syscalls import pidfd_open, pidfd_send_signal
+from shoal_common.kernel.polling import wait_readable
+from shoal_common.kernel.syscalls import pidfd_open, pidfd_send_signal
 
 _TERMINATE_TIMEOUT = 20.0
 

@@ -3,11 +3,11 @@
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 
-from cluster.aio.clock import Clock, align_interval
-from cluster.api.ids import Id
-from cluster.api.traffic import NodeTraffic, RequestCounts, merge_counts
-from data_plane.web.metrics import SiteMetrics
 from node_agent.host.usage_meter import SAMPLE_INTERVAL
+from shoal_common.aio.clock import Clock, align_interval
+from shoal_common.api.ids import Id
+from shoal_common.api.ingress.traffic import NodeTraffic, RequestCounts, merge_counts
+from worker.data_plane.web.metrics import SiteMetrics
 
 log = logging.getLogger(__name__)
 

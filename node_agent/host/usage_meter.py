@@ -10,10 +10,10 @@ from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from cluster.aio.clock import Clock, align_interval
-from cluster.api.assignment import NodeUsage, RelayedTraffic, TaskUsage
-from cluster.api.ids import Id
-from engine.cgroups import CgroupMount, CgroupUsageReader, open_usage_reader, parse_cgroup_mounts
+from shoal_common.aio.clock import Clock, align_interval
+from shoal_common.api.assignment import NodeUsage, RelayedTraffic, TaskUsage
+from shoal_common.api.ids import Id
+from worker.engines.cgroups import CgroupMount, CgroupUsageReader, open_usage_reader, parse_cgroup_mounts
 
 log = logging.getLogger(__name__)
 

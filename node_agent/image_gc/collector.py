@@ -9,10 +9,6 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any
 
-from cluster.aio.clock import Clock
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.errors import ShoalError
-from cluster.api.image_gc import NodeImage, RetentionRequest, RetentionResponse
 from node_agent.image_gc.engine_images import EngineImages
 from node_agent.image_gc.ledger import ImageLedger
 from node_agent.image_gc.plan import (
@@ -23,6 +19,10 @@ from node_agent.image_gc.plan import (
     ImageCandidate,
     plan_collection,
 )
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.images.image_gc import NodeImage, RetentionRequest, RetentionResponse
 
 log = logging.getLogger(__name__)
 

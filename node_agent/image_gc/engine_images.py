@@ -4,10 +4,10 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from docker_api.http.timestamps import parse_timestamp
-from engine.docker.client import EngineClient
-from engine.docker.images import inspect_image
+from node_agent.docker_api.http.timestamps import parse_timestamp
 from node_agent.image_gc.plan import CacheRecord, list_names
+from worker.engines.docker.client import EngineClient
+from worker.engines.docker.images import inspect_image
 
 
 class EngineImages:

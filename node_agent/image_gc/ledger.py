@@ -16,16 +16,16 @@ from urllib.parse import unquote
 import msgspec
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.api.errors import ShoalError
-from cluster.api.image_gc import normalize_image_name
-from cluster.api.images import directory_image_tag, image_digest, strip_digest
-from cluster.api.specs import SECOND
-from docker_api.http.exchange import Exchange
-from docker_api.http.messages import ApiRequest, EnginePassthrough
-from docker_api.http.server import Upstream
+from node_agent.docker_api.http.exchange import Exchange
+from node_agent.docker_api.http.messages import ApiRequest, EnginePassthrough
+from node_agent.docker_api.http.server import Upstream
 from node_agent.image_gc.plan import MIN_BUILD_AGE, History, ImageRecord
 from node_agent.state.durable import write_file
+from shoal_common.aio.clock import Clock
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.images.image_gc import normalize_image_name
+from shoal_common.api.images.images import directory_image_tag, image_digest, strip_digest
+from shoal_common.api.specs import SECOND
 from worker.images import FindImage
 
 log = logging.getLogger(__name__)

@@ -5,10 +5,10 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
-from cluster.api.build_holds import is_expired_hold
-from cluster.api.image_gc import NodeImage, ReferenceSet, normalize_image_name
-from cluster.api.images import DIRECTORY_IMAGE_LABEL, directory_image_tag
-from cluster.api.specs import SECOND, STACK_LABEL
+from shoal_common.api.images.build_holds import is_expired_hold
+from shoal_common.api.images.image_gc import NodeImage, ReferenceSet, normalize_image_name
+from shoal_common.api.images.images import DIRECTORY_IMAGE_LABEL, directory_image_tag
+from shoal_common.api.specs import SECOND, STACK_LABEL
 
 HIGH_THRESHOLD, LOW_THRESHOLD = 0.85, 0.80
 """Disk usage above which a collection starts, and at which it stops."""

@@ -4,11 +4,11 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
-from cluster.aio.clock import Clock
-from cluster.api.errors import ShoalError
-from docker_api.manager_types import Snapshot
+from node_agent.docker_api.manager_types import Snapshot
 from node_agent.manager_types import Store
 from node_agent.state.key_files import KeyFiles
+from shoal_common.aio.clock import Clock
+from shoal_common.api.errors import ShoalError
 
 log = logging.getLogger(__name__)
 

@@ -3,11 +3,11 @@
 import asyncio
 import shutil
 
-from cluster.api.ids import Id
-from data_plane.runtime_files import STATE_FILE
-from data_plane.wireguard.device import WireGuardInterface
 from node_agent.dependencies import NodeDependencies
 from node_agent.membership.container_cleanup import remove_task_containers
+from shoal_common.api.ids import Id
+from worker.data_plane.runtime_files import STATE_FILE
+from worker.data_plane.wireguard.device import WireGuardInterface
 from worker.tasks.secrets_configs import remove_tmpfs
 
 

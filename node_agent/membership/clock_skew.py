@@ -3,10 +3,10 @@
 Hosts whose clocks differ by an hour reject each other's certificates, and the TLS error does not show why.
 """
 
-from cluster.aio.clock import Clock
-from cluster.api.specs import SECOND
-from cluster.rpc.bootstrap_client import fetch_manager_time
-from cluster.rpc.cert_validity import describe_clock_skew
+from shoal_common.aio.clock import Clock
+from shoal_common.api.specs import SECOND
+from shoal_common.rpc.bootstrap_client import fetch_manager_time
+from shoal_common.rpc.cert_validity import describe_clock_skew
 
 
 async def check_clock_skew(manager: str, clock: Clock) -> str:

@@ -10,12 +10,12 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from functools import partial
 from math import inf
 
-from cluster.aio.byte_stream import ByteStream, relay
-from cluster.aio.clock import Clock
-from cluster.aio.supervise import wait_first
-from cluster.api.assignment import ManagerAddr, StreamChunk
-from cluster.api.errors import ShoalError, Unavailable
-from cluster.api.ids import Id
+from shoal_common.aio.byte_stream import ByteStream, relay
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.supervise import wait_first
+from shoal_common.api.assignment import ManagerAddr, StreamChunk
+from shoal_common.api.errors import ShoalError, Unavailable
+from shoal_common.api.ids import Id
 from worker.message_stream import MessageStream
 
 CONNECT_TIMEOUT = 1.0

@@ -2,7 +2,7 @@
 
 import logging
 
-from cluster.api.ids import Id
+from shoal_common.api.ids import Id
 from worker.interfaces import CLUSTER_LABEL, Engine
 
 log = logging.getLogger(__name__)

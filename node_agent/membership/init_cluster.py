@@ -12,22 +12,6 @@ from contextlib import closing
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.api.address_pools import parse_address_pools
-from cluster.api.changes import ChangeSet, encode_entry
-from cluster.api.cluster_spec import WEB_DEFAULTS_LABEL
-from cluster.api.contracts import Caller, ManagerReportRequest
-from cluster.api.deployments import PROTECT_REVISIONS_LABEL
-from cluster.api.errors import InvalidArgument
-from cluster.api.features import FEATURE_LEVEL, IMAGE_GC, PROTECTED_REVISIONS, WEB_DEFAULTS
-from cluster.api.ids import Id
-from cluster.api.image_gc import IMAGE_GC_LABEL
-from cluster.api.membership import InitRequest
-from cluster.api.specs import SECOND
-from cluster.api.states import Availability, Role
-from cluster.api.wireguard import WIREGUARD_LABEL
-from cluster.rpc.identity import Identity, create_csr, generate_private_key
-from data_plane.wireguard.tunnel import SavedMeshState
 from manager.ca.authority import create_root_ca, issue_node_certificate
 from manager.ca.bootstrap import BootstrapConfig, build_bootstrap_changes
 from manager.raft.bootstrap import bootstrap
@@ -49,6 +33,22 @@ from node_agent.membership.wireguard_join import WireGuardBootstrap, bootstrap_w
 from node_agent.process import system
 from node_agent.state.directory import NodeMetadata, StateDirectory
 from node_agent.state.keylock import format_unlock_key
+from shoal_common.aio.clock import Clock
+from shoal_common.api.changes import ChangeSet, encode_entry
+from shoal_common.api.cluster_spec import WEB_DEFAULTS_LABEL
+from shoal_common.api.contracts import Caller, ManagerReportRequest
+from shoal_common.api.errors import InvalidArgument
+from shoal_common.api.features import FEATURE_LEVEL, IMAGE_GC, PROTECTED_REVISIONS, WEB_DEFAULTS
+from shoal_common.api.ids import Id
+from shoal_common.api.images.image_gc import IMAGE_GC_LABEL
+from shoal_common.api.network.address_pools import parse_address_pools
+from shoal_common.api.network.wireguard import WIREGUARD_LABEL
+from shoal_common.api.operations.membership import InitRequest
+from shoal_common.api.specs import SECOND
+from shoal_common.api.stacks.deployments import PROTECT_REVISIONS_LABEL
+from shoal_common.api.states import Availability, Role
+from shoal_common.rpc.identity import Identity, create_csr, generate_private_key
+from worker.data_plane.wireguard.tunnel import SavedMeshState
 
 
 class InitialState(Struct, frozen=True, kw_only=True):

@@ -14,20 +14,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.api.addresses import join_host_port
-from cluster.api.assignment import ManagerAddr
-from cluster.api.contracts import JoinedNode, NodeJoinRequest
-from cluster.api.errors import InvalidArgument, ShoalError, Unavailable
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.ids import Id
-from cluster.api.membership import JoinRequest
-from cluster.api.states import Availability, Role
-from cluster.rpc import bootstrap_client
-from cluster.rpc.bootstrap_client import ClockSkewError, fetch_roots, fetch_wireguard_subnet
-from cluster.rpc.identity import Identity, create_csr, generate_private_key
-from cluster.rpc.tokens import JoinToken, parse_join_token
-from data_plane.wireguard.tunnel import SavedMeshState
 from node_agent.host.addresses import is_local_address, split_port
 from node_agent.membership.clock_skew import check_clock_skew
 from node_agent.membership.lifecycle import NodeLifecycle
@@ -36,6 +22,20 @@ from node_agent.membership.swarm_node import Enrollment
 from node_agent.membership.wireguard_join import WireGuardSetup, prepare_wireguard, save_wireguard_state
 from node_agent.process import system
 from node_agent.state.directory import NodeMetadata
+from shoal_common.aio.clock import Clock
+from shoal_common.api.assignment import ManagerAddr
+from shoal_common.api.contracts import JoinedNode, NodeJoinRequest
+from shoal_common.api.errors import InvalidArgument, ShoalError, Unavailable
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.ids import Id
+from shoal_common.api.network.addresses import join_host_port
+from shoal_common.api.operations.membership import JoinRequest
+from shoal_common.api.states import Availability, Role
+from shoal_common.rpc import bootstrap_client
+from shoal_common.rpc.bootstrap_client import ClockSkewError, fetch_roots, fetch_wireguard_subnet
+from shoal_common.rpc.identity import Identity, create_csr, generate_private_key
+from shoal_common.rpc.tokens import JoinToken, parse_join_token
+from worker.data_plane.wireguard.tunnel import SavedMeshState
 from worker.interfaces import CLUSTER_LABEL, NODE_LABEL, Engine, EngineError
 from worker.tasks.journal import read_journal_header
 

@@ -12,20 +12,20 @@ from functools import partial
 from random import Random
 from typing import assert_never
 
-from cluster.aio.clock import Clock
-from cluster.aio.supervise import wait_first
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.errors import Internal, ShoalError, Unavailable
-from cluster.api.ids import Id
-from cluster.api.states import Role
-from cluster.rpc.identity import parse_certificate
-from cluster.system.raft_storage import has_log
 from node_agent.manager_types import Manager
 from node_agent.membership.retry import RetryTracker
 from node_agent.membership.swarm_node import Enrollment, ExitReason, SwarmNode
 from node_agent.state.damage import CorruptFileError
 from node_agent.state.directory import StateDirectory
 from node_agent.state.key_files import SwarmLocked
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.supervise import wait_first
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.errors import Internal, ShoalError, Unavailable
+from shoal_common.api.ids import Id
+from shoal_common.api.states import Role
+from shoal_common.rpc.identity import parse_certificate
+from shoal_common.system.raft_storage import has_log
 
 log = logging.getLogger(__name__)
 

@@ -6,28 +6,6 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 
-from cluster.aio.clock import align_interval
-from cluster.aio.supervise import background
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import ManagerAddr
-from cluster.api.contracts import (
-    ManagerReport,
-    ManagerReportRequest,
-    MemberRequest,
-    Membership,
-    Packages,
-    RivalCluster,
-)
-from cluster.api.errors import Conflict, DuplicateNode, Fenced, Forbidden, NodeRemoved, ShoalError
-from cluster.api.ids import Id
-from cluster.rpc.bootstrap import get_bootstrap_address, get_bootstrap_socket
-from cluster.rpc.bootstrap_client import fetch_cluster_id
-from cluster.rpc.bootstrap_server import BootstrapServer
-from cluster.rpc.client import unreachable_reason
-from cluster.rpc.framed_server import FramedServer
-from cluster.rpc.identity import Identity
-from cluster.rpc.pool import ConnectionPool
-from cluster.rpc.server import RpcServer
 from manager.ca.external import CfsslSigner
 from manager.diagnostics.checks.managers import UNREACHABLE_MANAGERS_PREFIX
 from manager.image_updates.controller import RegistriesFactory
@@ -44,7 +22,7 @@ from manager.store.store import Store
 from manager.web.certificates.preflight import HttpPreflight
 from node_agent.console_server import ConsoleServer, open_console
 from node_agent.dependencies import NodeDependencies
-from node_agent.engines.old_images import OldImageRemover
+from node_agent.engine_setup.old_images import OldImageRemover
 from node_agent.host.addresses import is_local_address, split_port
 from node_agent.host.probe import probe_host
 from node_agent.manager_client import call_leader, make_raft_dialer
@@ -71,6 +49,28 @@ from node_agent.state.directory import NodeMetadata, StateDirectory
 from node_agent.state.durable import AsyncFile
 from node_agent.state.event_journal import EventJournal
 from node_agent.upgrade.storage import UpgradeStorage
+from shoal_common.aio.clock import align_interval
+from shoal_common.aio.supervise import background
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import ManagerAddr
+from shoal_common.api.contracts import (
+    ManagerReport,
+    ManagerReportRequest,
+    MemberRequest,
+    Membership,
+    Packages,
+    RivalCluster,
+)
+from shoal_common.api.errors import Conflict, DuplicateNode, Fenced, Forbidden, NodeRemoved, ShoalError
+from shoal_common.api.ids import Id
+from shoal_common.rpc.bootstrap import get_bootstrap_address, get_bootstrap_socket
+from shoal_common.rpc.bootstrap_client import fetch_cluster_id
+from shoal_common.rpc.bootstrap_server import BootstrapServer
+from shoal_common.rpc.client import unreachable_reason
+from shoal_common.rpc.framed_server import FramedServer
+from shoal_common.rpc.identity import Identity
+from shoal_common.rpc.pool import ConnectionPool
+from shoal_common.rpc.server import RpcServer
 
 log = logging.getLogger(__name__)
 

@@ -9,13 +9,6 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 
-from cluster.aio.clock import Clock
-from cluster.api.assignment import ManagerAddr
-from cluster.api.contracts import CommandBatch, ControlAPI, ManagerReport, ManagerReportRequest, Recovery
-from cluster.api.errors import Fenced, NodeRemoved, ShoalError
-from cluster.rpc.client import RpcClient, RpcError, unreachable_reason
-from cluster.rpc.identity import Identity
-from cluster.rpc.pool import ConnectionPool
 from manager.diagnostics.problem import format_name_list
 from manager.manager import Manager
 from manager.raft.core.configuration import MemberId
@@ -23,6 +16,13 @@ from manager.raft.driver import Raft
 from manager.recovery.split_brain import find_unshared_recoveries
 from node_agent.manager_client import call_leader
 from node_agent.membership.rejoin_hints import format_untrusted_ca_hint
+from shoal_common.aio.clock import Clock
+from shoal_common.api.assignment import ManagerAddr
+from shoal_common.api.contracts import CommandBatch, ControlAPI, ManagerReport, ManagerReportRequest, Recovery
+from shoal_common.api.errors import Fenced, NodeRemoved, ShoalError
+from shoal_common.rpc.client import RpcClient, RpcError, unreachable_reason
+from shoal_common.rpc.identity import Identity
+from shoal_common.rpc.pool import ConnectionPool
 
 log = logging.getLogger(__name__)
 

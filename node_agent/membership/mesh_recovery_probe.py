@@ -9,13 +9,13 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.api.assignment import ManagerAddr
-from cluster.api.contracts import WireGuardAssignment
-from cluster.api.endpoint import Peer
-from cluster.api.errors import ShoalError
-from cluster.api.wireguard import WireGuardStatus
-from data_plane.wireguard.tunnel import WireGuardController
+from shoal_common.aio.clock import Clock
+from shoal_common.api.assignment import ManagerAddr
+from shoal_common.api.contracts import WireGuardAssignment
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.network.endpoint import Peer
+from shoal_common.api.network.wireguard import WireGuardStatus
+from worker.data_plane.wireguard.tunnel import WireGuardController
 
 PROBE_INTERVAL, FENCED_PROBE_INTERVAL = 10.0, 1.0
 """Seconds between probes: while a manager is unreachable, and while one has fenced this node."""

@@ -1,8 +1,5 @@
 """Selection of the listen and advertise addresses for `swarm init` and `swarm join`."""
 
-from cluster.api.addresses import is_ip_address, join_host_port
-from cluster.api.errors import InvalidArgument
-from cluster.rpc.bootstrap import BOOTSTRAP_PORT_OFFSET
 from node_agent.host.addresses import (
     check_tcp_ports_free,
     choose_advertise_address,
@@ -10,6 +7,9 @@ from node_agent.host.addresses import (
     resolve_address,
     split_port,
 )
+from shoal_common.api.errors import InvalidArgument
+from shoal_common.api.network.addresses import is_ip_address, join_host_port
+from shoal_common.rpc.bootstrap import BOOTSTRAP_PORT_OFFSET
 
 _WILDCARD_HOSTS = frozenset({"", "0.0.0.0", "::"})
 

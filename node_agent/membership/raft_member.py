@@ -7,12 +7,12 @@ import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from cluster.aio.clock import Clock
-from cluster.aio.log_throttle import LogThrottle, format_repeat_suffix
-from cluster.aio.supervise import wait_first
-from cluster.api.contracts import MemberRequest
-from cluster.api.errors import ShoalError, Unavailable
 from manager.raft.driver import Raft
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.log_throttle import LogThrottle, format_repeat_suffix
+from shoal_common.aio.supervise import wait_first
+from shoal_common.api.contracts import MemberRequest
+from shoal_common.api.errors import ShoalError, Unavailable
 
 log = logging.getLogger(__name__)
 

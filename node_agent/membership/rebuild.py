@@ -6,14 +6,6 @@ Otherwise, one corrupt file would destroy a single-manager cluster. All function
 from contextlib import closing
 from pathlib import Path
 
-from cluster.api.addresses import join_host_port
-from cluster.api.assignment import ManagerAddr
-from cluster.api.errors import ShoalError
-from cluster.api.objects import Node
-from cluster.api.states import Role
-from cluster.api.wireguard import is_mesh_address
-from cluster.rpc.identity import Identity, parse_certificate
-from cluster.system.raft_storage import has_log
 from manager.raft.open_storage import open_storage
 from manager.recovery.recovery import replay_log
 from manager.store.snapshot import Snapshot
@@ -22,6 +14,14 @@ from node_agent.membership.recover import issue_identity
 from node_agent.state.damage import CorruptFileError, read_state_file
 from node_agent.state.directory import NodeMetadata, read_identity, read_metadata, restore_wireguard_settings
 from node_agent.state.key_files import KeyFiles
+from shoal_common.api.assignment import ManagerAddr
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.network.addresses import join_host_port
+from shoal_common.api.network.wireguard import is_mesh_address
+from shoal_common.api.objects import Node
+from shoal_common.api.states import Role
+from shoal_common.rpc.identity import Identity, parse_certificate
+from shoal_common.system.raft_storage import has_log
 
 
 def rebuild_identity(swarm_dir: Path, keys: KeyFiles, *, now: int) -> tuple[NodeMetadata, Identity] | None:

@@ -12,16 +12,6 @@ from collections.abc import Callable, Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.api.addresses import join_host_port
-from cluster.api.contracts import ManagerReport
-from cluster.api.errors import FailedPrecondition
-from cluster.api.ids import Id
-from cluster.api.membership import InitRequest
-from cluster.api.objects import Cluster
-from cluster.api.specs import SECOND
-from cluster.api.states import Role
-from cluster.rpc.identity import Identity, create_csr, generate_private_key, parse_certificate
-from cluster.system.raft_storage import has_log
 from manager.ca.authority import CAKeyPair, create_root_ca, issue_node_certificate
 from manager.ca.external import get_active_external_cas
 from manager.ca.trust import get_intermediates, get_issuing_ca, get_trust_bundle
@@ -36,6 +26,16 @@ from manager.recovery.recovery import (
 from node_agent.host.addresses import resolve_address, split_port
 from node_agent.process import system
 from node_agent.state.directory import NodeMetadata, StateDirectory
+from shoal_common.api.contracts import ManagerReport
+from shoal_common.api.errors import FailedPrecondition
+from shoal_common.api.ids import Id
+from shoal_common.api.network.addresses import join_host_port
+from shoal_common.api.objects import Cluster
+from shoal_common.api.operations.membership import InitRequest
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import Role
+from shoal_common.rpc.identity import Identity, create_csr, generate_private_key, parse_certificate
+from shoal_common.system.raft_storage import has_log
 
 DEFAULT_LISTEN_ADDR = "0.0.0.0:2377"
 NEW_CA_HINT = (

@@ -8,13 +8,21 @@ may be local, such as a full disk, while the other managers are healthy.
 import asyncio
 from collections.abc import Mapping
 
-from cluster.api.contracts import ControlAPI, ManagerReport, ManagerReportRequest, Recovery, UsageRequest
-from cluster.api.errors import Conflict, Fenced, NodeRemoved, NoLeader, NotSupported, ShoalError, Unavailable
-from cluster.rpc.bootstrap_client import fetch_cluster_id, probe_certificate_trust
-from cluster.rpc.client import UNTRUSTED_CERTIFICATE_MESSAGE, unreachable_reason
-from cluster.rpc.identity import Identity, parse_certificate
-from cluster.rpc.pool import ConnectionPool
 from manager.recovery.recovery import explain_unsafe_recovery
+from shoal_common.api.contracts import ControlAPI, ManagerReport, ManagerReportRequest, Recovery, UsageRequest
+from shoal_common.api.errors import (
+    Conflict,
+    Fenced,
+    NodeRemoved,
+    NoLeader,
+    NotSupported,
+    ShoalError,
+    Unavailable,
+)
+from shoal_common.rpc.bootstrap_client import fetch_cluster_id, probe_certificate_trust
+from shoal_common.rpc.client import UNTRUSTED_CERTIFICATE_MESSAGE, unreachable_reason
+from shoal_common.rpc.identity import Identity, parse_certificate
+from shoal_common.rpc.pool import ConnectionPool
 
 REQUEST_TIMEOUT = 3.0
 """Seconds to wait for each manager. Managers are queried concurrently."""

@@ -17,20 +17,23 @@ from random import Random
 
 from msgspec.structs import replace
 
-from cluster.aio.backoff import Backoff
-from cluster.aio.clock import Clock, align_interval
-from cluster.aio.supervise import wait_first
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import ManagerAddr
-from cluster.api.contracts import CertificateRequest, IssuedCertificate, NodeCA
-from cluster.api.errors import NodeRemoved, ShoalError, Unavailable
-from cluster.api.specs import SECOND
-from cluster.api.states import Role
-from cluster.rpc import bootstrap_client, cert_validity
-from cluster.rpc.bootstrap_client import fetch_roots
-from cluster.rpc.cert_validity import AUTO_RENEWAL_HINT
-from cluster.rpc.expired_renewal import sign_renewal_request
-from cluster.rpc.identity import (
+from node_agent.manager_client import call_leader, follow_leader_redirects
+from node_agent.manager_types import Manager
+from node_agent.state.directory import StateDirectory
+from shoal_common.aio.backoff import Backoff
+from shoal_common.aio.clock import Clock, align_interval
+from shoal_common.aio.supervise import wait_first
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import ManagerAddr
+from shoal_common.api.contracts import CertificateRequest, IssuedCertificate, NodeCA
+from shoal_common.api.errors import NodeRemoved, ShoalError, Unavailable
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import Role
+from shoal_common.rpc import bootstrap_client, cert_validity
+from shoal_common.rpc.bootstrap_client import fetch_roots
+from shoal_common.rpc.cert_validity import AUTO_RENEWAL_HINT
+from shoal_common.rpc.expired_renewal import sign_renewal_request
+from shoal_common.rpc.identity import (
     CertificateInfo,
     Identity,
     create_csr,
@@ -39,11 +42,8 @@ from cluster.rpc.identity import (
     parse_certificate,
     parse_issuer,
 )
-from cluster.rpc.pool import ConnectionPool
-from cluster.rpc.tokens import JoinToken
-from node_agent.manager_client import call_leader, follow_leader_redirects
-from node_agent.manager_types import Manager
-from node_agent.state.directory import StateDirectory
+from shoal_common.rpc.pool import ConnectionPool
+from shoal_common.rpc.tokens import JoinToken
 
 log = logging.getLogger(__name__)
 

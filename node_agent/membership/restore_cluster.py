@@ -13,20 +13,25 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.api.cluster_backups import IMAGE_PREFIX, STATE_PREFIX, RecoveryFile, state_entry_name
-from cluster.api.errors import FailedPrecondition, InvalidArgument, NotFound
-from cluster.api.membership import InitRequest, RestoreRequest
-from cluster.api.snapshot_archive import ArchiveReader, CorruptArchive
-from cluster.api.volume_backups import CREDENTIALS_REJECTED, INDEX_DAMAGED
-from cluster.api.wireguard import WIREGUARD_LABEL
-from cluster.formats import age
 from manager.controlapi.cluster_backups import build_backup_store
 from manager.store.frames import CorruptSnapshot
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from manager.volumes.backups.nodes import RepositoryBackup
 from manager.volumes.cluster_backups.restored_state import SavedCluster
+from shoal_common.aio.clock import Clock
+from shoal_common.api.errors import FailedPrecondition, InvalidArgument, NotFound
+from shoal_common.api.network.wireguard import WIREGUARD_LABEL
+from shoal_common.api.operations.membership import InitRequest, RestoreRequest
+from shoal_common.api.storage.cluster_backups import (
+    IMAGE_PREFIX,
+    STATE_PREFIX,
+    RecoveryFile,
+    state_entry_name,
+)
+from shoal_common.api.storage.snapshot_archive import ArchiveReader, CorruptArchive
+from shoal_common.api.storage.volume_backups import CREDENTIALS_REJECTED, INDEX_DAMAGED
+from shoal_common.formats import age
 from worker.interfaces import EngineError
 from worker.volumes.backup.restic import BackupEntry, Restic
 from worker.volumes.backup.restic_errors import RepositoryDamaged, RepositoryLocked

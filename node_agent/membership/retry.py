@@ -6,9 +6,9 @@ indefinitely with exponential backoff.
 
 from random import Random
 
-from cluster.aio.backoff import Backoff
-from cluster.aio.clock import Clock
 from node_agent.process.log_setup import flatten_exceptions
+from shoal_common.aio.backoff import Backoff
+from shoal_common.aio.clock import Clock
 
 INITIAL_BACKOFF, MAX_BACKOFF = 1.0, 30.0
 """Bounds of the delay between attempts, in seconds."""

@@ -6,17 +6,17 @@ the manager does not trust our CA. `run` probes the managers for both while ther
 
 from collections.abc import Callable, Sequence
 
-from cluster.aio.clock import Clock
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import ManagerAddr
-from cluster.api.errors import Conflict, ShoalError
-from cluster.api.states import Role
-from cluster.rpc.bootstrap_client import probe_certificate_trust
-from cluster.rpc.client import RpcError, unreachable_reason
-from cluster.rpc.identity import Identity
 from node_agent.host.addresses import is_local_address
 from node_agent.membership.clock_skew import check_clock_skew
 from node_agent.membership.rejoin_hints import format_untrusted_ca_hint
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import ManagerAddr
+from shoal_common.api.errors import Conflict, ShoalError
+from shoal_common.api.states import Role
+from shoal_common.rpc.bootstrap_client import probe_certificate_trust
+from shoal_common.rpc.client import RpcError, unreachable_reason
+from shoal_common.rpc.identity import Identity
 
 _PROBE_INTERVAL = 5.0
 

@@ -17,17 +17,17 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Protocol
 
-from cluster.aio.clock import Clock, align_interval
-from cluster.api.contracts import ManagerReport, ManagerReportRequest, RivalCluster
-from cluster.api.errors import ShoalError
-from cluster.api.ids import Id
-from cluster.api.objects import Node
-from cluster.api.specs import SECOND
-from cluster.api.states import NodeState
 from manager.recovery.recovery import is_fenced
 from manager.recovery.split_brain import should_claimant_continue
 from manager.store.snapshot import Snapshot
 from manager.store.unconfirmed_tasks import AWAITING_RECONNECT_MESSAGE
+from shoal_common.aio.clock import Clock, align_interval
+from shoal_common.api.contracts import ManagerReport, ManagerReportRequest, RivalCluster
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import NodeState
 
 POLL_INTERVAL = 10.0
 """Seconds between polls."""

@@ -8,16 +8,16 @@ its own cluster never lost quorum, the recovered cluster steps down instead (see
 import logging
 from collections.abc import Awaitable, Callable
 
-from cluster.aio.clock import Clock
-from cluster.aio.log_throttle import LogThrottle, format_repeat_suffix
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import ManagerAddr
-from cluster.api.contracts import MemberRequest, Membership, SplitBrainClaim, SplitBrainVerdict
-from cluster.api.errors import Forbidden, NodeRemoved, NotSupported, ShoalError
-from cluster.api.features import RECOVERIES
-from cluster.rpc.pool import ConnectionPool
 from node_agent.manager_client import call_leader
 from node_agent.manager_types import Manager
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.log_throttle import LogThrottle, format_repeat_suffix
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import ManagerAddr
+from shoal_common.api.contracts import MemberRequest, Membership, SplitBrainClaim, SplitBrainVerdict
+from shoal_common.api.errors import Forbidden, NodeRemoved, NotSupported, ShoalError
+from shoal_common.api.features import RECOVERIES
+from shoal_common.rpc.pool import ConnectionPool
 
 log = logging.getLogger(__name__)
 

@@ -14,27 +14,6 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.aio.supervise import background, wait_first
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import (
-    SHUTDOWN_AWAY_MS,
-    Endpoints,
-    LogStreamRequest,
-    MaintenanceOrder,
-    ManagerAddr,
-    ManagersChanged,
-    OpenStreamRequest,
-    RebootOrder,
-    Welcome,
-)
-from cluster.api.contracts import Ack, Membership, WireGuardAssignment
-from cluster.api.errors import Fenced, NodeRemoved, ShoalError, Unavailable
-from cluster.api.reports import MANAGER_FAILURE_PREFIX
-from cluster.api.states import Role
-from cluster.api.wireguard import WireGuardPlan
-from cluster.rpc.identity import Identity, parse_certificate
-from cluster.rpc.pool import ConnectionPool
-from data_plane.plan.node_state import NodeNetworkState
 from node_agent.dependencies import NodeDependencies
 from node_agent.host.addresses import is_local_address, split_port
 from node_agent.manager_client import call_leader
@@ -49,6 +28,27 @@ from node_agent.membership.wireguard import NodeWireGuard, apply_wireguard_assig
 from node_agent.membership.worker_component import WorkerSide, run_worker
 from node_agent.process.log_setup import flatten_exceptions
 from node_agent.state.directory import NodeMetadata
+from shoal_common.aio.supervise import background, wait_first
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import (
+    SHUTDOWN_AWAY_MS,
+    Endpoints,
+    LogStreamRequest,
+    MaintenanceOrder,
+    ManagerAddr,
+    ManagersChanged,
+    OpenStreamRequest,
+    RebootOrder,
+    Welcome,
+)
+from shoal_common.api.contracts import Ack, Membership, WireGuardAssignment
+from shoal_common.api.errors import Fenced, NodeRemoved, ShoalError, Unavailable
+from shoal_common.api.network.wireguard import WireGuardPlan
+from shoal_common.api.reports import MANAGER_FAILURE_PREFIX
+from shoal_common.api.states import Role
+from shoal_common.rpc.identity import Identity, parse_certificate
+from shoal_common.rpc.pool import ConnectionPool
+from worker.data_plane.plan.node_state import NodeNetworkState
 from worker.tasks.journal import read_last_recovery
 from worker.tasks.lifecycle import is_exclusive
 

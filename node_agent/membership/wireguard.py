@@ -14,17 +14,22 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from cluster.aio.backoff import Backoff
-from cluster.aio.clock import Clock
-from cluster.aio.supervise import background
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.addresses import join_host_port
-from cluster.api.assignment import ManagerAddr
-from cluster.api.contracts import WireGuardAssignment
-from cluster.api.endpoint import Peer
-from cluster.api.errors import Conflict, ShoalError
-from cluster.api.external_addresses import list_public_hosts
-from cluster.api.wireguard import (
+from node_agent.dependencies import NodeDependencies
+from node_agent.host.addresses import check_udp_port_free, split_port
+from node_agent.membership.mesh_recovery_probe import MeshRecoveryProbe
+from node_agent.state.directory import NodeMetadata
+from node_agent.state.durable import AsyncFile
+from shoal_common.aio.backoff import Backoff
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.supervise import background
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import ManagerAddr
+from shoal_common.api.contracts import WireGuardAssignment
+from shoal_common.api.errors import Conflict, ShoalError
+from shoal_common.api.external_addresses import list_public_hosts
+from shoal_common.api.network.addresses import join_host_port
+from shoal_common.api.network.endpoint import Peer
+from shoal_common.api.network.wireguard import (
     WIREGUARD_PORT,
     WireGuardPhase,
     WireGuardPlan,
@@ -35,19 +40,14 @@ from cluster.api.wireguard import (
     is_mesh_address,
     is_private_address,
 )
-from cluster.kernel.wireguard import split_endpoint
-from cluster.rpc.bootstrap_client import fetch_wireguard_peers
-from cluster.rpc.identity import Identity
-from cluster.rpc.wireguard_rejoin import sign_rejoin_request
-from data_plane.kernel.change_monitor import AddressMonitor
-from data_plane.plan.node_state import NodeNetworkState
-from data_plane.wireguard.device import WireGuardInterface, list_host_addresses
-from data_plane.wireguard.tunnel import WireGuardController
-from node_agent.dependencies import NodeDependencies
-from node_agent.host.addresses import check_udp_port_free, split_port
-from node_agent.membership.mesh_recovery_probe import MeshRecoveryProbe
-from node_agent.state.directory import NodeMetadata
-from node_agent.state.durable import AsyncFile
+from shoal_common.kernel.wireguard import split_endpoint
+from shoal_common.rpc.bootstrap_client import fetch_wireguard_peers
+from shoal_common.rpc.identity import Identity
+from shoal_common.rpc.wireguard_rejoin import sign_rejoin_request
+from worker.data_plane.kernel.change_monitor import AddressMonitor
+from worker.data_plane.plan.node_state import NodeNetworkState
+from worker.data_plane.wireguard.device import WireGuardInterface, list_host_addresses
+from worker.data_plane.wireguard.tunnel import WireGuardController
 
 log = logging.getLogger(__name__)
 

@@ -12,25 +12,6 @@ from typing import NamedTuple
 
 import msgspec
 
-from cluster.api.addresses import join_host_port
-from cluster.api.errors import FailedPrecondition, InvalidArgument, ShoalError
-from cluster.api.membership import InitRequest
-from cluster.api.wireguard import (
-    WIREGUARD_PORT,
-    WIREGUARD_PREFIX_LENGTH,
-    WireGuardSettings,
-    WireGuardStatus,
-    build_node_endpoints,
-    list_candidate_subnets,
-)
-from cluster.kernel.wireguard import split_endpoint
-from data_plane.wireguard.device import (
-    check_wireguard_support,
-    list_host_addresses,
-    remove_leftover_interface,
-)
-from data_plane.wireguard.keys import derive_public_key, generate_private_key
-from data_plane.wireguard.tunnel import SavedMeshState
 from node_agent.host.addresses import (
     check_udp_port_free,
     check_unicast,
@@ -41,6 +22,25 @@ from node_agent.host.addresses import (
 from node_agent.membership.node_addresses import resolve_node_addresses
 from node_agent.process import system
 from node_agent.state.durable import write_file
+from shoal_common.api.errors import FailedPrecondition, InvalidArgument, ShoalError
+from shoal_common.api.network.addresses import join_host_port
+from shoal_common.api.network.wireguard import (
+    WIREGUARD_PORT,
+    WIREGUARD_PREFIX_LENGTH,
+    WireGuardSettings,
+    WireGuardStatus,
+    build_node_endpoints,
+    list_candidate_subnets,
+)
+from shoal_common.api.operations.membership import InitRequest
+from shoal_common.kernel.wireguard import split_endpoint
+from worker.data_plane.wireguard.device import (
+    check_wireguard_support,
+    list_host_addresses,
+    remove_leftover_interface,
+)
+from worker.data_plane.wireguard.keys import derive_public_key, generate_private_key
+from worker.data_plane.wireguard.tunnel import SavedMeshState
 
 
 class WireGuardSetup(NamedTuple):

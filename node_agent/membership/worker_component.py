@@ -13,22 +13,6 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.aio.supervise import background
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import NodeUsage
-from cluster.api.contracts import ImageRetention, PackageChunk, PackageRequest, Packages
-from cluster.api.reports import NodeDescription
-from cluster.api.upgrades import InstallationState
-from cluster.api.wireguard import WireGuardStatus
-from cluster.rpc.bootstrap import get_bootstrap_address
-from cluster.rpc.identity import Identity
-from cluster.rpc.pool import ConnectionPool
-from data_plane.path_mtu import monitor_path_mtu
-from data_plane.peer_monitor import IcmpPinger, PeerMonitor
-from data_plane.plane import DataPlane
-from data_plane.port_forward import TaskPortDialer
-from engine.cgroups import has_oom_kills
-from engine.processes import read_boot_id
 from node_agent.console_server import open_console
 from node_agent.dependencies import NodeDependencies
 from node_agent.fencing.client import WatchdogClient
@@ -52,7 +36,23 @@ from node_agent.process import system
 from node_agent.state.directory import NodeMetadata
 from node_agent.upgrade.handler import UpgradeHandler
 from node_agent.upgrade.storage import UpgradeStorage
+from shoal_common.aio.supervise import background
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import NodeUsage
+from shoal_common.api.contracts import ImageRetention, PackageChunk, PackageRequest, Packages
+from shoal_common.api.network.wireguard import WireGuardStatus
+from shoal_common.api.operations.upgrades import InstallationState
+from shoal_common.api.reports import NodeDescription
+from shoal_common.rpc.bootstrap import get_bootstrap_address
+from shoal_common.rpc.identity import Identity
+from shoal_common.rpc.pool import ConnectionPool
+from worker.data_plane.path_mtu import monitor_path_mtu
+from worker.data_plane.peer_monitor import IcmpPinger, PeerMonitor
+from worker.data_plane.plane import DataPlane
+from worker.data_plane.port_forward import TaskPortDialer
 from worker.engine_proxy import StreamRequestHandler
+from worker.engines.cgroups import has_oom_kills
+from worker.engines.processes import read_boot_id
 from worker.images import ImageFetcher, ImageRequestHandler, TaskImageProvider, select_manager_addr
 from worker.logs.publisher import LogPublisher
 from worker.logs.requests import RequestLogs

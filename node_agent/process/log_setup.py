@@ -12,8 +12,8 @@ import threading
 from types import TracebackType
 from typing import TextIO
 
-from cluster.aio.log_throttle import LogThrottle, format_repeat_suffix
-from cluster.api.truncate import truncate_message
+from shoal_common.aio.log_throttle import LogThrottle, format_repeat_suffix
+from shoal_common.api.truncate import truncate_message
 
 _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warn": logging.WARNING, "warning": logging.WARNING}
 _LEVELS |= {"error": logging.ERROR, "fatal": logging.CRITICAL}

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable
 from typing import TypeVar
 
-from cluster.aio.clock import Clock
+from shoal_common.aio.clock import Clock
 
 RELEASE_INTERVAL = 30.0
 FIRST_TRIM_DELAY = 2.0

@@ -12,8 +12,8 @@ from functools import partial
 
 from msgspec import Struct
 
-from cluster.aio.clock import Clock
-from cluster.api.truncate import truncate_message
+from shoal_common.aio.clock import Clock
+from shoal_common.api.truncate import truncate_message
 
 RECURRENCE_THRESHOLD = 3
 """Occurrences after which an error counts as recurring."""

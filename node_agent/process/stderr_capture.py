@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import TextIO
 
-from cluster.aio.log_throttle import LogThrottle, format_repeat_suffix
 from node_agent.process.grpc_logs import GrpcLogParser
+from shoal_common.aio.log_throttle import LogThrottle, format_repeat_suffix
 
 log = logging.getLogger("stderr")
 

@@ -12,9 +12,9 @@ import threading
 from contextlib import suppress
 from random import Random
 
-from cluster.api.ids import Id, id_from_bytes
-from cluster.rpc.tokens import encode_token_secret
 from node_agent.process import log_setup
+from shoal_common.api.ids import Id, id_from_bytes
+from shoal_common.rpc.tokens import encode_token_secret
 
 INIT_QUERY_TIMEOUT = 60.0
 """Seconds to wait for the init system to report whether the host is shutting down.

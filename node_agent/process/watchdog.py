@@ -16,8 +16,8 @@ import traceback
 from collections.abc import Callable
 from contextlib import suppress
 
-from cluster.aio.clock import align_interval
 from node_agent.process.log_setup import log_before_exit
+from shoal_common.aio.clock import align_interval
 
 PING_INTERVAL = 0.5
 """Seconds between pings of the event loop."""

@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from cluster.aio.blocking_thread import run_in_daemon_thread
-from cluster.aio.clock import Clock
+from shoal_common.aio.blocking_thread import run_in_daemon_thread
+from shoal_common.aio.clock import Clock
 
 JOB_TIMEOUT = 300.0
 """In seconds."""

@@ -11,19 +11,19 @@ from contextlib import suppress
 from functools import partial
 from typing import Protocol, TypeVar
 
-from cluster.aio.clock import Clock, align_interval
-from cluster.api.errors import ShoalError
-from cluster.api.ids import Id
-from cluster.api.root_ca import RootCA, RootRotation
-from cluster.api.snapshot_archive import encode_archive
-from cluster.api.snapshot_settings import SnapshotSettings, snapshot_settings_from_labels
-from cluster.version import VERSION
 from manager.store.frames import encode as snapshot_frames
 from manager.store.manifest import build_manifest
 from manager.store.snapshot import Snapshot
 from node_agent.snapshots.blocking_runner import BlockingRunner
 from node_agent.snapshots.files import SnapshotDirectory
 from node_agent.snapshots.status import SnapshotStatus
+from shoal_common.aio.clock import Clock, align_interval
+from shoal_common.api.access.root_ca import RootCA, RootRotation
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.ids import Id
+from shoal_common.api.storage.snapshot_archive import encode_archive
+from shoal_common.api.storage.snapshot_settings import SnapshotSettings, snapshot_settings_from_labels
+from shoal_common.version import VERSION
 
 log = logging.getLogger(__name__)
 

@@ -7,10 +7,10 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from cluster.api.ids import Id
-from cluster.api.snapshot_settings import SnapshotSettings
-from cluster.formats.age import encrypt_stream, parse_recipients
-from cluster.system.fsync import fsync_paths
+from shoal_common.api.ids import Id
+from shoal_common.api.storage.snapshot_settings import SnapshotSettings
+from shoal_common.formats.age import encrypt_stream, parse_recipients
+from shoal_common.system.fsync import fsync_paths
 
 _TIMESTAMP_FORMAT = "%Y%m%dT%H%M%SZ"
 _TEMP_SUFFIX = ".part"

@@ -8,9 +8,9 @@ from typing import TypeVar
 from cryptography.exceptions import UnsupportedAlgorithm
 from msgspec import MsgspecError
 
-from cluster.api.errors import Internal, InvalidArgument
 from node_agent.config import Config
 from node_agent.state.keylock import WrongUnlockKey
+from shoal_common.api.errors import Internal, InvalidArgument
 
 T = TypeVar("T")
 

@@ -32,22 +32,22 @@ from cryptography import x509
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.api.assignment import ManagerAddr
-from cluster.api.errors import Conflict, Internal
-from cluster.api.ids import Id
-from cluster.api.states import Role
-from cluster.api.values import Value
-from cluster.api.wireguard import WireGuardSettings
-from cluster.rpc.identity import Identity, find_matching_key, parse_certificate
-from cluster.system.fsync import fsync_paths
-from cluster.system.raft_storage import has_log
-from engine.discovery import read_chosen_engine
-from engine.host_dns import read_text_or_empty
 from node_agent.host.addresses import is_local_address, split_port
 from node_agent.state.damage import CorruptFileError, read_state_file
 from node_agent.state.durable import TimestampFile, write_file
 from node_agent.state.key_files import LOG_KEY, NODE_KEY, KeyFiles, SwarmLocked
 from node_agent.state.quarantine import IDENTITY_FILES, new_quarantine_path, quarantine_log
+from shoal_common.api.assignment import ManagerAddr
+from shoal_common.api.errors import Conflict, Internal
+from shoal_common.api.ids import Id
+from shoal_common.api.network.wireguard import WireGuardSettings
+from shoal_common.api.states import Role
+from shoal_common.api.values import Value
+from shoal_common.rpc.identity import Identity, find_matching_key, parse_certificate
+from shoal_common.system.fsync import fsync_paths
+from shoal_common.system.raft_storage import has_log
+from worker.engines.discovery import read_chosen_engine
+from worker.engines.host_dns import read_text_or_empty
 from worker.interfaces import EngineError
 
 FORMAT_VERSION = "2"
@@ -85,7 +85,7 @@ class NodeMetadata(Struct, frozen=True, kw_only=True):
 
 
 class _WireGuardFile(Value, frozen=True, kw_only=True):
-    """The fields needed here from the state file that `data_plane.wireguard.tunnel` writes."""
+    """The fields needed here from the state file that `worker.data_plane.wireguard.tunnel` writes."""
 
     settings: WireGuardSettings | None = None
 

@@ -5,7 +5,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from cluster.system.fsync import fsync_paths
+from shoal_common.system.fsync import fsync_paths
 
 
 class AsyncFile:

@@ -16,13 +16,13 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock, align_interval
-from cluster.aio.supervise import background, run_shielded
-from docker_api.resources.event_log import EventLog, SavedEvents
-from docker_api.resources.event_merge import Event
 from manager.raft.encryption import DecryptionError, RecordCipher
 from manager.store.store import Store
+from node_agent.docker_api.resources.event_log import EventLog, SavedEvents
+from node_agent.docker_api.resources.event_merge import Event
 from node_agent.state.durable import write_file
+from shoal_common.aio.clock import Clock, align_interval
+from shoal_common.aio.supervise import background, run_shielded
 
 log = logging.getLogger(__name__)
 

@@ -9,11 +9,11 @@ import threading
 from collections.abc import Sequence
 from pathlib import Path
 
-from cluster.api.errors import Unavailable
-from cluster.system.raft_storage import StorageCorrupted, has_log
 from node_agent.state import keylock
 from node_agent.state.damage import CorruptFileError, read_state_file
 from node_agent.state.durable import write_file
+from shoal_common.api.errors import Unavailable
+from shoal_common.system.raft_storage import StorageCorrupted, has_log
 
 NODE_KEY, LOG_KEY = "node.key", "raft.key"
 

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from cluster.api.errors import Unauthorized
+from shoal_common.api.errors import Unauthorized
 
 UNLOCK_KEY_PREFIX = "SWMKEY-1-"
 KEY_SIZE = 32

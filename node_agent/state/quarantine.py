@@ -12,9 +12,9 @@ import datetime
 import shutil
 from pathlib import Path
 
-from cluster.api.errors import NotFound
-from cluster.api.specs import SECOND
-from cluster.system.fsync import fsync_paths
+from shoal_common.api.errors import NotFound
+from shoal_common.api.specs import SECOND
+from shoal_common.system.fsync import fsync_paths
 
 IDENTITY_FILES = ("node.json", "node.crt", "node.key", "roots.pem", "raft.key", "lock")
 """Identity and key files that are copied along with a quarantined log."""

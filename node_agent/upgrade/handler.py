@@ -18,18 +18,18 @@ from typing import assert_never
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import UpgradeOrder
-from cluster.api.errors import ShoalError
-from cluster.api.maintenance import DEFAULT_STEP_TIMEOUT
-from cluster.api.specs import SECOND
-from cluster.api.upgrades import TRIAL_TIMEOUT, Installation, InstallationState, UpgradeAction
-from cluster.system.python import build_python_command
 from node_agent.state.directory import FORMAT_VERSION
 from node_agent.state.durable import write_file
 from node_agent.upgrade import installer
 from node_agent.upgrade.storage import UpgradeStorage
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import UpgradeOrder
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.operations.maintenance import DEFAULT_STEP_TIMEOUT
+from shoal_common.api.operations.upgrades import TRIAL_TIMEOUT, Installation, InstallationState, UpgradeAction
+from shoal_common.api.specs import SECOND
+from shoal_common.system.python import build_python_command
 
 log = logging.getLogger(__name__)
 

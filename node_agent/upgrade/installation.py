@@ -6,10 +6,10 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster.api.upgrades import Installation, InstallationState
-from cluster.system.outdated import list_replaced_libraries
-from cluster.version import VERSION
 from node_agent.upgrade import installer
+from shoal_common.api.operations.upgrades import Installation, InstallationState
+from shoal_common.system.replaced_code import list_replaced_libraries
+from shoal_common.version import VERSION
 
 UPGRADE_DIR = "upgrade"
 """In the state directory."""

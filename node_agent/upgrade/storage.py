@@ -10,15 +10,15 @@ import re
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
-from cluster.aio.clock import Clock
-from cluster.api.contracts import Caller, PackageChunk, PackageRequest
-from cluster.api.errors import Internal, NotFound, ShoalError, Unavailable
-from cluster.api.snapshot_settings import SNAPSHOT_KEY_LABEL, SnapshotSettings
-from cluster.api.upgrades import MAX_PACKAGE_SIZE
-from cluster.version import VERSION
-from docker_api.manager_types import Snapshot
+from node_agent.docker_api.manager_types import Snapshot
 from node_agent.state.durable import write_file
 from node_agent.upgrade.installation import UPGRADE_DIR
+from shoal_common.aio.clock import Clock
+from shoal_common.api.contracts import Caller, PackageChunk, PackageRequest
+from shoal_common.api.errors import Internal, NotFound, ShoalError, Unavailable
+from shoal_common.api.operations.upgrades import MAX_PACKAGE_SIZE
+from shoal_common.api.storage.snapshot_settings import SNAPSHOT_KEY_LABEL, SnapshotSettings
+from shoal_common.version import VERSION
 
 CHUNK_SIZE = 256 * 1024
 CHUNK_ATTEMPTS = 3

@@ -20,7 +20,7 @@ from typing import NamedTuple
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from cluster.version import VERSION
+from shoal_common.version import VERSION
 
 HERE = Path(__file__).resolve().parent
 REPOSITORY = HERE.parent.parent
@@ -132,7 +132,7 @@ def _stage_files(root: Path, release: Release, arch: str, wheel: Path) -> None:
         _write(
             bin_dir / name,
             f"#!/{HOME}/bin/python\nimport sys\n\n"
-            f"from shoal_launcher import {function}\n\nsys.exit({function}())\n",
+            f"from shoal.launcher import {function}\n\nsys.exit({function}())\n",
             mode=0o755,
         )
         (root / "usr/bin" / name).symlink_to(f"../lib/shoal/bin/{name}")
@@ -143,7 +143,7 @@ def _stage_files(root: Path, release: Release, arch: str, wheel: Path) -> None:
         _write(root / "usr/lib/systemd/system" / unit, text)
     _write(root / NEEDRESTART_CONFIG, (REPOSITORY / "packaging/needrestart.conf").read_text())
     for shell, path in COMPLETIONS.items():
-        _write(root / path, run(sys.executable, "-m", "cli.main", "completion", shell))
+        _write(root / path, run(sys.executable, "-m", "shoal.cli.main", "completion", shell))
     doc_dir = root / "usr/share/doc/shoal"
     shutil.copytree(REPOSITORY / "docs", doc_dir / "docs")
     for name in ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md"):
@@ -210,8 +210,8 @@ def copy_source(directory: Path) -> None:
 def _build_wheel(directory: Path) -> Path:
     source_dir = directory / "source"
     copy_source(source_dir)
-    if (REPOSITORY / "console/vendor").is_dir():  # the terminal emulator, fetched by `make setup`
-        shutil.copytree(REPOSITORY / "console/vendor", source_dir / "console/vendor")
+    if (REPOSITORY / "shoal/console/vendor").is_dir():  # the terminal emulator, fetched by `make setup`
+        shutil.copytree(REPOSITORY / "shoal/console/vendor", source_dir / "shoal/console/vendor")
     run(
         sys.executable,
         "-m",

@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from data_plane.plan import iptables_rules, nft_rules
-from data_plane.plan.packet_filter import Firewall
+from worker.data_plane.plan import iptables_rules, nft_rules
+from worker.data_plane.plan.packet_filter import Firewall
 
 _HERE = Path(__file__).parent
 OPEN = "*filter\n:INPUT ACCEPT [0:0]\n:FORWARD ACCEPT [0:0]\n:OUTPUT ACCEPT [0:0]\nCOMMIT\n"

@@ -8,21 +8,11 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from cluster.api.update_codes import UpdateCode
 from manager.diagnostics.codes import PROBLEM_CODES
+from shoal_common.api.update_codes import UpdateCode
 
 ROOT = Path(__file__).parents[2]
-PACKAGES = (
-    "cluster",
-    "containerd_node",
-    "data_plane",
-    "deploy/planner",
-    "docker_api",
-    "engine",
-    "manager",
-    "node_agent",
-    "worker",
-)
+PACKAGES = ("manager", "node_agent", "shoal/deploy/planner", "shoal_common", "worker")
 POSITIONAL_CODES = {"Cause": ("cause", 0), "_to_causes": ("cause", 0), "_ChallengeError": ("error", 1)}
 """Callables that take a code as a positional argument, with its kind and position."""
 CODE_FIELDS_KINDS = {"autoscaling": "cause", "processes_oom_killed": "cause", "escalate": "remediation"}

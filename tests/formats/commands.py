@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from cluster.api.commands import Command
+from shoal_common.api.commands import Command
 
 
 def structs(

@@ -15,18 +15,18 @@ from unittest.mock import MagicMock
 import click
 from click.testing import CliRunner
 
-from cli.framework.command import resolve_command
-from cli.main import RootCommand, run
-from client.errors import CliError
-from client.services import extensions as stack_keys
-from cluster.aio.clock import ManualClock
-from cluster.api.errors import InvalidArgument
-from docker_api.resources.extensions import parse_extension_labels
 from manager.controlapi.clusters import REBALANCE_LABEL
 from manager.orchestrator.drift import DRAIN_ORDER
-from node_agent.api import metrics, node_metrics
 from node_agent.config import merge_config
+from node_agent.docker_api.resources.extensions import parse_extension_labels
+from node_agent.listeners import metrics, node_metrics
 from node_agent.main import main as shoald
+from shoal.cli.framework.command import resolve_command
+from shoal.cli.main import RootCommand, run
+from shoal.client.errors import CliError
+from shoal.client.services import extensions as stack_keys
+from shoal_common.aio.clock import ManualClock
+from shoal_common.api.errors import InvalidArgument
 from testkit.daemon_routes import daemon_routes
 
 FLAG = re.compile(r"^\s+(?:(-\w), )?\s*(--[\w-]+)(?: / (--[\w-]+))?")

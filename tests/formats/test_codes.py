@@ -3,8 +3,8 @@
 import re
 from pathlib import Path
 
-from cluster.api.update_codes import UpdateCode
 from manager.diagnostics.codes import PROBLEM_CODES
+from shoal_common.api.update_codes import UpdateCode
 from tests.formats.codes import ROOT, current_codes
 
 

@@ -10,9 +10,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cluster.api.commands import Command
-from cluster.api.feature_gates import EXTENSION_FEATURES, feature_for_command
-from cluster.api.features import (
+from shoal_common.api.commands import Command
+from shoal_common.api.feature_gates import EXTENSION_FEATURES, feature_for_command
+from shoal_common.api.features import (
     ACCOUNTS,
     BACKUP_MAINTENANCE,
     CONSOLE_FORWARD_AUTH,
@@ -90,7 +90,7 @@ MEMBERS: dict[str, Feature | None] = {
 }
 """The feature of each member that was added to an older type. None: an older leader does the same without it.
 
-`cluster.api.feature_gates.feature_for_command` has to return that feature for a request with the member.
+`shoal_common.api.feature_gates.feature_for_command` has to return that feature for a request with the member.
 """
 
 

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from cluster.aio.clock import SystemClock
-from host_tools.recovery.restore import read_archive
 from integration.state_sample import KINDS, described, read, unpack
+from node_agent.host_tools.recovery.restore import read_archive
 from node_agent.state.directory import StateDirectory
+from shoal_common.aio.clock import SystemClock
 from worker.tasks.journal import Journal
 
 SAMPLES = sorted(path for path in Path(__file__).parent.iterdir() if (path / "objects.json").exists())

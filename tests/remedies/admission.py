@@ -20,52 +20,52 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cli import main as cli
-from client.errors import CliError, SilentExit
-from cluster.aio.clock import SystemClock
-from cluster.api.changes import ChangeSet, Put
-from cluster.api.errors import Conflict
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.images import ImageOffer
-from cluster.api.root_ca import RootCA
-from cluster.api.states import Kind
-from docker_api.http.listeners import bind_unix
-from docker_api.http.messages import ApiResponse
-from docker_api.http.routing import Route
-from docker_api.http.server import ApiServer
-from docker_api.resources.cluster_backups import ClusterBackupHandlers
-from docker_api.resources.gitops import GitOpsResource
-from docker_api.resources.membership import MembershipHandlers
-from docker_api.resources.networks import NetworksResource
-from docker_api.resources.nodes import NodeHandlers
-from docker_api.resources.reboots import RebootHandlers
-from docker_api.resources.rebuilds import RebuildHandlers
-from docker_api.resources.rollouts import RolloutHandlers
-from docker_api.resources.runs import JobRunHandlers
-from docker_api.resources.secrets import SecretConfigHandlers
-from docker_api.resources.service_restores import ServiceRestoreHandlers
-from docker_api.resources.services import ServiceHandlers
-from docker_api.resources.shared_images import SharedImages
-from docker_api.resources.stack_revisions import StackRevisionHandlers
-from docker_api.resources.swarm import SwarmHandlers
-from docker_api.resources.tasks import TaskHandlers
-from docker_api.resources.upgrades import UpgradeHandlers
-from docker_api.resources.volume_backups import VolumeBackupHandlers
-from docker_api.resources.volume_moves import VolumeMoveHandlers
-from docker_api.resources.volume_replicas import VolumeReplicaHandlers
-from docker_api.resources.volumes import VolumeHandlers
-from engine.docker.address import EngineAddress
-from engine.docker.client import EngineClient
 from manager.controlapi.control import admit
 from manager.diagnostics import explain_service
 from manager.diagnostics.checks import status as problems
 from manager.store.apply import apply_change_set
 from manager.streams.image_broker import ImageLocation
 from manager.volumes.backups.nodes import RepositoryBackup
+from node_agent.docker_api.http.listeners import bind_unix
+from node_agent.docker_api.http.messages import ApiResponse
+from node_agent.docker_api.http.routing import Route
+from node_agent.docker_api.http.server import ApiServer
+from node_agent.docker_api.resources.cluster_backups import ClusterBackupHandlers
+from node_agent.docker_api.resources.gitops import GitOpsResource
+from node_agent.docker_api.resources.membership import MembershipHandlers
+from node_agent.docker_api.resources.networks import NetworksResource
+from node_agent.docker_api.resources.nodes import NodeHandlers
+from node_agent.docker_api.resources.reboots import RebootHandlers
+from node_agent.docker_api.resources.rebuilds import RebuildHandlers
+from node_agent.docker_api.resources.rollouts import RolloutHandlers
+from node_agent.docker_api.resources.runs import JobRunHandlers
+from node_agent.docker_api.resources.secrets import SecretConfigHandlers
+from node_agent.docker_api.resources.service_restores import ServiceRestoreHandlers
+from node_agent.docker_api.resources.services import ServiceHandlers
+from node_agent.docker_api.resources.shared_images import SharedImages
+from node_agent.docker_api.resources.stack_revisions import StackRevisionHandlers
+from node_agent.docker_api.resources.swarm import SwarmHandlers
+from node_agent.docker_api.resources.tasks import TaskHandlers
+from node_agent.docker_api.resources.upgrades import UpgradeHandlers
+from node_agent.docker_api.resources.volume_backups import VolumeBackupHandlers
+from node_agent.docker_api.resources.volume_moves import VolumeMoveHandlers
+from node_agent.docker_api.resources.volume_replicas import VolumeReplicaHandlers
+from node_agent.docker_api.resources.volumes import VolumeHandlers
 from node_agent.process import system
 from node_agent.upgrade.storage import UpgradeStorage
+from shoal.cli import main as cli
+from shoal.client.errors import CliError, SilentExit
+from shoal_common.aio.clock import SystemClock
+from shoal_common.api.access.root_ca import RootCA
+from shoal_common.api.changes import ChangeSet, Put
+from shoal_common.api.errors import Conflict
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.images.images import ImageOffer
+from shoal_common.api.states import Kind
 from testkit.certificates import Authority
 from tests.remedies.commands import commands_in, parse
+from worker.engines.docker.address import EngineAddress
+from worker.engines.docker.client import EngineClient
 
 NOT_CONTROL_API = re.compile(
     r"shoald|shoal (doctor|status|system df|node (ls|ps)|service (why|logs|history|ps)|project history|user"

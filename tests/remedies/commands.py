@@ -9,18 +9,14 @@ from typing import NamedTuple
 
 import click
 
-from cli import main as cli
-from cli.framework.command import Command, resolve_command
-from client.errors import UsageError
-from client.flags.parser import TEXT, parse_args
 from node_agent.main import main as shoald
+from shoal.cli import main as cli
+from shoal.cli.framework.command import Command, resolve_command
+from shoal.client.errors import UsageError
+from shoal.client.flags.parser import TEXT, parse_args
 
 ROOT = Path(__file__).parents[2]
-PACKAGES = (
-    "cli", "client", "cluster", "compose_specs", "console", "containerd_node", "data_plane", "deploy",
-    "docker_api", "engine",
-    "host_tools", "manager", "node_agent", "stack_specs", "worker",
-)  # fmt: skip
+PACKAGES = ("manager", "node_agent", "shoal", "shoal_common", "stack_specs", "worker")
 COMPUTED = "COMPUTED"
 """Stands for an expression in an f-string."""
 SHELL_WORD = "WORD"
@@ -84,11 +80,11 @@ def recommended_in_source():
     found = []
     for path in sorted(path for package in PACKAGES for path in (ROOT / package).rglob("*.py")):
         source = path.read_text()
-        # The examples of the help pages are shell command lines, which integration/test_examples.py runs.
-        if re.search(r"shoald? ", source) and not path.match("cli/framework/examples.py"):
+        # The examples of the help pages are shell command lines, which integration/clients/test_examples.py runs.
+        if re.search(r"shoald? ", source) and not path.match("shoal/cli/framework/examples.py"):
             for line, text in _strings(ast.parse(source)):
                 found += [(f"{path.relative_to(ROOT)}:{line}", command) for command in commands_in(text)]
-    for path in sorted((ROOT / "console" / "page").rglob("*.js")):
+    for path in sorted((ROOT / "shoal" / "console" / "page").rglob("*.js")):
         for line, text in enumerate(path.read_text().splitlines(), 1):
             if not text.lstrip().startswith(("/", "*")):
                 commands = _IN_SCRIPT.findall(re.sub(r"\$\{.*?\}", COMPUTED, text))

@@ -9,10 +9,10 @@ from functools import cache
 
 import pytest
 
-from cli import main as cli
-from cli.framework.command import resolve_command
-from client.errors import UsageError
 from node_agent.commands import COMMAND_ALIASES
+from shoal.cli import main as cli
+from shoal.cli.framework.command import resolve_command
+from shoal.client.errors import UsageError
 from tests.remedies.admission import assert_admitted
 from tests.remedies.commands import COMPUTED, ROOT, commands_in, parse, recommended_in_source
 from tests.unit.manager.orchestrator.conftest import World, web
@@ -91,7 +91,7 @@ def _is_run(shape):
 
 
 def test_every_recommended_command_appears_in_an_integration_test():
-    """If this fails, run the new command in integration/test_remediations.py or in the test of its feature."""
+    """If this fails, run the new command in integration/clients/test_remediations.py or in the test of its feature."""
     shapes = {parse(command): location for location, command in recommended_in_source()}
     missing = {str(shape): location for shape, location in shapes.items() if not _is_run(shape)}
     del missing["shoal plugin disable"]  # forwarded to the engine, and the tests have no plugin to enable

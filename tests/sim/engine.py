@@ -10,12 +10,12 @@ import os
 from contextlib import suppress
 from types import SimpleNamespace
 
-from engine.docker.engine import DockerEngine
 from node_agent.fencing.process import POLL_INTERVAL, find_expired
 from testkit.memory_engine import ContainerBehavior, MemoryEngine
 from testkit.memory_images import MemoryImageStore
 from testkit.memory_sandbox import MemorySandbox
 from tests.sim.invariants.violation import Violation
+from worker.engines.docker.engine import DockerEngine
 from worker.interfaces import (
     TASK_LABEL,
     EngineError,

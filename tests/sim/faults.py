@@ -5,8 +5,8 @@ import os
 from contextlib import suppress
 from functools import partial
 
-from cluster.api.errors import NotFound, ShoalError
-from cluster.api.features import FEATURE_LEVEL
+from shoal_common.api.errors import NotFound, ShoalError
+from shoal_common.api.features import FEATURE_LEVEL
 from tests.sim.steps import find_host, step
 
 SHUTDOWN_TIMEOUT = 90.0

@@ -10,21 +10,6 @@ from contextlib import suppress
 from functools import partial
 from random import Random
 
-from cluster.aio.supervise import background, wait_first
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import SHUTDOWN_AWAY_MS, ManagerAddr
-from cluster.api.contracts import (
-    Caller,
-    CertificateRequest,
-    MemberRequest,
-    Membership,
-    NodeCA,
-    NodeJoinRequest,
-    Recovery,
-)
-from cluster.api.errors import Fenced, NodeRemoved, ShoalError, Unavailable
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.states import Role
 from manager.ca.join import admit_renewal, check_node_offline
 from manager.manager import Manager, ManagerDependencies
 from manager.raft.config import RaftConfig
@@ -43,6 +28,21 @@ from node_agent.membership.raft_member import RaftRegistration
 from node_agent.membership.split_brain_detector import SplitBrainDetector
 from node_agent.membership.split_brain_rejoin import SplitBrainRejoiner
 from node_agent.membership.swarm_node import ANNOUNCE_TIMEOUT, HANDOVER_TIMEOUT, RESTART_AWAY_MS
+from shoal_common.aio.supervise import background, wait_first
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import SHUTDOWN_AWAY_MS, ManagerAddr
+from shoal_common.api.contracts import (
+    Caller,
+    CertificateRequest,
+    MemberRequest,
+    Membership,
+    NodeCA,
+    NodeJoinRequest,
+    Recovery,
+)
+from shoal_common.api.errors import Fenced, NodeRemoved, ShoalError, Unavailable
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.states import Role
 from tests.sim.engine import Engine, ImageStore, Watchdog
 from tests.sim.network import Server
 from tests.sim.raft_disk import DiskWriter, RaftDisk

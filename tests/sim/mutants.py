@@ -185,7 +185,7 @@ MUTANTS = {
         "failover|replicate_volume move|reboot_nodes|follow_remedy",
     ),
     "empty-log-path-blocks-removal": Mutant(
-        "engine.docker.engine:DockerEngine.tail_logs",
+        "worker.engines.docker.engine:DockerEngine.tail_logs",
         " and path.name",
         "",
         "no-traceback no-leak",

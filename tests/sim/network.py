@@ -8,11 +8,11 @@ import asyncio
 from collections import Counter, deque
 from typing import Protocol
 
-from cluster.api.contracts import Caller
-from cluster.api.errors import Forbidden
-from cluster.api.states import Role
-from cluster.rpc.client import KEEPALIVE_TIMEOUT, RpcError
-from cluster.rpc.methods import describe_contract
+from shoal_common.api.contracts import Caller
+from shoal_common.api.errors import Forbidden
+from shoal_common.api.states import Role
+from shoal_common.rpc.client import KEEPALIVE_TIMEOUT, RpcError
+from shoal_common.rpc.methods import describe_contract
 
 RETRANSMIT_INTERVAL = 0.3
 

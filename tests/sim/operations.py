@@ -5,25 +5,25 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from cluster.api import commands as api
-from cluster.api.backup_settings import BACKUP_KEYS_LABEL, BACKUP_REPOSITORY_LABEL
-from cluster.api.contracts import Ack, Membership
-from cluster.api.deployments import DeploymentOptions
-from cluster.api.errors import NotFound, ShoalError
-from cluster.api.log_retention import KEEP_LOGS
-from cluster.api.specs import SECOND, NetworkSpec, SecretSpec, StackSpec
-from cluster.api.states import Availability, Kind, NodeState, Role
-from cluster.api.sticky_paths import is_host_path
-from cluster.api.teams import PutMember, PutTeam, Team, TeamRole
-from docker_api.resources.service_restores import (
-    RestoreSelection,
-    select_previous_files,
-    select_service_backups,
-)
 from manager.controlapi.backups import find_colocated_volumes
 from manager.diagnostics.checks.status import build_cluster_status
 from manager.store.service_backups import list_placed_volumes
 from manager.volumes.backups.nodes import RepositoryBackup
+from node_agent.docker_api.resources.service_restores import (
+    RestoreSelection,
+    select_previous_files,
+    select_service_backups,
+)
+from shoal_common.api import commands as api
+from shoal_common.api.access.teams import PutMember, PutTeam, Team, TeamRole
+from shoal_common.api.contracts import Ack, Membership
+from shoal_common.api.errors import NotFound, ShoalError
+from shoal_common.api.services.log_retention import KEEP_LOGS
+from shoal_common.api.specs import SECOND, NetworkSpec, SecretSpec, StackSpec
+from shoal_common.api.stacks.deployments import DeploymentOptions
+from shoal_common.api.states import Availability, Kind, NodeState, Role
+from shoal_common.api.storage.backup_settings import BACKUP_KEYS_LABEL, BACKUP_REPOSITORY_LABEL
+from shoal_common.api.storage.sticky_paths import is_host_path
 from tests.remedies.admission import translate
 from tests.sim.services import STACK, build_service, get_definition
 from tests.sim.steps import find, find_host, step

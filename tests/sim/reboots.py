@@ -2,8 +2,8 @@
 
 import asyncio
 
-from cluster.api.maintenance import MaintenanceState, RebootPhase
 from manager.store.maintenance import get_maintenance
+from shoal_common.api.operations.maintenance import MaintenanceState, RebootPhase
 from tests.sim.faults import shut_down
 from tests.sim.invariants.violation import Violation
 

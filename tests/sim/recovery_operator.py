@@ -14,16 +14,6 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from cluster.api.assignment import ManagerAddr
-from cluster.api.contracts import Caller, ManagerReport, ManagerReportRequest, Recovery
-from cluster.api.errors import Fenced, Forbidden, NodeRemoved, ShoalError
-from cluster.api.ids import Id
-from cluster.api.states import Role
-from host_tools.recovery import inventory
-from host_tools.recovery.advice import diagnose_recovery
-from host_tools.recovery.advice_model import LOCAL_NAME, RecoveryStep
-from host_tools.recovery.inventory import LocalLog, RecoveryInventory, SavedSnapshot
-from host_tools.recovery.restore import RestoreTarget, bootstrap_from_snapshot
 from manager.raft.errors import StorageFull
 from manager.recovery.recovery import (
     build_manager_report,
@@ -35,7 +25,17 @@ from manager.recovery.recovery import (
 from manager.store import frames
 from manager.store.snapshot import Snapshot
 from node_agent.host.addresses import split_port
+from node_agent.host_tools.recovery import inventory
+from node_agent.host_tools.recovery.advice import diagnose_recovery
+from node_agent.host_tools.recovery.advice_model import LOCAL_NAME, RecoveryStep
+from node_agent.host_tools.recovery.inventory import LocalLog, RecoveryInventory, SavedSnapshot
+from node_agent.host_tools.recovery.restore import RestoreTarget, bootstrap_from_snapshot
 from node_agent.state.directory import NodeMetadata
+from shoal_common.api.assignment import ManagerAddr
+from shoal_common.api.contracts import Caller, ManagerReport, ManagerReportRequest, Recovery
+from shoal_common.api.errors import Fenced, Forbidden, NodeRemoved, ShoalError
+from shoal_common.api.ids import Id
+from shoal_common.api.states import Role
 from tests.sim.hosts import Host, Impersonator
 from tests.sim.invariants.violation import Violation
 from tests.sim.raft_disk import RaftDisk

@@ -13,9 +13,11 @@ from random import Random
 
 from msgspec.structs import replace
 
-from cluster.api.commands import CreateConfig, CreateService, RemoveNode, UpdateNode
-from cluster.api.errors import ShoalError
-from cluster.api.specs import (
+from manager.raft.proposer import StoreMachine
+from manager.recovery.recovery import AUTO_REJOIN_GRACE_PERIOD, replay_log
+from shoal_common.api.commands import CreateConfig, CreateService, RemoveNode, UpdateNode
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.specs import (
     ConfigSpec,
     ContainerSpec,
     Mount,
@@ -24,9 +26,7 @@ from cluster.api.specs import (
     ServiceSpec,
     TaskSpec,
 )
-from cluster.api.states import NodeState, Role
-from manager.raft.proposer import StoreMachine
-from manager.recovery.recovery import AUTO_REJOIN_GRACE_PERIOD, replay_log
+from shoal_common.api.states import NodeState, Role
 from tests.sim.invariants.violation import Violation
 from tests.sim.recovery_operator import Operator
 from tests.sim.world import Settings, World, create_world

@@ -1,4 +1,4 @@
-"""In-memory replacements for the clients of `cluster.rpc`. Messages are encoded and decoded as on the wire."""
+"""In-memory replacements for the clients of `shoal_common.rpc`. Messages are encoded and decoded as on the wire."""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
@@ -8,10 +8,10 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from cluster.api.contracts import Caller, RaftPeer
-from cluster.api.errors import ShoalError, Unavailable, error_from_wire, wire_class_name
-from cluster.rpc.client import RpcError
-from cluster.rpc.methods import Method, describe_method
+from shoal_common.api.contracts import Caller, RaftPeer
+from shoal_common.api.errors import ShoalError, Unavailable, error_from_wire, wire_class_name
+from shoal_common.rpc.client import RpcError
+from shoal_common.rpc.methods import Method, describe_method
 from tests.sim.network import Call, Network, Peer, Server
 
 T = TypeVar("T")

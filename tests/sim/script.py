@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.labels import DRAIN_FORCE, DRAIN_ORDER
-from cluster.api.volumes import DRAIN_VOLUMES
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.labels import DRAIN_FORCE, DRAIN_ORDER
+from shoal_common.api.storage.volumes import DRAIN_VOLUMES
 from stack_specs.service_options import RUN_OPTIONS
 from tests.sim import faults, operations, services
 from tests.sim.engine import BROKEN_IMAGES

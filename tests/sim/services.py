@@ -8,16 +8,18 @@ its syntax has sample values or its row lists its choices. The control API decid
 import json
 import zlib
 
-from cluster.api import service_options
-from cluster.api.commands import CreateService
-from cluster.api.errors import ShoalError
-from cluster.api.feature_gates import feature_for_command
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.objects import Cluster, Config, Network, Secret
-from cluster.api.project_data import RESTARTS_AFTER_LABEL
-from cluster.api.secret_references import ConfigReference, FileTarget, SecretReference
-from cluster.api.service_options import ValueSyntax
-from cluster.api.specs import (
+from manager.controlapi.control import admit
+from node_agent.docker_api.resources.extensions import parse_extension_labels
+from shoal_common.api.commands import CreateService
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.feature_gates import feature_for_command
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.objects import Cluster, Config, Network, Secret
+from shoal_common.api.secret_references import ConfigReference, FileTarget, SecretReference
+from shoal_common.api.services import service_options
+from shoal_common.api.services.service_options import ValueSyntax
+from shoal_common.api.services.stateful import replica_volume_name
+from shoal_common.api.specs import (
     IPAM,
     SECOND,
     STACK_LABEL,
@@ -49,11 +51,9 @@ from cluster.api.specs import (
     UpdateConfig,
     VolumeOptions,
 )
-from cluster.api.stateful import replica_volume_name
-from cluster.api.volume_replicas import FAILOVER_AFTER_LABEL, SYNC_INTERVAL_LABEL
-from cluster.api.volumes import STICKY_LABEL
-from docker_api.resources.extensions import parse_extension_labels
-from manager.controlapi.control import admit
+from shoal_common.api.stacks.project_data import RESTARTS_AFTER_LABEL
+from shoal_common.api.storage.volume_replicas import FAILOVER_AFTER_LABEL, SYNC_INTERVAL_LABEL
+from shoal_common.api.storage.volumes import STICKY_LABEL
 from stack_specs.service_options import LABELS
 from testkit.snapshots import snapshot_with
 from tests.sim.engine import FAILING_COMMAND, JOB_COMMAND, PRIMARY_COMMAND, PRIMARY_PORT

@@ -3,9 +3,9 @@
 import asyncio
 from contextlib import suppress
 
-from cluster.api.commands import RemoveService
-from cluster.api.errors import ShoalError
-from cluster.api.features import FEATURE_LEVEL
+from shoal_common.api.commands import RemoveService
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.features import FEATURE_LEVEL
 from testkit.linearizability import check_linearizability
 from tests.sim.invariants.convergence import CONVERGENCE_BOUND, explain_divergence, find_leak
 from tests.sim.invariants.failover import FailoverChecker

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from inspect import signature
 from typing import NamedTuple
 
-from cluster.api.errors import NotFound
-from cluster.api.states import Kind
+from shoal_common.api.errors import NotFound
+from shoal_common.api.states import Kind
 
 
 class StepType(NamedTuple):

@@ -15,10 +15,10 @@ from urllib.parse import quote, unquote
 
 from msgspec.structs import replace
 
-from cluster.aio.json_lines import JsonLineReader, encode_json_line
-from cluster.api.errors import Unavailable
-from cluster.api.sticky_paths import is_host_path
-from cluster.api.values import Value
+from shoal_common.aio.json_lines import JsonLineReader, encode_json_line
+from shoal_common.api.errors import Unavailable
+from shoal_common.api.storage.sticky_paths import is_host_path
+from shoal_common.api.values import Value
 from worker.interfaces import DirectoryInfo, EngineError, ExecResult, LocalVolume, VolumeUser
 from worker.volumes.backup.restic import RestoredFiles
 from worker.volumes.snapshot_runner import SnapshotOutcome

@@ -9,18 +9,18 @@ from contextlib import asynccontextmanager
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.supervise import background
-from cluster.api.assignment import NodeUsage, TaskUsage
-from cluster.api.autoscale import Autoscale
-from cluster.api.changes import Put
-from cluster.api.errors import StaleSnapshot
-from cluster.api.extensions import Extensions
-from cluster.api.objects import Service
-from cluster.api.specs import SECOND, ContainerSpec, UpdateConfig, replica_count
-from cluster.api.states import NodeState
 from manager.dispatcher.usages import UsageCache
 from manager.load.autoscaler.controller import Autoscaler
 from manager.loops.leader_loop import LeaderLoop
+from shoal_common.aio.supervise import background
+from shoal_common.api.assignment import NodeUsage, TaskUsage
+from shoal_common.api.changes import Put
+from shoal_common.api.errors import StaleSnapshot
+from shoal_common.api.objects import Service
+from shoal_common.api.services.autoscale import Autoscale
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import SECOND, ContainerSpec, UpdateConfig, replica_count
+from shoal_common.api.states import NodeState
 from tests.sim.test_orchestration_loops import Cloud, spec_of
 
 WISH = Autoscale(min=2, max=9, cpu=50, up_after=3 * SECOND, down_after=10 * SECOND)

@@ -10,12 +10,12 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.errors import StaleSnapshot
-from cluster.api.extensions import Dependency, Extensions
-from cluster.api.objects import Rebalance, Service
-from cluster.api.reports import NodeDescription
-from cluster.api.specs import (
+from shoal_common.api.changes import Put
+from shoal_common.api.errors import StaleSnapshot
+from shoal_common.api.objects import Rebalance, Service
+from shoal_common.api.reports import NodeDescription
+from shoal_common.api.services.extensions import Dependency, Extensions
+from shoal_common.api.specs import (
     SECOND,
     ContainerSpec,
     Reservations,
@@ -24,7 +24,7 @@ from cluster.api.specs import (
     UpdateConfig,
     replica_count,
 )
-from cluster.api.states import Availability, NodeState
+from shoal_common.api.states import Availability, NodeState
 from tests.sim.test_autoscaling_loops import WISH, LoadedCloud
 from tests.sim.test_orchestration_loops import spec_of
 

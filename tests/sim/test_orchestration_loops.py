@@ -10,14 +10,20 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.changes import Put, Remove, TaskChange
-from cluster.api.errors import StaleSnapshot
-from cluster.api.extensions import Extensions
-from cluster.api.objects import Cluster, Network, Node, NodeStatus, Service, Task
-from cluster.api.reports import NodeDescription, TaskStatus
-from cluster.api.specs import (
+from manager.allocator.controller import Allocator
+from manager.loops.leader_loop import LeaderLoop
+from manager.orchestrator.controller import Orchestrator
+from manager.scheduler.controller import Scheduler
+from manager.scheduler.explain import explain_permanent_rejections
+from manager.store.store import Store
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.changes import Put, Remove, TaskChange
+from shoal_common.api.errors import StaleSnapshot
+from shoal_common.api.objects import Cluster, Network, Node, NodeStatus, Service, Task
+from shoal_common.api.reports import NodeDescription, TaskStatus
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import (
     IPAM,
     SECOND,
     ContainerSpec,
@@ -30,13 +36,7 @@ from cluster.api.specs import (
     ServiceSpec,
     TaskSpec,
 )
-from cluster.api.states import Availability, Kind, NodeState, TaskState
-from manager.allocator.controller import Allocator
-from manager.loops.leader_loop import LeaderLoop
-from manager.orchestrator.controller import Orchestrator
-from manager.scheduler.controller import Scheduler
-from manager.scheduler.explain import explain_permanent_rejections
-from manager.store.store import Store
+from shoal_common.api.states import Availability, Kind, NodeState, TaskState
 from testkit.memory_proposer import MemoryProposer
 
 ALIVE = range(TaskState.ASSIGNED, TaskState.RUNNING + 1)

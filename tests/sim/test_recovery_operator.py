@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from cluster.api.assignment import ManagerAddr
+from shoal_common.api.assignment import ManagerAddr
 from tests.sim.recovery_scenario import RecoveryWorld, simulate_recovery
 from tests.sim.run import format_replay_hint
 

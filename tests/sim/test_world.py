@@ -9,7 +9,7 @@ from typing import get_args
 
 import pytest
 
-from cluster.api.commands import Command
+from shoal_common.api.commands import Command
 from stack_specs.service_options import LABELS
 from tests.sim import services
 from tests.sim.operations import EXEMPT_COMMANDS

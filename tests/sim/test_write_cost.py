@@ -14,12 +14,13 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from cluster.api import commands
-from cluster.api.cluster_spec import TRAEFIK_LABELS
-from cluster.api.deployments import DeploymentOptions
-from cluster.api.extensions import Extensions
-from cluster.api.objects import Service
-from cluster.api.specs import (
+from node_agent.docker_api.resources.shared_images import _find_registry_pin
+from shoal_common.api import commands
+from shoal_common.api.cluster_spec import TRAEFIK_LABELS
+from shoal_common.api.ingress.web import Web, WebRoute
+from shoal_common.api.objects import Service
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import (
     STACK_LABEL,
     ContainerSpec,
     EndpointSpec,
@@ -34,8 +35,7 @@ from cluster.api.specs import (
     StackSpec,
     TaskSpec,
 )
-from cluster.api.web import Web, WebRoute
-from docker_api.resources.shared_images import _find_registry_pin
+from shoal_common.api.stacks.deployments import DeploymentOptions
 from tests.sim.world import Settings, create_world
 
 ROOT = f"{Path(__file__).parents[2]}/"

@@ -6,15 +6,15 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from cluster.aio.supervise import background
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import NodeUsage, TaskLoad, TaskUsage
-from cluster.api.features import FENCING, NODE_REBOOTS
-from cluster.api.reports import NodeDescription
-from cluster.api.specs import GenericResource, NamedResource, Platform, Reservations
 from node_agent.host.addresses import split_port
 from node_agent.inventory import ENGINE_GRACE_PERIOD
 from node_agent.manager_client import make_image_dialer, make_session_dialer, make_stream_dialer
+from shoal_common.aio.supervise import background
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import NodeUsage, TaskLoad, TaskUsage
+from shoal_common.api.features import FENCING, NODE_REBOOTS
+from shoal_common.api.reports import NodeDescription
+from shoal_common.api.specs import GenericResource, NamedResource, Platform, Reservations
 from tests.sim.engine import Sandbox
 from tests.sim.reboots import reboot_host
 from tests.sim.storage import Copier, Restic, run_dump_command

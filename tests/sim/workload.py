@@ -3,10 +3,10 @@
 import asyncio
 from contextlib import suppress
 
-from cluster.api.commands import CreateConfig, RemoveConfig, UpdateConfigObject
-from cluster.api.errors import Conflict, NotFound, OutOfSequence, ShoalError, Unavailable
-from cluster.api.specs import ConfigSpec
-from cluster.api.states import Kind
+from shoal_common.api.commands import CreateConfig, RemoveConfig, UpdateConfigObject
+from shoal_common.api.errors import Conflict, NotFound, OutOfSequence, ShoalError, Unavailable
+from shoal_common.api.specs import ConfigSpec
+from shoal_common.api.states import Kind
 from testkit.linearizability import Operation
 from tests.sim import registers
 

@@ -17,18 +17,18 @@ from unittest.mock import patch
 
 from msgspec import Struct
 
-from cluster.api.assignment import ManagerAddr
-from cluster.api.changes import ChangeSet, Put, encode_entry
-from cluster.api.cluster_spec import CAConfig, ClusterSpec, DispatcherConfig, ExternalCA
-from cluster.api.errors import ShoalError, Unavailable
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.ids import id_from_bytes
-from cluster.api.objects import Cluster, Node, NodeStatus, RaftMember
-from cluster.api.root_ca import JoinTokens
-from cluster.api.specs import SECOND, NodeSpec
-from cluster.api.states import Role
 from manager.raft.bootstrap import bootstrap
 from manager.raft.core.configuration import Member, MemberId
+from shoal_common.api.access.root_ca import JoinTokens
+from shoal_common.api.assignment import ManagerAddr
+from shoal_common.api.changes import ChangeSet, Put, encode_entry
+from shoal_common.api.cluster_spec import CAConfig, ClusterSpec, DispatcherConfig, ExternalCA
+from shoal_common.api.errors import ShoalError, Unavailable
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.ids import id_from_bytes
+from shoal_common.api.objects import Cluster, Node, NodeStatus, RaftMember
+from shoal_common.api.specs import SECOND, NodeSpec
+from shoal_common.api.states import Role
 from tests.sim.hosts import Host
 from tests.sim.invariants.consensus import ConsensusChecker, ManagerObserver
 from tests.sim.invariants.containers import ContainerChecker

@@ -5,17 +5,20 @@ from pathlib import Path
 
 import pytest
 
-from cluster.api import exit_reasons, reports, states, volumes, web
-from cluster.api.objects import Task
-from cluster.api.specs import Mount
 from manager.diagnostics.checks.managers import UNREACHABLE_MANAGERS_PREFIX
 from manager.dispatcher.nodes import SHUTDOWN_MESSAGE
 from manager.store.unconfirmed_tasks import AWAITING_RECONNECT_MESSAGE
 from manager.volumes.listing import _explain_not_sticky
+from shoal_common.api import reports, states
+from shoal_common.api.ingress import web
+from shoal_common.api.objects import Task
+from shoal_common.api.services import exit_reasons
+from shoal_common.api.specs import Mount
+from shoal_common.api.storage import volumes
 from stack_specs.errors import StackError
-from tests.unit.compose_specs.compose_projects import project
+from tests.unit.stack_specs.compose.compose_projects import project
 
-CONSOLE = Path(__file__).parents[2] / "console/page/js"
+CONSOLE = Path(__file__).parents[2] / "shoal/console/page/js"
 
 # These are literals, not a golden file, so that regenerating golden files cannot change them.
 PROTOCOL_STRINGS = [

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import click
 
-from cluster.api.membership import LocalState
 from node_agent.config import DEFAULT_CONFIG_FILE, DEFAULT_SOCKET, Config, config_keys
 from node_agent.main import main as shoald
+from shoal_common.api.operations.membership import LocalState
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
@@ -65,7 +65,7 @@ def test_every_command_that_we_advise_exists_with_its_flags() -> None:
         *(path.read_text() for path in DOCS.rglob("*.md") if path.parent.name not in ("adr", "design")),
         *(
             path.read_text()
-            for folder in ("cluster", "manager", "node_agent", "worker")
+            for folder in ("shoal_common", "manager", "node_agent", "worker")
             for path in (ROOT / folder).rglob("*.py")
         ),
     ]

@@ -14,17 +14,17 @@ from typing import Any
 import msgspec
 import pytest
 
-from client.flags.parser import parse_args
-from client.flags.service import CREATE
-from client.services import extensions
-from cluster import api
-from cluster.api import service_options as rows
-from cluster.api.certificates import ACME_RETRY_LABEL
-from cluster.api.extensions import Extensions
-from cluster.api.labels import misplaced_label_hint
-from cluster.api.run_options import RunOptions
-from cluster.api.service_options import ValueSyntax
-from docker_api.resources.extensions import EXTENSION_LABEL_PREFIX, parse_extension_labels
+from node_agent.docker_api.resources.extensions import EXTENSION_LABEL_PREFIX, parse_extension_labels
+from shoal.client.flags.parser import parse_args
+from shoal.client.flags.service import CREATE
+from shoal.client.services import extensions
+from shoal_common import api
+from shoal_common.api.ingress.certificates import ACME_RETRY_LABEL
+from shoal_common.api.labels import misplaced_label_hint
+from shoal_common.api.services import service_options as rows
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.services.run_options import RunOptions
+from shoal_common.api.services.service_options import ValueSyntax
 from stack_specs.service_options import KEYS, LABELS
 from tests.unit.stack_specs.stack_files import planned
 

@@ -17,8 +17,8 @@ esac
 
 def test_packages_that_could_not_be_had_end_it_and_are_tried_again(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "packaging", tmp_path / "packaging")
-    (tmp_path / "cluster").mkdir()
-    for name in ("pyproject.toml", "cluster/version.py", "constraints.txt"):
+    (tmp_path / "shoal_common").mkdir()
+    for name in ("pyproject.toml", "shoal_common/version.py", "constraints.txt"):
         shutil.copy(ROOT / name, tmp_path / name)
     (tmp_path / "python").write_text(PYTHON)
     (tmp_path / "python").chmod(0o755)

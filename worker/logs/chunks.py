@@ -12,10 +12,10 @@ from collections import deque
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
-from cluster.aio.byte_stream import DEFAULT_WINDOW_SIZE, split_chunks
-from cluster.api.assignment import LogChunk, LogFormat
-from cluster.api.ids import Id
-from cluster.formats.docker_logs import SYSTEM_ERROR, format_log_timestamp, pack_frame_header
+from shoal_common.aio.byte_stream import DEFAULT_WINDOW_SIZE, split_chunks
+from shoal_common.api.assignment import LogChunk, LogFormat
+from shoal_common.api.ids import Id
+from shoal_common.formats.docker_logs import SYSTEM_ERROR, format_log_timestamp, pack_frame_header
 from worker.interfaces import LogLine
 
 MAX_LINE_BYTES = DEFAULT_WINDOW_SIZE // 2

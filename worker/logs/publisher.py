@@ -13,15 +13,15 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from cluster.aio.byte_stream import SendWindow
-from cluster.aio.clock import Clock
-from cluster.aio.line_search import LineSearch, open_line_search
-from cluster.aio.supervise import background, wait_first
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import Credit, LogChunk, LogFormat, LogStreamRequest, TaskLogOptions
-from cluster.api.errors import InvalidArgument, ShoalError
-from cluster.api.ids import Id
-from cluster.formats.docker_logs import STDERR, SYSTEM_ERROR
+from shoal_common.aio.byte_stream import SendWindow
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.line_search import LineSearch, open_line_search
+from shoal_common.aio.supervise import background, wait_first
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import Credit, LogChunk, LogFormat, LogStreamRequest, TaskLogOptions
+from shoal_common.api.errors import InvalidArgument, ShoalError
+from shoal_common.api.ids import Id
+from shoal_common.formats.docker_logs import STDERR, SYSTEM_ERROR
 from worker.interfaces import Engine, EngineError, EngineUnavailable, LogLine, LogRotated
 from worker.logs.chunks import (
     ROTATION_GAP_MESSAGE,

@@ -14,14 +14,14 @@ from itertools import islice
 from operator import itemgetter
 from pathlib import Path
 
-from cluster.aio.clock import Clock
-from cluster.aio.supervise import background
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import LogRange
-from cluster.api.ids import Id
-from cluster.api.log_retention import LogLimits, LogOrigin
-from cluster.api.specs import SECOND
-from cluster.formats.docker_logs import STDERR, STDOUT
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.supervise import background
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import LogRange
+from shoal_common.api.ids import Id
+from shoal_common.api.services.log_retention import LogLimits, LogOrigin
+from shoal_common.api.specs import SECOND
+from shoal_common.formats.docker_logs import STDERR, STDOUT
 from worker.interfaces import LogLine, RequestBatch
 from worker.logs.retention_files import BlockHeader, LogFileStore, StoredLine
 

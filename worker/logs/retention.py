@@ -11,12 +11,12 @@ from contextlib import aclosing
 from datetime import UTC, datetime
 from pathlib import Path
 
-from cluster.aio.clock import Clock
-from cluster.api.assignment import AssignedTask, LogRange
-from cluster.api.ids import Id
-from cluster.api.log_retention import UNKNOWN_FILE, LogLimits, LogOrigin, parse_log_limits
-from cluster.api.specs import SECOND, STACK_LABEL
-from cluster.formats.docker_logs import SERVICE_NAME_KEY, SLOT_KEY, SYSTEM_ERROR, format_log_context
+from shoal_common.aio.clock import Clock
+from shoal_common.api.assignment import AssignedTask, LogRange
+from shoal_common.api.ids import Id
+from shoal_common.api.services.log_retention import UNKNOWN_FILE, LogLimits, LogOrigin, parse_log_limits
+from shoal_common.api.specs import SECOND, STACK_LABEL
+from shoal_common.formats.docker_logs import SERVICE_NAME_KEY, SLOT_KEY, SYSTEM_ERROR, format_log_context
 from worker.interfaces import Engine, EngineError, EngineUnavailable, LogLine
 from worker.logs.gaps import LogGap, LogGapStore
 from worker.logs.retention_files import BlockHeader, LogFileStore, StoredLine, is_block_match

@@ -24,7 +24,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec import Struct
 
-from cluster.api.log_retention import LogLimits, LogOrigin
+from shoal_common.api.services.log_retention import LogLimits, LogOrigin
 
 TARGET_FILE_COUNT = 64
 """Files are rotated at the size limit divided by this number, so that pruning removes little at a time."""

@@ -8,8 +8,8 @@ from typing import IO
 
 from msgspec.structs import replace
 
-from cluster.api.images import DIRECTORY_IMAGE_SUBPATH
-from cluster.api.project_files import (
+from shoal_common.api.images.images import DIRECTORY_IMAGE_SUBPATH
+from shoal_common.api.stacks.project_files import (
     OWNED,
     Entries,
     Entry,

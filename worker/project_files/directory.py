@@ -17,8 +17,15 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster.api.project_files import DATABASE_MARKERS, HELD, Entry, get_parent, hash_block, read_blocks
-from cluster.system.beneath import format_descriptor_path, open_beneath
+from shoal_common.api.stacks.project_files import (
+    DATABASE_MARKERS,
+    HELD,
+    Entry,
+    get_parent,
+    hash_block,
+    read_blocks,
+)
+from shoal_common.system.confined_paths import format_descriptor_path, open_beneath
 
 _MARKS = "trusted.shoal.uploaded"
 _ORIGIN = "trusted.shoal.origin"

@@ -2,11 +2,11 @@
 
 import asyncio
 
-from cluster.aio.clock import Clock
-from cluster.api.errors import InvalidArgument, NotFound
-from cluster.api.file_deliveries import DeliveryResult
-from cluster.api.specs import SECOND
-from cluster.api.volume_transfer import OP_DELIVER_FILES, VolumeRequest
+from shoal_common.aio.clock import Clock
+from shoal_common.api.errors import InvalidArgument, NotFound
+from shoal_common.api.specs import SECOND
+from shoal_common.api.storage.file_deliveries import DeliveryResult
+from shoal_common.api.storage.volume_transfer import OP_DELIVER_FILES, VolumeRequest
 from worker.interfaces import Engine, VolumeStore
 from worker.project_files.volume import UploadedVolume
 

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from cluster.api.project_files import Entry, hash_block
+from shoal_common.api.stacks.project_files import Entry, hash_block
 from worker.project_files.directory import sync_files
 from worker.project_files.spool import UploadOutdated
 

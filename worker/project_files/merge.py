@@ -22,7 +22,7 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
-from cluster.api.project_files import (
+from shoal_common.api.stacks.project_files import (
     BINARY,
     HELD,
     IGNORED,

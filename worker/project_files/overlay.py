@@ -7,7 +7,7 @@ again. No write is lost: it either reaches the volume or fails.
 
 from collections.abc import Collection
 
-from cluster.api.project_files import Entries, Entry, Overlay, get_parent
+from shoal_common.api.stacks.project_files import Entries, Entry, Overlay, get_parent
 from worker.project_files.merge import Changes, VolumeView
 
 _MAX_SINGLE_FILES = 32

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from cluster.api.errors import Conflict, InvalidArgument
-from cluster.api.project_files import BLOCK_SIZE, MAX_LISTING_BYTES, Entry, Listing, hash_block
+from shoal_common.api.errors import Conflict, InvalidArgument
+from shoal_common.api.stacks.project_files import BLOCK_SIZE, MAX_LISTING_BYTES, Entry, Listing, hash_block
 
 
 class UploadOutdated(Conflict):

@@ -16,9 +16,8 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from cluster.api.errors import Conflict, NotFound
-from cluster.api.file_deliveries import VERSION_MISSING, DeliveryRequest, DeliveryResult, format_paths
-from cluster.api.project_files import (
+from shoal_common.api.errors import Conflict, NotFound
+from shoal_common.api.stacks.project_files import (
     HELD,
     MAX_HISTORY_BYTES,
     TRACKED,
@@ -31,6 +30,12 @@ from cluster.api.project_files import (
     hash_block,
     iter_ancestors,
     sign_writable,
+)
+from shoal_common.api.storage.file_deliveries import (
+    VERSION_MISSING,
+    DeliveryRequest,
+    DeliveryResult,
+    format_paths,
 )
 from worker.project_files.directory import ChangedConcurrently, VolumeDirectory
 from worker.project_files.history import BLOCKS, RECORDS, UPLOADS, History

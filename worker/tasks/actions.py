@@ -5,8 +5,8 @@ Every action is safe to repeat: a daemon that crashes during one selects it agai
 
 import msgspec
 
-from cluster.api.states import TaskState
-from cluster.api.values import Value
+from shoal_common.api.states import TaskState
+from shoal_common.api.values import Value
 
 
 class Report(Value, frozen=True, kw_only=True, tag="report"):

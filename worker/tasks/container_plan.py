@@ -7,21 +7,21 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from cluster.api.assignment import AssignedConfig, AssignedSecret, AssignedTask
-from cluster.api.extensions import DeviceRequest
-from cluster.api.hostnames import hostname_length_error
-from cluster.api.ids import Id
-from cluster.api.secret_references import ConfigReference, FileTarget
-from cluster.api.specs import ContainerSpec, Mount, VolumeOptions
-from cluster.api.templates import (
+from shoal_common.api.assignment import AssignedConfig, AssignedSecret, AssignedTask
+from shoal_common.api.ids import Id
+from shoal_common.api.network.hostnames import hostname_length_error
+from shoal_common.api.secret_references import ConfigReference, FileTarget
+from shoal_common.api.services.extensions import DeviceRequest
+from shoal_common.api.services.templates import (
     TemplateContext,
     TemplateValue,
     build_template_data,
     expand_container,
     expand_template,
 )
-from cluster.api.values import Value
-from cluster.api.volumes import STICKY_LABEL
+from shoal_common.api.specs import ContainerSpec, Mount, VolumeOptions
+from shoal_common.api.storage.volumes import STICKY_LABEL
+from shoal_common.api.values import Value
 from worker.interfaces import CLUSTER_LABEL, NODE_LABEL, TASK_LABEL, ContainerPlan, SandboxPlan
 
 ENGINE_SOCKETS = frozenset({"/var/run/docker.sock", "/run/docker.sock"})

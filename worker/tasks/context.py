@@ -6,10 +6,10 @@ from random import Random
 
 from msgspec import Struct, field
 
-from cluster.aio.clock import Clock
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import AssignedTask
-from cluster.api.endpoint import OverlayNetwork
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import AssignedTask
+from shoal_common.api.network.endpoint import OverlayNetwork
 from worker.images import TaskImageProvider
 from worker.interfaces import Engine, Sandbox
 from worker.logs.retention import RetainedLogs

@@ -5,10 +5,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 from random import Random
 
-from cluster.aio.backoff import Backoff
-from cluster.aio.clock import Clock, align_interval
-from cluster.aio.supervise import wait_first
-from cluster.aio.watched_value import WatchedValue
+from shoal_common.aio.backoff import Backoff
+from shoal_common.aio.clock import Clock, align_interval
+from shoal_common.aio.supervise import wait_first
+from shoal_common.aio.watched_value import WatchedValue
 from worker.interfaces import SUBSCRIBED_EVENT, Engine, EngineError, EngineEvent, EngineUnavailable
 
 PING_INTERVAL, PING_TIMEOUT = 5.0, 10.0

@@ -7,9 +7,9 @@ even if the engine is restarting or hung, so that traffic stops and a replacemen
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from cluster.aio.clock import Clock
-from cluster.aio.supervise import wait_first
-from cluster.aio.watched_value import WatchedValue
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.supervise import wait_first
+from shoal_common.aio.watched_value import WatchedValue
 from worker.interfaces import ContainerState, Engine, EngineUnavailable, Process
 
 EXIT_CODE_TIMEOUT = 5.0

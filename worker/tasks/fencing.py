@@ -13,13 +13,13 @@ import logging
 from collections.abc import Mapping
 from typing import NamedTuple, Protocol
 
-from cluster.aio.clock import Clock
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import AssignedTask
-from cluster.api.fencing import fence_timeout
-from cluster.api.ids import Id
-from cluster.api.specs import SECOND
-from cluster.api.states import TaskState
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import AssignedTask
+from shoal_common.api.ids import Id
+from shoal_common.api.services.fencing import fence_timeout
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import TaskState
 from worker.reporter import StatusReporter
 from worker.tasks.lifecycle import is_exclusive, stop_grace_period
 from worker.tasks.record import TaskRecord

@@ -7,10 +7,10 @@ ignored: only the engine can mark a container unhealthy.
 
 from collections.abc import Awaitable, Callable
 
-from cluster.aio.clock import Clock
-from cluster.aio.supervise import wait_first
-from cluster.api.probes import EXEC_PROBE_TYPES, probe_command
-from cluster.api.specs import SECOND
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.supervise import wait_first
+from shoal_common.api.services.probes import EXEC_PROBE_TYPES, probe_command
+from shoal_common.api.specs import SECOND
 from worker.interfaces import ContainerState, Engine, EngineError, EngineUnavailable
 
 INITIAL_PROBE_DELAY = 1.0

@@ -2,9 +2,9 @@
 
 from collections.abc import Awaitable, Callable, Sequence
 
-from cluster.aio.supervise import wait_first
-from cluster.api.errors import describe_error
-from cluster.api.hooks import Hook
+from shoal_common.aio.supervise import wait_first
+from shoal_common.api.errors import describe_error
+from shoal_common.api.services.hooks import Hook
 from worker.interfaces import EngineError, EngineUnavailable
 from worker.tasks.context import RunnerContext
 

@@ -10,8 +10,8 @@ import posixpath
 
 from msgspec.structs import replace
 
-from cluster.api.assignment import AssignedTask
-from cluster.formats.hosts import DEFAULT_HOSTS, HOST_GATEWAY
+from shoal_common.api.assignment import AssignedTask
+from shoal_common.formats.hosts import DEFAULT_HOSTS, HOST_GATEWAY
 from worker.interfaces import ContainerPlan, SandboxPlan
 
 HOSTS_FILE = "/etc/hosts"

@@ -2,9 +2,9 @@
 
 from collections.abc import Awaitable, Callable, Sequence
 
-from cluster.aio.supervise import wait_first
-from cluster.api.assignment import AssignedTask
-from cluster.api.templates import TemplateError
+from shoal_common.aio.supervise import wait_first
+from shoal_common.api.assignment import AssignedTask
+from shoal_common.api.services.templates import TemplateError
 from worker.interfaces import ContainerState, EngineError, EngineUnavailable
 from worker.tasks.container_plan import InvalidTaskError
 from worker.tasks.context import RunnerContext

@@ -18,14 +18,14 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import AssignedTask
-from cluster.api.endpoint import OverlayNetwork
-from cluster.api.errors import ShoalError
-from cluster.api.ids import Id
-from cluster.api.values import Value
-from cluster.system.fsync import fsync_paths
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import AssignedTask
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.ids import Id
+from shoal_common.api.network.endpoint import OverlayNetwork
+from shoal_common.api.values import Value
+from shoal_common.system.fsync import fsync_paths
 from worker.tasks.record import TaskRecord
 
 JOURNAL_FORMAT_VERSION = 1

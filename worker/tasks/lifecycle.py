@@ -13,12 +13,17 @@ enforces.
 
 import msgspec
 
-from cluster.api.assignment import AssignedTask
-from cluster.api.exit_reasons import HOST_SHUTDOWN, MAIN_TASK_EXITED, NODE_DISCONNECTED, UNHEALTHY
-from cluster.api.fencing import ON_DISCONNECT_STOP
-from cluster.api.specs import STACK_LABEL
-from cluster.api.states import TaskState
-from cluster.api.values import Value
+from shoal_common.api.assignment import AssignedTask
+from shoal_common.api.services.exit_reasons import (
+    HOST_SHUTDOWN,
+    MAIN_TASK_EXITED,
+    NODE_DISCONNECTED,
+    UNHEALTHY,
+)
+from shoal_common.api.services.fencing import ON_DISCONNECT_STOP
+from shoal_common.api.specs import STACK_LABEL
+from shoal_common.api.states import TaskState
+from shoal_common.api.values import Value
 from worker.interfaces import ContainerState
 from worker.tasks.actions import (
     Action,

@@ -9,11 +9,11 @@ import math
 from collections.abc import Callable, Collection, Sequence
 from typing import TypeVar
 
-from cluster.aio.clock import Clock, align_interval
-from cluster.api.assignment import AssignedTask, TaskLoad
-from cluster.api.autoscale import MetricsRequest
-from cluster.api.ids import Id
-from cluster.api.probes import EXEC_PROBE_TYPES, PortProbe, parse_port_probe, probe_command
+from shoal_common.aio.clock import Clock, align_interval
+from shoal_common.api.assignment import AssignedTask, TaskLoad
+from shoal_common.api.ids import Id
+from shoal_common.api.services.autoscale import MetricsRequest
+from shoal_common.api.services.probes import EXEC_PROBE_TYPES, PortProbe, parse_port_probe, probe_command
 from worker.interfaces import ContainerState, Engine, EngineError, Sandbox
 
 SAMPLE_INTERVAL = 5.0

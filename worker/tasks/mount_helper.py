@@ -6,8 +6,8 @@ the daemon.
 
 import os
 
-from cluster.kernel import mounts
-from cluster.kernel.isolated_python import disable_imports
+from shoal_common.kernel import mounts
+from shoal_common.kernel.isolated_python import disable_imports
 
 _STARTTIME_INDEX = 19
 """Index of `starttime` in /proc/PID/stat, relative to the `state` field."""

@@ -14,17 +14,17 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from cluster.aio.supervise import background
-from cluster.api.assignment import AssignedTask
-from cluster.api.port_mismatch import (
+from shoal_common.aio.supervise import background
+from shoal_common.api.assignment import AssignedTask
+from shoal_common.api.network.port_mismatch import (
     FIRST_PORT_TIMEOUT,
     Listeners,
     PortMismatch,
     find_port_mismatch,
     list_open_ports,
 )
-from cluster.api.reports import TaskStatus
-from cluster.api.states import TaskState
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.states import TaskState
 from worker.interfaces import ContainerState
 from worker.tasks.actions import Report
 from worker.tasks.context import RunnerContext

@@ -10,14 +10,14 @@ With or without a probe, a task must also listen on its ports; see `port_watch`.
 import re
 from collections.abc import Awaitable, Callable
 
-from cluster.aio.clock import Clock
-from cluster.aio.supervise import wait_first
-from cluster.api import probes
-from cluster.api.assignment import AssignedTask
-from cluster.api.extensions import Readiness
-from cluster.api.probes import EXEC_PROBE_TYPES, PortProbe
-from cluster.api.specs import SECOND
-from cluster.api.values import Value
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.supervise import wait_first
+from shoal_common.api.assignment import AssignedTask
+from shoal_common.api.services import probes
+from shoal_common.api.services.extensions import Readiness
+from shoal_common.api.services.probes import EXEC_PROBE_TYPES, PortProbe
+from shoal_common.api.specs import SECOND
+from shoal_common.api.values import Value
 from worker.interfaces import ContainerState, Engine, EngineError, EngineUnavailable, ExecResult, Sandbox
 from worker.volumes.freeze_tracker import FreezeTracker
 

@@ -8,13 +8,13 @@ import enum
 from msgspec import field
 from msgspec.structs import replace
 
-from cluster.api.assignment import AssignedTask
-from cluster.api.ids import Id
-from cluster.api.reports import ContainerStatus, TaskStatus
-from cluster.api.specs import PortConfig
-from cluster.api.states import InvalidTransition, TaskState
-from cluster.api.values import Value
-from cluster.api.volumes import TASK_RECORD_LOST
+from shoal_common.api.assignment import AssignedTask
+from shoal_common.api.ids import Id
+from shoal_common.api.reports import ContainerStatus, TaskStatus
+from shoal_common.api.specs import PortConfig
+from shoal_common.api.states import InvalidTransition, TaskState
+from shoal_common.api.storage.volumes import TASK_RECORD_LOST
+from shoal_common.api.values import Value
 from worker.interfaces import ContainerState, Process
 from worker.tasks.actions import Report
 

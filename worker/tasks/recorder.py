@@ -7,12 +7,12 @@ import logging
 
 from msgspec.structs import replace
 
-from cluster.api.assignment import AssignedTask
-from cluster.api.port_mismatch import PortMismatch
-from cluster.api.reports import TaskStatus
-from cluster.api.roles import PRIMARY, REPLICA
-from cluster.api.states import TaskState
-from cluster.api.volumes import TASK_ENDED_BEFORE_RECOVERY
+from shoal_common.api.assignment import AssignedTask
+from shoal_common.api.network.port_mismatch import PortMismatch
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.services.roles import PRIMARY, REPLICA
+from shoal_common.api.states import TaskState
+from shoal_common.api.storage.volumes import TASK_ENDED_BEFORE_RECOVERY
 from worker.interfaces import ContainerState
 from worker.tasks.actions import Report
 from worker.tasks.context import RunnerContext

@@ -9,10 +9,10 @@ sees a switchover by a pre-stop hook while the hook is still running.
 
 import logging
 
-from cluster.aio.supervise import wait_first
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.extensions import Readiness
-from cluster.api.roles import (
+from shoal_common.aio.supervise import wait_first
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.services.extensions import Readiness
+from shoal_common.api.services.roles import (
     PRIMARY,
     REPLICA,
     get_check_interval,
@@ -20,8 +20,8 @@ from cluster.api.roles import (
     get_check_timeout,
     get_reported_role,
 )
-from cluster.api.states import TaskState
-from cluster.api.values import Value
+from shoal_common.api.states import TaskState
+from shoal_common.api.values import Value
 from worker.interfaces import ContainerState, EngineUnavailable
 from worker.tasks.context import RunnerContext
 from worker.tasks.readiness import ERROR_PREFIX, ProbeResult, run_probe

@@ -13,18 +13,18 @@ from typing import assert_never
 
 from msgspec.structs import replace
 
-from cluster.aio.backoff import Backoff
-from cluster.aio.supervise import background, wait_first
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import AssignedTask
-from cluster.api.reports import TaskStatus
-from cluster.api.specs import SECOND
-from cluster.api.start_on_attach import START_ON_ATTACH
-from cluster.api.states import TaskState
-from cluster.api.templates import TemplateError
-from cluster.api.volume_options import collect_volume_options
-from cluster.api.volume_stacks import get_labeled_stack
-from cluster.api.volumes import TASK_ENDED_BEFORE_RECOVERY
+from shoal_common.aio.backoff import Backoff
+from shoal_common.aio.supervise import background, wait_first
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import AssignedTask
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.services.start_on_attach import START_ON_ATTACH
+from shoal_common.api.services.templates import TemplateError
+from shoal_common.api.specs import SECOND
+from shoal_common.api.stacks.volume_stacks import get_labeled_stack
+from shoal_common.api.states import TaskState
+from shoal_common.api.storage.volume_options import collect_volume_options
+from shoal_common.api.storage.volumes import TASK_ENDED_BEFORE_RECOVERY
 from worker.interfaces import (
     ContainerPlan,
     ContainerState,

@@ -19,11 +19,11 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster.api.assignment import AssignedConfig, AssignedSecret, AssignedTask
-from cluster.api.errors import ShoalError
-from cluster.api.ids import Id
-from cluster.kernel.isolated_python import build_helper_command
-from cluster.kernel.mountinfo import find_containing_mount, read_process_mounts
+from shoal_common.api.assignment import AssignedConfig, AssignedSecret, AssignedTask
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.ids import Id
+from shoal_common.kernel.isolated_python import build_helper_command
+from shoal_common.kernel.mountinfo import find_containing_mount, read_process_mounts
 from worker.interfaces import Process
 from worker.tasks.container_plan import (
     HostInfo,

@@ -8,9 +8,9 @@ import enum
 
 from msgspec.structs import replace
 
-from cluster.api.run_options import RunOptions
-from cluster.api.sidecars import IPC, NETWORK, PID
-from cluster.api.values import Value
+from shoal_common.api.services.run_options import RunOptions
+from shoal_common.api.services.sidecars import IPC, NETWORK, PID
+from shoal_common.api.values import Value
 from worker.interfaces import CONTAINER_MODE_PREFIX, ContainerPlan, EngineNetwork, SandboxPlan
 
 

@@ -5,14 +5,20 @@ Docker's messages are used verbatim where they exist, because scripts and users 
 
 import re
 
-from cluster.aio.log_throttle import LogThrottle, format_repeat_suffix
-from cluster.api.assignment import AssignedTask
-from cluster.api.exit_reasons import IMAGE_COPY_HINT, OUT_OF_MEMORY, PROCESS_EXITED, START_FAILED, UNHEALTHY
-from cluster.api.hooks import get_hook_owner_name
-from cluster.api.images import FROM_NODES, FROM_NODES_AUTO, FROM_REGISTRY_OR_NODES, image_digest
-from cluster.api.reports import TaskStatus
-from cluster.api.specs import Resources
-from cluster.api.states import TaskState
+from shoal_common.aio.log_throttle import LogThrottle, format_repeat_suffix
+from shoal_common.api.assignment import AssignedTask
+from shoal_common.api.images.images import FROM_NODES, FROM_NODES_AUTO, FROM_REGISTRY_OR_NODES, image_digest
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.services.exit_reasons import (
+    IMAGE_COPY_HINT,
+    OUT_OF_MEMORY,
+    PROCESS_EXITED,
+    START_FAILED,
+    UNHEALTHY,
+)
+from shoal_common.api.services.hooks import get_hook_owner_name
+from shoal_common.api.specs import Resources
+from shoal_common.api.states import TaskState
 from worker.interfaces import ContainerState
 
 CONTAINER_REMOVED_ERROR = "task: container was removed outside of Shoal"

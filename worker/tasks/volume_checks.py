@@ -4,10 +4,10 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from shlex import quote
 from typing import NamedTuple
 
-from cluster.api.assignment import AssignedTask
-from cluster.api.host_paths import HostAccess, host_access_for_volume, is_host_access_allowed
-from cluster.api.specs import DriverConfig, Mount
-from cluster.api.volume_options import (
+from shoal_common.api.access.host_paths import HostAccess, host_access_for_volume, is_host_access_allowed
+from shoal_common.api.assignment import AssignedTask
+from shoal_common.api.specs import DriverConfig, Mount
+from shoal_common.api.storage.volume_options import (
     DriverOptions,
     collect_volume_options,
     describe_option_diff,

@@ -10,10 +10,10 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
-from cluster.api.assignment import AssignedTask
-from cluster.api.replicas import anonymous_volume_name
-from cluster.api.specs import STACK_LABEL, Mount, VolumeOptions
-from cluster.api.volumes import STICKY_LABEL
+from shoal_common.api.assignment import AssignedTask
+from shoal_common.api.services.replicas import anonymous_volume_name
+from shoal_common.api.specs import STACK_LABEL, Mount, VolumeOptions
+from shoal_common.api.storage.volumes import STICKY_LABEL
 from worker.interfaces import ContainerPlan
 
 

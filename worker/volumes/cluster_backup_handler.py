@@ -9,14 +9,14 @@ from contextlib import aclosing
 from functools import partial
 from typing import NamedTuple
 
-from cluster.aio.clock import Clock
-from cluster.aio.json_lines import JsonLineReader
-from cluster.aio.memory_stream import MemoryStream
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.cluster_backups import IMAGE_PREFIX
-from cluster.api.errors import ShoalError, describe_error, error_code
-from cluster.api.images import image_digest
-from cluster.api.volume_backups import (
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.json_lines import JsonLineReader
+from shoal_common.aio.memory_stream import MemoryStream
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.errors import ShoalError, describe_error, error_code
+from shoal_common.api.images.images import image_digest
+from shoal_common.api.storage.cluster_backups import IMAGE_PREFIX
+from shoal_common.api.storage.volume_backups import (
     INDEX_DAMAGED,
     OP_CHECK_ACCESS,
     OP_EXPIRE_STATES,
@@ -28,8 +28,8 @@ from cluster.api.volume_backups import (
     BackupProgress,
     BackupStore,
 )
-from cluster.api.volume_transfer import Proceed, VolumeRequest
-from cluster.api.volumes import EMPTY_BACKUP, VolumeBackup
+from shoal_common.api.storage.volume_transfer import Proceed, VolumeRequest
+from shoal_common.api.storage.volumes import EMPTY_BACKUP, VolumeBackup
 from worker.images import ImageFetcher, track_archive
 from worker.interfaces import EngineError, ImageStore
 from worker.volumes.backup.handler import require_store, stream_progress

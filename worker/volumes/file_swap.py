@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from cluster.api.specs import Mount
-from cluster.kernel.mountinfo import find_containing_mount, read_process_mounts
+from shoal_common.api.specs import Mount
+from shoal_common.kernel.mountinfo import find_containing_mount, read_process_mounts
 
 WORK_DIR_NAME = ".shoal"
 """Name of the work directory inside a volume that is a mount point."""

@@ -9,8 +9,8 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
-from cluster.aio.clock import Clock
-from cluster.api.specs import SECOND
+from shoal_common.aio.clock import Clock
+from shoal_common.api.specs import SECOND
 from worker.volumes.fs_snapshot import is_frozen
 
 THAW_HISTORY_TTL = 3600 * SECOND

@@ -17,13 +17,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from cluster.aio.byte_stream import ByteStream
-from cluster.aio.clock import Clock
-from cluster.aio.json_lines import JsonLineReader, encode_json_line
-from cluster.aio.memory_stream import MemoryStream, memory_stream_pair
-from cluster.aio.supervise import run_shielded
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.errors import (
+from shoal_common.aio.byte_stream import ByteStream
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.json_lines import JsonLineReader, encode_json_line
+from shoal_common.aio.memory_stream import MemoryStream, memory_stream_pair
+from shoal_common.aio.supervise import run_shielded
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.errors import (
     Conflict,
     Internal,
     NotFound,
@@ -32,11 +32,11 @@ from cluster.api.errors import (
     describe_error,
     error_code,
 )
-from cluster.api.file_deliveries import DeliveryResult
-from cluster.api.ids import Id
-from cluster.api.specs import SECOND
-from cluster.api.sticky_paths import describe_volume, is_host_path
-from cluster.api.volume_backups import (
+from shoal_common.api.ids import Id
+from shoal_common.api.specs import SECOND
+from shoal_common.api.storage.file_deliveries import DeliveryResult
+from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path
+from shoal_common.api.storage.volume_backups import (
     OP_BACKUP,
     OP_CLEAR,
     OP_DISCARD_PREVIOUS,
@@ -48,7 +48,7 @@ from cluster.api.volume_backups import (
     OP_UNDO_RESTORE,
     BackupProgress,
 )
-from cluster.api.volume_transfer import (
+from shoal_common.api.storage.volume_transfer import (
     OP_COMMIT_STAGED,
     OP_DELIVER_FILES,
     OP_EXEC,

@@ -15,10 +15,10 @@ import stat
 from collections.abc import Collection, Iterable, Sequence
 from itertools import islice
 
-from cluster.aio import blocking_thread
-from cluster.api.errors import InvalidArgument, Unavailable
-from cluster.api.project_data import HostPathInfo
-from cluster.kernel.mountinfo import MountEntry, find_containing_mount, read_process_mounts
+from shoal_common.aio import blocking_thread
+from shoal_common.api.errors import InvalidArgument, Unavailable
+from shoal_common.api.stacks.project_data import HostPathInfo
+from shoal_common.kernel.mountinfo import MountEntry, find_containing_mount, read_process_mounts
 from worker.subprocesses import spawn_subprocess
 
 MAX_FILES_FOR_SIZE = 5_000

@@ -4,7 +4,7 @@ import asyncio
 import os
 from collections.abc import Mapping, Sequence
 
-from cluster.api.sticky_paths import is_host_path, sticky_path_error
+from shoal_common.api.storage.sticky_paths import is_host_path, sticky_path_error
 from worker.interfaces import EngineError, LocalVolume, VolumeStore, VolumeUser
 from worker.volumes import host_paths
 

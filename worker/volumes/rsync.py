@@ -16,13 +16,13 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from cluster.aio.byte_stream import ByteStream
-from cluster.aio.json_lines import JsonLineReader, encode_json_line
-from cluster.aio.supervise import scoped_task
-from cluster.api.errors import Unavailable
-from cluster.api.volume_transfer import SenderGreeting
-from cluster.http.connection import AsyncConnection
-from cluster.system.python import build_python_command
+from shoal_common.aio.byte_stream import ByteStream
+from shoal_common.aio.json_lines import JsonLineReader, encode_json_line
+from shoal_common.aio.supervise import scoped_task
+from shoal_common.api.errors import Unavailable
+from shoal_common.api.storage.volume_transfer import SenderGreeting
+from shoal_common.http.connection import AsyncConnection
+from shoal_common.system.python import build_python_command
 from worker.interfaces import CopyOptions, DirectoryInfo, EngineError
 from worker.subprocesses import check_installed, run_subprocess, spawn_subprocess
 from worker.volumes.host_paths import find_changed_file, measure_changed_size

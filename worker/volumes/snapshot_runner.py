@@ -11,9 +11,9 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
-from cluster.aio.clock import Clock
-from cluster.aio.supervise import scoped_task
-from cluster.text.escape import escape_control_chars
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.supervise import scoped_task
+from shoal_common.text.escape import escape_control_chars
 from worker.interfaces import DirectoryCopier, VolumeStore
 from worker.volumes import fs_snapshot
 from worker.volumes.freeze_tracker import FreezeTracker

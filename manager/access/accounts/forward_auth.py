@@ -13,8 +13,8 @@ expire with the session.
 
 import hmac
 
-from cluster.api.specs import SECOND
-from cluster.api.teams import Teams, Token, hash_token
+from shoal_common.api.access.teams import Teams, Token, hash_token
+from shoal_common.api.specs import SECOND
 
 TICKET_TTL = 60 * SECOND
 """Nanoseconds."""

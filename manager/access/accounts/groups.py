@@ -9,11 +9,11 @@ from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
-from cluster.api.accounts import DAY, MAX_SESSION_LIFETIME, Identity
-from cluster.api.changes import Put
-from cluster.api.teams import GROUP_PREFIX, PutMember, Team, TeamRole, Teams, is_group
 from manager.access.teams.scope import get_teams
 from manager.store.snapshot import Snapshot
+from shoal_common.api.access.accounts import DAY, MAX_SESSION_LIFETIME, Identity
+from shoal_common.api.access.teams import GROUP_PREFIX, PutMember, Team, TeamRole, Teams, is_group
+from shoal_common.api.changes import Put
 
 
 def has_groups(teams: Teams) -> bool:

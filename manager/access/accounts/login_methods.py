@@ -6,15 +6,15 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
-from cluster.aio.clock import Clock
-from cluster.api.errors import FailedPrecondition, NotFound
-from cluster.api.oidc_settings import OidcSettings, oidc_settings_from_labels
 from manager.access.accounts.groups import has_groups
 from manager.access.accounts.oidc import OIDCClient
 from manager.access.teams.scope import get_teams
 from manager.secrets.secret_consumers import get_usable_secret_data, parse_token
 from manager.store.snapshot import Snapshot
 from manager.web.routes import get_console_hostname
+from shoal_common.aio.clock import Clock
+from shoal_common.api.access.oidc_settings import OidcSettings, oidc_settings_from_labels
+from shoal_common.api.errors import FailedPrecondition, NotFound
 
 if TYPE_CHECKING:
     from manager.access.accounts.passkeys import Passkeys

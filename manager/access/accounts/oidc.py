@@ -19,17 +19,17 @@ from urllib.parse import quote, urlencode, urlsplit
 
 import msgspec
 
-from cluster.aio.clock import Clock
-from cluster.api.accounts import Identity, Passkey, Password
-from cluster.api.errors import Forbidden, ShoalError, Unauthorized, Unavailable
-from cluster.api.oidc_settings import OidcSettings
-from cluster.api.teams import GROUP_PREFIX, Teams, is_group, is_valid_user_name
-from cluster.api.values import Value
-from cluster.http.dial import describe_connection_error
-from cluster.http.external_client import request
-from cluster.http.protocol import RemoteProtocolError
-from cluster.http.trust import load_client_context
-from cluster.text.escape import escape_control_chars, truncate_preserving_urls
+from shoal_common.aio.clock import Clock
+from shoal_common.api.access.accounts import Identity, Passkey, Password
+from shoal_common.api.access.oidc_settings import OidcSettings
+from shoal_common.api.access.teams import GROUP_PREFIX, Teams, is_group, is_valid_user_name
+from shoal_common.api.errors import Forbidden, ShoalError, Unauthorized, Unavailable
+from shoal_common.api.values import Value
+from shoal_common.http.dial import describe_connection_error
+from shoal_common.http.external_client import request
+from shoal_common.http.protocol import RemoteProtocolError
+from shoal_common.http.trust import load_client_context
+from shoal_common.text.escape import escape_control_chars, truncate_preserving_urls
 
 REQUEST_TIMEOUT = 5.0
 """Timeout for each request to the provider, in seconds. A user is waiting for the result."""

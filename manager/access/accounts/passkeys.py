@@ -30,9 +30,9 @@ from fido2.webauthn import (
     UserVerificationRequirement,
 )
 
-from cluster.api.accounts import Passkey
-from cluster.api.errors import InvalidArgument, Unauthorized
-from cluster.api.specs import SECOND
+from shoal_common.api.access.accounts import Passkey
+from shoal_common.api.errors import InvalidArgument, Unauthorized
+from shoal_common.api.specs import SECOND
 
 logging.getLogger("fido2").setLevel(logging.WARNING)  # fido2 logs every credential used
 CHALLENGE_TTL = 5 * 60 * SECOND

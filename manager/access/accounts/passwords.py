@@ -14,7 +14,7 @@ import re
 import unicodedata
 from collections.abc import Iterable
 
-from cluster.api.errors import InvalidArgument
+from shoal_common.api.errors import InvalidArgument
 
 MIN_PASSWORD_LENGTH, MAX_PASSWORD_LENGTH = 12, 500
 ScryptCost = tuple[int, int, int]

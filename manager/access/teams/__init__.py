@@ -1,1 +1,4 @@
-"""Team RBAC: visibility, admission control and quotas. The data model is in `cluster.api.teams`."""
+"""Team RBAC: visibility, admission control and quotas.
+
+The data model is in `shoal_common.api.access.teams`.
+"""

@@ -12,41 +12,6 @@ from ipaddress import IPv4Network, ip_network
 
 from msgspec.structs import replace
 
-from cluster.api.changes import (
-    Change,
-    ChangeSet,
-    Expect,
-    ExpectPorts,
-    PruneDataVersions,
-    Put,
-    RecordRequest,
-    Remove,
-    TaskChange,
-)
-from cluster.api.commands import (
-    BackUpVolume,
-    ChangeTeams,
-    CreateConfig,
-    CreateNetwork,
-    CreateSecret,
-    CreateService,
-    DeployStack,
-    ObjectRef,
-    RestoreVolume,
-    SetBackupPolicy,
-    SetVolumePrimary,
-    StopVolumeJob,
-    UpdateService,
-    UserCommand,
-)
-from cluster.api.deployments import Deployment, Revision
-from cluster.api.errors import Details, Forbidden, NotFound, ShoalError
-from cluster.api.extensions import Extensions
-from cluster.api.features import CONFINED_SERVICES
-from cluster.api.labels import SHARED_NETWORK_LABEL
-from cluster.api.objects import Cluster, Config, Network, Secret, Service, Stack, Volume
-from cluster.api.specs import STACK_LABEL, NetworkSpec, StackSpec
-from cluster.api.states import Kind, TaskState
 from manager.access.teams.members import authorize_cluster_update, authorize_team_change
 from manager.access.teams.names import check_hostname_conflicts, check_traefik_names, check_traefik_upstreams
 from manager.access.teams.quotas import check_quota
@@ -71,6 +36,41 @@ from manager.access.teams.services import (
 from manager.store.apply import apply_change_set
 from manager.store.indexes import get_published_ports
 from manager.store.snapshot import Snapshot
+from shoal_common.api.changes import (
+    Change,
+    ChangeSet,
+    Expect,
+    ExpectPorts,
+    PruneDataVersions,
+    Put,
+    RecordRequest,
+    Remove,
+    TaskChange,
+)
+from shoal_common.api.commands import (
+    BackUpVolume,
+    ChangeTeams,
+    CreateConfig,
+    CreateNetwork,
+    CreateSecret,
+    CreateService,
+    DeployStack,
+    ObjectRef,
+    RestoreVolume,
+    SetBackupPolicy,
+    SetVolumePrimary,
+    StopVolumeJob,
+    UpdateService,
+    UserCommand,
+)
+from shoal_common.api.errors import Details, Forbidden, NotFound, ShoalError
+from shoal_common.api.features import CONFINED_SERVICES
+from shoal_common.api.labels import SHARED_NETWORK_LABEL
+from shoal_common.api.objects import Cluster, Config, Network, Secret, Service, Stack, Volume
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import STACK_LABEL, NetworkSpec, StackSpec
+from shoal_common.api.stacks.deployments import Deployment, Revision
+from shoal_common.api.states import Kind, TaskState
 
 _KEYWORD_DETAILS = frozenset({"field", "fields", "kind", "mode", "reason", "resource", "state"})
 """Error details whose values are API keywords, even if an object happens to have the same name."""

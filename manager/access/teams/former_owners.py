@@ -9,11 +9,6 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, ChangeSet, Put, Remove
-from cluster.api.features import FORMER_OWNERS
-from cluster.api.objects import Config, Network, Secret, Service
-from cluster.api.states import Kind
-from cluster.api.teams import Team
 from manager.access.teams.scope import (
     Scope,
     StackObject,
@@ -34,6 +29,11 @@ from manager.access.teams.services import (
 from manager.store.apply import apply_change_set
 from manager.store.indexes import get_spec_references
 from manager.store.snapshot import Snapshot
+from shoal_common.api.access.teams import Team
+from shoal_common.api.changes import Change, ChangeSet, Put, Remove
+from shoal_common.api.features import FORMER_OWNERS
+from shoal_common.api.objects import Config, Network, Secret, Service
+from shoal_common.api.states import Kind
 
 
 def record_former_owners(snapshot: Snapshot, changes: Sequence[Change]) -> tuple[Change, ...]:

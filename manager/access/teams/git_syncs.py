@@ -6,10 +6,10 @@ sync lasts only as long as that role.
 
 from msgspec.structs import replace
 
-from cluster.api.features import SYNC_ADMINISTRATORS
-from cluster.api.gitops import GitOpsState
 from manager.access.teams.scope import get_user_scope
 from manager.store.snapshot import Snapshot
+from shoal_common.api.features import SYNC_ADMINISTRATORS
+from shoal_common.api.stacks.gitops import GitOpsState
 
 
 def assign_sync(snapshot: Snapshot, sync: GitOpsState, user: str) -> GitOpsState:

@@ -11,12 +11,12 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from cluster.api.errors import Forbidden
-from cluster.api.notifications import is_public_service_receiver, parse_receivers
-from cluster.api.objects import Cluster
-from cluster.api.teams import PutMember, PutReceivers, Team, TeamChange, TeamRole, is_group
 from manager.access.teams.scope import Scope, get_teams
 from manager.store.snapshot import Snapshot
+from shoal_common.api.access.teams import PutMember, PutReceivers, Team, TeamChange, TeamRole, is_group
+from shoal_common.api.errors import Forbidden
+from shoal_common.api.objects import Cluster
+from shoal_common.api.operations.notifications import is_public_service_receiver, parse_receivers
 
 
 def authorize_team_change(scope: Scope, change: TeamChange) -> None:

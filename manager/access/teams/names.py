@@ -10,12 +10,6 @@ from fnmatch import fnmatchcase
 from itertools import product
 from typing import NamedTuple
 
-from cluster.api.errors import Forbidden
-from cluster.api.ids import Id
-from cluster.api.objects import Network, Service
-from cluster.api.specs import ServiceSpec
-from cluster.api.states import Kind
-from cluster.api.teams import Team
 from manager.access.teams import traefik
 from manager.access.teams.scope import (
     Scope,
@@ -28,6 +22,12 @@ from manager.access.teams.scope import (
 )
 from manager.store.snapshot import Snapshot
 from manager.web import routes as web_routes
+from shoal_common.api.access.teams import Team
+from shoal_common.api.errors import Forbidden
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Network, Service
+from shoal_common.api.specs import ServiceSpec
+from shoal_common.api.states import Kind
 
 _SAFE_PLACEHOLDER = re.compile(r"\{\{ *\.(Node|Service|Task)\.(Hostname|ID|Name|Slot) *\}\}")
 """Template placeholders whose values a member cannot choose freely, unlike labels and functions."""

@@ -9,23 +9,6 @@ from math import inf
 
 from msgspec.structs import replace
 
-from cluster.api.autoscale import resolve_autoscale
-from cluster.api.canaries import count_canaries
-from cluster.api.changes import Change, Put, Remove
-from cluster.api.errors import Forbidden
-from cluster.api.objects import Service, Template
-from cluster.api.specs import (
-    Limits,
-    Mode,
-    Reservations,
-    Resources,
-    ServiceSpec,
-    TaskSpec,
-    replica_count,
-    service_mode,
-)
-from cluster.api.states import Kind, UpdateState
-from cluster.api.teams import Team
 from manager.access.teams.scope import (
     find_competing_patterns,
     get_stack_patterns,
@@ -36,6 +19,23 @@ from manager.access.teams.scope import (
 )
 from manager.jobs import cronjob
 from manager.store.snapshot import Snapshot
+from shoal_common.api.access.teams import Team
+from shoal_common.api.changes import Change, Put, Remove
+from shoal_common.api.errors import Forbidden
+from shoal_common.api.objects import Service, Template
+from shoal_common.api.services.autoscale import resolve_autoscale
+from shoal_common.api.services.canaries import count_canaries
+from shoal_common.api.specs import (
+    Limits,
+    Mode,
+    Reservations,
+    Resources,
+    ServiceSpec,
+    TaskSpec,
+    replica_count,
+    service_mode,
+)
+from shoal_common.api.states import Kind, UpdateState
 
 ResourceUsage = tuple[int, int]
 """(nano CPUs, memory in bytes)."""

@@ -17,13 +17,20 @@ from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from cluster.api.certificates import ACME_EMAIL_LABEL, ACME_SERVER_LABEL
-from cluster.api.cluster_spec import STICKY_VOLUMES_LABEL, ClusterSpec
-from cluster.api.deployments import Deployment
-from cluster.api.ids import Id
-from cluster.api.image_updates import AUTO_UPDATE_AT
-from cluster.api.labels import SHARED_NETWORK_LABEL
-from cluster.api.objects import (
+from manager.store.indexes import IndexDraft
+from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from manager.store.tables import Map
+from manager.store.volume_stacks import get_volume_stacks
+from manager.web.routes import get_allocated_routes
+from shoal_common.api.access.root_ca import RootCA
+from shoal_common.api.access.teams import Team, TeamRole, Teams
+from shoal_common.api.cluster_spec import STICKY_VOLUMES_LABEL, ClusterSpec
+from shoal_common.api.ids import Id
+from shoal_common.api.images.image_updates import AUTO_UPDATE_AT
+from shoal_common.api.ingress.certificates import ACME_EMAIL_LABEL, ACME_SERVER_LABEL
+from shoal_common.api.ingress.web import CONSOLE_LABEL
+from shoal_common.api.labels import SHARED_NETWORK_LABEL
+from shoal_common.api.objects import (
     Certificate,
     Cluster,
     Config,
@@ -35,19 +42,12 @@ from cluster.api.objects import (
     Stack,
     Task,
 )
-from cluster.api.reports import NodeDescription
-from cluster.api.root_ca import RootCA
-from cluster.api.specs import STACK_LABEL, Labels, NodeSpec
-from cluster.api.states import Kind
-from cluster.api.sticky_paths import is_host_path
-from cluster.api.teams import Team, TeamRole, Teams
-from cluster.api.volume_stacks import get_implied_stack
-from cluster.api.web import CONSOLE_LABEL
-from manager.store.indexes import IndexDraft
-from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
-from manager.store.tables import Map
-from manager.store.volume_stacks import get_volume_stacks
-from manager.web.routes import get_allocated_routes
+from shoal_common.api.reports import NodeDescription
+from shoal_common.api.specs import STACK_LABEL, Labels, NodeSpec
+from shoal_common.api.stacks.deployments import Deployment
+from shoal_common.api.stacks.volume_stacks import get_implied_stack
+from shoal_common.api.states import Kind
+from shoal_common.api.storage.sticky_paths import is_host_path
 
 StackObject = Service | Secret | Config | Network | Stack
 Item = TypeVar("Item", Service, Secret, Config, Network, Stack)

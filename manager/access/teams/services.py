@@ -1,8 +1,9 @@
 """Service security policy for team members. Pure.
 
 A service could affect other teams through the host, a shared volume, a network alias or a label read by a
-controller. Options are therefore denied unless allowlisted: Shoal's in `cluster.api.service_options`, and
-Docker's in this module. New options are restricted to administrators by default.
+controller. Options are therefore denied unless allowlisted: Shoal's in
+`shoal_common.api.services.service_options`, and Docker's in this module. New options are restricted to
+administrators by default.
 """
 
 import re
@@ -12,31 +13,6 @@ from itertools import chain, filterfalse
 
 from msgspec.structs import replace
 
-from cluster.api.autoscale import is_external_autoscaler
-from cluster.api.cluster_spec import TRAEFIK_LABELS
-from cluster.api.errors import Forbidden, NotFound
-from cluster.api.extensions import DeviceRequest, Extensions, options_by_field
-from cluster.api.ids import Id
-from cluster.api.images import directory_image_repository, directory_image_tag
-from cluster.api.log_retention import LogOrigin
-from cluster.api.objects import Config, Network, Secret, Service, Task, Template
-from cluster.api.run_options import RunOptions
-from cluster.api.service_options import OPTIONS, RUN_OPTIONS
-from cluster.api.specs import (
-    STACK_LABEL,
-    ContainerSpec,
-    Mode,
-    Mount,
-    Privileges,
-    SELinuxContext,
-    ServiceSpec,
-    TaskSpec,
-    replica_count,
-    service_mode,
-)
-from cluster.api.states import Kind
-from cluster.api.templates import TemplateContext, TemplateError, build_template_data, expand_template
-from cluster.api.web import Web
 from manager.access.host_access import find_access_outside_allowlist
 from manager.access.teams.names import (
     Violation,
@@ -63,6 +39,36 @@ from manager.secrets.secret_consumers import iter_secret_consumers
 from manager.store.indexes import Reference, get_spec_references
 from manager.store.snapshot import Snapshot
 from manager.web import routes
+from shoal_common.api.cluster_spec import TRAEFIK_LABELS
+from shoal_common.api.errors import Forbidden, NotFound
+from shoal_common.api.ids import Id
+from shoal_common.api.images.images import directory_image_repository, directory_image_tag
+from shoal_common.api.ingress.web import Web
+from shoal_common.api.objects import Config, Network, Secret, Service, Task, Template
+from shoal_common.api.services.autoscale import is_external_autoscaler
+from shoal_common.api.services.extensions import DeviceRequest, Extensions, options_by_field
+from shoal_common.api.services.log_retention import LogOrigin
+from shoal_common.api.services.run_options import RunOptions
+from shoal_common.api.services.service_options import OPTIONS, RUN_OPTIONS
+from shoal_common.api.services.templates import (
+    TemplateContext,
+    TemplateError,
+    build_template_data,
+    expand_template,
+)
+from shoal_common.api.specs import (
+    STACK_LABEL,
+    ContainerSpec,
+    Mode,
+    Mount,
+    Privileges,
+    SELinuxContext,
+    ServiceSpec,
+    TaskSpec,
+    replica_count,
+    service_mode,
+)
+from shoal_common.api.states import Kind
 
 _ALLOWED_EXTENSIONS = {"run", *options_by_field(option for option in OPTIONS if option.for_teams)}
 """`Extensions` fields that team members may set."""
@@ -607,7 +613,9 @@ def _build_source_pattern(source: str) -> str:
 def _mounts_volume(service: Service, source: str) -> bool:
     """Return True if the service mounts the volume, or could if either name is a template."""
     prefix, is_template, _ = source.partition("{{")
-    anonymous_prefix = f"{service.spec.name}."  # see `cluster.api.replicas.anonymous_volume_name`
+    anonymous_prefix = (
+        f"{service.spec.name}."  # see `shoal_common.api.services.replicas.anonymous_volume_name`
+    )
     if source.startswith(anonymous_prefix):
         return True
     names = [

@@ -9,8 +9,8 @@ from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from urllib.parse import urlsplit
 
-from cluster.text.hostnames import normalize_hostname
 from manager.web.traefik.rules import parse_rule
+from shoal_common.text.hostnames import normalize_hostname
 
 ANY_HOST = "**"
 """Wildcard for all hostnames. `**.example.org` matches subdomains at any depth."""

@@ -2,14 +2,14 @@
 
 from collections.abc import Iterator, Sequence
 
-from cluster.api.autoscale import AUTOSCALER_MAX_LABEL, Autoscale, resolve_autoscale
-from cluster.api.contracts import AutoscaleReport
-from cluster.api.objects import Service
-from cluster.api.specs import replica_count
-from cluster.api.states import Kind
 from manager.diagnostics.checks.slot_scan import SlotScan
 from manager.diagnostics.problem import Problem, Remediation
 from manager.store.snapshot import Snapshot
+from shoal_common.api.contracts import AutoscaleReport
+from shoal_common.api.objects import Service
+from shoal_common.api.services.autoscale import AUTOSCALER_MAX_LABEL, Autoscale, resolve_autoscale
+from shoal_common.api.specs import replica_count
+from shoal_common.api.states import Kind
 
 MAX_GROWTH_FACTOR = 2
 """Cap on the suggested maximum, as a multiple of the current maximum. Guards against outlier measurements."""

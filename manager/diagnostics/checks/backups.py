@@ -6,15 +6,6 @@ from shlex import join, quote
 
 from msgspec.structs import replace
 
-from cluster.api.cluster_backups import LOST_NODE, PENDING_RESTORE_NODE
-from cluster.api.errors import ShoalError
-from cluster.api.features import BACKUP_POLICIES
-from cluster.api.ids import Id
-from cluster.api.objects import Volume
-from cluster.api.specs import SECOND
-from cluster.api.states import Kind
-from cluster.api.sticky_paths import is_host_path
-from cluster.api.volumes import CANCELED_BY_USER, SCHEDULE_OFF, SERVICE_RESTORE_FAILED, RestorePhase
 from manager.controlapi.backup_repository import BACKUP_SETUP_COMMAND, get_backup_settings
 from manager.controlapi.backups import format_skipped_restore_command
 from manager.controlapi.volume_moves import resolve_pinned_volume
@@ -33,6 +24,20 @@ from manager.volumes.cluster_backups.coverage import (
 )
 from manager.volumes.cluster_backups.plan import list_failed_volumes
 from manager.volumes.schedules import find_scheduled_backups
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.features import BACKUP_POLICIES
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Volume
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import Kind
+from shoal_common.api.storage.cluster_backups import LOST_NODE, PENDING_RESTORE_NODE
+from shoal_common.api.storage.sticky_paths import is_host_path
+from shoal_common.api.storage.volumes import (
+    CANCELED_BY_USER,
+    SCHEDULE_OFF,
+    SERVICE_RESTORE_FAILED,
+    RestorePhase,
+)
 
 FAILURE_REPORT_PERIOD = 24 * 3600 * SECOND
 """How long a failed manual backup or restore is reported."""

@@ -9,11 +9,6 @@ from functools import cache
 
 from msgspec.structs import replace
 
-from cluster.api.deployments import DeploymentState, Revision
-from cluster.api.ids import Id
-from cluster.api.objects import Service
-from cluster.api.specs import STACK_LABEL
-from cluster.api.states import Kind
 from manager.deployments.auto_rollback import was_modified
 from manager.diagnostics.checks.deployments import (
     add_origin,
@@ -26,6 +21,11 @@ from manager.orchestrator.peer_discovery import explain_discovery_deadlock
 from manager.store.revisions import find_project
 from manager.store.snapshot import Snapshot
 from manager.store.update_order import is_rolling_back
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service
+from shoal_common.api.specs import STACK_LABEL
+from shoal_common.api.stacks.deployments import DeploymentState, Revision
+from shoal_common.api.states import Kind
 
 _SYMPTOMS = (
     "image-gone",

@@ -5,10 +5,6 @@ from itertools import chain
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from cluster.api.certificates import AcmeFailure, AcmeFailureKind, AcmeSettings
-from cluster.api.ids import Id
-from cluster.api.objects import Certificate
-from cluster.api.states import Kind
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.store.snapshot import Snapshot
 from manager.web.certificates.messages import SET_EMAIL_COMMAND, format_date, format_retry_time
@@ -20,6 +16,10 @@ from manager.web.certificates.selection import (
     iter_host_certificates,
 )
 from manager.web.routes import get_console_hostname
+from shoal_common.api.ids import Id
+from shoal_common.api.ingress.certificates import AcmeFailure, AcmeFailureKind, AcmeSettings
+from shoal_common.api.objects import Certificate
+from shoal_common.api.states import Kind
 
 
 class CertificateState(NamedTuple):

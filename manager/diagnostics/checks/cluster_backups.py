@@ -5,8 +5,6 @@ from shlex import quote
 
 from msgspec.structs import replace
 
-from cluster.api.cluster_backups import PENDING_RESTORE_NODE, ClusterBackups, ClusterRestore
-from cluster.api.states import Kind
 from manager.controlapi.backup_repository import BACKUP_SETUP_COMMAND
 from manager.controlapi.cluster_backups import get_repository_access
 from manager.diagnostics.checks.backups import RETRY_NOTE, has_missed_two_runs, suggest_schedule
@@ -21,6 +19,8 @@ from manager.volumes.cluster_backups.coverage import (
     get_enabled_backups,
 )
 from manager.volumes.cluster_backups.plan import ONLY_SUSPECT, describe_failures, list_failed_volumes
+from shoal_common.api.states import Kind
+from shoal_common.api.storage.cluster_backups import PENDING_RESTORE_NODE, ClusterBackups, ClusterRestore
 
 _RUN = Remediation(
     code="back_up_cluster", text="Fix the cause, then back up again", command="shoal cluster backup run"

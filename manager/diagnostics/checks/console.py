@@ -5,9 +5,6 @@ Ingress outages and certificate issuance failures are reported for all hostnames
 
 from collections.abc import Iterator
 
-from cluster.api.features import SWARM_CONSOLE
-from cluster.api.states import Kind
-from cluster.api.web import TRUSTED_PROXIES_LABEL
 from manager.access.teams.scope import get_teams
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.store.snapshot import Snapshot
@@ -15,6 +12,9 @@ from manager.web.certificates.messages import SET_EMAIL_COMMAND
 from manager.web.certificates.plan import get_acme_settings
 from manager.web.certificates.selection import find_best_certificate
 from manager.web.routes import OUTDATED_NODE_REASON, get_console_hostname, list_ingress_nodes
+from shoal_common.api.features import SWARM_CONSOLE
+from shoal_common.api.ingress.web import TRUSTED_PROXIES_LABEL
+from shoal_common.api.states import Kind
 
 
 def check_invitation_link(snapshot: Snapshot, now: int) -> Iterator[str]:

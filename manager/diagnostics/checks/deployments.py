@@ -5,11 +5,6 @@ from collections.abc import Collection, Iterator
 
 from msgspec.structs import replace
 
-from cluster.api.commands import RollbackStack
-from cluster.api.deployments import Deployment, DeploymentState, Revision, format_rollback_command
-from cluster.api.ids import Id
-from cluster.api.progress import ProgressState
-from cluster.api.states import Kind, UpdateState
 from manager.deployments.auto_rollback import ROLLBACK_FAILED
 from manager.deployments.progress import get_service_progress
 from manager.diagnostics.admission import is_admitted
@@ -18,6 +13,11 @@ from manager.diagnostics.problem import Problem, Remediation
 from manager.store.image_versions import omit_image_copy_hint
 from manager.store.revisions import describe_origin, find_rollback_cause, has_failed
 from manager.store.snapshot import Snapshot
+from shoal_common.api.commands import RollbackStack
+from shoal_common.api.ids import Id
+from shoal_common.api.services.progress import ProgressState
+from shoal_common.api.stacks.deployments import Deployment, DeploymentState, Revision, format_rollback_command
+from shoal_common.api.states import Kind, UpdateState
 
 
 def check_deployments(

@@ -4,13 +4,18 @@ import shlex
 from collections.abc import Iterator
 from typing import assert_never
 
-from cluster.api.dns_failover import MAX_HOSTNAMES, DnsName, DnsObstacle, list_configured_providers
-from cluster.api.dns_providers import TESTED_PROVIDERS, ZONE_REWRITING_PROVIDERS
-from cluster.api.states import Kind
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.store.snapshot import Snapshot
 from manager.web.dns_records import nodes, plan
 from manager.web.dns_records.monitor import list_monitored_hostnames
+from shoal_common.api.ingress.dns_failover import (
+    MAX_HOSTNAMES,
+    DnsName,
+    DnsObstacle,
+    list_configured_providers,
+)
+from shoal_common.api.ingress.dns_providers import TESTED_PROVIDERS, ZONE_REWRITING_PROVIDERS
+from shoal_common.api.states import Kind
 
 LONG_TTL = 600
 """Seconds above which a TTL defeats failover."""

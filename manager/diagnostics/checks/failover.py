@@ -4,13 +4,6 @@ from collections.abc import Iterator
 from shlex import quote
 from typing import assert_never
 
-from cluster.api.features import FENCING
-from cluster.api.fencing import NodeOutage
-from cluster.api.objects import Node, Volume
-from cluster.api.specs import SECOND
-from cluster.api.states import Kind, NodeState
-from cluster.api.sticky_paths import describe_volume
-from cluster.text.humanize import format_utc_time
 from manager.controlapi.volume_replicas import find_services_using_volume, find_unfenced_service
 from manager.diagnostics.admission import can_set_primary
 from manager.diagnostics.problem import Problem, Remediation
@@ -20,6 +13,13 @@ from manager.store.volumes import format_node_name
 from manager.volumes.replication import failover
 from manager.volumes.replication.failover import BlockerCause, FailoverBlocker
 from manager.volumes.replication.plan import require_replica
+from shoal_common.api.features import FENCING
+from shoal_common.api.objects import Node, Volume
+from shoal_common.api.services.fencing import NodeOutage
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import Kind, NodeState
+from shoal_common.api.storage.sticky_paths import describe_volume
+from shoal_common.text.humanize import format_utc_time
 
 FENCING_CONFIRMATION_TIMEOUT = 60 * SECOND
 """How long a connected node may take to confirm `--on-disconnect stop` before it is reported."""

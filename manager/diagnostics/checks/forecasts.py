@@ -9,12 +9,6 @@ from datetime import UTC, datetime
 from math import inf
 from shlex import quote
 
-from cluster.api.ids import Id
-from cluster.api.objects import Node
-from cluster.api.reports import DISK_PROBLEM
-from cluster.api.specs import SECOND
-from cluster.api.states import Kind, NodeState
-from cluster.text.humanize import humanize_future_time
 from manager.diagnostics.problem import Problem, Remediation, RemediationAction
 from manager.load.utilization_history import Forecast, memory_limit
 from manager.store.snapshot import Snapshot
@@ -23,6 +17,12 @@ from manager.volumes.schedules import find_scheduled_backups
 from manager.web.certificates.messages import format_retry_time
 from manager.web.certificates.plan import find_managed_names, get_acme_settings, get_attempt
 from manager.web.certificates.selection import EXPIRY_WARNING_PERIOD, iter_host_certificates
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node
+from shoal_common.api.reports import DISK_PROBLEM
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import Kind, NodeState
+from shoal_common.text.humanize import humanize_future_time
 
 FORECAST_PREFIX = "soon-"
 """Prefix of the problem type of every forecast."""

@@ -6,12 +6,12 @@ Warnings about the deployed commit are reported as notes, because a sync has no 
 
 from collections.abc import Iterator
 
-from cluster.api.deployments import DeploymentState
-from cluster.api.gitops import IMAGE_MISSING, ROLLED_BACK
-from cluster.api.states import Kind
-from cluster.text.humanize import format_count
 from manager.diagnostics.problem import Problem, Remediation
 from manager.store.snapshot import Snapshot
+from shoal_common.api.stacks.deployments import DeploymentState
+from shoal_common.api.stacks.gitops import IMAGE_MISSING, ROLLED_BACK
+from shoal_common.api.states import Kind
+from shoal_common.text.humanize import format_count
 
 
 def check_gitops_stacks(snapshot: Snapshot) -> Iterator[Problem]:

@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 from itertools import chain
 
-from cluster.api.states import Kind
 from manager.access.host_access import find_forbidden_access
 from manager.diagnostics.problem import MAX_LISTED_NAMES, Problem, Remediation, format_name_list
 from manager.store.snapshot import Snapshot
+from shoal_common.api.states import Kind
 
 
 def check_host_access(snapshot: Snapshot) -> Iterator[Problem]:

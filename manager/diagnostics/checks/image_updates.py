@@ -2,13 +2,13 @@
 
 from collections.abc import Iterator
 
-from cluster.api.image_updates import try_parse_update_policy
-from cluster.api.specs import SECOND
-from cluster.api.states import Kind
 from manager.diagnostics.checks.registry_login import suggest_ecr_login
 from manager.diagnostics.problem import Problem, Remediation
 from manager.image_updates.reasons import describe_newer_image, format_update_command
 from manager.store.snapshot import Snapshot
+from shoal_common.api.images.image_updates import try_parse_update_policy
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import Kind
 
 REGISTRY_FAILURE_GRACE_PERIOD = 26 * 3600 * SECOND
 """Nanoseconds after which a failing registry poll is escalated from a note to a problem. Covers two daily

@@ -6,14 +6,6 @@ scaled to 0 has no containers, so `docker system prune -af` deletes its image an
 
 from collections.abc import Collection, Iterator, Mapping
 
-from cluster.api.ids import Id
-from cluster.api.images import (
-    FROM_NODES,
-    FROM_NODES_AUTO,
-    strip_digest,
-)
-from cluster.api.objects import Service
-from cluster.api.states import Kind, NodeState, TaskState
 from manager.deployments.images import find_shared_images, iter_service_versions, iter_shared_images
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.jobs.cron import next_run_time
@@ -26,6 +18,14 @@ from manager.streams.image_sources import (
     list_image_sharing_nodes,
 )
 from manager.streams.stream_broker import get_node_name
+from shoal_common.api.ids import Id
+from shoal_common.api.images.images import (
+    FROM_NODES,
+    FROM_NODES_AUTO,
+    strip_digest,
+)
+from shoal_common.api.objects import Service
+from shoal_common.api.states import Kind, NodeState, TaskState
 
 
 def list_prunable_images(snapshot: Snapshot) -> frozenset[str]:

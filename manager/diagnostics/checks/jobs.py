@@ -5,16 +5,16 @@ A failed job has no missing tasks, so no other check detects it.
 
 from collections.abc import Iterator, Sequence
 
-from cluster.api.objects import Service
-from cluster.api.schedules import JobRun, RunState
-from cluster.api.specs import SECOND
-from cluster.api.states import Kind
 from manager.diagnostics.explain_service import find_global_service_rejections
 from manager.diagnostics.problem import Problem, Remediation
 from manager.jobs.cron import next_run_time
 from manager.jobs.messages import format_run_failure, format_schedule_time, get_schedule_error
 from manager.jobs.states import get_active_run, would_run_overlap
 from manager.store.snapshot import Snapshot
+from shoal_common.api.objects import Service
+from shoal_common.api.services.schedules import JobRun, RunState
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import Kind
 
 STUCK_RUN_THRESHOLD = 3600 * SECOND
 """Nanoseconds after which a run is considered stuck, provided that it caused a later run to be skipped."""

@@ -7,10 +7,10 @@ recovers.
 import re
 from collections.abc import Iterator
 
-from cluster.api.reports import LOOP_FAILURE
-from cluster.api.states import Kind, NodeState
 from manager.diagnostics.problem import Problem, Remediation
 from manager.store.snapshot import Snapshot
+from shoal_common.api.reports import LOOP_FAILURE
+from shoal_common.api.states import Kind, NodeState
 
 _FAILURE_PATTERN = re.compile(
     LOOP_FAILURE.format(name="(?P<name>.+?)", impact="(?P<without>.+?)", reason="(?P<reason>.+)"), re.DOTALL

@@ -6,12 +6,12 @@ again.
 
 from collections.abc import Collection, Iterator, Sequence
 
-from cluster.api.ids import Id
-from cluster.api.objects import Node
-from cluster.api.reports import MANAGER_FAILURE_PREFIX
-from cluster.api.states import Kind, NodeState
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.store.snapshot import Snapshot
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node
+from shoal_common.api.reports import MANAGER_FAILURE_PREFIX
+from shoal_common.api.states import Kind, NodeState
 
 UNREACHABLE_MANAGERS_PREFIX = "this leader does not reach the managers at "
 """Prefix of the leader's report, followed by the managers' addresses."""

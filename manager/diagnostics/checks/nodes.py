@@ -11,21 +11,6 @@ from math import ceil
 from operator import attrgetter
 from shlex import quote
 
-from cluster.api.objects import Node
-from cluster.api.reports import (
-    LOOP_FAILURE_PREFIX,
-    LOST_ADDRESS_PREFIX,
-    MANAGER_FAILURE_PREFIX,
-    PORT_CONFLICT,
-    SSH_PORT_ADVICE,
-    is_ssh_conflict,
-)
-from cluster.api.specs import SECOND
-from cluster.api.states import Availability, Kind, NodeState, Role
-from cluster.api.sticky_paths import describe_volume
-from cluster.api.web import INGRESS_UNAVAILABLE_PREFIX
-from cluster.api.wireguard import WIREGUARD_PORT
-from cluster.rpc.identity import parse_issuer
 from manager.ca.trust import get_issuing_ca
 from manager.diagnostics.admission import can_change_role, can_remove_node
 from manager.diagnostics.checks.managers import UNREACHABLE_MANAGERS_PREFIX
@@ -34,18 +19,33 @@ from manager.store.indexes import slot_of
 from manager.store.maintenance import is_rebooting, is_upgrading
 from manager.store.snapshot import Snapshot
 from manager.store.unconfirmed_tasks import AWAITING_RECONNECT_MESSAGE
+from shoal_common.api.ingress.web import INGRESS_UNAVAILABLE_PREFIX
+from shoal_common.api.network.wireguard import WIREGUARD_PORT
+from shoal_common.api.objects import Node
+from shoal_common.api.reports import (
+    LOOP_FAILURE_PREFIX,
+    LOST_ADDRESS_PREFIX,
+    MANAGER_FAILURE_PREFIX,
+    PORT_CONFLICT,
+    SSH_PORT_ADVICE,
+    is_ssh_conflict,
+)
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import Availability, Kind, NodeState, Role
+from shoal_common.api.storage.sticky_paths import describe_volume
+from shoal_common.rpc.identity import parse_issuer
 
 _PORT_CONFLICT_PATTERN = re.compile(
     PORT_CONFLICT.format(port=r"(?P<port>\S+)", service="(?P<service>.+?)", program="(?P<who>.+)")
 )
-"""Matches the port conflict message of `data_plane.problem_reporter`.
+"""Matches the port conflict message of `worker.data_plane.problem_reporter`.
 
 `check_port_conflicts` groups these messages by port.
 """
 _PROBE_FEATURE_LEVEL = 8
 """Minimum feature level at which a node responds to connectivity probes regardless of its firewall.
 
-See `data_plane.plan.published_ports`.
+See `worker.data_plane.plan.published_ports`.
 """
 _NUMBER_PATTERN = re.compile(r"\d[\d.,]*")
 """Matches numbers in a node's message.

@@ -4,17 +4,17 @@ from collections.abc import Sequence
 from itertools import chain
 from shlex import quote
 
-from cluster.api.constraints import matches_constraint, matches_constraints
-from cluster.api.ids import Id
-from cluster.api.objects import Node, Service
-from cluster.api.specs import Mount, ServiceSpec
-from cluster.api.states import Availability
-from cluster.text.humanize import join_names
 from manager.diagnostics.problem import Remediation, RemediationAction
 from manager.orchestrator.drift import get_placement_constraints, is_node_down
 from manager.scheduler.explain import NodeRejection, find_bind_mount_node
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import VolumeUsers, format_node_name, get_movable_volumes
+from shoal_common.api.constraints import matches_constraint, matches_constraints
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node, Service
+from shoal_common.api.specs import Mount, ServiceSpec
+from shoal_common.api.states import Availability
+from shoal_common.text.humanize import join_names
 
 _LABEL_PREFIX = "node.labels."
 _NETWORK_FS_TYPES = frozenset({"nfs", "nfs4", "cifs"})

@@ -2,7 +2,12 @@
 
 from collections.abc import Iterator
 
-from cluster.api.notifications import (
+from manager.access.teams.scope import get_teams
+from manager.diagnostics.problem import Problem, Remediation
+from manager.secrets.secret_consumers import get_usable_secret_data, parse_receiver
+from manager.store.snapshot import Snapshot
+from shoal_common.api.objects import Cluster
+from shoal_common.api.operations.notifications import (
     DeliveryFailure,
     NotificationState,
     Receiver,
@@ -12,14 +17,9 @@ from cluster.api.notifications import (
     parse_receivers,
     parse_secret_address,
 )
-from cluster.api.objects import Cluster
-from cluster.api.specs import SECOND
-from cluster.api.states import Kind
-from cluster.text.humanize import format_count
-from manager.access.teams.scope import get_teams
-from manager.diagnostics.problem import Problem, Remediation
-from manager.secrets.secret_consumers import get_usable_secret_data, parse_receiver
-from manager.store.snapshot import Snapshot
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import Kind
+from shoal_common.text.humanize import format_count
 
 RECEIVER_FAILURE_TYPE = "notify"
 """Problem type for a failing receiver. Qualified by the receiver key."""

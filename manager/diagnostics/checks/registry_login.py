@@ -5,9 +5,9 @@ A service stores the registry password from its deployment, but ECR passwords ex
 
 import re
 
-from cluster.api.objects import Service
 from manager.diagnostics.problem import Remediation
 from manager.store.image_versions import get_spec_image
+from shoal_common.api.objects import Service
 
 _ECR_REGISTRY_PATTERN = re.compile(
     r"(\d{12}\.dkr[.-]ecr(?:-fips)?\.([a-z0-9-]+)\.(?:amazonaws\.com(?:\.cn)?|on\.aws))/"

@@ -3,8 +3,6 @@
 from collections.abc import Iterator, Sequence
 from shlex import quote
 
-from cluster.api.objects import Node, Service
-from cluster.api.states import Kind
 from manager.diagnostics.explain_identity import LostReplica, find_lost_replicas, format_rebuild_delay
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.orchestrator.drift import is_node_schedulable
@@ -13,6 +11,8 @@ from manager.store.identity import iter_replica_nodes
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import format_node_name, get_pinned_volumes
 from manager.volumes.moves.plan import plan_move_start
+from shoal_common.api.objects import Node, Service
+from shoal_common.api.states import Kind
 
 
 def check_replica_identity(snapshot: Snapshot) -> Iterator[Problem]:

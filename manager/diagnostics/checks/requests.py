@@ -5,11 +5,6 @@ from itertools import pairwise
 
 from msgspec.structs import replace
 
-from cluster.api.objects import Service
-from cluster.api.specs import SECOND
-from cluster.api.states import Kind, UpdateState
-from cluster.api.traffic import RequestCounts, sum_counts
-from cluster.text.percentages import format_percentage, parse_percentage
 from manager.diagnostics.checks.services import suggest_rollback
 from manager.diagnostics.problem import Problem, Remediation
 from manager.orchestrator.policies import was_checked_for_errors
@@ -25,6 +20,11 @@ from manager.web.traffic import (
     list_failing_paths,
     measure_stall,
 )
+from shoal_common.api.ingress.traffic import RequestCounts, sum_counts
+from shoal_common.api.objects import Service
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import Kind, UpdateState
+from shoal_common.text.percentages import format_percentage, parse_percentage
 
 DEFAULT_ERROR_THRESHOLD = "5%"
 RECOVERY_PERIOD, RECOVERY_REQUESTS = 60, 50

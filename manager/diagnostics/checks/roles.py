@@ -2,12 +2,12 @@
 
 from collections.abc import Iterator
 
-from cluster.api.objects import Service
-from cluster.api.specs import SECOND
-from cluster.api.states import TaskState
 from manager.diagnostics.explain_roles import find_role_problem
 from manager.diagnostics.problem import Problem
 from manager.store.snapshot import Snapshot
+from shoal_common.api.objects import Service
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import TaskState
 
 NO_PRIMARY_GRACE_PERIOD = 30 * SECOND
 """How long an election may take before it is reported."""

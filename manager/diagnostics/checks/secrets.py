@@ -5,8 +5,6 @@ Secret updates are validated, so invalid data can only come from an older releas
 
 from collections.abc import Iterator
 
-from cluster.api.objects import Secret
-from cluster.api.states import Kind
 from manager.diagnostics.problem import Problem, Remediation
 from manager.secrets.secret_consumers import (
     SecretConsumer,
@@ -15,6 +13,8 @@ from manager.secrets.secret_consumers import (
     iter_secret_consumers,
 )
 from manager.store.snapshot import Snapshot
+from shoal_common.api.objects import Secret
+from shoal_common.api.states import Kind
 
 
 def check_secrets(snapshot: Snapshot) -> Iterator[Problem]:

@@ -7,15 +7,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from cluster.api.constraints import Constraint
-from cluster.api.deployments import DeploymentSource, format_rollback_command
-from cluster.api.exit_reasons import OUT_OF_MEMORY, format_task_error
-from cluster.api.ids import Id
-from cluster.api.images import strip_digest
-from cluster.api.objects import Network, Service, Task, UpdateStatus
-from cluster.api.specs import SECOND, STACK_LABEL, Mode, ServiceSpec
-from cluster.api.states import Kind, NodeState, TaskState, UpdateState
-from cluster.api.update_codes import UpdateCode, get_update_code, get_update_failure
 from manager.allocator.context import list_swarm_attachments
 from manager.diagnostics.checks.autoscaling import suggest_lower_max_replicas
 from manager.diagnostics.checks.placement import (
@@ -54,6 +45,15 @@ from manager.store.indexes import slot_of
 from manager.store.revisions import find_project, has_failed
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import format_node_name
+from shoal_common.api.constraints import Constraint
+from shoal_common.api.ids import Id
+from shoal_common.api.images.images import strip_digest
+from shoal_common.api.objects import Network, Service, Task, UpdateStatus
+from shoal_common.api.services.exit_reasons import OUT_OF_MEMORY, format_task_error
+from shoal_common.api.specs import SECOND, STACK_LABEL, Mode, ServiceSpec
+from shoal_common.api.stacks.deployments import DeploymentSource, format_rollback_command
+from shoal_common.api.states import Kind, NodeState, TaskState, UpdateState
+from shoal_common.api.update_codes import UpdateCode, get_update_code, get_update_failure
 
 MAX_SCHEDULING_ANALYSES = 10
 """Maximum number of pending-task problems that get a per-node scheduling analysis, which is expensive."""

@@ -5,12 +5,6 @@ from itertools import pairwise
 
 from msgspec import Struct
 
-from cluster.aio.steps import Steps, iter_batches
-from cluster.api.ids import Id
-from cluster.api.objects import Service, Task
-from cluster.api.port_mismatch import PortMismatch
-from cluster.api.specs import SECOND, Mode, replica_count, service_mode
-from cluster.api.states import NodeState, TaskState
 from manager.diagnostics.explain_task import (
     explain_no_restart,
     find_stranded_data,
@@ -23,6 +17,12 @@ from manager.orchestrator.working_version import has_crashed, has_quit, takes_tr
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import get_pinned_volumes, is_volume_blocked
+from shoal_common.aio.time_slicing import Steps, iter_batches
+from shoal_common.api.ids import Id
+from shoal_common.api.network.port_mismatch import PortMismatch
+from shoal_common.api.objects import Service, Task
+from shoal_common.api.specs import SECOND, Mode, replica_count, service_mode
+from shoal_common.api.states import NodeState, TaskState
 
 FAILURE_WINDOW = 600 * SECOND
 """Sliding window in which failures are counted."""

@@ -9,11 +9,6 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from cluster.api.constraints import matches_constraints
-from cluster.api.objects import Service, Task
-from cluster.api.sidecars import parse_main_service
-from cluster.api.specs import Mode, replica_count, service_mode
-from cluster.api.states import Kind, TaskState
 from manager.diagnostics.checks.nodes import suggest_removal
 from manager.diagnostics.checks.slot_scan import SLOW_START_THRESHOLD
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
@@ -30,6 +25,11 @@ from manager.orchestrator.policies import is_updating
 from manager.orchestrator.sidecars import explain_missing_sidecar_tasks, get_sidecar_template
 from manager.store.sidecars import find_main_service
 from manager.store.snapshot import Snapshot
+from shoal_common.api.constraints import matches_constraints
+from shoal_common.api.objects import Service, Task
+from shoal_common.api.services.sidecars import parse_main_service
+from shoal_common.api.specs import Mode, replica_count, service_mode
+from shoal_common.api.states import Kind, TaskState
 
 
 def annotate_blocked_services(snapshot: Snapshot, problems: Iterable[Problem], now: int) -> Iterator[Problem]:

@@ -9,9 +9,6 @@ from itertools import chain
 
 from msgspec import Struct
 
-from cluster.aio.steps import run_at_once
-from cluster.api.contracts import AutoscaleReport
-from cluster.api.ids import Id
 from manager.diagnostics.checks.autoscaling import check_autoscaling
 from manager.diagnostics.checks.backups import check_backups
 from manager.diagnostics.checks.causes import merge_findings
@@ -49,6 +46,9 @@ from manager.diagnostics.problem import Problem
 from manager.load.utilization_history import Forecast
 from manager.store.snapshot import Snapshot
 from manager.web.traffic import TrafficHistory
+from shoal_common.aio.time_slicing import run_at_once
+from shoal_common.api.contracts import AutoscaleReport
+from shoal_common.api.ids import Id
 
 
 class ClusterStatus(Struct, frozen=True, kw_only=True, gc=False):

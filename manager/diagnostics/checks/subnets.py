@@ -2,11 +2,15 @@
 
 from collections.abc import Iterator
 
-from cluster.api.address_pools import find_hidden_network, format_renumbering_advice, guess_private_networks
-from cluster.api.states import Kind
 from manager.allocator.subnets import parse_ipv4_network
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.store.snapshot import Snapshot
+from shoal_common.api.network.address_pools import (
+    find_hidden_network,
+    format_renumbering_advice,
+    guess_private_networks,
+)
+from shoal_common.api.states import Kind
 
 
 def check_subnets(snapshot: Snapshot) -> Iterator[Problem]:

@@ -3,15 +3,15 @@
 from collections.abc import Iterator
 from shlex import quote
 
-from cluster.api.objects import Service, Task
-from cluster.api.port_mismatch import PortMismatch
-from cluster.api.states import Kind
 from manager.diagnostics.checks.services import is_in_project
 from manager.diagnostics.checks.slot_scan import SLOW_START_THRESHOLD, SlotScan, has_closed_port
 from manager.diagnostics.explain_task import explain_ipv6_mismatch
 from manager.diagnostics.problem import Problem, Remediation
 from manager.store.snapshot import Snapshot
 from manager.web.routes import get_allocated_routes, list_target_ports
+from shoal_common.api.network.port_mismatch import PortMismatch
+from shoal_common.api.objects import Service, Task
+from shoal_common.api.states import Kind
 
 
 def check_task_ports(snapshot: Snapshot, scan: SlotScan, now: int) -> Iterator[Problem]:

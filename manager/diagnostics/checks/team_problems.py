@@ -8,7 +8,6 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from cluster.api.states import Kind
 from manager.access.teams.hints import redact_hints
 from manager.access.teams.scope import Scope
 from manager.diagnostics.checks.status import ClusterStatus, build_cluster_status
@@ -16,6 +15,7 @@ from manager.diagnostics.problem import Problem, Remediation
 from manager.load.utilization_history import Forecast
 from manager.store.snapshot import Snapshot
 from manager.web.traffic import TrafficHistory
+from shoal_common.api.states import Kind
 
 _TEAM_KINDS = (Kind.SERVICE, Kind.TASK, Kind.VOLUME)
 

@@ -4,13 +4,13 @@ from collections.abc import Iterator
 from itertools import chain
 from shlex import quote
 
-from cluster.api.specs import SECOND
-from cluster.api.states import Kind
-from cluster.api.teams import Teams, UserCertificate
 from manager.access.teams.scope import get_teams
 from manager.diagnostics.problem import Problem, Remediation
 from manager.store.snapshot import Snapshot
 from manager.web.certificates.messages import format_date
+from shoal_common.api.access.teams import Teams, UserCertificate
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import Kind
 
 EXPIRY_WARNING_PERIOD = 14 * 24 * 3600 * SECOND
 """How long before expiry a certificate is reported, in nanoseconds.

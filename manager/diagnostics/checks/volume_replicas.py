@@ -4,17 +4,17 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from shlex import quote
 
-from cluster.api.objects import Volume
-from cluster.api.specs import SECOND
-from cluster.api.states import Kind
-from cluster.api.sticky_paths import describe_volume
-from cluster.api.volume_replicas import VolumeReplica
-from cluster.text.humanize import format_count
 from manager.diagnostics.checks.failover import check_failover, is_primary_lost
 from manager.diagnostics.problem import Problem, Remediation
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import format_node_name
 from manager.volumes.replication.plan import find_sync_blocker
+from shoal_common.api.objects import Volume
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import Kind
+from shoal_common.api.storage.sticky_paths import describe_volume
+from shoal_common.api.storage.volume_replicas import VolumeReplica
+from shoal_common.text.humanize import format_count
 
 FAILOVER_REPORT_PERIOD = 24 * 3600 * SECOND
 """How long a completed failover is reported."""

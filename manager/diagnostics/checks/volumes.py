@@ -3,9 +3,6 @@
 from collections.abc import Iterator
 from shlex import quote
 
-from cluster.api.objects import Node, Volume
-from cluster.api.states import Kind
-from cluster.api.sticky_paths import describe_volume, is_host_path
 from manager.controlapi.rebuild import can_rebuild
 from manager.diagnostics.admission import can_set_primary
 from manager.diagnostics.problem import Problem, Remediation
@@ -15,6 +12,9 @@ from manager.store.disruption import get_main_service
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import VolumeUsers, has_replica_on, has_stale_copy
 from manager.volumes.moves.plan import explain_blocked_evacuation, list_volumes_to_evacuate
+from shoal_common.api.objects import Node, Volume
+from shoal_common.api.states import Kind
+from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path
 
 
 def check_volumes(snapshot: Snapshot) -> Iterator[Problem]:

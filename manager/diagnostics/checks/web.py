@@ -2,10 +2,6 @@
 
 from collections.abc import Iterator
 
-from cluster.api.cluster_spec import WEB_NODES_LABEL
-from cluster.api.objects import Node
-from cluster.api.states import Kind
-from cluster.api.web import HAPROXY_INSTALL_COMMAND, HAPROXY_TOO_OLD
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.store.snapshot import Snapshot
 from manager.web.auth_checks import find_auth_errors
@@ -18,6 +14,10 @@ from manager.web.routes import (
     group_failed_ingress_nodes,
     list_ingress_nodes,
 )
+from shoal_common.api.cluster_spec import WEB_NODES_LABEL
+from shoal_common.api.ingress.web import HAPROXY_INSTALL_COMMAND, HAPROXY_TOO_OLD
+from shoal_common.api.objects import Node
+from shoal_common.api.states import Kind
 
 _INGRESS_DOWN_TITLE = "HTTP ingress is unavailable on all nodes"
 """Title for problems that affect every hostname."""

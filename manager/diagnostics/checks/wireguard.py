@@ -2,13 +2,13 @@
 
 from collections.abc import Iterator, Sequence
 
-from cluster.api.features import WIREGUARD_LATE_DISABLE
-from cluster.api.objects import Cluster, Node
-from cluster.api.states import Kind, NodeState
-from cluster.api.wireguard import WIREGUARD_PORT, WireGuardPhase, is_public_address
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.leader.wireguard_migration import find_pending_nodes
 from manager.store.snapshot import Snapshot
+from shoal_common.api.features import WIREGUARD_LATE_DISABLE
+from shoal_common.api.network.wireguard import WIREGUARD_PORT, WireGuardPhase, is_public_address
+from shoal_common.api.objects import Cluster, Node
+from shoal_common.api.states import Kind, NodeState
 
 _WAIT_REASONS = {
     WireGuardPhase.DEVICES: "these nodes cannot reach all peers over WireGuard yet",

@@ -19,24 +19,6 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.aio.backoff import Backoff
-from cluster.aio.clock import Clock, align_interval
-from cluster.aio.stall_detector import StallDetector
-from cluster.aio.steps import run_with_pauses
-from cluster.api.changes import Put
-from cluster.api.contracts import AutoscaleReport
-from cluster.api.errors import ShoalError
-from cluster.api.features import FORECASTS
-from cluster.api.ids import Id, IdGenerator
-from cluster.api.notifications import (
-    Alert,
-    DeliveryTestResult,
-    Notification,
-    NotificationEvent,
-    NotificationState,
-    Receiver,
-    ReceiverAddress,
-)
 from manager.access.teams.scope import filter_snapshot, get_team_scope, get_teams
 from manager.diagnostics.checks.receivers import get_alert_state, list_receivers, resolve_receiver_address
 from manager.diagnostics.checks.slot_scan import scan_slots
@@ -58,6 +40,24 @@ from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from manager.web.traffic import TrafficHistory
+from shoal_common.aio.backoff import Backoff
+from shoal_common.aio.clock import Clock, align_interval
+from shoal_common.aio.stall_detector import StallDetector
+from shoal_common.aio.time_slicing import run_with_pauses
+from shoal_common.api.changes import Put
+from shoal_common.api.contracts import AutoscaleReport
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.features import FORECASTS
+from shoal_common.api.ids import Id, IdGenerator
+from shoal_common.api.operations.notifications import (
+    Alert,
+    DeliveryTestResult,
+    Notification,
+    NotificationEvent,
+    NotificationState,
+    Receiver,
+    ReceiverAddress,
+)
 
 log = logging.getLogger(__name__)
 

@@ -9,14 +9,14 @@ from collections.abc import Mapping
 from typing import Protocol
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from cluster.aio.lazy_import import load_modules
-from cluster.api.notifications import Notification, ReceiverAddress, ReceiverFormat
-from cluster.http.external_client import post
-from cluster.http.retry_after import parse_retry_after
-from cluster.http.trust import load_client_context
-from cluster.text.escape import escape_control_chars, truncate_preserving_urls
 from manager.diagnostics.notify.formats import build_email, build_webhook_request
 from manager.diagnostics.notify.mail import MailRejected, send_mail
+from shoal_common.aio.lazy_import import load_modules
+from shoal_common.api.operations.notifications import Notification, ReceiverAddress, ReceiverFormat
+from shoal_common.http.external_client import post
+from shoal_common.http.retry_after import parse_retry_after
+from shoal_common.http.trust import load_client_context
+from shoal_common.text.escape import escape_control_chars, truncate_preserving_urls
 
 MAX_RESPONSE_LENGTH = 200
 _MIN_SECRET_LENGTH = 4

@@ -7,7 +7,9 @@ from urllib.parse import unquote, urlsplit, urlunsplit
 
 import msgspec
 
-from cluster.api.notifications import (
+from manager.diagnostics.checks.forecasts import FORECAST_PREFIX
+from manager.diagnostics.notify.mail import Mail
+from shoal_common.api.operations.notifications import (
     Alert,
     Notification,
     ReceiverAddress,
@@ -15,10 +17,8 @@ from cluster.api.notifications import (
     parse_recipients,
     parse_smtp_query,
 )
-from cluster.api.specs import SECOND
-from cluster.text.escape import truncate_preserving_urls
-from manager.diagnostics.checks.forecasts import FORECAST_PREFIX
-from manager.diagnostics.notify.mail import Mail
+from shoal_common.api.specs import SECOND
+from shoal_common.text.escape import truncate_preserving_urls
 
 LATE_THRESHOLD = 120 * SECOND
 """A message delivered more than this long after its creation includes its original timestamp."""

@@ -15,8 +15,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple, cast
 from urllib.parse import unquote, urlsplit
 
-from cluster.api.notifications import parse_smtp_query
-from cluster.http.dial import connect_socket, resolve_host
+from shoal_common.api.operations.notifications import parse_smtp_query
+from shoal_common.http.dial import connect_socket, resolve_host
 
 if TYPE_CHECKING:
     from aiosmtplib import SMTP, SMTPResponseException

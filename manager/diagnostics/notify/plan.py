@@ -15,8 +15,14 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.api.ids import Id, IdGenerator
-from cluster.api.notifications import (
+from manager.diagnostics.checks.forecasts import FORECAST_PREFIX
+from manager.diagnostics.checks.receivers import DROPPED_REPORT_PERIOD, RECEIVER_FAILURE_TYPE
+from manager.diagnostics.problem import DEPLOYMENT_QUALIFIER, Problem, Remediation
+from manager.store.image_versions import is_automatic_update
+from manager.store.revisions import describe_origin, find_service_revision
+from manager.store.snapshot import Snapshot
+from shoal_common.api.ids import Id, IdGenerator
+from shoal_common.api.operations.notifications import (
     Alert,
     DeliveryFailure,
     Notification,
@@ -24,15 +30,9 @@ from cluster.api.notifications import (
     NotificationState,
     Receiver,
 )
-from cluster.api.specs import SECOND
-from cluster.api.states import Kind, UpdateState
-from cluster.text.escape import escape_control_chars, truncate_preserving_urls
-from manager.diagnostics.checks.forecasts import FORECAST_PREFIX
-from manager.diagnostics.checks.receivers import DROPPED_REPORT_PERIOD, RECEIVER_FAILURE_TYPE
-from manager.diagnostics.problem import DEPLOYMENT_QUALIFIER, Problem, Remediation
-from manager.store.image_versions import is_automatic_update
-from manager.store.revisions import describe_origin, find_service_revision
-from manager.store.snapshot import Snapshot
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import Kind, UpdateState
+from shoal_common.text.escape import escape_control_chars, truncate_preserving_urls
 
 FIRING_DELAY = 10.0
 """Seconds a problem must persist before its alert fires."""

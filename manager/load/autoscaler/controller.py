@@ -8,16 +8,6 @@ from collections.abc import Container, Iterable, Mapping, Sequence, Set
 import msgspec
 from msgspec import Struct
 
-from cluster.aio.clock import Clock
-from cluster.api.assignment import NodeUsage
-from cluster.api.autoscale import Autoscale, is_external_autoscaler, resolve_autoscale
-from cluster.api.changes import Scale
-from cluster.api.contracts import AutoscaleReport
-from cluster.api.features import AUTOSCALING
-from cluster.api.ids import Id
-from cluster.api.objects import Service, Task
-from cluster.api.specs import Mode, ServiceSpec, replica_count, service_mode
-from cluster.api.states import NodeState, UpdateState
 from manager.dispatcher.usages import UsageCache
 from manager.load.autoscaler.plan import (
     RecommendationHistory,
@@ -30,6 +20,16 @@ from manager.loops.leader_loop import NEVER, Proposal, StoreDelta, WorkQueue
 from manager.orchestrator.drift import has_equivalent_template
 from manager.orchestrator.policies import is_paused
 from manager.store.snapshot import Snapshot
+from shoal_common.aio.clock import Clock
+from shoal_common.api.assignment import NodeUsage
+from shoal_common.api.changes import Scale
+from shoal_common.api.contracts import AutoscaleReport
+from shoal_common.api.features import AUTOSCALING
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service, Task
+from shoal_common.api.services.autoscale import Autoscale, is_external_autoscaler, resolve_autoscale
+from shoal_common.api.specs import Mode, ServiceSpec, replica_count, service_mode
+from shoal_common.api.states import NodeState, UpdateState
 
 EVALUATION_INTERVAL = 2.0
 """Seconds between evaluations of a service."""

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 import msgspec
 from msgspec import Struct
 
-from cluster.api.autoscale import DEFAULT_SCALE_DOWN_DELAY, DEFAULT_SCALE_UP_DELAY, Autoscale
-from cluster.api.specs import SECOND
 from manager.load.autoscaler.readings import MetricReading
+from shoal_common.api.services.autoscale import DEFAULT_SCALE_DOWN_DELAY, DEFAULT_SCALE_UP_DELAY, Autoscale
+from shoal_common.api.specs import SECOND
 
 
 class RecommendationHistory(Struct, frozen=True, gc=False):

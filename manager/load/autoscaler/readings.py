@@ -5,9 +5,9 @@ from math import ceil, isclose, isfinite
 
 from msgspec import Struct
 
-from cluster.api.assignment import TaskLoad, TaskUsage
-from cluster.api.autoscale import Autoscale, cpu_baseline, memory_baseline
-from cluster.api.specs import Resources
+from shoal_common.api.assignment import TaskLoad, TaskUsage
+from shoal_common.api.services.autoscale import Autoscale, cpu_baseline, memory_baseline
+from shoal_common.api.specs import Resources
 
 MAX_RECOMMENDED_REPLICAS = 1_000_000
 TOLERANCE = 0.1

@@ -5,15 +5,15 @@ Driven by manager/loops/leader_loop.py.
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from cluster.aio.clock import Clock
-from cluster.api.ids import Id
-from cluster.api.objects import Config, Secret, Service
-from cluster.api.specs import SECOND
-from cluster.api.states import Kind
 from manager.loops.leader_loop import NEVER, Proposal, StoreDelta, WorkQueue
 from manager.orchestrator.secret_versions.plan import plan_version_gc, plan_version_rollout
 from manager.store.secret_versions import find_outdated_references, resolve_file_reference
 from manager.store.snapshot import DataKey, Snapshot
+from shoal_common.aio.clock import Clock
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Config, Secret, Service
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import Kind
 
 GC_KEY = ""
 """Queue key that triggers garbage collection of old versions. All other keys are service IDs."""

@@ -10,12 +10,6 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Expect, PruneDataVersions, Put
-from cluster.api.ids import Id
-from cluster.api.objects import Config, Secret, Service
-from cluster.api.specs import ServiceSpec
-from cluster.api.states import Kind, UpdateState
-from cluster.api.update_codes import get_update_failure
 from manager.orchestrator.canaries import update_canary_state
 from manager.orchestrator.working_version import with_rollback_target
 from manager.secrets.secret_consumers import iter_fallback_versions
@@ -27,6 +21,12 @@ from manager.store.secret_versions import (
     with_latest_versions,
 )
 from manager.store.snapshot import DataKey, Snapshot
+from shoal_common.api.changes import Change, Expect, PruneDataVersions, Put
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Config, Secret, Service
+from shoal_common.api.specs import ServiceSpec
+from shoal_common.api.states import Kind, UpdateState
+from shoal_common.api.update_codes import get_update_failure
 
 MAX_BYTES_PER_PASS = 512 * 1024
 """Soft limit on the encoded size of the services in one change set. The last service may exceed it."""

@@ -5,10 +5,6 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec import Struct
 
-from cluster.api.ids import Id
-from cluster.api.objects import Config, Secret, Service, Task
-from cluster.api.specs import TaskSpec
-from cluster.api.states import Kind
 from manager.secrets.secret_consumers import iter_secret_consumers
 from manager.store.secret_versions import (
     find_outdated_references,
@@ -16,6 +12,10 @@ from manager.store.secret_versions import (
     resolve_file_reference,
 )
 from manager.store.snapshot import Snapshot
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Config, Secret, Service, Task
+from shoal_common.api.specs import TaskSpec
+from shoal_common.api.states import Kind
 
 MAX_LISTED_TASKS = 5
 

@@ -9,15 +9,15 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 
-from cluster.aio.clock import Clock
-from cluster.aio.supervise import wait_first
-from cluster.api.assignment import Credit, LogChunk, LogStreamRequest
-from cluster.api.contracts import Ack, Caller
-from cluster.api.errors import Unavailable
-from cluster.api.ids import Id, IdGenerator
 from manager.store.store import Store
 from manager.streams.logs.selection import LogRequest
 from manager.streams.logs.subscription import NodeLogStream, Subscription
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.supervise import wait_first
+from shoal_common.api.assignment import Credit, LogChunk, LogStreamRequest
+from shoal_common.api.contracts import Ack, Caller
+from shoal_common.api.errors import Unavailable
+from shoal_common.api.ids import Id, IdGenerator
 
 LogRequestSender = Callable[[Caller, LogStreamRequest], Awaitable[Ack]]
 """Sends a log request to nodes through the leader."""

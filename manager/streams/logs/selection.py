@@ -6,15 +6,15 @@ from typing import Protocol
 import msgspec
 from msgspec import Struct
 
-from cluster.api.assignment import LogFormat, LogRange
-from cluster.api.features import REQUEST_LOGS, RETAINED_LOGS
-from cluster.api.ids import Id
-from cluster.api.log_retention import KEEP_LOGS
-from cluster.api.objects import Service, Task
-from cluster.api.specs import STACK_LABEL
-from cluster.api.states import NodeState, TaskState
 from manager.store.peers import is_ingress_node
 from manager.store.snapshot import Changes, Snapshot
+from shoal_common.api.assignment import LogFormat, LogRange
+from shoal_common.api.features import REQUEST_LOGS, RETAINED_LOGS
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service, Task
+from shoal_common.api.services.log_retention import KEEP_LOGS
+from shoal_common.api.specs import STACK_LABEL
+from shoal_common.api.states import NodeState, TaskState
 
 
 class LogSelector(Protocol):

@@ -12,15 +12,15 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import LogChunk, LogStreamRequest, TaskLogOptions
-from cluster.api.errors import Forbidden, TooLarge
-from cluster.api.ids import Id
-from cluster.api.objects import Task
-from cluster.api.states import NodeState
-from cluster.formats import docker_logs
 from manager.store.snapshot import Snapshot
 from manager.streams.logs.selection import LogRequest, find_log_retention_nodes, find_request_log_nodes
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import LogChunk, LogStreamRequest, TaskLogOptions
+from shoal_common.api.errors import Forbidden, TooLarge
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Task
+from shoal_common.api.states import NodeState
+from shoal_common.formats import docker_logs
 
 STREAM_OPEN_TIMEOUT = 5.0
 """Seconds that a node has to open its stream, measured from the first request."""

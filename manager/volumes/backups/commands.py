@@ -10,7 +10,7 @@ skip the trailing zeros of a tar archive.
 import os.path
 import re
 
-from cluster.api.probes import probe_command, strip_shell_quoted
+from shoal_common.api.services.probes import probe_command, strip_shell_quoted
 
 _SHELLS = ("sh", "bash", "ash", "dash")
 _EXEC_WITH_PIPEFAIL = (

@@ -12,32 +12,6 @@ from typing import Any, Protocol, assert_never
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.aio.stall_detector import StallDetector
-from cluster.aio.supervise import wait_all, wait_first
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.changes import Change
-from cluster.api.errors import FailedPrecondition, ShoalError, Unavailable
-from cluster.api.features import BACKUP_CODES, SERVICE_RESTORES
-from cluster.api.ids import Id, IdGenerator
-from cluster.api.objects import Task, Volume
-from cluster.api.volume_backups import (
-    BACKUP_DAMAGED,
-    BACKUP_UNREADABLE,
-    CREDENTIALS_REJECTED,
-    INDEX_DAMAGED,
-    OP_BACKUP,
-    OP_CLEAR,
-    OP_DISCARD_PREVIOUS,
-    OP_PRUNE_BACKUPS,
-    OP_RESTORE,
-    OP_RESTORE_PREVIOUS,
-    OP_STAGE_RESTORE,
-    OP_UNDO_RESTORE,
-    BackupProgress,
-)
-from cluster.api.volume_transfer import OP_INSPECT, OP_PREPARE, OP_REMOVE, VolumeInfo, VolumeRequest
-from cluster.api.volumes import BackupRun, PreviousFiles, find_previous_files
 from manager.controlapi.backup_repository import (
     get_backup_settings,
     is_backup_repository_unused,
@@ -67,6 +41,38 @@ from manager.volumes.freezes import FreezeLimit, RecentFreezes
 from manager.volumes.jobs import StepPlanner, VolumeJobRunner
 from manager.volumes.moves.transfer import NodeOperationError
 from manager.volumes.steps import RequestStop
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.stall_detector import StallDetector
+from shoal_common.aio.supervise import wait_all, wait_first
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.changes import Change
+from shoal_common.api.errors import FailedPrecondition, ShoalError, Unavailable
+from shoal_common.api.features import BACKUP_CODES, SERVICE_RESTORES
+from shoal_common.api.ids import Id, IdGenerator
+from shoal_common.api.objects import Task, Volume
+from shoal_common.api.storage.volume_backups import (
+    BACKUP_DAMAGED,
+    BACKUP_UNREADABLE,
+    CREDENTIALS_REJECTED,
+    INDEX_DAMAGED,
+    OP_BACKUP,
+    OP_CLEAR,
+    OP_DISCARD_PREVIOUS,
+    OP_PRUNE_BACKUPS,
+    OP_RESTORE,
+    OP_RESTORE_PREVIOUS,
+    OP_STAGE_RESTORE,
+    OP_UNDO_RESTORE,
+    BackupProgress,
+)
+from shoal_common.api.storage.volume_transfer import (
+    OP_INSPECT,
+    OP_PREPARE,
+    OP_REMOVE,
+    VolumeInfo,
+    VolumeRequest,
+)
+from shoal_common.api.storage.volumes import BackupRun, PreviousFiles, find_previous_files
 
 MAX_CONCURRENT_BACKUPS = 4
 MAX_BACKUP_ATTEMPTS = 3

@@ -6,17 +6,17 @@ from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from cluster.api.cluster_backups import IMAGE_PREFIX, STATE_PREFIX
-from cluster.api.errors import ShoalError, Unavailable
-from cluster.api.features import BACKUPS, CLUSTER_BACKUPS, Feature
-from cluster.api.ids import Id
-from cluster.api.states import NodeState
-from cluster.api.volume_backups import OP_LIST_BACKUPS, BackupList, BackupProgress
-from cluster.api.volume_transfer import OP_FIND_MISSING, MissingVolumes, Proceed, VolumeRequest
-from cluster.api.volumes import VolumeBackup
 from manager.controlapi.backup_repository import require_backup_repository
 from manager.store.snapshot import Snapshot
 from manager.volumes.moves.transfer import NodeOperationError, VolumeTransferClient
+from shoal_common.api.errors import ShoalError, Unavailable
+from shoal_common.api.features import BACKUPS, CLUSTER_BACKUPS, Feature
+from shoal_common.api.ids import Id
+from shoal_common.api.states import NodeState
+from shoal_common.api.storage.cluster_backups import IMAGE_PREFIX, STATE_PREFIX
+from shoal_common.api.storage.volume_backups import OP_LIST_BACKUPS, BackupList, BackupProgress
+from shoal_common.api.storage.volume_transfer import OP_FIND_MISSING, MissingVolumes, Proceed, VolumeRequest
+from shoal_common.api.storage.volumes import VolumeBackup
 
 T = TypeVar("T")
 MAX_NODES_QUERIED = 3

@@ -10,16 +10,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Put
-from cluster.api.errors import FailedPrecondition, NotFound, ShoalError
-from cluster.api.features import BACKUP_POLICIES
-from cluster.api.ids import Id, IdGenerator
-from cluster.api.objects import Volume
-from cluster.api.specs import SECOND
-from cluster.api.states import NodeState, TaskState
-from cluster.api.volume_backups import DEFAULT_RETENTION, RETAIN_ALL
-from cluster.api.volumes import CANCELED_BY_USER, BackupRun, VolumeBackup, VolumeJobResult
-from cluster.text.humanize import format_rounded_size
 from manager.controlapi.volume_moves import resolve_pinned_volume
 from manager.jobs.cron import parse_schedule_or_never
 from manager.store.backup_policies import get_backup_command, get_backup_policy
@@ -27,6 +17,16 @@ from manager.store.snapshot import Snapshot
 from manager.store.volumes import find_dump_tasks, format_node_name, is_volume_blocked
 from manager.volumes.backups.commands import build_dump_command
 from manager.volumes.schedules import find_scheduled_backups
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.errors import FailedPrecondition, NotFound, ShoalError
+from shoal_common.api.features import BACKUP_POLICIES
+from shoal_common.api.ids import Id, IdGenerator
+from shoal_common.api.objects import Volume
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import NodeState, TaskState
+from shoal_common.api.storage.volume_backups import DEFAULT_RETENTION, RETAIN_ALL
+from shoal_common.api.storage.volumes import CANCELED_BY_USER, BackupRun, VolumeBackup, VolumeJobResult
+from shoal_common.text.humanize import format_rounded_size
 
 DAY = 24 * 3600 * SECOND
 MIN_DUMP_SIZE_RATIO = 0.5

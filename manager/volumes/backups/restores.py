@@ -23,27 +23,6 @@ from shlex import quote
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Put
-from cluster.api.cluster_backups import PENDING_RESTORE_NODE
-from cluster.api.errors import FailedPrecondition, ShoalError, Unavailable
-from cluster.api.features import DAMAGED_BACKUPS
-from cluster.api.ids import Id
-from cluster.api.objects import Service, Task, Volume
-from cluster.api.states import Availability, Kind, NodeState
-from cluster.api.volume_backups import BACKUP_DAMAGED
-from cluster.api.volume_transfer import VolumeInfo
-from cluster.api.volumes import (
-    EMPTY_BACKUP,
-    SERVICE_RESTORE_FAILED,
-    PreviousFiles,
-    RestorePhase,
-    RestoreSignal,
-    StaleCopy,
-    VolumeJobResult,
-    VolumeRestore,
-    find_previous_files,
-)
-from cluster.text.humanize import format_rounded_size
 from manager.controlapi.volumes import reassign_primary_node
 from manager.orchestrator.drift import is_node_down
 from manager.store.backup_policies import get_restore_command
@@ -73,6 +52,27 @@ from manager.volumes.steps import (
     reset_failures,
     wait_for_budget,
 )
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.errors import FailedPrecondition, ShoalError, Unavailable
+from shoal_common.api.features import DAMAGED_BACKUPS
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service, Task, Volume
+from shoal_common.api.states import Availability, Kind, NodeState
+from shoal_common.api.storage.cluster_backups import PENDING_RESTORE_NODE
+from shoal_common.api.storage.volume_backups import BACKUP_DAMAGED
+from shoal_common.api.storage.volume_transfer import VolumeInfo
+from shoal_common.api.storage.volumes import (
+    EMPTY_BACKUP,
+    SERVICE_RESTORE_FAILED,
+    PreviousFiles,
+    RestorePhase,
+    RestoreSignal,
+    StaleCopy,
+    VolumeJobResult,
+    VolumeRestore,
+    find_previous_files,
+)
+from shoal_common.text.humanize import format_rounded_size
 
 PHASE_TIMEOUTS = {RestorePhase.FILLING: 600.0, RestorePhase.HOLDING: 60.0, RestorePhase.LOADING: 600.0}
 """Seconds to wait, per phase, for an unreachable target or for a task to become ready for a dump."""

@@ -11,11 +11,11 @@ import enum
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from cluster.api.ids import Id
-from cluster.api.objects import Volume
-from cluster.api.volumes import SkippedBackup, VolumeBackup
 from manager.store.snapshot import Snapshot
 from manager.volumes.backups.nodes import RepositoryBackup
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Volume
+from shoal_common.api.storage.volumes import SkippedBackup, VolumeBackup
 
 UNRECORDED_REASON = "the cluster has no record that it is complete"
 

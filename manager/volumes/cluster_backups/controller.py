@@ -13,37 +13,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.aio.stall_detector import StallDetector
-from cluster.aio.supervise import wait_first
-from cluster.api.cluster_backups import (
-    ClusterBackups,
-    ClusterRestore,
-    VerificationRun,
-    image_entry_name,
-    state_entry_name,
-)
-from cluster.api.errors import ShoalError, Unavailable
-from cluster.api.ids import Id, IdGenerator
-from cluster.api.snapshot_archive import encode_archive
-from cluster.api.specs import SECOND
-from cluster.api.volume_backups import (
-    DEFAULT_RETENTION,
-    OP_CHECK_ACCESS,
-    OP_EXPIRE_STATES,
-    OP_LOAD_IMAGE,
-    OP_OPEN_REPOSITORY,
-    OP_PRUNE_BACKUPS,
-    OP_SAVE_IMAGE,
-    OP_SAVE_STATE,
-    OP_VERIFY,
-    RETAIN_ALL,
-    BackupProgress,
-)
-from cluster.api.volume_transfer import VolumeRequest
-from cluster.api.volumes import VolumeBackup, VolumeJobResult
-from cluster.formats import age
-from cluster.version import VERSION
 from manager.controlapi.backup_repository import get_backup_settings, require_backup_repository
 from manager.deployments.images import list_current_images, list_node_local_images, list_shared_images
 from manager.store import frames
@@ -59,6 +28,37 @@ from manager.volumes.cluster_backups.coverage import get_enabled_backups, list_c
 from manager.volumes.cluster_backups.survey import record_survey, survey_nodes
 from manager.volumes.jobs import VolumeJobRunner
 from manager.volumes.moves.transfer import NodeOperationError
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.stall_detector import StallDetector
+from shoal_common.aio.supervise import wait_first
+from shoal_common.api.errors import ShoalError, Unavailable
+from shoal_common.api.ids import Id, IdGenerator
+from shoal_common.api.specs import SECOND
+from shoal_common.api.storage.cluster_backups import (
+    ClusterBackups,
+    ClusterRestore,
+    VerificationRun,
+    image_entry_name,
+    state_entry_name,
+)
+from shoal_common.api.storage.snapshot_archive import encode_archive
+from shoal_common.api.storage.volume_backups import (
+    DEFAULT_RETENTION,
+    OP_CHECK_ACCESS,
+    OP_EXPIRE_STATES,
+    OP_LOAD_IMAGE,
+    OP_OPEN_REPOSITORY,
+    OP_PRUNE_BACKUPS,
+    OP_SAVE_IMAGE,
+    OP_SAVE_STATE,
+    OP_VERIFY,
+    RETAIN_ALL,
+    BackupProgress,
+)
+from shoal_common.api.storage.volume_transfer import VolumeRequest
+from shoal_common.api.storage.volumes import VolumeBackup, VolumeJobResult
+from shoal_common.formats import age
+from shoal_common.version import VERSION
 
 POLL_INTERVAL = 5.0
 OPERATION_TIMEOUT = 12 * 3600.0

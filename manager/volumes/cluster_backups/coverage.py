@@ -10,16 +10,6 @@ is on a single node. Without it, only volumes that are already sticky are covere
 import enum
 from collections.abc import Collection, Iterator, Mapping
 
-from cluster.api.cluster_backups import LOST_NODE, PENDING_RESTORE_NODE, ClusterBackups
-from cluster.api.features import FULL_COVERAGE
-from cluster.api.ids import Id
-from cluster.api.images import directory_image_tag
-from cluster.api.objects import Service, Task, Template, Volume
-from cluster.api.replicas import RUN_OF
-from cluster.api.specs import Mode, Mount, service_mode
-from cluster.api.sticky_paths import is_host_path, is_subpath, is_system_path
-from cluster.api.volume_options import is_local_volume
-from cluster.api.volumes import SCHEDULE_OFF
 from manager.store.backup_policies import get_backup_policy
 from manager.store.replicas import get_replica_mounts, keeps_anonymous_volumes
 from manager.store.service_keys import ServiceKey
@@ -31,6 +21,16 @@ from manager.store.volumes import (
     get_sticky_label,
     resolve_volume_name,
 )
+from shoal_common.api.features import FULL_COVERAGE
+from shoal_common.api.ids import Id
+from shoal_common.api.images.images import directory_image_tag
+from shoal_common.api.objects import Service, Task, Template, Volume
+from shoal_common.api.services.replicas import RUN_OF
+from shoal_common.api.specs import Mode, Mount, service_mode
+from shoal_common.api.storage.cluster_backups import LOST_NODE, PENDING_RESTORE_NODE, ClusterBackups
+from shoal_common.api.storage.sticky_paths import is_host_path, is_subpath, is_system_path
+from shoal_common.api.storage.volume_options import is_local_volume
+from shoal_common.api.storage.volumes import SCHEDULE_OFF
 
 
 class Omission(enum.StrEnum):

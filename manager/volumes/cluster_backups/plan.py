@@ -11,13 +11,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Put
-from cluster.api.cluster_backups import VERIFY_PARTS, ClusterBackupRun, ClusterBackups, VerificationRun
-from cluster.api.ids import Id, IdGenerator
-from cluster.api.objects import Volume
-from cluster.api.specs import SECOND
-from cluster.api.volumes import BackupRun, VolumeBackup, VolumeJobResult
-from cluster.text.humanize import join_names
 from manager.jobs.cron import parse_schedule_or_never
 from manager.store.snapshot import Snapshot
 from manager.store.volume_stacks import record_volume_stacks
@@ -29,6 +22,18 @@ from manager.volumes.backups.plan import (
     is_retry_due,
 )
 from manager.volumes.cluster_backups.coverage import get_enabled_backups, list_covered_volumes
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.ids import Id, IdGenerator
+from shoal_common.api.objects import Volume
+from shoal_common.api.specs import SECOND
+from shoal_common.api.storage.cluster_backups import (
+    VERIFY_PARTS,
+    ClusterBackupRun,
+    ClusterBackups,
+    VerificationRun,
+)
+from shoal_common.api.storage.volumes import BackupRun, VolumeBackup, VolumeJobResult
+from shoal_common.text.humanize import join_names
 
 VOLUMES_DEADLINE = 6 * 3600 * SECOND
 """After this time, the state is saved without the volume backups that are still running."""

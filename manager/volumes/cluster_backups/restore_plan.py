@@ -13,16 +13,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from cluster.api.certificates import parse_web_addresses
-from cluster.api.changes import Change, ChangeSet, Put
-from cluster.api.cluster_backups import PENDING_RESTORE_NODE, ClusterRestore
-from cluster.api.external_addresses import list_public_addresses
-from cluster.api.ids import Id, IdGenerator
-from cluster.api.objects import Node, Service, Volume
-from cluster.api.specs import SECOND, replica_count
-from cluster.api.states import NodeState
-from cluster.api.volumes import VolumeRestore
-from cluster.api.wireguard import is_public_address
 from manager.deployments.images import list_current_images
 from manager.orchestrator.dependencies import (
     find_all_dependencies,
@@ -43,6 +33,16 @@ from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import VolumeUsers, service_mounts_volume
 from manager.web.routes import get_allocated_routes, get_console_hostname, list_ingress_nodes
+from shoal_common.api.changes import Change, ChangeSet, Put
+from shoal_common.api.external_addresses import list_public_addresses
+from shoal_common.api.ids import Id, IdGenerator
+from shoal_common.api.ingress.certificates import parse_web_addresses
+from shoal_common.api.network.wireguard import is_public_address
+from shoal_common.api.objects import Node, Service, Volume
+from shoal_common.api.specs import SECOND, replica_count
+from shoal_common.api.states import NodeState
+from shoal_common.api.storage.cluster_backups import PENDING_RESTORE_NODE, ClusterRestore
+from shoal_common.api.storage.volumes import VolumeRestore
 
 MAX_RESTORES_PER_NODE = 4
 """Each one runs a restic process, which holds the repository's index in memory."""

@@ -11,28 +11,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.api.address_pools import ADDRESS_POOL_LABEL
-from cluster.api.certificates import WEB_ADDRESS_LABEL
-from cluster.api.changes import Change, ChangeSet, Put, Remove
-from cluster.api.cluster_backups import (
-    LOST_NODE,
-    PENDING_RESTORE_NODE,
-    ClusterBackups,
-    ClusterRestore,
-    RepositoryAccess,
-    image_entry_name,
-)
-from cluster.api.commands import UpdateService
-from cluster.api.deployments import DeploymentState
-from cluster.api.dns_failover import DnsState
-from cluster.api.errors import Internal, ShoalError
-from cluster.api.ids import Id
-from cluster.api.membership import RestoreRequest
-from cluster.api.objects import Cluster, Network, Node, Object, Service, Volume
-from cluster.api.replicas import RUN_OF
-from cluster.api.schedules import RunState
-from cluster.api.states import Kind
-from cluster.api.volumes import RestoreSignal, SkippedBackup, VolumeBackup
 from manager.ca.bootstrap import BootstrapConfig, build_bootstrap_changes
 from manager.controlapi.cluster_backups import configure_repository
 from manager.controlapi.control import admit
@@ -55,6 +33,28 @@ from manager.volumes.backups.selection import (
     select_backup,
 )
 from manager.volumes.cluster_backups.coverage import Omission, find_uncovered_data, find_unpinned_volumes
+from shoal_common.api.changes import Change, ChangeSet, Put, Remove
+from shoal_common.api.commands import UpdateService
+from shoal_common.api.errors import Internal, ShoalError
+from shoal_common.api.ids import Id
+from shoal_common.api.ingress.certificates import WEB_ADDRESS_LABEL
+from shoal_common.api.ingress.dns_failover import DnsState
+from shoal_common.api.network.address_pools import ADDRESS_POOL_LABEL
+from shoal_common.api.objects import Cluster, Network, Node, Object, Service, Volume
+from shoal_common.api.operations.membership import RestoreRequest
+from shoal_common.api.services.replicas import RUN_OF
+from shoal_common.api.services.schedules import RunState
+from shoal_common.api.stacks.deployments import DeploymentState
+from shoal_common.api.states import Kind
+from shoal_common.api.storage.cluster_backups import (
+    LOST_NODE,
+    PENDING_RESTORE_NODE,
+    ClusterBackups,
+    ClusterRestore,
+    RepositoryAccess,
+    image_entry_name,
+)
+from shoal_common.api.storage.volumes import RestoreSignal, SkippedBackup, VolumeBackup
 
 _INTERRUPTED = "the cluster was restored from a backup"
 _NOT_IN_STATE = "it is not part of the selected cluster backup"

@@ -10,13 +10,6 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from cluster.aio.clock import Clock
-from cluster.api.changes import Change, Put
-from cluster.api.errors import ShoalError
-from cluster.api.ids import Id
-from cluster.api.objects import Volume
-from cluster.api.sticky_paths import is_host_path
-from cluster.api.volume_transfer import OP_INSPECT, VolumeRequest
 from manager.store.snapshot import Snapshot
 from manager.store.volume_stacks import record_volume_stacks
 from manager.volumes.backups.nodes import BackupClient
@@ -28,6 +21,13 @@ from manager.volumes.cluster_backups.coverage import (
     is_turned_off,
 )
 from manager.volumes.cluster_backups.plan import update_backups
+from shoal_common.aio.clock import Clock
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Volume
+from shoal_common.api.storage.sticky_paths import is_host_path
+from shoal_common.api.storage.volume_transfer import OP_INSPECT, VolumeRequest
 
 REQUEST_TIMEOUT = 60.0
 

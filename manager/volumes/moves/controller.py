@@ -12,26 +12,6 @@ from typing import Any, Protocol, assert_never
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.aio.stall_detector import StallDetector
-from cluster.aio.supervise import wait_first
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.changes import Change
-from cluster.api.errors import FailedPrecondition, ShoalError
-from cluster.api.ids import Id, IdGenerator
-from cluster.api.objects import Volume
-from cluster.api.specs import SECOND
-from cluster.api.volume_transfer import (
-    OP_COMMIT_STAGED,
-    OP_EXEC,
-    OP_INSPECT,
-    OP_PREPARE,
-    OP_PULL,
-    OP_REMOVE,
-    CopyProgress,
-    VolumeInfo,
-    VolumeRequest,
-)
 from manager.controlapi.volumes import remove_terminated_tasks
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
@@ -52,6 +32,26 @@ from manager.volumes.moves.plan import (
 )
 from manager.volumes.moves.transfer import NodeOperationError
 from manager.volumes.steps import RequestStop
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.stall_detector import StallDetector
+from shoal_common.aio.supervise import wait_first
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.changes import Change
+from shoal_common.api.errors import FailedPrecondition, ShoalError
+from shoal_common.api.ids import Id, IdGenerator
+from shoal_common.api.objects import Volume
+from shoal_common.api.specs import SECOND
+from shoal_common.api.storage.volume_transfer import (
+    OP_COMMIT_STAGED,
+    OP_EXEC,
+    OP_INSPECT,
+    OP_PREPARE,
+    OP_PULL,
+    OP_REMOVE,
+    CopyProgress,
+    VolumeInfo,
+    VolumeRequest,
+)
 
 MAX_CONCURRENT_MOVES = 4
 """Kept low because the data is relayed through managers."""

@@ -23,20 +23,6 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, ChangeSet, Put, TaskChange
-from cluster.api.cluster_spec import SHARE_IMAGES_LABEL
-from cluster.api.commands import MoveVolume
-from cluster.api.errors import FailedPrecondition, Internal, ShoalError, Unavailable
-from cluster.api.ids import Id
-from cluster.api.images import FROM_NODES, FROM_NODES_AUTO
-from cluster.api.objects import Node, Task, Volume
-from cluster.api.probes import probe_command
-from cluster.api.specs import SECOND
-from cluster.api.states import Availability, NodeState, TaskState
-from cluster.api.sticky_paths import describe_volume, is_host_path
-from cluster.api.volume_transfer import VolumeInfo
-from cluster.api.volumes import MovePhase, MoveResult, StaleCopy, VolumeMove
-from cluster.text.humanize import format_rounded_size
 from manager.controlapi import volume_moves as moves_admission
 from manager.orchestrator.drift import is_node_down
 from manager.scheduler import plan as scheduler
@@ -71,6 +57,20 @@ from manager.volumes.steps import (
     reset_failures,
     wait_for_budget,
 )
+from shoal_common.api.changes import Change, ChangeSet, Put, TaskChange
+from shoal_common.api.cluster_spec import SHARE_IMAGES_LABEL
+from shoal_common.api.commands import MoveVolume
+from shoal_common.api.errors import FailedPrecondition, Internal, ShoalError, Unavailable
+from shoal_common.api.ids import Id
+from shoal_common.api.images.images import FROM_NODES, FROM_NODES_AUTO
+from shoal_common.api.objects import Node, Task, Volume
+from shoal_common.api.services.probes import probe_command
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import Availability, NodeState, TaskState
+from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path
+from shoal_common.api.storage.volume_transfer import VolumeInfo
+from shoal_common.api.storage.volumes import MovePhase, MoveResult, StaleCopy, VolumeMove
+from shoal_common.text.humanize import format_rounded_size
 
 FAST_PASS_THRESHOLD = 5.0
 """Pre-copy stops once a pass takes at most this many seconds, since the final pass will be as fast."""

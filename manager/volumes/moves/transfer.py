@@ -9,16 +9,19 @@ from typing import TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.aio.json_lines import JsonLineReader, encode_json_line
-from cluster.aio.memory_stream import memory_stream_pair
-from cluster.aio.supervise import wait_first
-from cluster.api.contracts import NodePair
-from cluster.api.errors import FailedPrecondition, ShoalError, Unavailable
-from cluster.api.features import FILE_REVISIONS
-from cluster.api.file_deliveries import DeliveryResult
-from cluster.api.ids import Id
-from cluster.api.project_data import is_tree_volume
-from cluster.api.volume_transfer import (
+from manager.store.store import Store
+from manager.streams.image_broker import ImageBroker
+from manager.streams.stream_broker import StreamBroker, get_node_name
+from shoal_common.aio.json_lines import JsonLineReader, encode_json_line
+from shoal_common.aio.memory_stream import memory_stream_pair
+from shoal_common.aio.supervise import wait_first
+from shoal_common.api.contracts import NodePair
+from shoal_common.api.errors import FailedPrecondition, ShoalError, Unavailable
+from shoal_common.api.features import FILE_REVISIONS
+from shoal_common.api.ids import Id
+from shoal_common.api.stacks.project_data import is_tree_volume
+from shoal_common.api.storage.file_deliveries import DeliveryResult
+from shoal_common.api.storage.volume_transfer import (
     OP_FLUSH,
     OP_RECEIVE,
     OP_RECEIVE_STAGED,
@@ -31,9 +34,6 @@ from cluster.api.volume_transfer import (
     VolumeInfo,
     VolumeRequest,
 )
-from manager.store.store import Store
-from manager.streams.image_broker import ImageBroker
-from manager.streams.stream_broker import StreamBroker, get_node_name
 
 _PAYLOAD_CHUNK_SIZE = 1 << 16
 ResponseT = TypeVar("ResponseT", bound=Struct)

@@ -9,24 +9,6 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol
 
-from cluster.aio.clock import Clock
-from cluster.aio.stall_detector import StallDetector
-from cluster.aio.supervise import wait_first
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.changes import Change
-from cluster.api.errors import FailedPrecondition, ShoalError
-from cluster.api.features import VOLUME_REPLICATION
-from cluster.api.ids import Id
-from cluster.api.objects import Volume
-from cluster.api.specs import SECOND
-from cluster.api.volume_transfer import (
-    OP_COMMIT_STAGED,
-    OP_INSPECT,
-    OP_PREPARE,
-    CopyProgress,
-    VolumeInfo,
-    VolumeRequest,
-)
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
@@ -38,6 +20,24 @@ from manager.volumes.moves.plan import get_stale_since
 from manager.volumes.moves.transfer import NodeOperationError
 from manager.volumes.replication import failover, plan
 from manager.volumes.replication.plan import require_replica
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.stall_detector import StallDetector
+from shoal_common.aio.supervise import wait_first
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.changes import Change
+from shoal_common.api.errors import FailedPrecondition, ShoalError
+from shoal_common.api.features import VOLUME_REPLICATION
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Volume
+from shoal_common.api.specs import SECOND
+from shoal_common.api.storage.volume_transfer import (
+    OP_COMMIT_STAGED,
+    OP_INSPECT,
+    OP_PREPARE,
+    CopyProgress,
+    VolumeInfo,
+    VolumeRequest,
+)
 
 MAX_CONCURRENT_SYNCS = 4
 """Kept low because the data is relayed through managers."""

@@ -11,12 +11,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Put
-from cluster.api.fencing import NodeOutage
-from cluster.api.ids import Id
-from cluster.api.objects import Node, Volume
-from cluster.api.specs import SECOND
-from cluster.api.states import NodeState
 from manager.controlapi.volume_replicas import find_services_using_volume
 from manager.controlapi.volumes import fail_over_to_replicas
 from manager.store.fencing import FENCE_MARGIN, compute_node_outage
@@ -25,6 +19,12 @@ from manager.store.snapshot import Snapshot
 from manager.store.volumes import VolumeUsers
 from manager.volumes.moves import plan as moves
 from manager.volumes.replication.plan import require_replica
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node, Volume
+from shoal_common.api.services.fencing import NodeOutage
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import NodeState
 
 MAX_LAG = 300 * SECOND
 """A replica that was overdue by more than this when the node was lost is not used automatically."""

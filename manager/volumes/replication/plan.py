@@ -9,15 +9,6 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Put
-from cluster.api.errors import FailedPrecondition, ShoalError
-from cluster.api.ids import Id
-from cluster.api.objects import Node, Volume
-from cluster.api.specs import SECOND
-from cluster.api.states import Availability, NodeState
-from cluster.api.volume_replicas import ReplicationSettings, VolumeReplica, replication_settings_from_labels
-from cluster.api.volume_transfer import CopyProgress, VolumeInfo
-from cluster.api.volumes import StaleCopy, VolumeJobResult
 from manager.controlapi.volume_moves import resolve_volume_group
 from manager.controlapi.volume_replicas import (
     check_replication_source,
@@ -29,6 +20,19 @@ from manager.store.replicas import get_replica_mounts, keeps_anonymous_volumes
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import format_node_name, has_replica_on, resolve_volume_name, without_replica
 from manager.volumes.moves import plan as moves
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.errors import FailedPrecondition, ShoalError
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node, Volume
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import Availability, NodeState
+from shoal_common.api.storage.volume_replicas import (
+    ReplicationSettings,
+    VolumeReplica,
+    replication_settings_from_labels,
+)
+from shoal_common.api.storage.volume_transfer import CopyProgress, VolumeInfo
+from shoal_common.api.storage.volumes import StaleCopy, VolumeJobResult
 
 REASSIGN_TIMEOUT = 3600 * SECOND
 """A replica on a down node is reassigned once its sync is overdue by this long."""

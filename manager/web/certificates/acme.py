@@ -23,16 +23,16 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.api.certificates import AcmeAccount, AcmeSettings
-from cluster.api.eab_key import EabKey
-from cluster.api.errors import ShoalError
-from cluster.http.client import HttpResponse
-from cluster.http.dial import describe_connection_error
-from cluster.http.external_client import request
-from cluster.http.protocol import RemoteProtocolError
-from cluster.http.trust import load_client_context
-from cluster.text.escape import escape_control_chars, truncate_preserving_urls
+from shoal_common.aio.clock import Clock
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.ingress.certificates import AcmeAccount, AcmeSettings
+from shoal_common.api.ingress.eab_key import EabKey
+from shoal_common.http.client import HttpResponse
+from shoal_common.http.dial import describe_connection_error
+from shoal_common.http.external_client import request
+from shoal_common.http.protocol import RemoteProtocolError
+from shoal_common.http.trust import load_client_context
+from shoal_common.text.escape import escape_control_chars, truncate_preserving_urls
 
 REQUEST_TIMEOUT = 30.0
 """In seconds."""

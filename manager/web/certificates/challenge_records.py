@@ -8,18 +8,18 @@ from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.api.certificates import ChallengeRecord
-from cluster.api.changes import Put
-from cluster.api.features import CHALLENGE_RECORDS
-from cluster.api.objects import Certificate
-from cluster.api.specs import SECOND
 from manager.loops.commit import commit_with_retry
 from manager.loops.leader_loop import Proposal
 from manager.store.proposer import Proposer
 from manager.store.store import Store
 from manager.web.certificates.dns_updates import ChallengeZone, DnsProvider, DnsUpdateDenied
 from manager.web.certificates.preflight import ValidationBlocked
+from shoal_common.aio.clock import Clock
+from shoal_common.api.changes import Put
+from shoal_common.api.features import CHALLENGE_RECORDS
+from shoal_common.api.ingress.certificates import ChallengeRecord
+from shoal_common.api.objects import Certificate
+from shoal_common.api.specs import SECOND
 
 log = logging.getLogger(__name__)
 

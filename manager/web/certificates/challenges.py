@@ -2,9 +2,9 @@
 
 from collections.abc import Iterator
 
-from cluster.api.web import WebCertificate
 from manager.store.snapshot import Snapshot
 from manager.web.certificates.plan import find_managed_names, get_acme_settings
+from shoal_common.api.ingress.web import WebCertificate
 
 
 def iter_web_certificates(snapshot: Snapshot) -> Iterator[WebCertificate]:

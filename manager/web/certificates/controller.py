@@ -15,23 +15,6 @@ from typing import Protocol, TypeVar
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.aio.stall_detector import StallDetector
-from cluster.api.certificates import (
-    AcmeAccount,
-    AcmeFailureKind,
-    AcmeOrder,
-    AcmeSettings,
-    IssuanceAttempt,
-    hash_acme_settings,
-)
-from cluster.api.changes import Put, Remove
-from cluster.api.dns_providers import DnsCredentials, parse_dns_credentials
-from cluster.api.eab_key import EabKey, parse_eab_key
-from cluster.api.errors import ShoalError
-from cluster.api.objects import Certificate
-from cluster.api.specs import SECOND
-from cluster.api.states import Kind
 from manager.loops.commit import commit_with_retry
 from manager.loops.leader_loop import Proposal
 from manager.secrets.secret_consumers import get_usable_secret_data
@@ -77,6 +60,23 @@ from manager.web.certificates.plan import (
 )
 from manager.web.certificates.preflight import PreflightCheck, ValidationBlocked
 from manager.web.routes import get_allocated_routes
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.stall_detector import StallDetector
+from shoal_common.api.changes import Put, Remove
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.ingress.certificates import (
+    AcmeAccount,
+    AcmeFailureKind,
+    AcmeOrder,
+    AcmeSettings,
+    IssuanceAttempt,
+    hash_acme_settings,
+)
+from shoal_common.api.ingress.dns_providers import DnsCredentials, parse_dns_credentials
+from shoal_common.api.ingress.eab_key import EabKey, parse_eab_key
+from shoal_common.api.objects import Certificate
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import Kind
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")

@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
-from cluster.aio.clock import Clock
-from cluster.api.certificates import ChallengeRecord
-from cluster.http.dial import resolve_host
-from cluster.text.escape import escape_control_chars
 from manager.web.certificates.dnspython import dns, load_dnspython
 from manager.web.certificates.preflight import ValidationBlocked
+from shoal_common.aio.clock import Clock
+from shoal_common.api.ingress.certificates import ChallengeRecord
+from shoal_common.http.dial import resolve_host
+from shoal_common.text.escape import escape_control_chars
 
 QUERY_TIMEOUT = 10.0
 """In seconds."""

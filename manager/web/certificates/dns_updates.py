@@ -10,11 +10,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
-from cluster.aio.clock import Clock
-from cluster.api.certificates import ChallengeRecord
-from cluster.api.dns_key import DnsKey
-from cluster.http.dial import resolve_host
-from cluster.text.escape import escape_control_chars
 from manager.web.certificates.dns_lookups import (
     QUERY_TIMEOUT,
     WildcardInUse,
@@ -26,6 +21,11 @@ from manager.web.certificates.dns_lookups import (
 )
 from manager.web.certificates.dnspython import dns, load_dnspython
 from manager.web.certificates.preflight import ValidationBlocked
+from shoal_common.aio.clock import Clock
+from shoal_common.api.ingress.certificates import ChallengeRecord
+from shoal_common.api.ingress.dns_key import DnsKey
+from shoal_common.http.dial import resolve_host
+from shoal_common.text.escape import escape_control_chars
 
 PROPAGATION_TIMEOUT = 60.0
 """Seconds to wait for the zone's other name servers to receive a record."""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import dns
 
-from cluster.aio.lazy_import import load_modules
+from shoal_common.aio.lazy_import import load_modules
 
 if TYPE_CHECKING:
     import dns.asyncquery

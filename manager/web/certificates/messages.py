@@ -4,14 +4,14 @@ import ssl
 from datetime import UTC, datetime
 from math import ceil
 
-from cluster.api.certificates import AcmeFailure, AcmeFailureKind
-from cluster.api.objects import Certificate
-from cluster.api.specs import SECOND
-from cluster.text.escape import escape_control_chars
 from manager.store.snapshot import Snapshot
 from manager.web.certificates.acme import EAB_REJECTED, EAB_REQUIRED, AcmeError, CaServerError, CaUnavailable
 from manager.web.certificates.plan import DAY, FailureExplanation, get_acme_settings, get_attempt
 from manager.web.certificates.preflight import ValidationBlocked
+from shoal_common.api.ingress.certificates import AcmeFailure, AcmeFailureKind
+from shoal_common.api.objects import Certificate
+from shoal_common.api.specs import SECOND
+from shoal_common.text.escape import escape_control_chars
 
 SET_EMAIL_COMMAND = "shoal swarm update --acme-email YOU@EXAMPLE.COM"
 HTTP_TOO_MANY_REQUESTS = 429

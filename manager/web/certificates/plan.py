@@ -10,7 +10,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from msgspec.structs import replace
 
-from cluster.api.certificates import (
+from manager.store.service_keys import ServiceKey
+from manager.store.snapshot import Snapshot
+from manager.web.certificates.acme import RenewalWindow
+from manager.web.routes import get_allocated_site, get_console_hostname
+from shoal_common.api.ingress.certificates import (
     AcmeFailure,
     AcmeFailureKind,
     AcmeSettings,
@@ -18,12 +22,8 @@ from cluster.api.certificates import (
     hash_acme_settings,
     parse_acme_settings,
 )
-from cluster.api.objects import Certificate, Service
-from cluster.api.specs import SECOND
-from manager.store.service_keys import ServiceKey
-from manager.store.snapshot import Snapshot
-from manager.web.certificates.acme import RenewalWindow
-from manager.web.routes import get_allocated_site, get_console_hostname
+from shoal_common.api.objects import Certificate, Service
+from shoal_common.api.specs import SECOND
 
 DAY = 24 * 3600
 BACKOFF_SCHEDULES: Mapping[AcmeFailureKind, tuple[float, ...]] = {

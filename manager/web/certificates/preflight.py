@@ -13,20 +13,20 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import NamedTuple, Protocol
 
-from cluster.aio.clock import Clock
-from cluster.api.certificates import parse_web_addresses
-from cluster.api.cluster_spec import WEB_NODES_LABEL
-from cluster.api.constraints import matches_constraints, parse_constraint_list
-from cluster.api.dns_failover import parse_node_addresses
-from cluster.api.errors import ShoalError
-from cluster.api.external_addresses import list_public_addresses
-from cluster.http.client import send_request
-from cluster.http.dial import connect, describe_connection_error
-from cluster.http.protocol import RemoteProtocolError
-from cluster.text.escape import escape_control_chars
 from manager.store.snapshot import Snapshot
 from manager.web.certificates.acme import challenge_path
 from manager.web.certificates.dnspython import dns, load_dnspython
+from shoal_common.aio.clock import Clock
+from shoal_common.api.cluster_spec import WEB_NODES_LABEL
+from shoal_common.api.constraints import matches_constraints, parse_constraint_list
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.external_addresses import list_public_addresses
+from shoal_common.api.ingress.certificates import parse_web_addresses
+from shoal_common.api.ingress.dns_failover import parse_node_addresses
+from shoal_common.http.client import send_request
+from shoal_common.http.dial import connect, describe_connection_error
+from shoal_common.http.protocol import RemoteProtocolError
+from shoal_common.text.escape import escape_control_chars
 
 SELF_CHECK_TOKEN = "shoal"
 """Every node's proxy serves this token like a real challenge token."""

@@ -8,10 +8,6 @@ import enum
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from cluster.api.changes import Change, Put
-from cluster.api.ids import Id
-from cluster.api.objects import Certificate, Secret, Service
-from cluster.api.specs import SECOND
 from manager.secrets.secret_consumers import get_usable_secret_data
 from manager.secrets.web_secrets import (
     CertificateValidity,
@@ -22,6 +18,10 @@ from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.web.certificates.messages import format_date
 from manager.web.routes import get_allocated_site, iter_claimed_routes
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Certificate, Secret, Service
+from shoal_common.api.specs import SECOND
 
 EXPIRY_WARNING_PERIOD = 14 * 24 * 3600 * SECOND
 """How long before expiry a user-provided certificate is reported."""

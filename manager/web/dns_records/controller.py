@@ -12,15 +12,6 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.aio.stall_detector import StallDetector
-from cluster.aio.supervise import background
-from cluster.api.dns_failover import DNS_FAILOVER_LABEL
-from cluster.api.dns_key import DnsKey
-from cluster.api.dns_providers import DnsCredentials, parse_dns_credentials
-from cluster.api.errors import Unavailable
-from cluster.api.ids import Id
-from cluster.api.specs import SECOND
 from manager.loops.commit import commit_with_retry
 from manager.loops.leader_loop import Proposal
 from manager.secrets.secret_consumers import get_usable_secret_data
@@ -31,6 +22,15 @@ from manager.web.dns_records import nodes, plan
 from manager.web.dns_records.lexicon_zone import LexiconZone
 from manager.web.dns_records.records import ProviderError, Record, RecordChange, Zone
 from manager.web.dns_records.rfc2136_zone import DynamicZone
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.stall_detector import StallDetector
+from shoal_common.aio.supervise import background
+from shoal_common.api.errors import Unavailable
+from shoal_common.api.ids import Id
+from shoal_common.api.ingress.dns_failover import DNS_FAILOVER_LABEL
+from shoal_common.api.ingress.dns_key import DnsKey
+from shoal_common.api.ingress.dns_providers import DnsCredentials, parse_dns_credentials
+from shoal_common.api.specs import SECOND
 
 log = logging.getLogger(__name__)
 

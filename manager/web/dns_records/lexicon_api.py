@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, Protocol
 from lexicon._private.discovery import load_provider_module
 from lexicon.config import ConfigResolver
 
-from cluster.api.dns_providers import LexiconCredentials
+from shoal_common.api.ingress.dns_providers import LexiconCredentials
 
 _APEX_AS_AT_SIGN = ("azure", "gandi", "godaddy", "hetzner")
 

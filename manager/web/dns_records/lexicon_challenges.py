@@ -5,15 +5,15 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import NamedTuple
 
-from cluster.aio.clock import Clock
-from cluster.api.certificates import ChallengeRecord
-from cluster.api.dns_key import DnsKey
-from cluster.api.dns_providers import DnsCredentials, LexiconCredentials
 from manager.web.certificates import dns_lookups
 from manager.web.certificates.dns_updates import DnsProvider, DnsUpdateDenied, Rfc2136Provider
 from manager.web.certificates.preflight import ValidationBlocked
 from manager.web.dns_records.lexicon_zone import LexiconZone
 from manager.web.dns_records.records import ProviderError, RecordChange
+from shoal_common.aio.clock import Clock
+from shoal_common.api.ingress.certificates import ChallengeRecord
+from shoal_common.api.ingress.dns_key import DnsKey
+from shoal_common.api.ingress.dns_providers import DnsCredentials, LexiconCredentials
 
 PROPAGATION_TIMEOUT = 600.0
 """Seconds to wait for the zone's name servers to receive a record."""

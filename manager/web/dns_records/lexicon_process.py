@@ -18,12 +18,12 @@ from urllib.parse import quote, quote_plus
 import msgspec
 import requests
 
-from cluster.text.escape import escape_control_chars
 from manager.web.dns_records import provider_apis
 from manager.web.dns_records.lexicon_api import Edit, Entry, LexiconApi, RateLimited, ZoneApi, parse_options
 from manager.web.dns_records.lexicon_zone import JOB_TIMEOUT, Job, JobResult
 from manager.web.dns_records.records import ADDRESS_TYPES, Record, RecordChange
 from manager.web.dns_records.route53_api import Route53Api
+from shoal_common.text.escape import escape_control_chars
 
 REQUEST_TIMEOUT = 20.0
 REQUEST_INTERVAL = 0.25

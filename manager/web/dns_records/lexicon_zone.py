@@ -13,11 +13,11 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from cluster.aio.clock import Clock
-from cluster.api.dns_providers import LexiconCredentials, is_private_zone
-from cluster.system.python import build_python_command, build_python_environment
 from manager.web.dns_records.name_servers import query_name_servers
 from manager.web.dns_records.records import Answers, ProviderError, Record, RecordChange
+from shoal_common.aio.clock import Clock
+from shoal_common.api.ingress.dns_providers import LexiconCredentials, is_private_zone
+from shoal_common.system.python import build_python_command, build_python_environment
 
 JOB_TIMEOUT = 120
 """In seconds."""

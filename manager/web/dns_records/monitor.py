@@ -8,16 +8,16 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.aio.stall_detector import StallDetector
-from cluster.api.dns_failover import MAX_HOSTNAMES
-from cluster.api.features import DNS_PROVIDERS
 from manager.loops.commit import try_commit
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from manager.web.certificates.preflight import ValidationBlocked
 from manager.web.dns_records import nodes, plan
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.stall_detector import StallDetector
+from shoal_common.api.features import DNS_PROVIDERS
+from shoal_common.api.ingress.dns_failover import MAX_HOSTNAMES
 
 ResolveHostname = Callable[[str], Awaitable[Sequence[str]]]
 """Returns a name's addresses. Raises ValidationBlocked."""

@@ -9,18 +9,18 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from cluster.api.certificates import parse_web_addresses
-from cluster.api.cluster_spec import WEB_NODES_LABEL
-from cluster.api.constraints import matches_constraints, parse_constraint_list
-from cluster.api.dns_failover import is_publishable, parse_node_addresses
-from cluster.api.external_addresses import list_external_addresses
-from cluster.api.ids import Id
-from cluster.api.maintenance import MaintenanceState, RebootPhase
-from cluster.api.objects import Node
-from cluster.api.wireguard import is_private_address
 from manager.store.maintenance import get_maintenance
 from manager.store.snapshot import Snapshot
 from manager.web.routes import group_failed_ingress_nodes, list_ingress_nodes
+from shoal_common.api.cluster_spec import WEB_NODES_LABEL
+from shoal_common.api.constraints import matches_constraints, parse_constraint_list
+from shoal_common.api.external_addresses import list_external_addresses
+from shoal_common.api.ids import Id
+from shoal_common.api.ingress.certificates import parse_web_addresses
+from shoal_common.api.ingress.dns_failover import is_publishable, parse_node_addresses
+from shoal_common.api.network.wireguard import is_private_address
+from shoal_common.api.objects import Node
+from shoal_common.api.operations.maintenance import MaintenanceState, RebootPhase
 
 WITHDRAW_DELAY = 5.0
 """Seconds for which a node must have failed before it is withdrawn."""

@@ -13,8 +13,14 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Put
-from cluster.api.dns_failover import (
+from manager.store.service_keys import ServiceKey
+from manager.store.snapshot import Snapshot
+from manager.web.dns_records import nodes
+from manager.web.dns_records.records import ADDRESS_TYPES, ALIAS_TYPES, Answers, Record, RecordChange
+from manager.web.routes import get_allocated_routes, get_console_hostname
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.ids import Id
+from shoal_common.api.ingress.dns_failover import (
     DNS_ADOPT_LABEL,
     MAX_HOSTNAMES,
     DnsName,
@@ -23,17 +29,11 @@ from cluster.api.dns_failover import (
     FailoverSettings,
     parse_failover_settings,
 )
-from cluster.api.dns_providers import TESTED_PROVIDERS
-from cluster.api.ids import Id
-from cluster.api.objects import Node
-from cluster.api.specs import SECOND
-from cluster.api.wireguard import is_private_address
-from cluster.text.escape import escape_control_chars
-from manager.store.service_keys import ServiceKey
-from manager.store.snapshot import Snapshot
-from manager.web.dns_records import nodes
-from manager.web.dns_records.records import ADDRESS_TYPES, ALIAS_TYPES, Answers, Record, RecordChange
-from manager.web.routes import get_allocated_routes, get_console_hostname
+from shoal_common.api.ingress.dns_providers import TESTED_PROVIDERS
+from shoal_common.api.network.wireguard import is_private_address
+from shoal_common.api.objects import Node
+from shoal_common.api.specs import SECOND
+from shoal_common.text.escape import escape_control_chars
 
 PROPAGATION_MARGIN = 10
 """Seconds added to the TTL, for a change to reach the provider's name servers."""

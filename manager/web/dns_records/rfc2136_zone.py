@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from ipaddress import ip_address
 
-from cluster.aio.clock import Clock
-from cluster.api.dns_key import DnsKey
 from manager.web.certificates.dns_updates import Rfc2136Provider
 from manager.web.certificates.dnspython import dns, load_dnspython
 from manager.web.certificates.preflight import ValidationBlocked
 from manager.web.dns_records.name_servers import query_name_servers
 from manager.web.dns_records.records import ADDRESS_TYPES, Answers, ProviderError, Record, RecordChange
+from shoal_common.aio.clock import Clock
+from shoal_common.api.ingress.dns_key import DnsKey
 
 
 class DynamicZone:

@@ -15,9 +15,9 @@ from xml.sax.saxutils import escape
 
 import requests
 
-from cluster.api.dns_providers import is_private_zone
 from manager.web.dns_records.lexicon_api import Edit, Entry, RateLimited
 from manager.web.dns_records.records import ADDRESS_TYPES
+from shoal_common.api.ingress.dns_providers import is_private_zone
 
 HOST, VERSION = "route53.amazonaws.com", "2013-04-01"
 THROTTLING_DELAY = 5.0

@@ -14,8 +14,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.api.web import Web, WebRoute, WebRules
-from cluster.text.hostnames import H2C, HTTPS
 from manager.web.traefik.middlewares import (
     LABEL_PROVIDERS,
     UnsupportedMiddleware,
@@ -24,6 +22,8 @@ from manager.web.traefik.middlewares import (
     translate_middlewares,
 )
 from manager.web.traefik.rules import MatchScope, parse_rule
+from shoal_common.api.ingress.web import Web, WebRoute, WebRules
+from shoal_common.text.hostnames import H2C, HTTPS
 
 _V1_RULE_LABEL = "traefik.frontend.rule"
 """Traefik 1 had one rule per service."""

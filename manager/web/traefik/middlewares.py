@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
-from cluster.api.web import RATE_LIMIT_WINDOW_SECONDS, WebLogin, WebRules
+from shoal_common.api.ingress.web import RATE_LIMIT_WINDOW_SECONDS, WebLogin, WebRules
 
 Options = Mapping[str, str]
 """A middleware's options, with lowercase keys such as `forwardauth.address`."""
@@ -23,7 +23,7 @@ LABEL_PROVIDERS, FILE_PROVIDER = ("docker", "swarm"), "file"
 """Supported provider suffixes of middleware names, as in `auth@file`."""
 _TRUE_VALUES, _FALSE_VALUES = ("1", "t", "true"), ("", "0", "f", "false")
 _MAX_CHAIN_DEPTH = 10
-# The two hash formats that data_plane/web/rules.lua can verify.
+# The two hash formats that worker/data_plane/web/rules.lua can verify.
 _HTPASSWD_ENTRY = re.compile(r"[^:]+:(\$apr1\$[^$:]{1,8}\$[./0-9A-Za-z]{22}|\{SHA\}[+/0-9A-Za-z]{27}=)")
 _LIST_INDEX = re.compile(r"\[\d+\]")
 _HEADER_NAME = re.compile(r"[A-Za-z0-9-]+\*?")

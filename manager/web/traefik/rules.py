@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from itertools import product
 from typing import NamedTuple
 
-from cluster.text.hostnames import normalize_hostname, normalize_route_path
+from shoal_common.text.hostnames import normalize_hostname, normalize_route_path
 
 _TOKENS = re.compile(r"""\s*(&&|\|\||[(),!]|[A-Za-z]+|`[^`]*`|"[^"]*"|\S)""")
 _QUOTES = ("`", '"')

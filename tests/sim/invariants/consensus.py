@@ -6,11 +6,11 @@ The first manager to apply an entry defines the reference state, which the world
 import zlib
 from typing import NamedTuple
 
-from cluster.api.changes import RecordRequest, decode_entry
 from manager.raft.core.configuration import MemberId
 from manager.raft.core.state import Leader
 from manager.raft.proposer import StoreMachine
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from shoal_common.api.changes import RecordRequest, decode_entry
 from tests.sim.invariants.violation import Violation
 from tests.sim.raft_checks import Checks
 

@@ -1,7 +1,7 @@
 """Invariants of the containers that really run, whatever the store says about them."""
 
-from cluster.api.commands import RebuildReplica
-from cluster.api.states import Kind, NodeState
+from shoal_common.api.commands import RebuildReplica
+from shoal_common.api.states import Kind, NodeState
 from tests.sim.invariants.violation import Violation
 
 

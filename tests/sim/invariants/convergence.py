@@ -3,13 +3,13 @@
 from itertools import chain
 from pathlib import Path
 
-from cluster.api.deployments import DeploymentState
-from cluster.api.hooks import pre_start_job_name
-from cluster.api.specs import Mode, replica_count, service_mode
-from cluster.api.states import Availability, Kind, NodeState, Role, TaskState, UpdateState
 from manager.orchestrator.budget_waits import find_update_wait
 from manager.store.templates import build_task_template
 from manager.store.volumes import get_pinned_volumes, get_pinned_volumes_with_sidecars
+from shoal_common.api.services.hooks import pre_start_job_name
+from shoal_common.api.specs import Mode, replica_count, service_mode
+from shoal_common.api.stacks.deployments import DeploymentState
+from shoal_common.api.states import Availability, Kind, NodeState, Role, TaskState, UpdateState
 from tests.sim.engine import BROKEN_IMAGES, FAILING_COMMAND, get_image_kind, runs
 from tests.sim.services import get_definition, list_volumes
 from worker.tasks.hostname_address import HOSTS_FILE

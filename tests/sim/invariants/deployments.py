@@ -1,6 +1,7 @@
 """Invariants of stack deployments, checked after every log entry against what users requested."""
 
-from cluster.api.commands import (
+from manager.orchestrator.drift import is_task_unreachable
+from shoal_common.api.commands import (
     DeployStack,
     RemoveService,
     RemoveStack,
@@ -9,8 +10,7 @@ from cluster.api.commands import (
     UpdateSecret,
     UpdateService,
 )
-from cluster.api.deployments import DeploymentSource, DeploymentState
-from manager.orchestrator.drift import is_task_unreachable
+from shoal_common.api.stacks.deployments import DeploymentSource, DeploymentState
 from tests.sim.invariants.violation import Violation
 from tests.sim.services import STACK, STACK_DEPENDENCIES, get_definition
 

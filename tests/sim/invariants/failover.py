@@ -1,9 +1,9 @@
 """Checks that an automatic failover is not withheld once its documented conditions hold."""
 
-from cluster.api.features import FENCING
-from cluster.api.specs import SECOND, replica_count
-from cluster.api.states import NodeState, TaskState
 from manager.store.maintenance import is_rebooting
+from shoal_common.api.features import FENCING
+from shoal_common.api.specs import SECOND, replica_count
+from shoal_common.api.states import NodeState, TaskState
 from tests.sim.invariants.convergence import list_services
 from tests.sim.invariants.violation import Violation
 from tests.sim.services import get_definition, list_volumes

@@ -1,7 +1,7 @@
 """Invariants of `shoal status`: it reports exactly the services that do not work, and its remedies are accepted."""
 
-from cluster.api.states import Availability, Kind
 from manager.diagnostics.checks.status import build_cluster_status
+from shoal_common.api.states import Availability, Kind
 from tests.remedies.admission import assert_admitted
 from tests.remedies.commands import commands_in
 from tests.sim.invariants.convergence import explain_outage, find_obstacle, list_services

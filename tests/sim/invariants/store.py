@@ -2,10 +2,10 @@
 
 from collections import Counter
 
-from cluster.api.changes import Put, RecordRequest
-from cluster.api.objects import Config, Endpoint, Network, Service
-from cluster.api.schedules import RunState
-from cluster.api.states import Kind, TaskState
+from shoal_common.api.changes import Put, RecordRequest
+from shoal_common.api.objects import Config, Endpoint, Network, Service
+from shoal_common.api.services.schedules import RunState
+from shoal_common.api.states import Kind, TaskState
 from testkit.invariants import check_disruption_budget, check_stateful_identity
 from tests.sim.invariants.violation import Violation
 

@@ -5,9 +5,9 @@ the last acknowledged write of each volume. Only three events may change what a 
 failover to its replica, a restore, and a user's decision to give up its data.
 """
 
-from cluster.api.commands import RebuildReplica, SetVolumePrimary
-from cluster.api.states import Kind
-from cluster.api.volumes import EMPTY_BACKUP, RestorePhase, find_previous_files
+from shoal_common.api.commands import RebuildReplica, SetVolumePrimary
+from shoal_common.api.states import Kind
+from shoal_common.api.storage.volumes import EMPTY_BACKUP, RestorePhase, find_previous_files
 from tests.sim.invariants.violation import Violation
 from tests.sim.storage import CORRUPT, EMPTY, write_contents
 

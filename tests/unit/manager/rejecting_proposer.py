@@ -4,8 +4,8 @@ just now; and large ones.
 
 from collections.abc import Sequence
 
-from cluster.api.changes import Change
-from cluster.api.errors import ShoalError, TooLarge
+from shoal_common.api.changes import Change
+from shoal_common.api.errors import ShoalError, TooLarge
 from testkit.memory_proposer import MemoryProposer
 
 

@@ -5,12 +5,12 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster.aio.supervise import background
-from cluster.api.changes import Put
-from cluster.api.cluster_backups import ClusterRestore
-from cluster.api.errors import StaleSnapshot
-from cluster.api.volumes import VolumeBackup
 from manager.leader.leader import LeaderState
+from shoal_common.aio.supervise import background
+from shoal_common.api.changes import Put
+from shoal_common.api.errors import StaleSnapshot
+from shoal_common.api.storage.cluster_backups import ClusterRestore
+from shoal_common.api.storage.volumes import VolumeBackup
 from testkit.scale_rig import StandaloneLeader
 from testkit.waits import eventually
 

@@ -3,24 +3,24 @@
 import pytest
 from msgspec.structs import replace
 
-from cli.views.role_column import add_role_column
-from cli.views.task_table import LISTING
-from cluster.api.changes import Put, TaskChange
-from cluster.api.endpoint import Peer
-from cluster.api.extensions import Dependency, Extensions, Readiness
-from cluster.api.objects import Network
-from cluster.api.specs import SECOND, EndpointSpec, NetworkAttachmentConfig, NetworkSpec, PortConfig
-from cluster.api.states import NodeState, TaskState
-from cluster.api.web import WebSite
-from data_plane.plan.roles import find_valid_destinations
-from data_plane.plan.service_entries import LocalBackend, NodeContext
-from data_plane.plan.service_model import ServiceModel
-from docker_api.resources.task_views import task_to_brief_json, task_to_json
 from manager.diagnostics.checks.roles import NO_PRIMARY_GRACE_PERIOD
 from manager.dispatcher.service_endpoints import build_service_endpoint
 from manager.orchestrator.dependencies import get_wait_reason
+from node_agent.docker_api.resources.task_views import task_to_brief_json, task_to_json
+from shoal.cli.views.role_column import add_role_column
+from shoal.cli.views.task_table import LISTING
+from shoal_common.api.changes import Put, TaskChange
+from shoal_common.api.ingress.web import WebSite
+from shoal_common.api.network.endpoint import Peer
+from shoal_common.api.objects import Network
+from shoal_common.api.services.extensions import Dependency, Extensions, Readiness
+from shoal_common.api.specs import SECOND, EndpointSpec, NetworkAttachmentConfig, NetworkSpec, PortConfig
+from shoal_common.api.states import NodeState, TaskState
 from tests.remedies.admission import of_service, status
 from tests.unit.manager.orchestrator.conftest import World, web
+from worker.data_plane.plan.roles import find_valid_destinations
+from worker.data_plane.plan.service_entries import LocalBackend, NodeContext
+from worker.data_plane.plan.service_model import ServiceModel
 
 PEERS = {f"n{n}": Peer(node_id=f"n{n}", number=n, addr=f"192.0.2.{n}") for n in (1, 2, 3, 4)}
 OPTIONS = Extensions(primary=Readiness(test=("HTTP", "8008/primary")), publish_primary=("5432",))

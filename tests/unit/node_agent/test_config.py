@@ -5,7 +5,6 @@ mistake.
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.errors import InvalidArgument
 from node_agent.config import (
     Config,
     HostAddress,
@@ -15,6 +14,7 @@ from node_agent.config import (
     parse_host,
     validate_config,
 )
+from shoal_common.api.errors import InvalidArgument
 from testkit.assertions import raises_code
 
 

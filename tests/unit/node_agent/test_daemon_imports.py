@@ -3,13 +3,13 @@
 import subprocess
 import sys
 
-NEVER_LOADED = {"cli", "compose_specs", "stack_specs.loader", "aiohttp"}
+NEVER_LOADED = {"shoal.cli", "stack_specs.compose", "stack_specs.loader", "aiohttp"}
 LOADED_ON_DEMAND = {
     "ACME": {"dns.name", "idna"},
     "SSO and passkeys": {"jwt", "fido2"},
-    "containerd": {"containerd_node"},
-    "GitOps": {"node_agent.gitops.controller", "node_agent.gitops.git", "deploy.git"},
-    "stack files": {"deploy.planner", "stack_specs.edit", "yaml"},
+    "containerd": {"worker.engines.containerd", "node_agent.containerd_api"},
+    "GitOps": {"node_agent.gitops.controller", "node_agent.gitops.git", "shoal.deploy.git"},
+    "stack files": {"shoal.deploy.planner", "stack_specs.edit", "yaml"},
     "email": {"aiosmtplib", "email.message"},
     "metrics": {"prometheus_client"},
     "encrypted snapshots": {"pyrage"},

@@ -5,10 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.errors import InvalidArgument
-from cluster.api.specs import DriverConfig
 from node_agent.config import Config
 from node_agent.host.disks import Disk
 from node_agent.inventory import (
@@ -17,6 +13,10 @@ from node_agent.inventory import (
     build_node_description,
     parse_generic_resources,
 )
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.errors import InvalidArgument
+from shoal_common.api.specs import DriverConfig
 from testkit.assertions import mentions, raises_code
 from testkit.memory_engine import MemoryEngine
 from worker.interfaces import EngineInfo, LocalVolume

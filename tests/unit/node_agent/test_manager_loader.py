@@ -10,8 +10,8 @@ from unittest.mock import patch
 
 import pytest
 
-from cluster.api.errors import Unavailable
 from node_agent.manager_loader import ManagerLoader
+from shoal_common.api.errors import Unavailable
 from testkit.assertions import raises_code
 
 
@@ -94,7 +94,7 @@ async def test_objects_are_frozen_only_without_a_node(role, has_node):
     assert any(item is node for item in gc.get_objects()) == has_node
 
 
-@pytest.mark.parametrize("function", ["os.scandir", "cluster.aio.lazy_import.import_module"])
+@pytest.mark.parametrize("function", ["os.scandir", "shoal_common.aio.lazy_import.import_module"])
 async def test_load_can_be_retried_after_running_out_of_descriptors(role, function):
     loader, calls = create_loader(role)
     error = OSError(errno.EMFILE, "Too many open files")

@@ -7,21 +7,21 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.endpoint import EndpointUpdate, NetworkAttachment, OverlayNetwork, Peer
-from data_plane.plan.node_state import EndpointView, EngineDnsMode, LocalTask, NodeNetworkState
-from data_plane.plan.object_names import engine_network_name_for
-from data_plane.plan.service_state import ServiceTracker
-from data_plane.plane import DataPlane
 from node_agent.network_attachments import (
     NetworkAttachments,
     find_unreported_changes,
     get_local_attachments,
     match_containers,
 )
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.network.endpoint import EndpointUpdate, NetworkAttachment, OverlayNetwork, Peer
 from testkit.memory_networks import MemoryNetworks
-from tests.unit.data_plane.fake_datapath import FakeDatapath
+from tests.unit.worker.data_plane.fake_datapath import FakeDatapath
+from worker.data_plane.plan.node_state import EndpointView, EngineDnsMode, LocalTask, NodeNetworkState
+from worker.data_plane.plan.object_names import engine_network_name_for
+from worker.data_plane.plan.service_state import ServiceTracker
+from worker.data_plane.plane import DataPlane
 from worker.interfaces import AttachedContainer, EngineError
 
 PID = os.getpid()

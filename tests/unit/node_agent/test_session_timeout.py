@@ -2,9 +2,9 @@
 
 from collections.abc import AsyncIterator, Callable
 
-from cluster.api.assignment import FromNode, ManagerAddr, ManagersChanged, ToNode, Welcome
-from cluster.api.states import Role
 from node_agent.manager_client import make_session_dialer
+from shoal_common.api.assignment import FromNode, ManagerAddr, ManagersChanged, ToNode, Welcome
+from shoal_common.api.states import Role
 
 MANAGERS = tuple(ManagerAddr(node_id=name, addr=f"{name}:2377") for name in ("m1", "m2"))
 

@@ -8,16 +8,16 @@ from itertools import count
 
 import pytest
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.objects import Cluster, Node
-from cluster.api.reports import NodeDescription
-from cluster.api.teams import Teams
-from cluster.api.wireguard import WireGuardStatus
-from docker_api.http.server import ApiServer
 from manager.ca.user_ca import create_user_ca
-from node_agent.api.metrics_endpoint import NotFoundUpstream
-from node_agent.api.team_listener import RENEW_AFTER, TeamSockets, list_wireguard_hosts
+from node_agent.docker_api.http.server import ApiServer
+from node_agent.listeners.metrics_endpoint import NotFoundUpstream
+from node_agent.listeners.team_listener import RENEW_AFTER, TeamSockets, list_wireguard_hosts
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.access.teams import Teams
+from shoal_common.api.network.wireguard import WireGuardStatus
+from shoal_common.api.objects import Cluster, Node
+from shoal_common.api.reports import NodeDescription
 from testkit.ports import free_port
 from testkit.snapshots import snapshot_with
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from client.provision.wheel import HOST_FILES_DIR
+from shoal.client.provision.wheel import HOST_FILES_DIR
 
 
 @pytest.fixture
@@ -20,9 +20,15 @@ def load(monkeypatch):
 
 
 def test_package_data_and_host_files_must_be_in_the_wheel(load):
-    source = ["console/server.py", "console/vendor/xterm.mjs", "docs/a.md", "docs/b.md", "tests/test_a.py"]
-    wheel = {"console/server.py", f"{HOST_FILES_DIR}/docs/a.md"}
-    assert load("dist").find_missing_files(source, wheel) == ["console/vendor/xterm.mjs", "docs/b.md"]
+    source = [
+        "shoal/console/server.py",
+        "shoal/console/vendor/xterm.mjs",
+        "docs/a.md",
+        "docs/b.md",
+        "tests/test_a.py",
+    ]
+    wheel = {"shoal/console/server.py", f"{HOST_FILES_DIR}/docs/a.md"}
+    assert load("dist").find_missing_files(source, wheel) == ["shoal/console/vendor/xterm.mjs", "docs/b.md"]
 
 
 def test_the_sbom_includes_javascript_and_code_compiled_into_wheels(load, tmp_path):

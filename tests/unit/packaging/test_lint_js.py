@@ -12,7 +12,9 @@ ROOT = Path(__file__).parents[3]
 CONFIG = ROOT / "packaging" / "jslint"
 EXEMPT = (CONFIG / "exempt.txt").read_text().splitlines()[1:]
 IMPORTS = "".join(
-    f'import "{file.removeprefix("console/page")}";\n' for file in EXEMPT if file.startswith("console/page/")
+    f'import "{file.removeprefix("console/page")}";\n'
+    for file in EXEMPT
+    if file.startswith("shoal/console/page/")
 )
 needs_tools = pytest.mark.skipif(
     not (ROOT / ".venv/jslint/.installed").exists(), reason="needs the tools that `make lint` installs"
@@ -23,7 +25,7 @@ def lint(directory, source):
     for file in EXEMPT:
         (directory / file).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / file, directory / file)
-    (directory / "console/page/js/new.js").write_text(IMPORTS + source)
+    (directory / "shoal/console/page/js/new.js").write_text(IMPORTS + source)
     command = (sys.executable, ROOT / "packaging/lint_js.py", directory)
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
@@ -45,7 +47,7 @@ def test_invalid_file_fails_both_checks(tmp_path):
     assert "no-var" in result.stderr
     type_errors = [line for line in result.stderr.splitlines() if ": error TS" in line]
     assert [line.split()[2] for line in type_errors] == ["TS2305:", "TS2345:"]
-    assert all(line.startswith("console/page/js/new.js(") for line in type_errors)
+    assert all(line.startswith("shoal/console/page/js/new.js(") for line in type_errors)
 
 
 def test_lock_file_has_checksums_and_no_registry_urls():

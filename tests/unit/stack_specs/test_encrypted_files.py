@@ -6,8 +6,8 @@ from typing import cast
 
 import pytest
 
-from cli.commands.secrets_configs import read_payload
-from cli.session import Session
+from shoal.cli.commands.secrets_configs import read_payload
+from shoal.cli.session import Session
 from stack_specs.encrypted_files import detect_encryption_tool
 
 SESSION_KEY = bytes.fromhex("85010c038e6b13fee72efcec0107ff5e")

@@ -9,12 +9,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from client.services.extensions import parse_stack_extensions
-from cluster.api.extensions import Extensions
-from cluster.api.objects import DeployedService, Network
-from cluster.api.specs import ContainerSpec, NetworkSpec, ServiceSpec, TaskSpec
-from docker_api.resources.requests import convert_json
 from manager.controlapi.normalize import normalize_service_spec
+from node_agent.docker_api.resources.requests import convert_json
+from shoal.client.services.extensions import parse_stack_extensions
+from shoal_common.api.objects import DeployedService, Network
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import ContainerSpec, NetworkSpec, ServiceSpec, TaskSpec
 from stack_specs.convert import StackRequests, build_stack_requests
 from stack_specs.export import export_stack_file
 from stack_specs.loader import load

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from cluster.text.escape import escape_control_chars
+from shoal_common.text.escape import escape_control_chars
 from stack_specs.convert import render_config
 from stack_specs.loader import load
 from stack_specs.model import Stack

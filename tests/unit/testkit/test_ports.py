@@ -1,6 +1,6 @@
 """Ports for what a test starts."""
 
-from cluster.rpc.bootstrap import BOOTSTRAP_PORT_OFFSET
+from shoal_common.rpc.bootstrap import BOOTSTRAP_PORT_OFFSET
 from testkit.ports import free_manager_address
 
 

@@ -1,8 +1,8 @@
 """The table of rollouts covers every command of the CLI that waits for services."""
 
-from cli.framework.command import Waits
 from integration.rollouts.releases import RELEASES
 from integration.rollouts.table import ENTRY_POINTS, EXCUSED
+from shoal.cli.framework.command import Waits
 from testkit.command_tree import iter_commands
 
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from cluster.api.assignment import AssignedSecret, Assignments
-from cluster.api.endpoint import OverlayNetwork
+from shoal_common.api.assignment import AssignedSecret, Assignments
+from shoal_common.api.network.endpoint import OverlayNetwork
 from tests.unit.worker.worker_fixtures import assigned
 from worker.assignments import AssignmentSet, AssignmentVersionMismatch, apply_assignments
 

@@ -4,13 +4,13 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from cluster.aio.byte_stream import DEFAULT_WINDOW_SIZE
-from cluster.aio.clock import ManualClock
-from cluster.aio.memory_stream import MemoryStream, memory_stream_pair
-from cluster.aio.supervise import background
-from cluster.api.assignment import NodeImageRequest, OpenStreamRequest, StreamChunk
-from cluster.api.errors import NotFound, Unavailable
-from cluster.api.volume_transfer import VolumeRequest
+from shoal_common.aio.byte_stream import DEFAULT_WINDOW_SIZE
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.memory_stream import MemoryStream, memory_stream_pair
+from shoal_common.aio.supervise import background
+from shoal_common.api.assignment import NodeImageRequest, OpenStreamRequest, StreamChunk
+from shoal_common.api.errors import NotFound, Unavailable
+from shoal_common.api.storage.volume_transfer import VolumeRequest
 from worker.engine_proxy import CLOSE_TIMEOUT, MAX_OPEN_STREAMS, StreamRequestHandler
 
 

@@ -8,13 +8,17 @@ from collections.abc import AsyncIterator, Iterator
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.assignment import AssignedTask, OpenStreamRequest, StreamChunk
-from cluster.api.changes import Put
-from cluster.api.contracts import Ack, Caller
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.images import (
+from manager.store.snapshot import EMPTY_SNAPSHOT
+from manager.store.store import Store
+from manager.streams.image_broker import ImageBroker
+from manager.streams.stream_broker import StreamBroker
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.assignment import AssignedTask, OpenStreamRequest, StreamChunk
+from shoal_common.api.changes import Put
+from shoal_common.api.contracts import Ack, Caller
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.images.images import (
     FROM_NODES,
     FROM_NODES_AUTO,
     FROM_REGISTRY_OR_NODES,
@@ -22,14 +26,10 @@ from cluster.api.images import (
     ImageProgress,
     ImageRequest,
 )
-from cluster.api.objects import Cluster, Node, NodeStatus, Service, Task
-from cluster.api.reports import NodeDescription, TaskStatus
-from cluster.api.specs import ContainerSpec, ServiceSpec, TaskSpec
-from cluster.api.states import NodeState, Role, TaskState
-from manager.store.snapshot import EMPTY_SNAPSHOT
-from manager.store.store import Store
-from manager.streams.image_broker import ImageBroker
-from manager.streams.stream_broker import StreamBroker
+from shoal_common.api.objects import Cluster, Node, NodeStatus, Service, Task
+from shoal_common.api.reports import NodeDescription, TaskStatus
+from shoal_common.api.specs import ContainerSpec, ServiceSpec, TaskSpec
+from shoal_common.api.states import NodeState, Role, TaskState
 from testkit.assertions import GoldenTable
 from testkit.memory_engine import MemoryEngine
 from testkit.memory_images import MemoryImageStore

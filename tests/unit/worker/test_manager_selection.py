@@ -1,6 +1,6 @@
 """Which manager a node asks next."""
 
-from cluster.api.assignment import ManagerAddr
+from shoal_common.api.assignment import ManagerAddr
 from worker.session import ManagerSelector
 
 ONE, TWO, THREE = (

@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.specs import SECOND, STACK_LABEL, ContainerSpec, HealthConfig, Mount, RestartPolicy
-from cluster.api.states import TaskState
+from shoal_common.api.specs import SECOND, STACK_LABEL, ContainerSpec, HealthConfig, Mount, RestartPolicy
+from shoal_common.api.states import TaskState
 from testkit.memory_engine import ContainerBehavior
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Stage

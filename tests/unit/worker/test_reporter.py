@@ -3,11 +3,11 @@
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.assignment import Statuses
-from cluster.api.reports import TaskStatus
-from cluster.api.states import TaskState
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.assignment import Statuses
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.states import TaskState
 from worker.reporter import ACK_TIMEOUT, MAX_BATCH_SIZE, TRANSIENT_STATUS_DELAY, Outbox, StatusReporter
 
 STARTING, RUNNING, FAILED = (

@@ -10,9 +10,9 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.supervise import background
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import (
+from shoal_common.aio.supervise import background
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import (
     Assignments,
     DescriptionChanged,
     Endpoints,
@@ -31,10 +31,10 @@ from cluster.api.assignment import (
     ToNode,
     Welcome,
 )
-from cluster.api.endpoint import EndpointUpdate
-from cluster.api.errors import NoLeader, ShoalError, Unavailable
-from cluster.api.reports import NodeDescription
-from cluster.api.states import Role
+from shoal_common.api.errors import NoLeader, ShoalError, Unavailable
+from shoal_common.api.network.endpoint import EndpointUpdate
+from shoal_common.api.reports import NodeDescription
+from shoal_common.api.states import Role
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Daemon, Stage
 from worker.session import Session, SessionSettings

@@ -1,7 +1,7 @@
 """What an operator reads of a node that looks for its manager."""
 
-from cluster.api.assignment import ManagerAddr
-from cluster.api.errors import NodeRemoved, NoLeader, Unauthorized, Unavailable
+from shoal_common.api.assignment import ManagerAddr
+from shoal_common.api.errors import NodeRemoved, NoLeader, Unauthorized, Unavailable
 from testkit.assertions import GoldenTable
 from worker.session import LEGACY_ELECTING, SessionLog
 

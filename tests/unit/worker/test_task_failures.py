@@ -4,8 +4,8 @@ import re
 
 from msgspec.structs import replace
 
-from cluster.api.reports import TaskStatus
-from cluster.api.states import TaskState
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.states import TaskState
 from testkit.assertions import GoldenTable
 from tests.unit.worker.worker_fixtures import assigned
 from worker.tasks.status_messages import TaskFailureLog, format_image_error

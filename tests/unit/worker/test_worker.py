@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.assignment import AssignedSecret
-from cluster.api.exit_reasons import HOST_SHUTDOWN
-from cluster.api.secret_references import FileTarget, SecretReference
-from cluster.api.specs import SECOND, ContainerSpec
-from cluster.api.states import TaskState
-from cluster.api.volumes import TASK_ENDED_BEFORE_RECOVERY
+from shoal_common.api.assignment import AssignedSecret
+from shoal_common.api.secret_references import FileTarget, SecretReference
+from shoal_common.api.services.exit_reasons import HOST_SHUTDOWN
+from shoal_common.api.specs import SECOND, ContainerSpec
+from shoal_common.api.states import TaskState
+from shoal_common.api.storage.volumes import TASK_ENDED_BEFORE_RECOVERY
 from testkit.assertions import GoldenTable
 from testkit.memory_engine import ContainerBehavior
 from tests.unit.worker.worker_fixtures import HOST, assigned

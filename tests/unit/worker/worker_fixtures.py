@@ -1,8 +1,8 @@
 """Values that the worker's tests are made of."""
 
-from cluster.api.assignment import AssignedAttachment, AssignedTask
-from cluster.api.specs import SECOND, ContainerSpec, TaskSpec
-from cluster.api.states import TaskState
+from shoal_common.api.assignment import AssignedAttachment, AssignedTask
+from shoal_common.api.specs import SECOND, ContainerSpec, TaskSpec
+from shoal_common.api.states import TaskState
 from worker.tasks.container_plan import HostInfo
 
 HOST = HostInfo(node_id="node1", cluster_id="c1", hostname="h1", architecture="x86_64")

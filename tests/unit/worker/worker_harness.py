@@ -5,11 +5,11 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from random import Random
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.assignment import AssignedConfig, AssignedSecret, AssignedTask, Assignments
-from cluster.api.ids import Id
-from cluster.api.reports import TaskStatus
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.assignment import AssignedConfig, AssignedSecret, AssignedTask, Assignments
+from shoal_common.api.ids import Id
+from shoal_common.api.reports import TaskStatus
 from testkit.local_images import local_images
 from testkit.memory_engine import ContainerBehavior, MemoryEngine
 from testkit.memory_sandbox import MemorySandbox

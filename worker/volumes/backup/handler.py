@@ -16,15 +16,22 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.aio.json_lines import JsonLineReader, encode_json_line
-from cluster.aio.memory_stream import MemoryStream
-from cluster.aio.supervise import run_shielded, scoped_task
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.errors import Conflict, InvalidArgument, NotFound, ShoalError, describe_error, error_code
-from cluster.api.ids import Id
-from cluster.api.specs import SECOND
-from cluster.api.volume_backups import (
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.json_lines import JsonLineReader, encode_json_line
+from shoal_common.aio.memory_stream import MemoryStream
+from shoal_common.aio.supervise import run_shielded, scoped_task
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.errors import (
+    Conflict,
+    InvalidArgument,
+    NotFound,
+    ShoalError,
+    describe_error,
+    error_code,
+)
+from shoal_common.api.ids import Id
+from shoal_common.api.specs import SECOND
+from shoal_common.api.storage.volume_backups import (
     OP_BACKUP,
     OP_RESTORE,
     OP_STAGE_RESTORE,
@@ -32,9 +39,9 @@ from cluster.api.volume_backups import (
     BackupProgress,
     BackupStore,
 )
-from cluster.api.volume_transfer import OperationResult, Proceed, VolumeRequest
-from cluster.api.volumes import VolumeBackup
-from cluster.text.escape import escape_control_chars
+from shoal_common.api.storage.volume_transfer import OperationResult, Proceed, VolumeRequest
+from shoal_common.api.storage.volumes import VolumeBackup
+from shoal_common.text.escape import escape_control_chars
 from worker.interfaces import (
     DirectoryCopier,
     Engine,

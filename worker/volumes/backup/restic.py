@@ -29,15 +29,20 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock
-from cluster.aio.supervise import scoped_task, wait_first
-from cluster.api.cluster_backups import IMAGE_PREFIX, STATE_PREFIX
-from cluster.api.ids import Id
-from cluster.api.volume_backups import BACKUP_DAMAGED, INDEX_DAMAGED, BackupStore, parse_retention
-from cluster.api.volumes import VolumeBackup
-from cluster.system.python import build_python_command
-from cluster.text.escape import escape_control_chars
-from cluster.text.humanize import format_count
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.supervise import scoped_task, wait_first
+from shoal_common.api.ids import Id
+from shoal_common.api.storage.cluster_backups import IMAGE_PREFIX, STATE_PREFIX
+from shoal_common.api.storage.volume_backups import (
+    BACKUP_DAMAGED,
+    INDEX_DAMAGED,
+    BackupStore,
+    parse_retention,
+)
+from shoal_common.api.storage.volumes import VolumeBackup
+from shoal_common.system.python import build_python_command
+from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.humanize import format_count
 from worker.interfaces import EngineError
 from worker.subprocesses import Subprocess, spawn_subprocess
 from worker.volumes.backup.damaged_files import RestoreErrors

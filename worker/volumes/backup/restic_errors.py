@@ -19,8 +19,8 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from cluster.api.volume_backups import BACKUP_UNREADABLE, CREDENTIALS_REJECTED, BackupStore
-from cluster.text.escape import escape_control_chars
+from shoal_common.api.storage.volume_backups import BACKUP_UNREADABLE, CREDENTIALS_REJECTED, BackupStore
+from shoal_common.text.escape import escape_control_chars
 from worker.interfaces import EngineError
 
 REPOSITORY_LOCK_TIMEOUT = 3600.0

@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from cluster.api.backup_settings import build_sftp_args
-from cluster.api.volume_backups import BackupStore
-from cluster.kernel.syscalls import memfd_create
-from cluster.system.ssh import ssh_command
+from shoal_common.api.storage.backup_settings import build_sftp_args
+from shoal_common.api.storage.volume_backups import BackupStore
+from shoal_common.kernel.syscalls import memfd_create
+from shoal_common.system.ssh import ssh_command
 
 
 @contextmanager

@@ -14,9 +14,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from cluster.aio.clock import Clock
-from cluster.aio.supervise import wait_first
-from cluster.api.volume_backups import BackupStore
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.supervise import wait_first
+from shoal_common.api.storage.volume_backups import BackupStore
 from worker.interfaces import EngineError
 from worker.volumes.backup.restic_errors import (
     FAILED_REQUEST,

@@ -2,12 +2,12 @@
 
 from msgspec.structs import replace
 
-from cluster.api.changes import TaskChange
-from cluster.api.reports import TaskStatus
-from cluster.api.specs import ReplicatedMode, ServiceMode, ServiceSpec
-from cluster.api.states import TaskState
 from manager.allocator.capacity import get_address_usage, iter_shortage_warnings, iter_utilization_warnings
 from manager.store.snapshot import Snapshot
+from shoal_common.api.changes import TaskChange
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.specs import ReplicatedMode, ServiceMode, ServiceSpec
+from shoal_common.api.states import TaskState
 from tests.unit.manager.allocator.test_plan import after, cluster, equipped, network, service, tasks
 from tests.unit.manager.assertions import assert_wording
 

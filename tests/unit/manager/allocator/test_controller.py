@@ -1,15 +1,22 @@
 """The allocator's loop: it hears of what is new, and tries what had to wait again when something is freed."""
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.changes import Put, TaskChange
-from cluster.api.objects import Cluster, Network, Node, Service, Task
-from cluster.api.reports import TaskStatus
-from cluster.api.specs import IPAM, IPAMConfig, NetworkAttachmentConfig, NetworkSpec, ServiceSpec, TaskSpec
-from cluster.api.states import TaskState
 from manager.allocator.controller import Allocator
 from manager.loops.leader_loop import LeaderLoop
 from manager.store.store import Store
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.changes import Put, TaskChange
+from shoal_common.api.objects import Cluster, Network, Node, Service, Task
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.specs import (
+    IPAM,
+    IPAMConfig,
+    NetworkAttachmentConfig,
+    NetworkSpec,
+    ServiceSpec,
+    TaskSpec,
+)
+from shoal_common.api.states import TaskState
 from testkit.memory_proposer import MemoryProposer
 
 SMALL = IPAM(config=(IPAMConfig(subnet="10.9.0.0/29"),))

@@ -2,15 +2,15 @@
 
 from ipaddress import IPv6Network
 
-from cluster.api.changes import Change, ChangeSet, Put
-from cluster.api.features import FEATURE_LEVEL, IPV6
-from cluster.api.objects import Cluster, Network, Node
-from cluster.api.reports import NodeDescription
-from cluster.api.specs import IPAM, IPAMConfig, NetworkSpec
 from manager.allocator.ipv6 import derive_ula_subnet, find_ipv6_blocker
 from manager.allocator.plan import plan
 from manager.store.apply import apply_change_set
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from shoal_common.api.changes import Change, ChangeSet, Put
+from shoal_common.api.features import FEATURE_LEVEL, IPV6
+from shoal_common.api.objects import Cluster, Network, Node
+from shoal_common.api.reports import NodeDescription
+from shoal_common.api.specs import IPAM, IPAMConfig, NetworkSpec
 from tests.unit.manager.assertions import assert_wording
 
 

@@ -5,20 +5,20 @@ once, and goes with them.
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.changes import Put, Remove, TaskChange
-from cluster.api.commands import CreateNetwork, RemoveNetwork
-from cluster.api.errors import FailedPrecondition, NotFound, Unavailable
-from cluster.api.objects import Attachment, Network, Node, Service, Task
-from cluster.api.reports import TaskStatus
-from cluster.api.specs import ContainerSpec, NetworkAttachmentConfig, NetworkSpec, ServiceSpec, TaskSpec
-from cluster.api.states import Kind, TaskState
 from manager.allocator.network_reaper import plan
 from manager.controlapi.networks import create, remove
 from manager.loops.reconcilers import Reconciler, ReconcilerLoop
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from manager.store.store import Store
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.changes import Put, Remove, TaskChange
+from shoal_common.api.commands import CreateNetwork, RemoveNetwork
+from shoal_common.api.errors import FailedPrecondition, NotFound, Unavailable
+from shoal_common.api.objects import Attachment, Network, Node, Service, Task
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.specs import ContainerSpec, NetworkAttachmentConfig, NetworkSpec, ServiceSpec, TaskSpec
+from shoal_common.api.states import Kind, TaskState
 from testkit.assertions import raises_code
 from testkit.memory_proposer import MemoryProposer
 from testkit.snapshots import apply_changes

@@ -9,11 +9,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Put, Remove, TaskChange
-from cluster.api.extensions import Extensions
-from cluster.api.objects import Cluster, Network, Node, NodeStatus, Service, Task
-from cluster.api.reports import NodeDescription, TaskStatus
-from cluster.api.specs import (
+from manager.allocator.plan import AllocationResult, plan
+from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from shoal_common.api.changes import Change, Put, Remove, TaskChange
+from shoal_common.api.objects import Cluster, Network, Node, NodeStatus, Service, Task
+from shoal_common.api.reports import NodeDescription, TaskStatus
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import (
     IPAM,
     EndpointSpec,
     IPAMConfig,
@@ -23,9 +25,7 @@ from cluster.api.specs import (
     ServiceSpec,
     TaskSpec,
 )
-from cluster.api.states import Kind, NodeState, TaskState
-from manager.allocator.plan import AllocationResult, plan
-from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from shoal_common.api.states import Kind, NodeState, TaskState
 from testkit.snapshots import apply_changes
 from tests.unit.manager.assertions import assert_wording
 

@@ -4,11 +4,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from cluster.api.changes import Put, Remove, TaskChange
-from cluster.api.extensions import Extensions
-from cluster.api.objects import Service, Task
-from cluster.api.reports import TaskStatus
-from cluster.api.specs import (
+from manager.allocator.capacity import iter_shortage_warnings
+from manager.dispatcher.affected_sessions import find_affected_objects
+from manager.dispatcher.endpoint_cache import EndpointCache
+from manager.dispatcher.service_endpoints import build_service_endpoint
+from shoal_common.api.changes import Put, Remove, TaskChange
+from shoal_common.api.objects import Service, Task
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import (
     STACK_LABEL,
     NetworkAttachmentConfig,
     ReplicatedMode,
@@ -16,11 +20,7 @@ from cluster.api.specs import (
     ServiceSpec,
     TaskSpec,
 )
-from cluster.api.states import Kind, TaskState
-from manager.allocator.capacity import iter_shortage_warnings
-from manager.dispatcher.affected_sessions import find_affected_objects
-from manager.dispatcher.endpoint_cache import EndpointCache
-from manager.dispatcher.service_endpoints import build_service_endpoint
+from shoal_common.api.states import Kind, TaskState
 from testkit.snapshots import apply_changes
 from tests.unit.manager.allocator.test_plan import after, cluster, equipped, network, node
 

@@ -3,23 +3,23 @@
 import pytest
 from cryptography import x509
 
-from cluster.api.changes import Put
-from cluster.api.contracts import NodeJoinRequest
-from cluster.api.errors import Conflict, FailedPrecondition, InvalidArgument, Unauthorized
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.ids import id_from_bytes
-from cluster.api.objects import Network, Node, NodeStatus, RaftMember
-from cluster.api.reports import NodeDescription
-from cluster.api.specs import NodeSpec
-from cluster.api.states import NodeState, Role
-from cluster.rpc.identity import create_csr, generate_private_key, parse_certificate
-from cluster.rpc.tokens import parse_join_token
 from manager.allocator.plan import plan
 from manager.ca.authority import CAKeyPair, create_root_ca, issue_node_certificate
 from manager.ca.bootstrap import BootstrapConfig, build_bootstrap_changes
 from manager.ca.join import IssuanceDecision, admit_join, admit_renewal
 from manager.store.peers import MAX_NODE_NUMBER
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from shoal_common.api.changes import Put
+from shoal_common.api.contracts import NodeJoinRequest
+from shoal_common.api.errors import Conflict, FailedPrecondition, InvalidArgument, Unauthorized
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.ids import id_from_bytes
+from shoal_common.api.objects import Network, Node, NodeStatus, RaftMember
+from shoal_common.api.reports import NodeDescription
+from shoal_common.api.specs import NodeSpec
+from shoal_common.api.states import NodeState, Role
+from shoal_common.rpc.identity import create_csr, generate_private_key, parse_certificate
+from shoal_common.rpc.tokens import parse_join_token
 from testkit.assertions import mentions, raises_code
 from testkit.snapshots import apply_changes
 

@@ -9,17 +9,17 @@ from pathlib import Path
 
 import pytest
 
-from cluster.api.cluster_spec import CAConfig, ClusterSpec, ExternalCA
-from cluster.api.errors import InvalidArgument, Unavailable
-from cluster.api.ids import id_from_bytes
-from cluster.api.objects import Cluster
-from cluster.api.root_ca import RootCA
-from cluster.api.states import Role
-from cluster.http.protocol import encode_chunk
-from cluster.http.urls import parse_url, strip_url_credentials
-from cluster.rpc.identity import Identity, create_csr, generate_private_key, parse_certificate
 from manager.ca.cfssl import MAX_RESPONSE_BYTES
 from manager.ca.external import CfsslSigner
+from shoal_common.api.access.root_ca import RootCA
+from shoal_common.api.cluster_spec import CAConfig, ClusterSpec, ExternalCA
+from shoal_common.api.errors import InvalidArgument, Unavailable
+from shoal_common.api.ids import id_from_bytes
+from shoal_common.api.objects import Cluster
+from shoal_common.api.states import Role
+from shoal_common.http.protocol import encode_chunk
+from shoal_common.http.urls import parse_url, strip_url_credentials
+from shoal_common.rpc.identity import Identity, create_csr, generate_private_key, parse_certificate
 from testkit.assertions import GoldenTable, mentions, raises_code
 from testkit.external_ca import Authority, make_ca
 from testkit.https_rig import HOST, manager_identity, serve_responses

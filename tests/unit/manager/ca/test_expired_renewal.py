@@ -7,10 +7,15 @@ from collections.abc import Sequence
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.api.changes import Change
-from cluster.api.contracts import IssuedCertificate
-from cluster.api.errors import (
+from manager.ca.authority import CAKeyPair, create_root_ca, issue_node_certificate
+from manager.ca.service import CertificateService
+from manager.store.proposer import Proposer
+from manager.store.snapshot import Snapshot
+from shoal_common.aio.clock import ManualClock
+from shoal_common.api.access.root_ca import JoinTokens, RootCA
+from shoal_common.api.changes import Change
+from shoal_common.api.contracts import IssuedCertificate
+from shoal_common.api.errors import (
     Conflict,
     FailedPrecondition,
     InvalidArgument,
@@ -18,24 +23,19 @@ from cluster.api.errors import (
     ShoalError,
     Unauthorized,
 )
-from cluster.api.ids import id_from_bytes
-from cluster.api.objects import Cluster, Node, NodeStatus, RaftMember
-from cluster.api.recoveries import Recovery
-from cluster.api.root_ca import JoinTokens, RootCA
-from cluster.api.specs import SECOND, NodeSpec
-from cluster.api.states import NodeState, Role
-from cluster.rpc.expired_renewal import ExpiredRenewalRequest, sign_renewal_request
-from cluster.rpc.identity import (
+from shoal_common.api.ids import id_from_bytes
+from shoal_common.api.objects import Cluster, Node, NodeStatus, RaftMember
+from shoal_common.api.operations.recoveries import Recovery
+from shoal_common.api.specs import SECOND, NodeSpec
+from shoal_common.api.states import NodeState, Role
+from shoal_common.rpc.expired_renewal import ExpiredRenewalRequest, sign_renewal_request
+from shoal_common.rpc.identity import (
     Identity,
     create_csr,
     find_matching_key,
     generate_private_key,
     parse_certificate,
 )
-from manager.ca.authority import CAKeyPair, create_root_ca, issue_node_certificate
-from manager.ca.service import CertificateService
-from manager.store.proposer import Proposer
-from manager.store.snapshot import Snapshot
 from testkit.assertions import mentions, raises_code
 from testkit.snapshots import apply_changes, snapshot_with
 

@@ -4,15 +4,15 @@ import json
 
 import pytest
 
-from cluster.api.cluster_spec import CAConfig, ClusterSpec, ExternalCA
-from cluster.api.errors import InvalidArgument
-from cluster.api.ids import id_from_bytes
-from cluster.api.objects import Cluster
-from cluster.api.root_ca import RootCA, RootRotation
-from cluster.api.states import Role
-from cluster.rpc.identity import create_csr, generate_private_key
 from manager.ca.authority import CAKeyPair, create_root_ca, issue_node_certificate
 from manager.ca.external import build_sign_request, get_active_external_cas, parse_sign_response
+from shoal_common.api.access.root_ca import RootCA, RootRotation
+from shoal_common.api.cluster_spec import CAConfig, ClusterSpec, ExternalCA
+from shoal_common.api.errors import InvalidArgument
+from shoal_common.api.ids import id_from_bytes
+from shoal_common.api.objects import Cluster
+from shoal_common.api.states import Role
+from shoal_common.rpc.identity import create_csr, generate_private_key
 from testkit.assertions import raises_code
 
 CLUSTER, NODE, OTHER = (id_from_bytes(bytes([number]) * 16) for number in range(1, 4))

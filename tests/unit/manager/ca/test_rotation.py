@@ -11,23 +11,23 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.cluster_spec import CAConfig, ClusterSpec, ExternalCA
-from cluster.api.commands import UpdateCluster
-from cluster.api.errors import InvalidArgument, OutOfSequence
-from cluster.api.ids import id_from_bytes
-from cluster.api.objects import Cluster, Node
-from cluster.api.reports import NodeDescription
-from cluster.api.root_ca import JoinTokens, RootCA
-from cluster.api.states import Role
-from cluster.rpc.identity import Identity, create_csr, find_issuer, generate_private_key, parse_issuer
-from cluster.rpc.tokens import JoinToken, ca_digest, find_token_root, parse_join_token
 from manager.ca import trust
 from manager.ca.authority import CAKeyPair, create_root_ca, import_root_ca, issue_node_certificate
 from manager.ca.rotation import complete_root_rotation, plan_root_rotation
 from manager.controlapi.clusters import update
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from node_agent.host.node_description import build_tls_info
+from shoal_common.api.access.root_ca import JoinTokens, RootCA
+from shoal_common.api.changes import Put
+from shoal_common.api.cluster_spec import CAConfig, ClusterSpec, ExternalCA
+from shoal_common.api.commands import UpdateCluster
+from shoal_common.api.errors import InvalidArgument, OutOfSequence
+from shoal_common.api.ids import id_from_bytes
+from shoal_common.api.objects import Cluster, Node
+from shoal_common.api.reports import NodeDescription
+from shoal_common.api.states import Role
+from shoal_common.rpc.identity import Identity, create_csr, find_issuer, generate_private_key, parse_issuer
+from shoal_common.rpc.tokens import JoinToken, ca_digest, find_token_root, parse_join_token
 from testkit.assertions import raises_code
 from testkit.snapshots import apply_changes
 

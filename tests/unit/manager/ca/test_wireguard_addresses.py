@@ -5,17 +5,6 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.api.assignment import ManagerAddr
-from cluster.api.changes import Put
-from cluster.api.contracts import Ack, Caller, NodeJoinRequest, WireGuardReport
-from cluster.api.errors import FailedPrecondition, InvalidArgument, Unauthorized
-from cluster.api.ids import id_from_bytes
-from cluster.api.specs import SECOND
-from cluster.api.states import Role
-from cluster.api.wireguard import WireGuardStatus
-from cluster.rpc.identity import Identity, create_csr, generate_private_key
-from cluster.rpc.wireguard_rejoin import WireGuardRejoinRequest, sign_rejoin_request
 from manager.ca.authority import CAKeyPair, create_root_ca, issue_node_certificate
 from manager.ca.bootstrap import BootstrapConfig, build_bootstrap_changes
 from manager.ca.join import require_cluster
@@ -23,6 +12,17 @@ from manager.ca.service import CertificateService
 from manager.leader.gateway import Gateway
 from manager.leader.wireguard_rejoin import WireGuardRejoinHandler
 from manager.store.store import Store
+from shoal_common.aio.clock import ManualClock
+from shoal_common.api.assignment import ManagerAddr
+from shoal_common.api.changes import Put
+from shoal_common.api.contracts import Ack, Caller, NodeJoinRequest, WireGuardReport
+from shoal_common.api.errors import FailedPrecondition, InvalidArgument, Unauthorized
+from shoal_common.api.ids import id_from_bytes
+from shoal_common.api.network.wireguard import WireGuardStatus
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import Role
+from shoal_common.rpc.identity import Identity, create_csr, generate_private_key
+from shoal_common.rpc.wireguard_rejoin import WireGuardRejoinRequest, sign_rejoin_request
 from testkit.assertions import raises_code
 from testkit.memory_proposer import MemoryProposer
 

@@ -4,8 +4,10 @@ import itertools
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.commands import (
+from manager.controlapi.control import admit
+from manager.loops.features import check_changes, check_command
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import (
     AsUser,
     AttributedCommand,
     CreateService,
@@ -15,12 +17,11 @@ from cluster.api.commands import (
     UpdateSecret,
     UpdateService,
 )
-from cluster.api.deployments import DeploymentOptions, DeploymentSource, DeploymentState
-from cluster.api.extensions import Extensions
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.objects import Cluster
-from cluster.api.secret_references import FileTarget, SecretReference
-from cluster.api.specs import (
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.objects import Cluster
+from shoal_common.api.secret_references import FileTarget, SecretReference
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import (
     STACK_LABEL,
     ContainerSpec,
     NetworkAttachmentConfig,
@@ -31,9 +32,8 @@ from cluster.api.specs import (
     StackSpec,
     TaskSpec,
 )
-from cluster.api.states import Kind
-from manager.controlapi.control import admit
-from manager.loops.features import check_changes, check_command
+from shoal_common.api.stacks.deployments import DeploymentOptions, DeploymentSource, DeploymentState
+from shoal_common.api.states import Kind
 from testkit.snapshots import apply_changes, snapshot_with
 
 LABELS = {STACK_LABEL: "shop"}

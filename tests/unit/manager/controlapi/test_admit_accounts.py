@@ -2,9 +2,10 @@
 
 import pytest
 
-from cluster.api.accounts import DAY, Identity, Invitation, Passkey, Password, Session
-from cluster.api.errors import Conflict, NotFound
-from cluster.api.teams import (
+from manager.controlapi.credentials import MAX_SESSIONS_PER_USER
+from manager.controlapi.teams import apply_team_change
+from shoal_common.api.access.accounts import DAY, Identity, Invitation, Passkey, Password, Session
+from shoal_common.api.access.teams import (
     PutIdentity,
     PutInvitation,
     PutPasskey,
@@ -19,8 +20,7 @@ from cluster.api.teams import (
     Token,
     TouchSessions,
 )
-from manager.controlapi.credentials import MAX_SESSIONS_PER_USER
-from manager.controlapi.teams import apply_team_change
+from shoal_common.api.errors import Conflict, NotFound
 from testkit.assertions import raises_code
 
 MEMBERS = {"ann": TeamRole.DEPLOY, "eve": TeamRole.VIEW}

@@ -3,16 +3,16 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.commands import Command, CreateService, RemoveService, UpdateService
-from cluster.api.errors import FailedPrecondition, InvalidArgument
-from cluster.api.extensions import Extensions
-from cluster.api.hooks import Hook, HookRun
-from cluster.api.objects import Service, UpdateStatus
-from cluster.api.specs import ContainerSpec, ReplicatedJobMode, ServiceMode, ServiceSpec, TaskSpec
-from cluster.api.states import UpdateState
 from manager.controlapi.control import admit
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import Command, CreateService, RemoveService, UpdateService
+from shoal_common.api.errors import FailedPrecondition, InvalidArgument
+from shoal_common.api.objects import Service, UpdateStatus
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.services.hooks import Hook, HookRun
+from shoal_common.api.specs import ContainerSpec, ReplicatedJobMode, ServiceMode, ServiceSpec, TaskSpec
+from shoal_common.api.states import UpdateState
 from testkit.assertions import raises_code
 from testkit.snapshots import apply_changes
 

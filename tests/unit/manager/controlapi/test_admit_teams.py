@@ -3,12 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.cluster_spec import ClusterSpec, DispatcherConfig
-from cluster.api.commands import AttributedCommand, ChangeTeams, UpdateCluster
-from cluster.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
-from cluster.api.objects import Cluster, Node, Service
-from cluster.api.specs import SECOND, ServiceSpec
-from cluster.api.teams import (
+from manager.controlapi.control import admit
+from manager.controlapi.teams import apply_team_change
+from shoal_common.api.access.teams import (
     PutCertificate,
     PutMember,
     PutTeam,
@@ -23,8 +20,11 @@ from cluster.api.teams import (
     Token,
     UserCertificate,
 )
-from manager.controlapi.control import admit
-from manager.controlapi.teams import apply_team_change
+from shoal_common.api.cluster_spec import ClusterSpec, DispatcherConfig
+from shoal_common.api.commands import AttributedCommand, ChangeTeams, UpdateCluster
+from shoal_common.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
+from shoal_common.api.objects import Cluster, Node, Service
+from shoal_common.api.specs import SECOND, ServiceSpec
 from testkit.assertions import raises_code
 from testkit.snapshots import apply_changes, snapshot_with
 from tests.remedies.admission import status

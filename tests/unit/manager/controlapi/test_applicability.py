@@ -7,14 +7,14 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.commands import CreateService, UpdateService
-from cluster.api.errors import FailedPrecondition, ShoalError
-from cluster.api.objects import Service, Volume
-from cluster.api.specs import Mount
-from cluster.api.volumes import VolumeClaim, VolumeOwner
 from manager.controlapi import applicability
 from manager.controlapi.control import admit
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import CreateService, UpdateService
+from shoal_common.api.errors import FailedPrecondition, ShoalError
+from shoal_common.api.objects import Service, Volume
+from shoal_common.api.specs import Mount
+from shoal_common.api.storage.volumes import VolumeClaim, VolumeOwner
 from testkit.assertions import raises_code
 from testkit.snapshots import apply_changes
 from tests.sim.services import _REFERENCE_STATE, KEYS, add_setting, build_service

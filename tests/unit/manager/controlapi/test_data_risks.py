@@ -3,12 +3,12 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.commands import CreateService, RemoveService
-from cluster.api.errors import FailedPrecondition
-from cluster.api.extensions import Extensions, Readiness
-from cluster.api.states import TaskState
 from manager.controlapi.data_risks import find_unused_data, predict_outage
 from manager.maintenance.rolling import order_nodes
+from shoal_common.api.commands import CreateService, RemoveService
+from shoal_common.api.errors import FailedPrecondition
+from shoal_common.api.services.extensions import Extensions, Readiness
+from shoal_common.api.states import TaskState
 from testkit.assertions import mentions, raises_code
 from tests.unit.manager.orchestrator.budget_world import BudgetWorld
 from tests.unit.manager.volumes.volume_world import database

@@ -3,20 +3,20 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import SystemClock
-from cluster.api.changes import Put
-from cluster.api.commands import CreateSecret, RemoveSecret, RemoveService, RollbackStack
-from cluster.api.deployments import PROTECT_REVISIONS_LABEL, DeploymentState
-from cluster.api.errors import FailedPrecondition, NotFound, Unavailable
-from cluster.api.images import ImageOffer
-from cluster.api.objects import Node, NodeStatus, Task
-from cluster.api.reports import ContainerStatus, TaskStatus
-from cluster.api.specs import SecretSpec
-from cluster.api.states import NodeState, TaskState
 from manager.controlapi.control import admit
 from manager.controlapi.revisions import find_pending_drift
 from manager.controlapi.rollback_images import ImageCheck, RollbackImages
 from manager.deployments.images import list_node_local_images
+from shoal_common.aio.clock import SystemClock
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import CreateSecret, RemoveSecret, RemoveService, RollbackStack
+from shoal_common.api.errors import FailedPrecondition, NotFound, Unavailable
+from shoal_common.api.images.images import ImageOffer
+from shoal_common.api.objects import Node, NodeStatus, Task
+from shoal_common.api.reports import ContainerStatus, TaskStatus
+from shoal_common.api.specs import SecretSpec
+from shoal_common.api.stacks.deployments import PROTECT_REVISIONS_LABEL, DeploymentState
+from shoal_common.api.states import NodeState, TaskState
 from testkit.assertions import mentions, raises_code
 from tests.unit.manager.controlapi.stack_rig import LABELS, StackRig, spec
 

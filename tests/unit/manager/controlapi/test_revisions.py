@@ -7,9 +7,13 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.autoscale import Autoscale
-from cluster.api.changes import Put, Scale
-from cluster.api.commands import (
+from manager.controlapi.revisions import MAX_REVISIONS
+from manager.orchestrator.secret_versions.plan import plan_version_gc
+from manager.store.frames import SnapshotRestorer, encode
+from manager.store.revisions import unpack_content
+from shoal_common.api.access.teams import Team, TeamRole, Teams
+from shoal_common.api.changes import Put, Scale
+from shoal_common.api.commands import (
     CreateNetwork,
     CreateSecret,
     DeployStack,
@@ -17,20 +21,16 @@ from cluster.api.commands import (
     RemoveStack,
     SetVolumePrimary,
 )
-from cluster.api.deployments import DeploymentState, PendingRestart
-from cluster.api.errors import FeatureLevelTooLow, Forbidden, InvalidArgument
-from cluster.api.extensions import Extensions
-from cluster.api.gitops import Commit, GitOpsState, Repository
-from cluster.api.objects import Node, Service, Task, UpdateStatus
-from cluster.api.project_data import STOPPED_REPLICAS
-from cluster.api.replicas import RUN_OF
-from cluster.api.specs import Mount, NetworkSpec, SecretSpec, StackSpec
-from cluster.api.states import UpdateState
-from cluster.api.teams import Team, TeamRole, Teams
-from manager.controlapi.revisions import MAX_REVISIONS
-from manager.orchestrator.secret_versions.plan import plan_version_gc
-from manager.store.frames import SnapshotRestorer, encode
-from manager.store.revisions import unpack_content
+from shoal_common.api.errors import FeatureLevelTooLow, Forbidden, InvalidArgument
+from shoal_common.api.objects import Node, Service, Task, UpdateStatus
+from shoal_common.api.services.autoscale import Autoscale
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.services.replicas import RUN_OF
+from shoal_common.api.specs import Mount, NetworkSpec, SecretSpec, StackSpec
+from shoal_common.api.stacks.deployments import DeploymentState, PendingRestart
+from shoal_common.api.stacks.gitops import Commit, GitOpsState, Repository
+from shoal_common.api.stacks.project_data import STOPPED_REPLICAS
+from shoal_common.api.states import UpdateState
 from testkit.assertions import raises_code
 from tests.unit.manager.controlapi.stack_rig import LABELS, OPTIONS, StackRig, spec
 

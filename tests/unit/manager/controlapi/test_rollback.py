@@ -3,9 +3,12 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.autoscale import Autoscale
-from cluster.api.changes import ChangeSet, Put, Scale
-from cluster.api.commands import (
+from manager.controlapi.control import admit
+from manager.orchestrator.secret_versions.plan import plan_version_rollout
+from manager.store.apply import apply_change_set
+from shoal_common.api.access.teams import Team, TeamRole, Teams
+from shoal_common.api.changes import ChangeSet, Put, Scale
+from shoal_common.api.commands import (
     CreateNetwork,
     CreateSecret,
     DeployStack,
@@ -15,12 +18,11 @@ from cluster.api.commands import (
     RollbackStack,
     SetVolumePrimary,
 )
-from cluster.api.deployments import DeploymentState
-from cluster.api.errors import FailedPrecondition, Forbidden, NotFound
-from cluster.api.extensions import Dependency, Extensions
-from cluster.api.gitops import Commit, GitOpsState, Repository
-from cluster.api.objects import Node
-from cluster.api.specs import (
+from shoal_common.api.errors import FailedPrecondition, Forbidden, NotFound
+from shoal_common.api.objects import Node
+from shoal_common.api.services.autoscale import Autoscale
+from shoal_common.api.services.extensions import Dependency, Extensions
+from shoal_common.api.specs import (
     STACK_LABEL,
     GlobalMode,
     Limits,
@@ -33,12 +35,10 @@ from cluster.api.specs import (
     ServiceMode,
     VolumeOptions,
 )
-from cluster.api.states import Kind
-from cluster.api.teams import Team, TeamRole, Teams
-from cluster.api.volumes import STICKY_LABEL
-from manager.controlapi.control import admit
-from manager.orchestrator.secret_versions.plan import plan_version_rollout
-from manager.store.apply import apply_change_set
+from shoal_common.api.stacks.deployments import DeploymentState
+from shoal_common.api.stacks.gitops import Commit, GitOpsState, Repository
+from shoal_common.api.states import Kind
+from shoal_common.api.storage.volumes import STICKY_LABEL
 from testkit.assertions import mentions, raises_code
 from tests.unit.manager.controlapi.stack_rig import LABELS, OPTIONS, StackRig, spec
 

@@ -2,12 +2,12 @@
 
 import pytest
 
-from cluster.api.changes import Put
-from cluster.api.commands import DeployStack, RemoveService, SetVolumePrimary
-from cluster.api.errors import FailedPrecondition
-from cluster.api.extensions import Extensions
-from cluster.api.objects import Node
-from cluster.api.specs import Mount, Placement, StackSpec
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import DeployStack, RemoveService, SetVolumePrimary
+from shoal_common.api.errors import FailedPrecondition
+from shoal_common.api.objects import Node
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import Mount, Placement, StackSpec
 from testkit.assertions import mentions, raises_code
 from tests.unit.manager.controlapi.stack_rig import OPTIONS, StackRig, spec
 

@@ -5,12 +5,14 @@ import re
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.autoscale import Autoscale
-from cluster.api.changes import ChangeSet, Put
-from cluster.api.extensions import Extensions
-from cluster.api.objects import Service
-from cluster.api.project_data import STOPPED_REPLICAS
-from cluster.api.specs import (
+from manager.controlapi.shared_volumes import find_shared_volumes
+from manager.store.apply import apply_change_set
+from manager.store.snapshot import Snapshot
+from shoal_common.api.changes import ChangeSet, Put
+from shoal_common.api.objects import Service
+from shoal_common.api.services.autoscale import Autoscale
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import (
     STACK_LABEL,
     ContainerSpec,
     GlobalMode,
@@ -22,9 +24,7 @@ from cluster.api.specs import (
     ServiceSpec,
     TaskSpec,
 )
-from manager.controlapi.shared_volumes import find_shared_volumes
-from manager.store.apply import apply_change_set
-from manager.store.snapshot import Snapshot
+from shoal_common.api.stacks.project_data import STOPPED_REPLICAS
 
 DATA = Mount(type="volume", source="data", target="/data")
 PATH = Mount(type="bind", source="/srv/db", target="/data")

@@ -3,10 +3,12 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.errors import InvalidArgument
-from cluster.api.extensions import Extensions
-from cluster.api.secret_references import ConfigReference, FileTarget, RuntimeTarget, SecretReference
-from cluster.api.specs import (
+from manager.controlapi.normalize import normalize_service_spec
+from manager.controlapi.validate_service import MAX_SPEC_BYTES, check_image, check_service
+from shoal_common.api.errors import InvalidArgument
+from shoal_common.api.secret_references import ConfigReference, FileTarget, RuntimeTarget, SecretReference
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import (
     BindOptions,
     ContainerSpec,
     CredentialSpec,
@@ -33,8 +35,6 @@ from cluster.api.specs import (
     TmpfsOptions,
     UpdateConfig,
 )
-from manager.controlapi.normalize import normalize_service_spec
-from manager.controlapi.validate_service import MAX_SPEC_BYTES, check_image, check_service
 from testkit.assertions import raises_code
 
 

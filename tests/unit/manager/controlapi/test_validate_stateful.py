@@ -3,13 +3,14 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.autoscale import Autoscale
-from cluster.api.commands import CreateService, RebalanceService, UpdateService
-from cluster.api.errors import Conflict, FailedPrecondition, InvalidArgument
-from cluster.api.extensions import Extensions, Readiness
-from cluster.api.replicas import CONTAINER_NAME_LABEL
-from cluster.api.run_options import RunOptions
-from cluster.api.specs import (
+from manager.controlapi.control import admit
+from shoal_common.api.commands import CreateService, RebalanceService, UpdateService
+from shoal_common.api.errors import Conflict, FailedPrecondition, InvalidArgument
+from shoal_common.api.services.autoscale import Autoscale
+from shoal_common.api.services.extensions import Extensions, Readiness
+from shoal_common.api.services.replicas import CONTAINER_NAME_LABEL
+from shoal_common.api.services.run_options import RunOptions
+from shoal_common.api.specs import (
     STACK_LABEL,
     ContainerSpec,
     EndpointSpec,
@@ -20,7 +21,6 @@ from cluster.api.specs import (
     ServiceMode,
     UpdateConfig,
 )
-from manager.controlapi.control import admit
 from testkit.assertions import raises_code
 from tests.unit.manager.orchestrator.conftest import web
 from tests.unit.manager.orchestrator.test_stateful_identity import STATEFUL, CheckedWorld

@@ -12,31 +12,6 @@ from itertools import count
 
 from msgspec.structs import replace
 
-from cluster.aio.supervise import background
-from cluster.api.changes import Put, TaskChange
-from cluster.api.cluster_spec import ClusterSpec, OrchestrationConfig
-from cluster.api.commands import AsUser, AttributedCommand, CreateService, DeployStack, UpdateService
-from cluster.api.deployments import DeploymentOptions
-from cluster.api.errors import StaleSnapshot
-from cluster.api.exit_reasons import UNHEALTHY
-from cluster.api.extensions import Dependency, Extensions
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.objects import Cluster, Node, NodeStatus
-from cluster.api.project_data import RESTARTS_AFTER_LABEL
-from cluster.api.reports import ContainerStatus, NodeDescription, TaskStatus
-from cluster.api.specs import (
-    SECOND,
-    STACK_LABEL,
-    ContainerSpec,
-    NetworkAttachmentConfig,
-    ReplicatedMode,
-    RestartPolicy,
-    ServiceMode,
-    ServiceSpec,
-    StackSpec,
-    TaskSpec,
-)
-from cluster.api.states import Kind, NodeState, TaskState
 from manager.allocator.controller import Allocator
 from manager.controlapi.control import Control
 from manager.controlapi.deployment_actions import AdmittedActions
@@ -49,6 +24,31 @@ from manager.scheduler.controller import Scheduler
 from manager.scheduler.explain import explain_permanent_rejections
 from manager.store.store import Store
 from manager.web.traffic import TrafficHistory
+from shoal_common.aio.supervise import background
+from shoal_common.api.changes import Put, TaskChange
+from shoal_common.api.cluster_spec import ClusterSpec, OrchestrationConfig
+from shoal_common.api.commands import AsUser, AttributedCommand, CreateService, DeployStack, UpdateService
+from shoal_common.api.errors import StaleSnapshot
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.objects import Cluster, Node, NodeStatus
+from shoal_common.api.reports import ContainerStatus, NodeDescription, TaskStatus
+from shoal_common.api.services.exit_reasons import UNHEALTHY
+from shoal_common.api.services.extensions import Dependency, Extensions
+from shoal_common.api.specs import (
+    SECOND,
+    STACK_LABEL,
+    ContainerSpec,
+    NetworkAttachmentConfig,
+    ReplicatedMode,
+    RestartPolicy,
+    ServiceMode,
+    ServiceSpec,
+    StackSpec,
+    TaskSpec,
+)
+from shoal_common.api.stacks.deployments import DeploymentOptions
+from shoal_common.api.stacks.project_data import RESTARTS_AFTER_LABEL
+from shoal_common.api.states import Kind, NodeState, TaskState
 from testkit.memory_proposer import MemoryProposer
 from tests.sim import virtual_time
 from tests.sim.virtual_time import LoopClock

@@ -5,8 +5,8 @@ from random import Random
 
 import pytest
 
-from cluster.api.commands import UpdateService
-from cluster.api.specs import SECOND, ContainerSpec, GlobalMode, RestartPolicy, ServiceMode, UpdateConfig
+from shoal_common.api.commands import UpdateService
+from shoal_common.api.specs import SECOND, ContainerSpec, GlobalMode, RestartPolicy, ServiceMode, UpdateConfig
 from tests.unit.manager.deployments.rig import ONE_SHOT, service, with_rig
 
 SEEDS = [pytest.param(seed, marks=() if 40 <= seed < 60 else pytest.mark.soak) for seed in range(300)]

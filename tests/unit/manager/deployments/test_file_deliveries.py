@@ -6,15 +6,15 @@ from contextlib import asynccontextmanager
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.commands import RollbackStack
-from cluster.api.errors import InvalidArgument, NotSupported, Unavailable
-from cluster.api.file_deliveries import VERSION_MISSING, DeliveryResult, TreeUpdate
-from cluster.api.objects import Volume
-from cluster.api.specs import ContainerSpec, Mount, VolumeOptions
-from cluster.api.volumes import STICKY_LABEL
 from manager.controlapi.rollback_files import preview_files
 from manager.volumes.deliveries import DeliveryController
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import RollbackStack
+from shoal_common.api.errors import InvalidArgument, NotSupported, Unavailable
+from shoal_common.api.objects import Volume
+from shoal_common.api.specs import ContainerSpec, Mount, VolumeOptions
+from shoal_common.api.storage.file_deliveries import VERSION_MISSING, DeliveryResult, TreeUpdate
+from shoal_common.api.storage.volumes import STICKY_LABEL
 from testkit.assertions import mentions, raises_code
 from tests.unit.manager.deployments.rig import background, service, with_rig
 

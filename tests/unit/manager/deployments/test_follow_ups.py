@@ -6,8 +6,14 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.commands import (
+from manager.access.teams.scope import filter_snapshot, get_user_scope
+from manager.deployments.images import NODE_TIMEOUT, ImageCleaner, list_node_local_images
+from manager.diagnostics.checks.team_problems import build_team_status
+from manager.diagnostics.notify.plan import is_subscribed
+from node_agent.gitops.plan import build_deployment_options
+from shoal_common.api.access.teams import Team, TeamRole, Teams
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import (
     CreateConfig,
     CreateNetwork,
     CreateService,
@@ -17,19 +23,21 @@ from cluster.api.commands import (
     RollbackStack,
     UpdateConfigObject,
 )
-from cluster.api.errors import Forbidden, Unavailable
-from cluster.api.exit_reasons import IMAGE_COPY_HINT
-from cluster.api.gitops import Commit, GitOpsState
-from cluster.api.notifications import parse_receivers
-from cluster.api.replicas import RUN_OF
-from cluster.api.secret_references import ConfigReference, FileTarget
-from cluster.api.specs import SECOND, STACK_LABEL, ConfigSpec, ContainerSpec, Mount, NetworkSpec, UpdateConfig
-from cluster.api.teams import Team, TeamRole, Teams
-from manager.access.teams.scope import filter_snapshot, get_user_scope
-from manager.deployments.images import NODE_TIMEOUT, ImageCleaner, list_node_local_images
-from manager.diagnostics.checks.team_problems import build_team_status
-from manager.diagnostics.notify.plan import is_subscribed
-from node_agent.gitops.plan import build_deployment_options
+from shoal_common.api.errors import Forbidden, Unavailable
+from shoal_common.api.operations.notifications import parse_receivers
+from shoal_common.api.secret_references import ConfigReference, FileTarget
+from shoal_common.api.services.exit_reasons import IMAGE_COPY_HINT
+from shoal_common.api.services.replicas import RUN_OF
+from shoal_common.api.specs import (
+    SECOND,
+    STACK_LABEL,
+    ConfigSpec,
+    ContainerSpec,
+    Mount,
+    NetworkSpec,
+    UpdateConfig,
+)
+from shoal_common.api.stacks.gitops import Commit, GitOpsState
 from testkit.assertions import mentions
 from tests.remedies.admission import status
 from tests.unit.manager.deployments.rig import service, with_rig

@@ -5,14 +5,14 @@ from contextlib import asynccontextmanager
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.supervise import background
-from cluster.api.changes import Put
-from cluster.api.extensions import Extensions
-from cluster.api.objects import NodeStatus, RaftMember
-from cluster.api.specs import ContainerSpec, NodeSpec, Placement, TaskSpec
-from cluster.api.states import Availability, NodeState
 from manager.deployments.image_copies import VERIFY_INTERVAL, ImageCopier
 from manager.diagnostics.lost_images import LostImageDetector
+from shoal_common.aio.supervise import background
+from shoal_common.api.changes import Put
+from shoal_common.api.objects import NodeStatus, RaftMember
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import ContainerSpec, NodeSpec, Placement, TaskSpec
+from shoal_common.api.states import Availability, NodeState
 from testkit.memory_proposer import MemoryProposer
 from tests.remedies.admission import status
 from tests.unit.worker.test_image_transfer import BASE, REFERENCE, WEB, Swarm

@@ -5,15 +5,15 @@ from asyncio import sleep
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.commands import CreateNetwork, CreateService, RemoveService
-from cluster.api.extensions import Dependency
-from cluster.api.objects import NodeStatus
-from cluster.api.progress import ProgressState
-from cluster.api.specs import ContainerSpec, Mount, NetworkSpec, Placement, RestartPolicy, UpdateConfig
-from cluster.api.states import NodeState, UpdateState
-from cluster.api.web import Web, WebRoute
-from docker_api.resources.stack_revisions import mark_degraded_services
 from manager.web.traffic import TrafficHistory
+from node_agent.docker_api.resources.stack_revisions import mark_degraded_services
+from shoal_common.api.commands import CreateNetwork, CreateService, RemoveService
+from shoal_common.api.ingress.web import Web, WebRoute
+from shoal_common.api.objects import NodeStatus
+from shoal_common.api.services.extensions import Dependency
+from shoal_common.api.services.progress import ProgressState
+from shoal_common.api.specs import ContainerSpec, Mount, NetworkSpec, Placement, RestartPolicy, UpdateConfig
+from shoal_common.api.states import NodeState, UpdateState
 from testkit.assertions import mentions
 from tests.unit.manager.deployments.rig import ONE_SHOT, service, with_rig
 

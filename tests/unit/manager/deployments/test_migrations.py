@@ -4,10 +4,16 @@ import asyncio
 
 import pytest
 
-from cluster.api.commands import RemoveService, RollbackStack
-from cluster.api.extensions import Dependency
-from cluster.api.hooks import Hook
-from cluster.api.specs import ContainerSpec, GlobalJobMode, ReplicatedJobMode, ReplicatedMode, ServiceMode
+from shoal_common.api.commands import RemoveService, RollbackStack
+from shoal_common.api.services.extensions import Dependency
+from shoal_common.api.services.hooks import Hook
+from shoal_common.api.specs import (
+    ContainerSpec,
+    GlobalJobMode,
+    ReplicatedJobMode,
+    ReplicatedMode,
+    ServiceMode,
+)
 from tests.unit.manager.deployments.rig import ONE_SHOT, service, with_rig
 
 JOB = ServiceMode(replicated_job=ReplicatedJobMode())

@@ -2,16 +2,16 @@
 
 import pytest
 
-from cluster.api.changes import Put
-from cluster.api.cluster_spec import ClusterSpec
-from cluster.api.extensions import Extensions
-from cluster.api.hooks import Hook
-from cluster.api.image_gc import IMAGE_GC_LABEL, NodeImage, RetentionRequest
-from cluster.api.images import FROM_NODES
-from cluster.api.objects import Cluster, Service
-from cluster.api.specs import ContainerSpec, ServiceSpec, TaskSpec
 from manager.deployments.images import NeededImages
 from manager.store.snapshot import EMPTY_SNAPSHOT
+from shoal_common.api.changes import Put
+from shoal_common.api.cluster_spec import ClusterSpec
+from shoal_common.api.images.image_gc import IMAGE_GC_LABEL, NodeImage, RetentionRequest
+from shoal_common.api.images.images import FROM_NODES
+from shoal_common.api.objects import Cluster, Service
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.services.hooks import Hook
+from shoal_common.api.specs import ContainerSpec, ServiceSpec, TaskSpec
 from testkit.snapshots import apply_changes
 
 

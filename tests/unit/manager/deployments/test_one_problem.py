@@ -4,14 +4,14 @@ from asyncio import sleep
 
 import pytest
 
-from cluster.api.commands import RollbackStack
-from cluster.api.objects import UpdateStatus
-from cluster.api.port_mismatch import PortMismatch
-from cluster.api.specs import UpdateConfig
-from cluster.api.states import TaskState, UpdateState
 from manager.diagnostics.checks.causes import _CONSEQUENCES
 from manager.diagnostics.checks.services import ROLLBACK_REPORT_PERIOD
 from manager.diagnostics.codes import PROBLEM_CODES
+from shoal_common.api.commands import RollbackStack
+from shoal_common.api.network.port_mismatch import PortMismatch
+from shoal_common.api.objects import UpdateStatus
+from shoal_common.api.specs import UpdateConfig
+from shoal_common.api.states import TaskState, UpdateState
 from tests.remedies.admission import status
 from tests.unit.manager.deployments.rig import ONE_SHOT, with_rig
 from tests.unit.manager.deployments.test_late_rollback import release

@@ -5,12 +5,12 @@ from asyncio import sleep
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.commands import RollbackStack
-from cluster.api.deployments import DeploymentOptions
-from cluster.api.features import REVISION_ORIGINS
-from cluster.api.origins import MAX_SUBJECT_LENGTH, Origin
 from manager.access.teams.hints import replace_denied_command
 from manager.diagnostics.notify.plan import _build_alert, find_completed_updates
+from shoal_common.api.commands import RollbackStack
+from shoal_common.api.features import REVISION_ORIGINS
+from shoal_common.api.stacks.deployments import DeploymentOptions
+from shoal_common.api.stacks.origins import MAX_SUBJECT_LENGTH, Origin
 from testkit.assertions import mentions
 from tests.remedies.admission import status
 from tests.unit.manager.controlapi.stack_rig import StackRig, spec

@@ -5,13 +5,12 @@ from asyncio import sleep
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.commands import PauseUpdate, RemoveService, ResumeUpdate
-from cluster.api.hooks import Hook
-from cluster.api.objects import NodeStatus
-from cluster.api.project_data import STOPPED_REPLICAS
-from cluster.api.schedules import Schedule
-from cluster.api.specs import (
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import PauseUpdate, RemoveService, ResumeUpdate
+from shoal_common.api.objects import NodeStatus
+from shoal_common.api.services.hooks import Hook
+from shoal_common.api.services.schedules import Schedule
+from shoal_common.api.specs import (
     SECOND,
     ContainerSpec,
     GlobalJobMode,
@@ -21,7 +20,8 @@ from cluster.api.specs import (
     ServiceMode,
     UpdateConfig,
 )
-from cluster.api.states import NodeState
+from shoal_common.api.stacks.project_data import STOPPED_REPLICAS
+from shoal_common.api.states import NodeState
 from testkit.assertions import mentions
 from tests.unit.manager.deployments.rig import ONE_SHOT, service, with_rig
 

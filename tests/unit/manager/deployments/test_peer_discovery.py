@@ -4,12 +4,12 @@ from asyncio import sleep
 
 import pytest
 
-from cluster.api.changes import TaskChange
-from cluster.api.commands import CreateNetwork
-from cluster.api.exit_reasons import UNHEALTHY
-from cluster.api.reports import TaskStatus
-from cluster.api.specs import SECOND, ContainerSpec, HealthConfig, NetworkSpec
-from cluster.api.states import TaskState
+from shoal_common.api.changes import TaskChange
+from shoal_common.api.commands import CreateNetwork
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.services.exit_reasons import UNHEALTHY
+from shoal_common.api.specs import SECOND, ContainerSpec, HealthConfig, NetworkSpec
+from shoal_common.api.states import TaskState
 from tests.remedies import admission
 from tests.unit.manager.deployments.rig import service, with_rig
 

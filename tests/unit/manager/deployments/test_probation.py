@@ -5,12 +5,12 @@ from asyncio import sleep
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.commands import RollbackStack
-from cluster.api.exit_reasons import HOST_SHUTDOWN, UNHEALTHY
-from cluster.api.objects import NodeStatus
-from cluster.api.specs import Placement, UpdateConfig
-from cluster.api.states import Availability, NodeState, TaskState
 from manager.store.revisions import find_rollback_cause
+from shoal_common.api.commands import RollbackStack
+from shoal_common.api.objects import NodeStatus
+from shoal_common.api.services.exit_reasons import HOST_SHUTDOWN, UNHEALTHY
+from shoal_common.api.specs import Placement, UpdateConfig
+from shoal_common.api.states import Availability, NodeState, TaskState
 from testkit.assertions import mentions
 from tests.unit.manager.deployments.rig import ONE_SHOT, service, with_rig
 from tests.unit.manager.deployments.test_follow_ups import deploy_commit

@@ -4,9 +4,9 @@ import asyncio
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Put, TaskChange
-from cluster.api.specs import ReplicatedJobMode, ServiceMode
-from cluster.api.states import TaskState
+from shoal_common.api.changes import Put, TaskChange
+from shoal_common.api.specs import ReplicatedJobMode, ServiceMode
+from shoal_common.api.states import TaskState
 from tests.unit.manager.deployments.rig import ONE_SHOT, service, with_rig
 
 

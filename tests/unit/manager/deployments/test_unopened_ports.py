@@ -5,12 +5,12 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.commands import CreateNetwork
-from cluster.api.deployments import DeploymentState
-from cluster.api.port_mismatch import PortMismatch
-from cluster.api.progress import ProgressState
-from cluster.api.specs import SECOND, EndpointSpec, NetworkSpec, PortConfig
-from cluster.api.states import TaskState
+from shoal_common.api.commands import CreateNetwork
+from shoal_common.api.network.port_mismatch import PortMismatch
+from shoal_common.api.services.progress import ProgressState
+from shoal_common.api.specs import SECOND, EndpointSpec, NetworkSpec, PortConfig
+from shoal_common.api.stacks.deployments import DeploymentState
+from shoal_common.api.states import TaskState
 from testkit.assertions import mentions
 from tests.unit.manager.deployments.rig import Rig, service, with_rig
 

@@ -4,10 +4,10 @@ from asyncio import sleep
 
 import pytest
 
-from cluster.api.commands import ResumeUpdate
-from cluster.api.errors import InvalidArgument
-from cluster.api.extensions import Dependency
-from cluster.api.specs import (
+from shoal_common.api.commands import ResumeUpdate
+from shoal_common.api.errors import InvalidArgument
+from shoal_common.api.services.extensions import Dependency
+from shoal_common.api.specs import (
     SECOND,
     ContainerSpec,
     HealthConfig,

@@ -5,18 +5,18 @@ from asyncio import sleep
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.supervise import background
-from cluster.api.commands import CreateNetwork, ResumeUpdate
-from cluster.api.errors import InvalidArgument
-from cluster.api.specs import SECOND, NetworkSpec, UpdateConfig
-from cluster.api.traffic import ErrorCheck, NodeTraffic, RequestCounts
-from cluster.api.web import Web, WebRoute
-from docker_api.resources.stack_revisions import deployment_to_json, mark_degraded_services
-from docker_api.resources.usage import service_load_to_json
 from manager.controlapi.service_warnings import warn_http_ingress
 from manager.diagnostics.checks.requests import check_requests
 from manager.load.load_history import UsagePoint
 from manager.web.traffic import TrafficHistory
+from node_agent.docker_api.resources.stack_revisions import deployment_to_json, mark_degraded_services
+from node_agent.docker_api.resources.usage import service_load_to_json
+from shoal_common.aio.supervise import background
+from shoal_common.api.commands import CreateNetwork, ResumeUpdate
+from shoal_common.api.errors import InvalidArgument
+from shoal_common.api.ingress.traffic import ErrorCheck, NodeTraffic, RequestCounts
+from shoal_common.api.ingress.web import Web, WebRoute
+from shoal_common.api.specs import SECOND, NetworkSpec, UpdateConfig
 from testkit.assertions import raises_code
 from tests.remedies import admission
 from tests.unit.manager.deployments.rig import service, with_rig

@@ -4,9 +4,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.labels import DRAIN_ORDER
-from cluster.api.specs import (
+from manager.diagnostics.drain import DrainPreview, TaskOutcome, preview_drain
+from shoal_common.api.changes import Put
+from shoal_common.api.labels import DRAIN_ORDER
+from shoal_common.api.specs import (
     SECOND,
     GlobalMode,
     Placement,
@@ -15,8 +16,7 @@ from cluster.api.specs import (
     ServiceMode,
     UpdateConfig,
 )
-from cluster.api.states import Availability, TaskState
-from manager.diagnostics.drain import DrainPreview, TaskOutcome, preview_drain
+from shoal_common.api.states import Availability, TaskState
 from tests.unit.manager.assertions import assert_wording
 from tests.unit.manager.orchestrator.conftest import World, runs, web
 

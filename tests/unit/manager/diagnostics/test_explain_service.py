@@ -3,12 +3,17 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Put, TaskChange
-from cluster.api.exit_reasons import IMAGE_COPY_HINT, PROCESS_EXITED
-from cluster.api.extensions import Dependency, Extensions
-from cluster.api.objects import Network, Node, NodeStatus, Service, Task, UpdateStatus
-from cluster.api.reports import ContainerStatus, EngineDescription, NodeDescription, TaskStatus
-from cluster.api.specs import (
+from manager.diagnostics import explain_service, explain_task
+from manager.dispatcher.statuses import plan_status_changes
+from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from node_agent.docker_api.resources import views
+from node_agent.docker_api.resources.task_views import task_to_brief_json
+from shoal_common.api.changes import Change, Put, TaskChange
+from shoal_common.api.objects import Network, Node, NodeStatus, Service, Task, UpdateStatus
+from shoal_common.api.reports import ContainerStatus, EngineDescription, NodeDescription, TaskStatus
+from shoal_common.api.services.exit_reasons import IMAGE_COPY_HINT, PROCESS_EXITED
+from shoal_common.api.services.extensions import Dependency, Extensions
+from shoal_common.api.specs import (
     SECOND,
     ContainerSpec,
     DiscreteResource,
@@ -34,17 +39,12 @@ from cluster.api.specs import (
     TaskSpec,
     UpdateConfig,
 )
-from cluster.api.states import Availability, NodeState, TaskState, UpdateState
-from cluster.text.humanize import format_rounded_size
-from docker_api.resources import views
-from docker_api.resources.task_views import task_to_brief_json
-from engine.docker.versions import ApiVersion
-from manager.diagnostics import explain_service, explain_task
-from manager.dispatcher.statuses import plan_status_changes
-from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from shoal_common.api.states import Availability, NodeState, TaskState, UpdateState
+from shoal_common.text.humanize import format_rounded_size
 from testkit.snapshots import apply_changes
 from tests.remedies.admission import of_service
 from tests.unit.manager.assertions import assert_problem, assert_wording
+from worker.engines.docker.versions import ApiVersion
 
 GIB = 1 << 30
 

@@ -1,7 +1,7 @@
 """`status` and `service why` explain a stateful replica that waits or shares a node."""
 
-from cluster.api.specs import SECOND
-from cluster.api.states import NodeState, TaskState
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import NodeState, TaskState
 from tests.remedies.admission import of_service, status
 from tests.unit.manager.orchestrator.test_stateful_identity import (
     ORDERED,

@@ -2,10 +2,10 @@
 
 import pytest
 
-from cluster.api.changes import Put
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.objects import Cluster, Network, Node, Service
-from cluster.api.specs import NetworkSpec, ServiceSpec
+from shoal_common.api.changes import Put
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.objects import Cluster, Network, Node, Service
+from shoal_common.api.specs import NetworkSpec, ServiceSpec
 from tests.unit.manager.dispatcher.sessions import Swarm
 
 

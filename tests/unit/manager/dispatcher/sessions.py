@@ -5,9 +5,12 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TypeVar
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.assignment import (
+from manager.dispatcher.dispatcher import LeaderDispatcher
+from manager.dispatcher.nodes import ORPHANED_AFTER
+from manager.store.store import Store
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.assignment import (
     FromNode,
     Hello,
     ManagerAddr,
@@ -15,15 +18,12 @@ from cluster.api.assignment import (
     ReportedStatus,
     ToNode,
 )
-from cluster.api.changes import Change, Put
-from cluster.api.contracts import Caller
-from cluster.api.errors import ShoalError
-from cluster.api.objects import Attachment, Task
-from cluster.api.reports import NodeDescription, TaskStatus
-from cluster.api.states import NodeState, Role, TaskState
-from manager.dispatcher.dispatcher import LeaderDispatcher
-from manager.dispatcher.nodes import ORPHANED_AFTER
-from manager.store.store import Store
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.contracts import Caller
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.objects import Attachment, Task
+from shoal_common.api.reports import NodeDescription, TaskStatus
+from shoal_common.api.states import NodeState, Role, TaskState
 from testkit.memory_proposer import MemoryProposer
 
 Message = TypeVar("Message")

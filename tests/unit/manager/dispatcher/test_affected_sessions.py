@@ -8,13 +8,21 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.assignment import AssignedTask, Assignments, Endpoints, Hello, ToNode
-from cluster.api.changes import Change, ChangeSet, Put, Remove, TaskChange
-from cluster.api.cluster_spec import WEB_NODES_LABEL, ClusterSpec
-from cluster.api.endpoint import NetworkAttachment, ServiceEndpoint
-from cluster.api.extensions import Extensions
-from cluster.api.features import ENDPOINT_DELTAS, FEATURE_LEVEL
-from cluster.api.objects import (
+from manager.dispatcher import assign
+from manager.dispatcher.affected_sessions import find_affected_objects
+from manager.dispatcher.endpoint_cache import EndpointCache
+from manager.dispatcher.endpoints import build_full_update
+from manager.dispatcher.session import NodeSession, SessionContext
+from manager.dispatcher.sessions import SessionRegistry
+from manager.store.apply import apply_change_set
+from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from shoal_common.api.assignment import AssignedTask, Assignments, Endpoints, Hello, ToNode
+from shoal_common.api.changes import Change, ChangeSet, Put, Remove, TaskChange
+from shoal_common.api.cluster_spec import WEB_NODES_LABEL, ClusterSpec
+from shoal_common.api.features import ENDPOINT_DELTAS, FEATURE_LEVEL
+from shoal_common.api.ingress.web import Web, WebProxyConfig, WebRoute, WebSite
+from shoal_common.api.network.endpoint import NetworkAttachment, ServiceEndpoint
+from shoal_common.api.objects import (
     Attachment,
     Cluster,
     Endpoint,
@@ -26,8 +34,9 @@ from cluster.api.objects import (
     Task,
     VirtualIP,
 )
-from cluster.api.reports import NodeDescription, TaskStatus
-from cluster.api.specs import (
+from shoal_common.api.reports import NodeDescription, TaskStatus
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import (
     ContainerSpec,
     EndpointSpec,
     NetworkAttachmentConfig,
@@ -39,19 +48,10 @@ from cluster.api.specs import (
     ServiceSpec,
     TaskSpec,
 )
-from cluster.api.states import Kind, NodeState, Role, TaskState
-from cluster.api.web import Web, WebProxyConfig, WebRoute, WebSite
-from data_plane.plan.node_state import EndpointView, apply_endpoint_update
-from manager.dispatcher import assign
-from manager.dispatcher.affected_sessions import find_affected_objects
-from manager.dispatcher.endpoint_cache import EndpointCache
-from manager.dispatcher.endpoints import build_full_update
-from manager.dispatcher.session import NodeSession, SessionContext
-from manager.dispatcher.sessions import SessionRegistry
-from manager.store.apply import apply_change_set
-from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from shoal_common.api.states import Kind, NodeState, Role, TaskState
 from worker.assignments import AssignmentSet
 from worker.assignments import apply_assignments as assigned_after
+from worker.data_plane.plan.node_state import EndpointView, apply_endpoint_update
 
 NODES = ("n1", "n2")
 SITE = WebSite(routes=(WebRoute(host="app.example.org", port=80),), ports={80: 32767})

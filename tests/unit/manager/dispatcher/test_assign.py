@@ -10,16 +10,23 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from cluster.api.assignment import AssignedTask, Assignments
-from cluster.api.changes import Change, Put, Remove, TaskChange
-from cluster.api.cluster_spec import SHARE_IMAGES_LABEL, ClusterSpec
-from cluster.api.extensions import Extensions
-from cluster.api.ids import Id
-from cluster.api.objects import Attachment, Cluster, Config, Network, Secret, Service, Task
-from cluster.api.recoveries import Recovery
-from cluster.api.reports import TaskStatus
-from cluster.api.secret_references import ConfigReference, SecretReference
-from cluster.api.specs import (
+from manager.dispatcher.assign import (
+    DEFAULT_DRAIN_TIMEOUT,
+    AssignmentSet,
+    build_full_assignments,
+    build_incremental_assignments,
+)
+from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from shoal_common.api.assignment import AssignedTask, Assignments
+from shoal_common.api.changes import Change, Put, Remove, TaskChange
+from shoal_common.api.cluster_spec import SHARE_IMAGES_LABEL, ClusterSpec
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Attachment, Cluster, Config, Network, Secret, Service, Task
+from shoal_common.api.operations.recoveries import Recovery
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.secret_references import ConfigReference, SecretReference
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import (
     SECOND,
     ConfigSpec,
     ContainerSpec,
@@ -31,14 +38,7 @@ from cluster.api.specs import (
     ServiceSpec,
     TaskSpec,
 )
-from cluster.api.states import Kind, TaskState
-from manager.dispatcher.assign import (
-    DEFAULT_DRAIN_TIMEOUT,
-    AssignmentSet,
-    build_full_assignments,
-    build_incremental_assignments,
-)
-from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from shoal_common.api.states import Kind, TaskState
 from testkit.snapshots import apply_changes
 
 

@@ -3,12 +3,12 @@
 import msgspec
 from msgspec.structs import replace
 
-from cluster.api.assignment import AssignedConfig, AssignedSecret, AssignedTask, Assignments, Endpoints
-from cluster.api.endpoint import Backend, EndpointUpdate, Peer, ServiceEndpoint, ServiceNetwork
-from cluster.api.specs import ContainerSpec, PortConfig, TaskSpec
-from cluster.api.states import TaskState
-from cluster.api.web import WebCertificate, WebProxyConfig
 from manager.dispatcher.chunks import MAX_CHUNK_BYTES, split_assignments, split_endpoint_update
+from shoal_common.api.assignment import AssignedConfig, AssignedSecret, AssignedTask, Assignments, Endpoints
+from shoal_common.api.ingress.web import WebCertificate, WebProxyConfig
+from shoal_common.api.network.endpoint import Backend, EndpointUpdate, Peer, ServiceEndpoint, ServiceNetwork
+from shoal_common.api.specs import ContainerSpec, PortConfig, TaskSpec
+from shoal_common.api.states import TaskState
 
 LIMIT = 4 << 20
 

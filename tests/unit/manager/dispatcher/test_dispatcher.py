@@ -6,8 +6,14 @@ from collections.abc import AsyncIterator, Sequence
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.supervise import background
-from cluster.api.assignment import (
+from manager.dispatcher.batching import (
+    FANOUT_DELAY_THRESHOLD,
+    MAX_FANOUT_DELAY,
+    MIN_BATCH_DELAY,
+    PROGRESS_REPORT_DELAY,
+)
+from shoal_common.aio.supervise import background
+from shoal_common.api.assignment import (
     Assignments,
     Endpoints,
     EndpointsApplied,
@@ -23,19 +29,13 @@ from cluster.api.assignment import (
     StatusesAck,
     Welcome,
 )
-from cluster.api.changes import Change, Put, Remove, TaskChange
-from cluster.api.contracts import Caller
-from cluster.api.errors import InvalidArgument, NoLeader, StaleSnapshot, Unauthorized, Unavailable
-from cluster.api.objects import Node, Service
-from cluster.api.reports import TaskStatus
-from cluster.api.specs import NodeSpec, ServiceSpec
-from cluster.api.states import Kind, NodeState, Role, TaskState
-from manager.dispatcher.batching import (
-    FANOUT_DELAY_THRESHOLD,
-    MAX_FANOUT_DELAY,
-    MIN_BATCH_DELAY,
-    PROGRESS_REPORT_DELAY,
-)
+from shoal_common.api.changes import Change, Put, Remove, TaskChange
+from shoal_common.api.contracts import Caller
+from shoal_common.api.errors import InvalidArgument, NoLeader, StaleSnapshot, Unauthorized, Unavailable
+from shoal_common.api.objects import Node, Service
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.specs import NodeSpec, ServiceSpec
+from shoal_common.api.states import Kind, NodeState, Role, TaskState
 from testkit.assertions import assert_code, raises_code
 from tests.unit.manager.dispatcher.sessions import HELLO, MANAGERS, Line, Swarm, running, task
 

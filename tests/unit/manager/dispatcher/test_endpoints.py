@@ -5,11 +5,16 @@ is not being stopped.
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Put, Remove, TaskChange
-from cluster.api.cluster_spec import WEB_NODES_LABEL
-from cluster.api.endpoint import DataKey, EndpointUpdate, ServiceNetwork
-from cluster.api.extensions import Extensions
-from cluster.api.objects import (
+from manager.dispatcher.affected_sessions import find_affected_objects
+from manager.dispatcher.endpoint_cache import EndpointCache
+from manager.dispatcher.endpoints import build_full_update, build_incremental_update
+from manager.dispatcher.nodes import SHUTDOWN_MESSAGE
+from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from shoal_common.api.changes import Change, Put, Remove, TaskChange
+from shoal_common.api.cluster_spec import WEB_NODES_LABEL
+from shoal_common.api.ingress.web import Web, WebRoute, WebSite
+from shoal_common.api.network.endpoint import DataKey, EndpointUpdate, ServiceNetwork
+from shoal_common.api.objects import (
     Attachment,
     Cluster,
     Endpoint,
@@ -20,8 +25,9 @@ from cluster.api.objects import (
     Task,
     VirtualIP,
 )
-from cluster.api.reports import TaskStatus
-from cluster.api.specs import (
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import (
     EndpointSpec,
     NetworkAttachmentConfig,
     NetworkSpec,
@@ -29,13 +35,7 @@ from cluster.api.specs import (
     ServiceSpec,
     TaskSpec,
 )
-from cluster.api.states import Kind, NodeState, TaskState
-from cluster.api.web import Web, WebRoute, WebSite
-from manager.dispatcher.affected_sessions import find_affected_objects
-from manager.dispatcher.endpoint_cache import EndpointCache
-from manager.dispatcher.endpoints import build_full_update, build_incremental_update
-from manager.dispatcher.nodes import SHUTDOWN_MESSAGE
-from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from shoal_common.api.states import Kind, NodeState, TaskState
 from testkit.snapshots import apply_changes
 
 PORT = PortConfig(protocol="tcp", target_port=80, published_port=8080, publish_mode="ingress")

@@ -2,8 +2,8 @@
 
 import pytest
 
-from cluster.api.assignment import Assignments, NodeHeartbeat, Statuses, StatusesAck
 from manager.dispatcher.session import NodeSession
+from shoal_common.api.assignment import Assignments, NodeHeartbeat, Statuses, StatusesAck
 from tests.unit.manager.dispatcher.sessions import HELLO
 
 

@@ -5,23 +5,23 @@ lost node's tasks.
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.supervise import background
-from cluster.api.assignment import (
+from manager.dispatcher.liveness import ISOLATION_GRACE
+from manager.dispatcher.nodes import MAX_RESTART_GRACE, MIN_RESTART_GRACE, restart_grace_period
+from shoal_common.aio.supervise import background
+from shoal_common.api.assignment import (
     SHUTDOWN_AWAY_MS,
     DescriptionChanged,
     NodeHeartbeat,
     Welcome,
 )
-from cluster.api.changes import Put
-from cluster.api.cluster_spec import ClusterSpec, DispatcherConfig, EncryptionConfig
-from cluster.api.errors import Unavailable
-from cluster.api.maintenance import Maintenance, Upgrade
-from cluster.api.objects import Cluster, Node, NodeStatus, RaftMember
-from cluster.api.reports import NodeDescription
-from cluster.api.states import NodeState, TaskState
-from cluster.api.upgrades import Package
-from manager.dispatcher.liveness import ISOLATION_GRACE
-from manager.dispatcher.nodes import MAX_RESTART_GRACE, MIN_RESTART_GRACE, restart_grace_period
+from shoal_common.api.changes import Put
+from shoal_common.api.cluster_spec import ClusterSpec, DispatcherConfig, EncryptionConfig
+from shoal_common.api.errors import Unavailable
+from shoal_common.api.objects import Cluster, Node, NodeStatus, RaftMember
+from shoal_common.api.operations.maintenance import Maintenance, Upgrade
+from shoal_common.api.operations.upgrades import Package
+from shoal_common.api.reports import NodeDescription
+from shoal_common.api.states import NodeState, TaskState
 from tests.unit.manager.dispatcher.sessions import HELLO, Line, Swarm, task
 from tests.unit.manager.rejecting_proposer import NarrowProposer
 

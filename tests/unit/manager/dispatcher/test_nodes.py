@@ -2,13 +2,6 @@
 
 from msgspec.structs import replace
 
-from cluster.api.assignment import Hello
-from cluster.api.changes import Change, Put, TaskChange
-from cluster.api.features import ANNOUNCED_DOWNTIME
-from cluster.api.objects import Cluster, Node, NodeStatus, RaftMember, Service, Task
-from cluster.api.reports import NodeDescription, TaskStatus
-from cluster.api.specs import NodeSpec, ServiceSpec
-from cluster.api.states import Availability, NodeState, Role, TaskState
 from manager.dispatcher.liveness import ISOLATION_GRACE, LivenessTracker
 from manager.dispatcher.nodes import (
     announced_absences,
@@ -25,6 +18,13 @@ from manager.dispatcher.statuses import (
     plan_status_changes,
 )
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from shoal_common.api.assignment import Hello
+from shoal_common.api.changes import Change, Put, TaskChange
+from shoal_common.api.features import ANNOUNCED_DOWNTIME
+from shoal_common.api.objects import Cluster, Node, NodeStatus, RaftMember, Service, Task
+from shoal_common.api.reports import NodeDescription, TaskStatus
+from shoal_common.api.specs import NodeSpec, ServiceSpec
+from shoal_common.api.states import Availability, NodeState, Role, TaskState
 from testkit.assertions import mentions
 from testkit.snapshots import apply_changes
 

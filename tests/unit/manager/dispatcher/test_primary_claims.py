@@ -3,12 +3,12 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.assignment import ReportedStatus, Statuses
-from cluster.api.changes import Put
-from cluster.api.extensions import Extensions, Readiness
-from cluster.api.reports import TaskStatus
-from cluster.api.states import NodeState, TaskState
 from manager.store.roles import list_primaries
+from shoal_common.api.assignment import ReportedStatus, Statuses
+from shoal_common.api.changes import Put
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.services.extensions import Extensions, Readiness
+from shoal_common.api.states import NodeState, TaskState
 from tests.unit.manager.dispatcher.sessions import task
 
 CLAIM = TaskStatus(state=TaskState.RUNNING, timestamp=5, primary=True)

@@ -4,10 +4,10 @@ is there.
 
 import msgspec
 
-from cluster.api.assignment import NodeHeartbeat, NodeUsage, TaskLoad, TaskUsage
-from cluster.api.contracts import Caller, UsageRequest
-from cluster.api.states import Role
 from manager.dispatcher.usages import MAX_TASKS_PER_PAGE, UsageCache
+from shoal_common.api.assignment import NodeHeartbeat, NodeUsage, TaskLoad, TaskUsage
+from shoal_common.api.contracts import Caller, UsageRequest
+from shoal_common.api.states import Role
 from tests.unit.manager.dispatcher.sessions import Swarm
 
 USED = NodeUsage(nano_cpus=5, memory_bytes=6, tasks=(TaskUsage("t1", 1, 2),))

@@ -2,20 +2,20 @@
 
 from collections.abc import Sequence
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.changes import Put
-from cluster.api.cluster_spec import ClusterSpec
-from cluster.api.errors import Unavailable
-from cluster.api.extensions import Extensions
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.image_updates import AUTO_UPDATE_AT
-from cluster.api.objects import Cluster, Service
-from cluster.api.specs import ContainerSpec, Platform, ServiceSpec, TaskSpec
 from manager.image_updates.controller import ImageUpdater
 from manager.image_updates.selection import ImageInfo
 from manager.store.image_versions import get_spec_image
 from manager.store.store import Store
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.changes import Put
+from shoal_common.api.cluster_spec import ClusterSpec
+from shoal_common.api.errors import Unavailable
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.images.image_updates import AUTO_UPDATE_AT
+from shoal_common.api.objects import Cluster, Service
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import ContainerSpec, Platform, ServiceSpec, TaskSpec
 from testkit.memory_proposer import MemoryProposer
 from testkit.waits import eventually
 

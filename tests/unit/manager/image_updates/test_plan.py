@@ -3,16 +3,6 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.cluster_spec import ClusterSpec
-from cluster.api.commands import UpdateService
-from cluster.api.extensions import Extensions
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.hooks import Hook
-from cluster.api.image_updates import AUTO_UPDATE_AT, ImageUpdateState
-from cluster.api.objects import Service
-from cluster.api.specs import SECOND, ContainerSpec, Platform, UpdateConfig
-from cluster.api.states import NodeState, TaskState
 from manager.controlapi.control import admit
 from manager.diagnostics.notify.plan import find_completed_updates
 from manager.image_updates import plan
@@ -22,6 +12,16 @@ from manager.orchestrator.update import AUTO_UPDATE_READY_TIMEOUT
 from manager.orchestrator.update_deadline import AUTO_UPDATE_DEADLINE, HOOK_DEADLINE
 from manager.orchestrator.volatile_state import VolatileState
 from manager.store.image_versions import get_spec_image
+from shoal_common.api.changes import Put
+from shoal_common.api.cluster_spec import ClusterSpec
+from shoal_common.api.commands import UpdateService
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.images.image_updates import AUTO_UPDATE_AT, ImageUpdateState
+from shoal_common.api.objects import Service
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.services.hooks import Hook
+from shoal_common.api.specs import SECOND, ContainerSpec, Platform, UpdateConfig
+from shoal_common.api.states import NodeState, TaskState
 from testkit.assertions import GoldenTable, mentions
 from tests.remedies.admission import status
 from tests.unit.manager.orchestrator.conftest import World, breaks, runs, web

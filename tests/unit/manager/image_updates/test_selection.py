@@ -2,12 +2,12 @@
 
 from collections.abc import Sequence
 
-from cluster.api.errors import NotFound, Unavailable
-from cluster.api.extensions import Extensions
-from cluster.api.images import split_tag
-from cluster.api.objects import Service
-from cluster.api.specs import SECOND, Platform
 from manager.image_updates.selection import ImageInfo, ImageSelector, Selection
+from shoal_common.api.errors import NotFound, Unavailable
+from shoal_common.api.images.images import split_tag
+from shoal_common.api.objects import Service
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import SECOND, Platform
 from testkit.assertions import mentions
 from tests.unit.manager.orchestrator.conftest import web
 

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.api.specs import SECOND
 from manager.jobs.cron import parse_schedule_or_never, validate_schedule
+from shoal_common.api.specs import SECOND
 from testkit.assertions import GoldenTable
 
 GOLDEN = GoldenTable("schedule_errors")

@@ -7,12 +7,12 @@ import asyncio
 import msgspec
 import pytest
 
-from cluster.api.commands import Command, CreateService, Outcome, RemoveNode
-from cluster.api.contracts import CommandBatch, CommandResult
-from cluster.api.errors import Conflict, FailedPrecondition, NoLeader
-from cluster.rpc.client import RpcError
 from manager.leader import command_batches
 from manager.leader.command_batches import CommandBatcher
+from shoal_common.api.commands import Command, CreateService, Outcome, RemoveNode
+from shoal_common.api.contracts import CommandBatch, CommandResult
+from shoal_common.api.errors import Conflict, FailedPrecondition, NoLeader
+from shoal_common.rpc.client import RpcError
 from testkit.assertions import raises_code
 
 _decoder = msgspec.msgpack.Decoder(Command)

@@ -10,10 +10,12 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import FromNode, NodeUsage
-from cluster.api.commands import Command, Outcome, RemoveNode, RemoveSecret
-from cluster.api.contracts import (
+from manager.leader.gateway import Gateway
+from manager.leader.leader import LeaderState
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import FromNode, NodeUsage
+from shoal_common.api.commands import Command, Outcome, RemoveNode, RemoveSecret
+from shoal_common.api.contracts import (
     Ack,
     AutoscaleReport,
     Caller,
@@ -24,12 +26,10 @@ from cluster.api.contracts import (
     UsagePage,
     UsageRequest,
 )
-from cluster.api.errors import FailedPrecondition, NoLeader, ShoalError, Unavailable, wire_class_name
-from cluster.api.states import Role
-from cluster.rpc.client import RpcError
-from cluster.rpc.pool import ConnectionPool
-from manager.leader.gateway import Gateway
-from manager.leader.leader import LeaderState
+from shoal_common.api.errors import FailedPrecondition, NoLeader, ShoalError, Unavailable, wire_class_name
+from shoal_common.api.states import Role
+from shoal_common.rpc.client import RpcError
+from shoal_common.rpc.pool import ConnectionPool
 from testkit.assertions import GoldenTable, mentions, raises_code
 
 GOLDEN = GoldenTable("no_leader_errors")

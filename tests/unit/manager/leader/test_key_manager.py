@@ -6,14 +6,14 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from itertools import count
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.changes import Put, Remove
-from cluster.api.objects import Cluster, Network
-from cluster.api.specs import NetworkSpec
-from cluster.api.states import Kind
 from manager.leader.key_manager import KeyManager, seconds_until_rotation
 from manager.store.store import Store
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.changes import Put, Remove
+from shoal_common.api.objects import Cluster, Network
+from shoal_common.api.specs import NetworkSpec
+from shoal_common.api.states import Kind
 from testkit.memory_proposer import MemoryProposer
 
 PERIOD = 100.0

@@ -7,10 +7,6 @@ from typing import cast
 
 import pytest
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.errors import LeaderTimeout, NoLeader
 from manager.leader.leader_watch import (
     ELECTION_GRACE_PERIOD,
     READ_BARRIER_TIMEOUT,
@@ -21,6 +17,10 @@ from manager.raft.core.configuration import MemberId, Suffrage
 from manager.raft.driver import Raft
 from manager.raft.status import Leadership, MemberStatus, RaftStatus
 from manager.store.store import Store
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.errors import LeaderTimeout, NoLeader
 from testkit.assertions import GoldenTable, assert_code, mentions, raises_code
 
 GOLDEN = GoldenTable("no_leader_errors")

@@ -3,16 +3,16 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.api.contracts import Ack, Caller, MemberRequest, SplitBrainClaim
-from cluster.api.errors import NodeRemoved
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.objects import Cluster, Node, RaftMember
-from cluster.api.recoveries import Recovery
-from cluster.api.specs import NodeSpec
-from cluster.api.states import Role
 from manager.leader.membership import MembershipController, plan_membership
 from manager.store.store import Store
+from shoal_common.aio.clock import ManualClock
+from shoal_common.api.contracts import Ack, Caller, MemberRequest, SplitBrainClaim
+from shoal_common.api.errors import NodeRemoved
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.objects import Cluster, Node, RaftMember
+from shoal_common.api.operations.recoveries import Recovery
+from shoal_common.api.specs import NodeSpec
+from shoal_common.api.states import Role
 from testkit.memory_proposer import MemoryProposer
 from testkit.snapshots import snapshot_with
 from tests.sim.raft_cluster import cluster

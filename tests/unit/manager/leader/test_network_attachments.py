@@ -5,16 +5,16 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.api.changes import Put
-from cluster.api.contracts import AttachRequest, Caller
-from cluster.api.errors import FailedPrecondition
-from cluster.api.objects import Network
-from cluster.api.specs import NetworkSpec
-from cluster.api.states import Role
 from manager.controlapi.control import Control
 from manager.leader.network_attachments import SUBNET_ALLOCATION_TIMEOUT, AttachmentService
 from manager.store.store import Store
+from shoal_common.aio.clock import ManualClock
+from shoal_common.api.changes import Put
+from shoal_common.api.contracts import AttachRequest, Caller
+from shoal_common.api.errors import FailedPrecondition
+from shoal_common.api.objects import Network
+from shoal_common.api.specs import NetworkSpec
+from shoal_common.api.states import Role
 from testkit.assertions import GoldenTable, mentions
 from testkit.memory_proposer import MemoryProposer
 from testkit.snapshots import snapshot_with

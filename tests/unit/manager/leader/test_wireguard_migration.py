@@ -5,15 +5,18 @@ import re
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.assignment import ManagerAddr
-from cluster.api.changes import Put
-from cluster.api.commands import UpdateCluster
-from cluster.api.contracts import WireGuardAssignment
-from cluster.api.errors import Conflict, InvalidArgument
-from cluster.api.objects import Cluster, Node, NodeStatus, RaftMember
-from cluster.api.reports import NodeDescription
-from cluster.api.states import NodeState
-from cluster.api.wireguard import (
+from manager.controlapi.clusters import update
+from manager.leader.wireguard_migration import find_pending_nodes, plan_migration_phase
+from manager.store.peers import build_peer, build_wireguard_plan
+from manager.store.snapshot import Snapshot
+from node_agent.membership.wireguard import apply_wireguard_assignment, apply_wireguard_plan
+from node_agent.state.directory import NodeMetadata
+from shoal_common.api.assignment import ManagerAddr
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import UpdateCluster
+from shoal_common.api.contracts import WireGuardAssignment
+from shoal_common.api.errors import Conflict, InvalidArgument
+from shoal_common.api.network.wireguard import (
     WIREGUARD_LABEL,
     WireGuardPhase,
     WireGuardPlan,
@@ -21,12 +24,9 @@ from cluster.api.wireguard import (
     WireGuardStatus,
     compute_mesh_address,
 )
-from manager.controlapi.clusters import update
-from manager.leader.wireguard_migration import find_pending_nodes, plan_migration_phase
-from manager.store.peers import build_peer, build_wireguard_plan
-from manager.store.snapshot import Snapshot
-from node_agent.membership.wireguard import apply_wireguard_assignment, apply_wireguard_plan
-from node_agent.state.directory import NodeMetadata
+from shoal_common.api.objects import Cluster, Node, NodeStatus, RaftMember
+from shoal_common.api.reports import NodeDescription
+from shoal_common.api.states import NodeState
 from testkit.assertions import mentions, raises_code
 from testkit.snapshots import apply_changes, snapshot_with
 from tests.remedies.admission import status

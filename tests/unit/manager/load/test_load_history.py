@@ -10,18 +10,6 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.steps import run_at_once
-from cluster.aio.supervise import background
-from cluster.api.assignment import DiskUsage, NodeUsage, TaskLoad, TaskUsage
-from cluster.api.changes import Put
-from cluster.api.contracts import Caller, UsageBucket, UsageBuckets, UsageHistoryRequest
-from cluster.api.errors import Unavailable
-from cluster.api.ids import Id
-from cluster.api.objects import Node, Service, Task
-from cluster.api.reports import TaskStatus
-from cluster.api.specs import SECOND, ServiceSpec
-from cluster.api.states import Role, TaskState
 from manager.load.collector import SAMPLE_INTERVAL, LoadCollector
 from manager.load.load_history import (
     BUCKET_SECONDS,
@@ -39,6 +27,18 @@ from manager.load.load_history import (
 from manager.load.utilization_history import SECONDS_PER_HOUR, CapacityResource, PeakAccumulator
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from manager.store.store import Store
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.aio.time_slicing import run_at_once
+from shoal_common.api.assignment import DiskUsage, NodeUsage, TaskLoad, TaskUsage
+from shoal_common.api.changes import Put
+from shoal_common.api.contracts import Caller, UsageBucket, UsageBuckets, UsageHistoryRequest
+from shoal_common.api.errors import Unavailable
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node, Service, Task
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.specs import SECOND, ServiceSpec
+from shoal_common.api.states import Role, TaskState
 from testkit.snapshots import apply_changes
 
 GIB = 1 << 30

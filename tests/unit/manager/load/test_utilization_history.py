@@ -2,12 +2,6 @@
 
 from typing import Any
 
-from cluster.api.assignment import DiskUsage, NodeUsage, TaskUsage
-from cluster.api.changes import Put
-from cluster.api.objects import Node, Service, Task
-from cluster.api.reports import NodeDescription, TaskStatus
-from cluster.api.specs import Limits, Reservations, Resources, ServiceSpec, TaskSpec
-from cluster.api.states import TaskState
 from manager.load.load_history import BucketHistory, UsageAccumulator, UsageSample
 from manager.load.utilization_history import (
     MAX_SERIES,
@@ -27,6 +21,12 @@ from manager.load.utilization_history import (
     parse_resource_key,
 )
 from manager.store.snapshot import EMPTY_SNAPSHOT
+from shoal_common.api.assignment import DiskUsage, NodeUsage, TaskUsage
+from shoal_common.api.changes import Put
+from shoal_common.api.objects import Node, Service, Task
+from shoal_common.api.reports import NodeDescription, TaskStatus
+from shoal_common.api.specs import Limits, Reservations, Resources, ServiceSpec, TaskSpec
+from shoal_common.api.states import TaskState
 from testkit.snapshots import apply_changes
 
 GIB = 1 << 30

@@ -2,13 +2,13 @@
 
 import pytest
 
-from cluster.aio.clock import ManualClock
-from cluster.api.changes import Put
-from cluster.api.errors import StaleSnapshot, TooLarge, Unavailable
-from cluster.api.objects import Node
 from manager.loops.commit import MAX_COMMIT_ATTEMPTS, commit_with_retry, try_commit
 from manager.loops.leader_loop import Proposal
 from manager.store.store import Store
+from shoal_common.aio.clock import ManualClock
+from shoal_common.api.changes import Put
+from shoal_common.api.errors import StaleSnapshot, TooLarge, Unavailable
+from shoal_common.api.objects import Node
 from testkit.assertions import mentions, raises_code
 from testkit.memory_proposer import MemoryProposer
 from tests.unit.manager.rejecting_proposer import NarrowProposer, RefusingProposer

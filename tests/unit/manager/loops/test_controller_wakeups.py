@@ -6,8 +6,6 @@ from typing import Any
 import pytest
 from immutables import Map
 
-from cluster.aio.clock import ManualClock
-from cluster.api.objects import Volume
 from manager.allocator.controller import Allocator
 from manager.dispatcher.usages import UsageCache
 from manager.load.autoscaler.controller import Autoscaler
@@ -17,6 +15,8 @@ from manager.orchestrator.secret_versions.controller import SecretVersionControl
 from manager.scheduler.controller import Scheduler
 from manager.store.snapshot import Changes, Snapshot
 from manager.volumes.controller import VolumeController
+from shoal_common.aio.clock import ManualClock
+from shoal_common.api.objects import Volume
 
 used = set[str]()
 

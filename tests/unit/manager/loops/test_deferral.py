@@ -5,20 +5,20 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.autoscale import AUTOSCALER_LABEL, AUTOSCALER_MAX_LABEL, AUTOSCALER_MIN_LABEL
-from cluster.api.changes import Put, Remove
-from cluster.api.objects import Node, Service
-from cluster.api.secret_versions import DataVersions
-from cluster.api.specs import ServiceSpec
-from cluster.api.states import Kind
 from manager.allocator.controller import Allocator
 from manager.dispatcher.usages import UsageCache
 from manager.load.autoscaler.controller import Autoscaler
 from manager.loops.leader_loop import MAX_DEFERRAL, MAX_DEFERRED_ENTRIES, NEVER, LeaderLoop, StoreDelta
 from manager.orchestrator.secret_versions.controller import SecretVersionController
 from manager.store.store import Store
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.changes import Put, Remove
+from shoal_common.api.objects import Node, Service
+from shoal_common.api.services.autoscale import AUTOSCALER_LABEL, AUTOSCALER_MAX_LABEL, AUTOSCALER_MIN_LABEL
+from shoal_common.api.services.secret_versions import DataVersions
+from shoal_common.api.specs import ServiceSpec
+from shoal_common.api.states import Kind
 from testkit.memory_proposer import MemoryProposer
 from testkit.snapshots import apply_changes
 from tests.sim.services import _REFERENCE_STATE, KEYS, add_setting, build_service

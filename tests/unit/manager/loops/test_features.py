@@ -5,14 +5,22 @@ manager, and never falls.
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.accounts import Accounts, Password, Session
-from cluster.api.autoscale import Autoscale
-from cluster.api.certificates import AcmeAccount
-from cluster.api.changes import ChangeSet, Put, Scale, encode_entry
-from cluster.api.cluster_spec import ClusterSpec, OrchestrationConfig
-from cluster.api.commands import (
+from manager.ca.join import admit_join
+from manager.controlapi.nodes import update
+from manager.loops.features import DescriptionLookup, GatedProposer, check_command, plan_feature_level
+from manager.loops.reconcilers import Reconciler, ReconcilerLoop
+from manager.raft.proposer import StoreMachine, UnsupportedFeatureLevel
+from manager.store.apply import apply_change_set
+from manager.store.snapshot import Snapshot
+from manager.store.store import Store
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.access.accounts import Accounts, Password, Session
+from shoal_common.api.access.root_ca import JoinTokens
+from shoal_common.api.access.teams import PutMember, PutTeam, Team, TeamRole, Teams, Token, UserCertificate
+from shoal_common.api.changes import ChangeSet, Put, Scale, encode_entry
+from shoal_common.api.cluster_spec import ClusterSpec, OrchestrationConfig
+from shoal_common.api.commands import (
     AsUser,
     BackUpVolume,
     ChangeTeams,
@@ -29,12 +37,10 @@ from cluster.api.commands import (
     UpdateSecret,
     UpdateService,
 )
-from cluster.api.contracts import NodeJoinRequest
-from cluster.api.endpoint import NetworkAttachment
-from cluster.api.errors import FailedPrecondition, FeatureLevelTooLow, NotFound, ShoalError, Unavailable
-from cluster.api.extensions import Extensions, Readiness
-from cluster.api.feature_gates import feature_for_changes, feature_for_command
-from cluster.api.features import (
+from shoal_common.api.contracts import NodeJoinRequest
+from shoal_common.api.errors import FailedPrecondition, FeatureLevelTooLow, NotFound, ShoalError, Unavailable
+from shoal_common.api.feature_gates import feature_for_changes, feature_for_command
+from shoal_common.api.features import (
     ACCOUNTS,
     AFFINITY,
     ANNOUNCED_DOWNTIME,
@@ -67,8 +73,10 @@ from cluster.api.features import (
     VOLUME_PINNING,
     Feature,
 )
-from cluster.api.notifications import NotificationState
-from cluster.api.objects import (
+from shoal_common.api.ingress.certificates import AcmeAccount
+from shoal_common.api.ingress.web import Web, WebSite
+from shoal_common.api.network.endpoint import NetworkAttachment
+from shoal_common.api.objects import (
     Certificate,
     Cluster,
     Endpoint,
@@ -81,12 +89,14 @@ from cluster.api.objects import (
     Stack,
     Volume,
 )
-from cluster.api.recoveries import Recovery
-from cluster.api.reports import NodeDescription
-from cluster.api.root_ca import JoinTokens
-from cluster.api.run_options import RunOptions
-from cluster.api.schedules import JobRuns, Schedule
-from cluster.api.specs import (
+from shoal_common.api.operations.notifications import NotificationState
+from shoal_common.api.operations.recoveries import Recovery
+from shoal_common.api.reports import NodeDescription
+from shoal_common.api.services.autoscale import Autoscale
+from shoal_common.api.services.extensions import Extensions, Readiness
+from shoal_common.api.services.run_options import RunOptions
+from shoal_common.api.services.schedules import JobRuns, Schedule
+from shoal_common.api.specs import (
     ContainerSpec,
     Mount,
     NetworkSpec,
@@ -96,17 +106,7 @@ from cluster.api.specs import (
     TaskSpec,
     VolumeOptions,
 )
-from cluster.api.states import Availability, NodeState, Role
-from cluster.api.teams import PutMember, PutTeam, Team, TeamRole, Teams, Token, UserCertificate
-from cluster.api.web import Web, WebSite
-from manager.ca.join import admit_join
-from manager.controlapi.nodes import update
-from manager.loops.features import DescriptionLookup, GatedProposer, check_command, plan_feature_level
-from manager.loops.reconcilers import Reconciler, ReconcilerLoop
-from manager.raft.proposer import StoreMachine, UnsupportedFeatureLevel
-from manager.store.apply import apply_change_set
-from manager.store.snapshot import Snapshot
-from manager.store.store import Store
+from shoal_common.api.states import Availability, NodeState, Role
 from testkit.assertions import mentions, raises_code
 from testkit.memory_proposer import MemoryProposer
 from testkit.snapshots import snapshot_with

@@ -6,12 +6,6 @@ from collections.abc import Iterable, Sequence
 
 import pytest
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.changes import Put
-from cluster.api.errors import FeatureLevelTooLow, ShoalError, StaleSnapshot, Unavailable
-from cluster.api.objects import Config, Node, Secret
-from cluster.api.specs import ConfigSpec, SecretSpec
 from manager.loops.leader_loop import (
     CONFLICT_BACKOFF_THRESHOLD,
     MAX_CONFLICT_BACKOFF,
@@ -26,6 +20,12 @@ from manager.loops.leader_loop import (
 )
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.changes import Put
+from shoal_common.api.errors import FeatureLevelTooLow, ShoalError, StaleSnapshot, Unavailable
+from shoal_common.api.objects import Config, Node, Secret
+from shoal_common.api.specs import ConfigSpec, SecretSpec
 from testkit.assertions import mentions
 from testkit.memory_proposer import MemoryProposer
 from tests.unit.manager.rejecting_proposer import NarrowProposer, RefusingProposer

@@ -9,11 +9,6 @@ from random import Random
 
 import pytest
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.stall_detector import StallDetector
-from cluster.aio.supervise import LoopReturned
-from cluster.api.changes import Put
-from cluster.api.objects import Cluster, Node
 from manager.allocator.controller import Allocator
 from manager.loops.leader_loop import LeaderLoop
 from manager.loops.supervisor import (
@@ -26,6 +21,11 @@ from manager.loops.supervisor import (
     Supervisor,
 )
 from manager.store.store import Store
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.stall_detector import StallDetector
+from shoal_common.aio.supervise import LoopReturned
+from shoal_common.api.changes import Put
+from shoal_common.api.objects import Cluster, Node
 from testkit.assertions import mentions
 from testkit.memory_proposer import MemoryProposer
 

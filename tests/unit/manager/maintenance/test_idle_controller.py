@@ -2,12 +2,12 @@
 
 import sys
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.changes import Put
-from cluster.api.objects import Node
 from manager.maintenance.controller import PASS_INTERVAL, MaintenanceController
 from manager.store.store import Store
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.changes import Put
+from shoal_common.api.objects import Node
 from testkit.memory_proposer import MemoryProposer
 
 

@@ -6,24 +6,24 @@ The plan runs together with the real orchestrator and scheduler, and `BudgetWorl
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put, TaskChange
-from cluster.api.commands import CancelMaintenance, RebootNodes, ResumeMaintenance
-from cluster.api.dns_failover import DnsName, DnsState
-from cluster.api.errors import Conflict, FailedPrecondition
-from cluster.api.exit_reasons import HOST_SHUTDOWN
-from cluster.api.extensions import Dependency, Extensions
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.objects import RaftMember
-from cluster.api.recoveries import Recovery
-from cluster.api.reports import RebootFailure, TaskStatus
-from cluster.api.specs import GlobalMode, Placement, ServiceMode
-from cluster.api.states import Availability, NodeState, TaskState
-from cluster.api.volumes import DRAIN_VOLUMES
 from manager.controlapi.maintenance import list_managers
 from manager.diagnostics.reboot_preview import preview_reboot
 from manager.maintenance.reboot import plan_reboot
 from manager.maintenance.rolling import LeaderView, store_operation
 from manager.web.dns_records.plan import store_dns_state
+from shoal_common.api.changes import Put, TaskChange
+from shoal_common.api.commands import CancelMaintenance, RebootNodes, ResumeMaintenance
+from shoal_common.api.errors import Conflict, FailedPrecondition
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.ingress.dns_failover import DnsName, DnsState
+from shoal_common.api.objects import RaftMember
+from shoal_common.api.operations.recoveries import Recovery
+from shoal_common.api.reports import RebootFailure, TaskStatus
+from shoal_common.api.services.exit_reasons import HOST_SHUTDOWN
+from shoal_common.api.services.extensions import Dependency, Extensions
+from shoal_common.api.specs import GlobalMode, Placement, ServiceMode
+from shoal_common.api.states import Availability, NodeState, TaskState
+from shoal_common.api.storage.volumes import DRAIN_VOLUMES
 from testkit.assertions import mentions, raises_code
 from tests.remedies.admission import status
 from tests.unit.manager.orchestrator.budget_world import BudgetWorld

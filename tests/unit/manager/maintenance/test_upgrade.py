@@ -3,11 +3,6 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.commands import CancelMaintenance, CancelUpgrade, RebootNodes, UpgradeCluster
-from cluster.api.errors import Conflict, FailedPrecondition
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.upgrades import TRIAL_TIMEOUT, Installation, InstallationState, Package, UpgradeAction
 from manager.controlapi.maintenance import list_managers
 from manager.diagnostics.checks.maintenance import check_maintenance
 from manager.dispatcher.nodes import restart_grace_period
@@ -15,6 +10,17 @@ from manager.loops.features import plan_feature_level
 from manager.maintenance.reboot import find_reboot_obstacle
 from manager.maintenance.rolling import LeaderView, find_node_blocker, store_operation
 from manager.maintenance.upgrade import MAX_CONCURRENT_PREPARATIONS, find_upgrade_obstacle, plan_upgrade
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import CancelMaintenance, CancelUpgrade, RebootNodes, UpgradeCluster
+from shoal_common.api.errors import Conflict, FailedPrecondition
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.operations.upgrades import (
+    TRIAL_TIMEOUT,
+    Installation,
+    InstallationState,
+    Package,
+    UpgradeAction,
+)
 from testkit.assertions import mentions, raises_code
 from tests.unit.manager.maintenance.test_reboot import RebootWorld
 

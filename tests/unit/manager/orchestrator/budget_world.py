@@ -2,16 +2,16 @@
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Put, TaskChange
-from cluster.api.commands import MoveVolume
-from cluster.api.extensions import Extensions
-from cluster.api.states import Availability, NodeState, TaskState
 from manager.orchestrator.plan import plan
 from manager.orchestrator.volatile_state import VolatileState
 from manager.scheduler.explain import explain_permanent_rejections
 from manager.store.volume_stops import plan_stop_request, plan_stop_tasks
 from manager.volumes.moves import plan as moves
 from manager.volumes.steps import RequestStop, Wait
+from shoal_common.api.changes import Put, TaskChange
+from shoal_common.api.commands import MoveVolume
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.states import Availability, NodeState, TaskState
 from testkit.invariants import check_disruption_budget, check_stateful_identity
 from tests.unit.manager.orchestrator.conftest import runs, web
 from tests.unit.manager.volumes.volume_world import VolumeWorld, database

@@ -2,12 +2,12 @@
 
 from itertools import count
 
-from cluster.api.commands import Command, ResumeUpdate, UpdateService
-from cluster.api.extensions import Extensions
-from cluster.api.specs import SECOND, RestartPolicy
 from manager.controlapi.control import admit
 from manager.orchestrator.volatile_state import VolatileState
 from manager.store.snapshot import EMPTY_SNAPSHOT
+from shoal_common.api.commands import Command, ResumeUpdate, UpdateService
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import SECOND, RestartPolicy
 
 MINUTE = 60 * SECOND
 MANUAL = Extensions(update_canary="1")

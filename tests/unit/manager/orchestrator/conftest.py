@@ -8,12 +8,20 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, ChangeSet, Put, Remove, TaskChange, decode_entry, encode_entry
-from cluster.api.cluster_spec import ClusterSpec, OrchestrationConfig
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.objects import Cluster, Network, Node, NodeStatus, Service, Task
-from cluster.api.reports import ContainerStatus, NodeDescription, TaskStatus
-from cluster.api.specs import (
+from manager.allocator import plan as allocation
+from manager.orchestrator.context import ReconcileKey
+from manager.orchestrator.plan import ReconcileResult, find_affected_keys, plan
+from manager.orchestrator.volatile_state import ClockReading, VolatileState
+from manager.scheduler import plan as scheduling
+from manager.scheduler.explain import explain_permanent_rejections
+from manager.store.apply import apply_change_set
+from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from shoal_common.api.changes import Change, ChangeSet, Put, Remove, TaskChange, decode_entry, encode_entry
+from shoal_common.api.cluster_spec import ClusterSpec, OrchestrationConfig
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.objects import Cluster, Network, Node, NodeStatus, Service, Task
+from shoal_common.api.reports import ContainerStatus, NodeDescription, TaskStatus
+from shoal_common.api.specs import (
     SECOND,
     ContainerSpec,
     GenericResource,
@@ -28,15 +36,7 @@ from cluster.api.specs import (
     ServiceSpec,
     TaskSpec,
 )
-from cluster.api.states import Availability, Kind, NodeState, TaskState
-from manager.allocator import plan as allocation
-from manager.orchestrator.context import ReconcileKey
-from manager.orchestrator.plan import ReconcileResult, find_affected_keys, plan
-from manager.orchestrator.volatile_state import ClockReading, VolatileState
-from manager.scheduler import plan as scheduling
-from manager.scheduler.explain import explain_permanent_rejections
-from manager.store.apply import apply_change_set
-from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from shoal_common.api.states import Availability, Kind, NodeState, TaskState
 
 Script = Callable[[Task], TaskState | None]
 """What a node makes of a task next: a later state, or None for nothing."""

@@ -6,12 +6,6 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import ChangeSet
-from cluster.api.commands import PauseUpdate, UpdateNode
-from cluster.api.extensions import Extensions, Readiness
-from cluster.api.labels import DRAIN_FORCE
-from cluster.api.specs import START_FIRST, Placement, UpdateConfig
-from cluster.api.states import Availability, TaskState
 from manager.diagnostics.drain import TaskOutcome, preview_drain
 from manager.diagnostics.explain_budget import iter_budget_waits, list_pending_evictions
 from manager.orchestrator.budget_waits import find_eviction_waits, find_update_wait
@@ -20,6 +14,12 @@ from manager.store.apply import apply_change_set
 from manager.store.disruption import assess_budget, decide_disruption, describe_decision, find_budget
 from manager.store.roles import get_primary
 from manager.store.volume_stops import find_stop_requests
+from shoal_common.api.changes import ChangeSet
+from shoal_common.api.commands import PauseUpdate, UpdateNode
+from shoal_common.api.labels import DRAIN_FORCE
+from shoal_common.api.services.extensions import Extensions, Readiness
+from shoal_common.api.specs import START_FIRST, Placement, UpdateConfig
+from shoal_common.api.states import Availability, TaskState
 from tests.unit.manager.orchestrator.budget_world import STATEFUL, BudgetWorld
 from tests.unit.manager.orchestrator.conftest import runs, web
 from tests.unit.manager.volumes.volume_world import database

@@ -8,14 +8,14 @@ from contextlib import suppress
 
 import pytest
 
-from cluster.api.changes import ChangeSet
-from cluster.api.commands import CancelVolumeMove, PauseUpdate, ResumeUpdate
-from cluster.api.errors import ShoalError
-from cluster.api.extensions import Extensions, Readiness
-from cluster.api.specs import START_FIRST, RestartPolicy, UpdateConfig
-from cluster.api.states import TaskState
 from manager.orchestrator.primary_order import ELECTION_TIMEOUT
 from manager.store.apply import apply_change_set
+from shoal_common.api.changes import ChangeSet
+from shoal_common.api.commands import CancelVolumeMove, PauseUpdate, ResumeUpdate
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.services.extensions import Extensions, Readiness
+from shoal_common.api.specs import START_FIRST, RestartPolicy, UpdateConfig
+from shoal_common.api.states import TaskState
 from tests.unit.manager.orchestrator.budget_world import BudgetWorld
 from tests.unit.manager.orchestrator.conftest import web
 

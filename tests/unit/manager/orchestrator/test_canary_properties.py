@@ -7,12 +7,12 @@ from contextlib import suppress
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from cluster.api.canaries import count_canaries
-from cluster.api.commands import PauseUpdate
-from cluster.api.errors import FailedPrecondition
-from cluster.api.extensions import Extensions
-from cluster.api.specs import SECOND, replica_count
-from cluster.api.states import NodeState, TaskState
+from shoal_common.api.commands import PauseUpdate
+from shoal_common.api.errors import FailedPrecondition
+from shoal_common.api.services.canaries import count_canaries
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import SECOND, replica_count
+from shoal_common.api.states import NodeState, TaskState
 from tests.unit.manager.orchestrator.canary_helpers import Trial
 
 some_of = {

@@ -7,13 +7,13 @@ from datetime import UTC, datetime
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.features import SCHEDULES
-from cluster.api.schedules import Schedule
-from cluster.api.specs import SECOND, GlobalMode, ReplicatedJobMode, RestartPolicy, ServiceMode
-from cluster.api.states import TaskState
 from manager.jobs.cron import parse_schedule_or_never
 from manager.jobs.cronjob import CronJob, parse_cronjob_labels, to_crontab
+from shoal_common.api.changes import Put
+from shoal_common.api.features import SCHEDULES
+from shoal_common.api.services.schedules import Schedule
+from shoal_common.api.specs import SECOND, GlobalMode, ReplicatedJobMode, RestartPolicy, ServiceMode
+from shoal_common.api.states import TaskState
 from tests.remedies.admission import of_service
 from tests.unit.manager.assertions import assert_wording
 

@@ -5,14 +5,14 @@ circle.
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.extensions import Dependency, Extensions
-from cluster.api.features import START_REPORTS
-from cluster.api.objects import JobStatus, Stack
-from cluster.api.reports import ContainerStatus
-from cluster.api.specs import STACK_LABEL, ReplicatedJobMode, RestartPolicy, ServiceMode, StackSpec
-from cluster.api.states import Availability, NodeState, TaskState
 from manager.orchestrator.dependencies import get_wait_reason
+from shoal_common.api.changes import Put
+from shoal_common.api.features import START_REPORTS
+from shoal_common.api.objects import JobStatus, Stack
+from shoal_common.api.reports import ContainerStatus
+from shoal_common.api.services.extensions import Dependency, Extensions
+from shoal_common.api.specs import STACK_LABEL, ReplicatedJobMode, RestartPolicy, ServiceMode, StackSpec
+from shoal_common.api.states import Availability, NodeState, TaskState
 from tests.unit.manager.assertions import assert_wording
 from tests.unit.manager.orchestrator.conftest import runs
 

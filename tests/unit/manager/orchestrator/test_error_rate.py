@@ -4,8 +4,8 @@ from random import Random
 
 import pytest
 
-from cluster.api.traffic import RequestCounts
 from manager.orchestrator.error_rate import Observation, find_regression, select_baseline
+from shoal_common.api.ingress.traffic import RequestCounts
 
 LIMIT = 0.05
 

@@ -1,7 +1,7 @@
 """Global services: a task on every node that takes one, and on no other."""
 
-from cluster.api.specs import GlobalMode, ServiceMode, UpdateConfig
-from cluster.api.states import Availability, NodeState, TaskState
+from shoal_common.api.specs import GlobalMode, ServiceMode, UpdateConfig
+from shoal_common.api.states import Availability, NodeState, TaskState
 
 GLOBAL = ServiceMode(global_=GlobalMode())
 

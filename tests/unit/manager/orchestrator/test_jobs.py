@@ -1,8 +1,8 @@
 """Jobs: so many completions, so many at a time; on every node once; again with each iteration."""
 
-from cluster.api.objects import JobStatus
-from cluster.api.specs import SECOND, GlobalJobMode, ReplicatedJobMode, RestartPolicy, ServiceMode
-from cluster.api.states import NodeState, TaskState
+from shoal_common.api.objects import JobStatus
+from shoal_common.api.specs import SECOND, GlobalJobMode, ReplicatedJobMode, RestartPolicy, ServiceMode
+from shoal_common.api.states import NodeState, TaskState
 
 
 def job(total: int, at_a_time: int) -> ServiceMode:

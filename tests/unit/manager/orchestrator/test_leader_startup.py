@@ -1,11 +1,11 @@
 """A new leader observes a large store over several passes, and plans only once it has seen every task."""
 
-from cluster.aio.clock import ManualClock
-from cluster.api.changes import Put
-from cluster.api.objects import Task
 from manager.loops.leader_loop import NEVER, StoreDelta
 from manager.orchestrator.controller import MAX_OBSERVED_PER_PASS, Orchestrator
 from manager.store.snapshot import EMPTY_SNAPSHOT
+from shoal_common.aio.clock import ManualClock
+from shoal_common.api.changes import Put
+from shoal_common.api.objects import Task
 from tests.unit.manager.orchestrator.conftest import World, web
 
 

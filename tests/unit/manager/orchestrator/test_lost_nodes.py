@@ -4,8 +4,8 @@ returns where none can.
 
 import pytest
 
-from cluster.api.specs import EndpointSpec, Placement, PortConfig, RestartPolicy
-from cluster.api.states import NodeState, TaskState
+from shoal_common.api.specs import EndpointSpec, Placement, PortConfig, RestartPolicy
+from shoal_common.api.states import NodeState, TaskState
 
 ONE_A_NODE = {"placement": Placement(max_replicas=1)}
 HOST_PORT = {

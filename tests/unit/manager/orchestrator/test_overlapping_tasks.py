@@ -3,12 +3,12 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.canaries import CanaryState
-from cluster.api.changes import Put
-from cluster.api.objects import Task
-from cluster.api.reports import TaskStatus
-from cluster.api.specs import EndpointSpec, PortConfig, UpdateConfig
-from cluster.api.states import TaskState
+from shoal_common.api.changes import Put
+from shoal_common.api.objects import Task
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.services.canaries import CanaryState
+from shoal_common.api.specs import EndpointSpec, PortConfig, UpdateConfig
+from shoal_common.api.states import TaskState
 from tests.unit.manager.orchestrator.conftest import World, web
 
 

@@ -3,14 +3,14 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put, TaskChange
-from cluster.api.extensions import Dependency, Extensions, Readiness
-from cluster.api.features import FEATURE_LEVEL, PORT_HISTORY
-from cluster.api.objects import Task, UpdateStatus
-from cluster.api.specs import EndpointSpec, PortConfig, RestartPolicy, ServiceSpec, UpdateConfig
-from cluster.api.states import TaskState, UpdateState
-from cluster.api.web import Web, WebRoute
 from manager.dispatcher.assign import build_assigned_task
+from shoal_common.api.changes import Put, TaskChange
+from shoal_common.api.features import FEATURE_LEVEL, PORT_HISTORY
+from shoal_common.api.ingress.web import Web, WebRoute
+from shoal_common.api.objects import Task, UpdateStatus
+from shoal_common.api.services.extensions import Dependency, Extensions, Readiness
+from shoal_common.api.specs import EndpointSpec, PortConfig, RestartPolicy, ServiceSpec, UpdateConfig
+from shoal_common.api.states import TaskState, UpdateState
 from tests.unit.manager.orchestrator.conftest import World, web
 
 OPEN_PORTS = {"good": (80,), "both": (80, 443)}

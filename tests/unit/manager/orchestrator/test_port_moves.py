@@ -3,15 +3,15 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put, TaskChange
-from cluster.api.cluster_spec import TRAEFIK_LABELS
-from cluster.api.extensions import Extensions, Readiness
-from cluster.api.port_mismatch import PortMismatch
-from cluster.api.specs import EndpointSpec, PortConfig, UpdateConfig
-from cluster.api.web import Web, WebRoute
 from manager.dispatcher.assign import build_assigned_task
 from manager.dispatcher.service_endpoints import build_service_endpoint
 from manager.web.port_moves import warn_interrupted_ports
+from shoal_common.api.changes import Put, TaskChange
+from shoal_common.api.cluster_spec import TRAEFIK_LABELS
+from shoal_common.api.ingress.web import Web, WebRoute
+from shoal_common.api.network.port_mismatch import PortMismatch
+from shoal_common.api.services.extensions import Extensions, Readiness
+from shoal_common.api.specs import EndpointSpec, PortConfig, UpdateConfig
 from tests.unit.manager.orchestrator.conftest import web
 from tests.unit.manager.orchestrator.test_port_history import ListeningWorld
 

@@ -5,15 +5,15 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.extensions import Dependency, Extensions
-from cluster.api.hooks import Hook
-from cluster.api.objects import Service, Task, UpdateStatus
-from cluster.api.specs import Mount, NetworkAttachmentConfig, UpdateConfig
-from cluster.api.states import Availability, NodeState, TaskState, UpdateState
-from cluster.api.update_codes import get_update_failure
 from manager.orchestrator.dependencies import get_wait_reason
 from manager.orchestrator.volatile_state import VolatileState
 from manager.store.indexes import get_spec_references
+from shoal_common.api.objects import Service, Task, UpdateStatus
+from shoal_common.api.services.extensions import Dependency, Extensions
+from shoal_common.api.services.hooks import Hook
+from shoal_common.api.specs import Mount, NetworkAttachmentConfig, UpdateConfig
+from shoal_common.api.states import Availability, NodeState, TaskState, UpdateState
+from shoal_common.api.update_codes import get_update_failure
 from tests.unit.manager.assertions import assert_wording
 from tests.unit.manager.orchestrator.canary_helpers import MANUAL, Trial
 

@@ -7,11 +7,11 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.extensions import Extensions
-from cluster.api.objects import Rebalance
-from cluster.api.specs import Mount, Reservations, Resources, UpdateConfig
-from cluster.api.states import Availability, NodeState, TaskState
+from shoal_common.api.changes import Put
+from shoal_common.api.objects import Rebalance
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import Mount, Reservations, Resources, UpdateConfig
+from shoal_common.api.states import Availability, NodeState, TaskState
 from tests.unit.manager.orchestrator.conftest import runs
 
 ORDER = {"io.shoal.drain-order": "start-first"}

@@ -2,15 +2,15 @@
 to end.
 """
 
-from cluster.aio.clock import ManualClock
-from cluster.api.changes import Put, Remove
-from cluster.api.objects import Service, Task
-from cluster.api.specs import ServiceSpec
-from cluster.api.states import Kind, TaskState
 from manager.loops.leader_loop import StoreDelta
 from manager.orchestrator.controller import REMOVAL_DEBOUNCE, Orchestrator
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
+from shoal_common.aio.clock import ManualClock
+from shoal_common.api.changes import Put, Remove
+from shoal_common.api.objects import Service, Task
+from shoal_common.api.specs import ServiceSpec
+from shoal_common.api.states import Kind, TaskState
 from testkit.memory_proposer import MemoryProposer
 
 SERVICES = 25

@@ -5,9 +5,9 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.project_data import STOPPED_REPLICAS
-from cluster.api.states import Availability, NodeState, TaskState
+from shoal_common.api.changes import Put
+from shoal_common.api.stacks.project_data import STOPPED_REPLICAS
+from shoal_common.api.states import Availability, NodeState, TaskState
 
 
 def test_a_service_gets_its_replicas_running_spread_over_the_nodes(world, make_web) -> None:

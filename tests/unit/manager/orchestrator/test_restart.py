@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.extensions import Extensions
-from cluster.api.specs import SECOND, RestartPolicy
-from cluster.api.states import NodeState, TaskState
+from shoal_common.api.changes import Put
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import SECOND, RestartPolicy
+from shoal_common.api.states import NodeState, TaskState
 
 
 def fail(world, state: TaskState = TaskState.FAILED) -> None:

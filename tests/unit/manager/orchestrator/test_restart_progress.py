@@ -3,11 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import TaskChange
-from cluster.api.progress import ProgressCode, ProgressState
-from cluster.api.states import Availability, TaskState
 from manager.deployments.progress import get_service_progress
 from manager.deployments.restart_progress import get_restart_progress
+from shoal_common.api.changes import TaskChange
+from shoal_common.api.services.progress import ProgressCode, ProgressState
+from shoal_common.api.states import Availability, TaskState
 from tests.unit.manager.orchestrator.test_rebalance import ORDER, rebalance
 
 

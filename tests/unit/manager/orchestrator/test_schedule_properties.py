@@ -8,14 +8,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.api.extensions import Extensions
-from cluster.api.objects import JobStatus, Task
-from cluster.api.schedules import JobRuns, RunState, Schedule
-from cluster.api.specs import SECOND, GlobalJobMode, ReplicatedJobMode, RestartPolicy, ServiceMode
-from cluster.api.states import NodeState, TaskState
 from manager.jobs.cron import parse_schedule_or_never
 from manager.jobs.states import get_run_history_limit
 from manager.orchestrator.volatile_state import VolatileState
+from shoal_common.api.objects import JobStatus, Task
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.services.schedules import JobRuns, RunState, Schedule
+from shoal_common.api.specs import SECOND, GlobalJobMode, ReplicatedJobMode, RestartPolicy, ServiceMode
+from shoal_common.api.states import NodeState, TaskState
 from tests.unit.manager.orchestrator.conftest import World, web
 
 MODES = (

@@ -5,16 +5,16 @@ from datetime import UTC, datetime
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.extensions import Extensions
-from cluster.api.objects import JobStatus, Service, Task
-from cluster.api.reports import ContainerStatus, TaskStatus
-from cluster.api.schedules import JobRun, JobRuns, RunState, Schedule
-from cluster.api.specs import SECOND, GlobalJobMode, ReplicatedJobMode, RestartPolicy, ServiceMode
-from cluster.api.states import Availability, NodeState, TaskState
 from manager.jobs.states import sync_schedule
 from manager.orchestrator.dependencies import count_completions
 from manager.orchestrator.schedules import collect_exit_codes
+from shoal_common.api.changes import Put
+from shoal_common.api.objects import JobStatus, Service, Task
+from shoal_common.api.reports import ContainerStatus, TaskStatus
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.services.schedules import JobRun, JobRuns, RunState, Schedule
+from shoal_common.api.specs import SECOND, GlobalJobMode, ReplicatedJobMode, RestartPolicy, ServiceMode
+from shoal_common.api.states import Availability, NodeState, TaskState
 from tests.unit.manager.assertions import assert_wording
 
 MINUTELY = Schedule(expression="* * * * *")

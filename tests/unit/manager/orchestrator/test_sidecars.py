@@ -5,12 +5,13 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.extensions import Dependency, Extensions
-from cluster.api.features import FEATURE_LEVEL, SIDECARS
-from cluster.api.objects import Volume
-from cluster.api.replicas import RUN_OF
-from cluster.api.specs import (
+from manager.orchestrator.sidecars import explain_missing_sidecar_tasks
+from shoal_common.api.changes import Put
+from shoal_common.api.features import FEATURE_LEVEL, SIDECARS
+from shoal_common.api.objects import Volume
+from shoal_common.api.services.extensions import Dependency, Extensions
+from shoal_common.api.services.replicas import RUN_OF
+from shoal_common.api.specs import (
     SECOND,
     ContainerSpec,
     GlobalMode,
@@ -24,9 +25,8 @@ from cluster.api.specs import (
     UpdateConfig,
     VolumeOptions,
 )
-from cluster.api.states import Availability, NodeState, TaskState, UpdateState
-from cluster.api.volumes import STICKY_LABEL
-from manager.orchestrator.sidecars import explain_missing_sidecar_tasks
+from shoal_common.api.states import Availability, NodeState, TaskState, UpdateState
+from shoal_common.api.storage.volumes import STICKY_LABEL
 from tests.remedies.admission import of_service
 from tests.unit.manager.assertions import assert_wording
 

@@ -5,17 +5,17 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.extensions import Extensions
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.objects import Rebalance, Volume
-from cluster.api.specs import SECOND, ContainerSpec, Mount, RestartPolicy, VolumeOptions
-from cluster.api.stateful import replica_volume_name
-from cluster.api.states import Availability, NodeState, TaskState
-from cluster.api.volumes import STICKY_LABEL
 from manager.dispatcher.assign import build_assigned_task
 from manager.dispatcher.nodes import plan_orphaned_tasks
 from manager.orchestrator.volatile_state import VolatileState
+from shoal_common.api.changes import Put
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.objects import Rebalance, Volume
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.services.stateful import replica_volume_name
+from shoal_common.api.specs import SECOND, ContainerSpec, Mount, RestartPolicy, VolumeOptions
+from shoal_common.api.states import Availability, NodeState, TaskState
+from shoal_common.api.storage.volumes import STICKY_LABEL
 from testkit.invariants import check_stateful_identity
 from tests.unit.manager.orchestrator.conftest import World, runs, web
 

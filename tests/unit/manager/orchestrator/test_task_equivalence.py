@@ -5,8 +5,9 @@ what is not.
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.extensions import Extensions
-from cluster.api.specs import (
+from manager.orchestrator.drift import list_equivalent_versions, make_up_to_date_predicate
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import (
     BindOptions,
     DNSConfig,
     DriverConfig,
@@ -25,7 +26,6 @@ from cluster.api.specs import (
     UpdateConfig,
     VolumeOptions,
 )
-from manager.orchestrator.drift import list_equivalent_versions, make_up_to_date_predicate
 
 
 def current(world) -> list[bool]:

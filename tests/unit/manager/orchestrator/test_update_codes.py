@@ -3,15 +3,15 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.features import UPDATE_CODES
-from cluster.api.objects import UpdateStatus
-from cluster.api.specs import SECOND, UpdateConfig
-from cluster.api.states import TaskState, UpdateState
-from cluster.api.update_codes import get_update_failure
-from docker_api.resources import views
-from engine.docker.versions import ApiVersion
+from node_agent.docker_api.resources import views
+from shoal_common.api.changes import Put
+from shoal_common.api.features import UPDATE_CODES
+from shoal_common.api.objects import UpdateStatus
+from shoal_common.api.specs import SECOND, UpdateConfig
+from shoal_common.api.states import TaskState, UpdateState
+from shoal_common.api.update_codes import get_update_failure
 from tests.unit.manager.orchestrator.conftest import World, runs, web
+from worker.engines.docker.versions import ApiVersion
 
 
 @pytest.mark.parametrize(

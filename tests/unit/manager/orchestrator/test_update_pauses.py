@@ -3,11 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put, Scale
-from cluster.api.objects import UpdateStatus
-from cluster.api.specs import SECOND, RestartPolicy, UpdateConfig
-from cluster.api.states import NodeState, TaskState, UpdateState
 from manager.orchestrator.volatile_state import VolatileState
+from shoal_common.api.changes import Put, Scale
+from shoal_common.api.objects import UpdateStatus
+from shoal_common.api.specs import SECOND, RestartPolicy, UpdateConfig
+from shoal_common.api.states import NodeState, TaskState, UpdateState
 from tests.unit.manager.orchestrator.conftest import breaks
 
 

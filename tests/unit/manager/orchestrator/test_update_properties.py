@@ -6,12 +6,12 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.objects import Task, UpdateStatus
-from cluster.api.specs import SECOND, GlobalMode, ReplicatedMode, ServiceMode, UpdateConfig
-from cluster.api.states import NodeState, TaskState, UpdateState
 from manager.orchestrator.volatile_state import VolatileState
 from manager.store.snapshot import EMPTY_SNAPSHOT
+from shoal_common.api.changes import Put
+from shoal_common.api.objects import Task, UpdateStatus
+from shoal_common.api.specs import SECOND, GlobalMode, ReplicatedMode, ServiceMode, UpdateConfig
+from shoal_common.api.states import NodeState, TaskState, UpdateState
 from tests.unit.manager.orchestrator.conftest import runs
 
 NODES = 4

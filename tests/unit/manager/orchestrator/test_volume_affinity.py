@@ -5,13 +5,13 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.objects import Task
-from cluster.api.reports import ContainerStatus
-from cluster.api.specs import SECOND, ContainerSpec, Mount, RestartPolicy, ServiceSpec, VolumeOptions
-from cluster.api.states import Availability, TaskState
-from cluster.api.volumes import STICKY_LABEL
+from shoal_common.api.changes import Put
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.objects import Task
+from shoal_common.api.reports import ContainerStatus
+from shoal_common.api.specs import SECOND, ContainerSpec, Mount, RestartPolicy, ServiceSpec, VolumeOptions
+from shoal_common.api.states import Availability, TaskState
+from shoal_common.api.storage.volumes import STICKY_LABEL
 from tests.unit.manager.orchestrator.conftest import World, runs
 
 

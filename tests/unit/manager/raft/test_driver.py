@@ -6,7 +6,6 @@ import re
 import msgspec
 import pytest
 
-from cluster.api.errors import ManagerStopped
 from manager.raft.bootstrap import bootstrap
 from manager.raft.config import RaftConfig
 from manager.raft.core.configuration import MemberId
@@ -21,6 +20,7 @@ from manager.raft.errors import (
 )
 from manager.raft.proposals import MAX_BATCH_POLLS
 from manager.raft.ticks import TickCounter
+from shoal_common.api.errors import ManagerStopped
 from testkit.assertions import GoldenTable, raises_code
 from tests.sim.raft_cluster import CONFIG, Ledger, Node, cluster
 from tests.sim.virtual_time import run

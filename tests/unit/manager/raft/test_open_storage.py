@@ -5,10 +5,10 @@ import subprocess
 
 import pytest
 
-from cluster.system.raft_storage import StorageCorrupted
 from manager.raft.core.entries import HardState
 from manager.raft.errors import StorageUnverified, WrongKey
 from manager.raft.open_storage import STARTED_LINE, WRONG_KEY_STATUS, StorageVerifier, open_storage
+from shoal_common.system.raft_storage import StorageCorrupted
 
 KEY = bytes(range(32))
 

@@ -2,10 +2,10 @@
 
 import asyncio
 
-from cluster.aio.batch_window import MAX_IDLE_POLLS
 from manager.raft.core.effects import Proposed
 from manager.raft.core.events import Propose
 from manager.raft.proposals import MAX_BATCH_POLLS, MIN_BATCH_SIZE, Proposals
+from shoal_common.aio.batch_window import MAX_IDLE_POLLS
 
 
 def proposals() -> Proposals:

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from cluster.system.raft_storage import StorageCorrupted
 from manager.raft.core.configuration import Configuration, Member, MemberId
 from manager.raft.core.entries import Command, ConfigurationEntry, Entry, HardState, SnapshotMeta
 from manager.raft.errors import StorageFull, WrongKey
 from manager.raft.interfaces import Storage
 from manager.raft.snapshot_files import FileSink
 from manager.raft.storage import LmdbStorage
+from shoal_common.system.raft_storage import StorageCorrupted
 from testkit.assertions import mentions, raises_code
 from testkit.memory_raft import MemoryStorage
 

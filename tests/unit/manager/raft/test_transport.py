@@ -8,9 +8,9 @@ from random import Random
 
 import pytest
 
-from cluster.aio.supervise import background
 from manager.raft.core.configuration import MemberId
 from manager.raft.transport import PeerStreams
+from shoal_common.aio.supervise import background
 from testkit.assertions import GoldenTable
 from tests.sim.virtual_time import run
 

@@ -10,13 +10,13 @@ from random import Random
 
 import pytest
 
-from cluster.system.raft_storage import StorageCorrupted
 from manager.raft.core.configuration import MemberId
 from manager.raft.core.entries import Command, Entry, HardState, SnapshotMeta
 from manager.raft.encryption import RecordCipher
 from manager.raft.interfaces import Storage
 from manager.raft.storage import LmdbStorage
 from manager.raft.write_ahead import WAL_SIZE, WriteAheadFile
+from shoal_common.system.raft_storage import StorageCorrupted
 from testkit.assertions import mentions, raises_code
 from testkit.memory_raft import MemoryStorage
 

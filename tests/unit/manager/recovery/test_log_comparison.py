@@ -2,10 +2,10 @@
 longest.
 """
 
-from cluster.api.contracts import ManagerReport, ObjectSummary
-from cluster.api.recoveries import Recovery
-from cluster.api.states import Kind
 from manager.recovery.log_comparison import find_complete_log, format_unique_objects, includes_log
+from shoal_common.api.contracts import ManagerReport, ObjectSummary
+from shoal_common.api.operations.recoveries import Recovery
+from shoal_common.api.states import Kind
 
 FORCED = Recovery(at=1, index=48, node_id="m3")
 AGAIN = Recovery(at=2, index=60, node_id="m1")

@@ -5,15 +5,6 @@ they come back.
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import ChangeSet, Put, encode_entry
-from cluster.api.contracts import ManagerReport, ObjectSummary
-from cluster.api.errors import FailedPrecondition
-from cluster.api.features import EXCLUDED_MANAGERS
-from cluster.api.ids import Id, id_from_bytes
-from cluster.api.objects import Cluster, Node, NodeStatus, RaftMember, Secret, Volume
-from cluster.api.specs import NodeSpec, SecretSpec
-from cluster.api.states import Availability, Kind, NodeState, Role
-from cluster.api.volumes import StaleCopy, VolumeMove
 from manager.diagnostics.checks.nodes import check_nodes
 from manager.dispatcher.nodes import announced_absences, plan_node_updates
 from manager.raft.bootstrap import bootstrap
@@ -31,6 +22,15 @@ from manager.recovery.recovery import (
 )
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from manager.store.unconfirmed_tasks import AWAITING_RECONNECT_MESSAGE
+from shoal_common.api.changes import ChangeSet, Put, encode_entry
+from shoal_common.api.contracts import ManagerReport, ObjectSummary
+from shoal_common.api.errors import FailedPrecondition
+from shoal_common.api.features import EXCLUDED_MANAGERS
+from shoal_common.api.ids import Id, id_from_bytes
+from shoal_common.api.objects import Cluster, Node, NodeStatus, RaftMember, Secret, Volume
+from shoal_common.api.specs import NodeSpec, SecretSpec
+from shoal_common.api.states import Availability, Kind, NodeState, Role
+from shoal_common.api.storage.volumes import StaleCopy, VolumeMove
 from testkit.assertions import GoldenTable, mentions, raises_code
 from testkit.memory_raft import MemoryStorage
 from testkit.snapshots import apply_changes

@@ -6,16 +6,16 @@ One that was off does, and both sides come to the same answer.
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.api.contracts import SplitBrainClaim
-from cluster.api.features import RECOVERIES
-from cluster.api.objects import Cluster, Node, NodeStatus
-from cluster.api.recoveries import Outage, Recovery
-from cluster.api.specs import SECOND
-from cluster.api.states import NodeState
 from manager.recovery.split_brain import OutageTracker, should_claimant_continue
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
+from shoal_common.aio.clock import ManualClock
+from shoal_common.api.contracts import SplitBrainClaim
+from shoal_common.api.features import RECOVERIES
+from shoal_common.api.objects import Cluster, Node, NodeStatus
+from shoal_common.api.operations.recoveries import Outage, Recovery
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import NodeState
 from testkit.memory_proposer import MemoryProposer
 from testkit.snapshots import snapshot_with
 from tests.sim.raft_cluster import cluster

@@ -2,10 +2,12 @@
 
 from collections import Counter
 
-from cluster.api.changes import Change, Put
-from cluster.api.objects import Node, NodeStatus, Service, Task
-from cluster.api.reports import EngineDescription, NodeDescription, TaskStatus
-from cluster.api.specs import (
+from manager.scheduler.plan import SchedulingResult, schedule_tasks
+from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.objects import Node, NodeStatus, Service, Task
+from shoal_common.api.reports import EngineDescription, NodeDescription, TaskStatus
+from shoal_common.api.specs import (
     SECOND,
     ContainerSpec,
     DiscreteResource,
@@ -27,9 +29,7 @@ from cluster.api.specs import (
     TaskSpec,
     VolumeOptions,
 )
-from cluster.api.states import Availability, NodeState, Role, TaskState
-from manager.scheduler.plan import SchedulingResult, schedule_tasks
-from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from shoal_common.api.states import Availability, NodeState, Role, TaskState
 from testkit.snapshots import apply_changes
 
 GIB = 1 << 30

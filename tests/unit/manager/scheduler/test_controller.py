@@ -1,16 +1,16 @@
 """The scheduler's loop: it hears of what waits, and tries again when there is room."""
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.changes import Put, Remove, TaskChange
-from cluster.api.objects import Node, NodeStatus, Service, Task
-from cluster.api.reports import TaskStatus
-from cluster.api.specs import Placement, ServiceSpec, TaskSpec
-from cluster.api.states import Kind, NodeState, TaskState
 from manager.loops.leader_loop import LeaderLoop
 from manager.scheduler.controller import Scheduler
 from manager.scheduler.node_failures import WINDOW_SECONDS, FailureTracker
 from manager.store.store import Store
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.changes import Put, Remove, TaskChange
+from shoal_common.api.objects import Node, NodeStatus, Service, Task
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.specs import Placement, ServiceSpec, TaskSpec
+from shoal_common.api.states import Kind, NodeState, TaskState
 from testkit.memory_proposer import MemoryProposer
 
 READY = NodeStatus(state=NodeState.READY)

@@ -3,13 +3,15 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put, TaskChange
-from cluster.api.extensions import Extensions
-from cluster.api.features import RUN_OPTIONS
-from cluster.api.objects import Template
-from cluster.api.reports import NodeDescription, TaskStatus
-from cluster.api.run_options import RunOptions
-from cluster.api.specs import (
+from manager.scheduler.explain import explain_rejections
+from manager.scheduler.requirements import NO_REQUIREMENTS, build_requirements
+from shoal_common.api.changes import Put, TaskChange
+from shoal_common.api.features import RUN_OPTIONS
+from shoal_common.api.objects import Template
+from shoal_common.api.reports import NodeDescription, TaskStatus
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.services.run_options import RunOptions
+from shoal_common.api.specs import (
     ContainerSpec,
     DiscreteResource,
     GenericResource,
@@ -21,9 +23,7 @@ from cluster.api.specs import (
     Resources,
     TaskSpec,
 )
-from cluster.api.states import Availability, NodeState, Role, TaskState
-from manager.scheduler.explain import explain_rejections
-from manager.scheduler.requirements import NO_REQUIREMENTS, build_requirements
+from shoal_common.api.states import Availability, NodeState, Role, TaskState
 from tests.unit.manager.assertions import assert_wording
 from tests.unit.manager.scheduler.scheduler_helpers import (
     GIB,

@@ -5,13 +5,13 @@ import json
 import msgspec
 import pytest
 
-from cluster.api.changes import Put
-from cluster.api.objects import Service, Stack, Task
-from cluster.api.reports import ContainerStatus, TaskStatus
-from cluster.api.specs import ServiceSpec, StackSpec
-from cluster.api.states import TaskState
-from tests.unit.compose_specs.swarm.test_project import on_swarm
+from shoal_common.api.changes import Put
+from shoal_common.api.objects import Service, Stack, Task
+from shoal_common.api.reports import ContainerStatus, TaskStatus
+from shoal_common.api.specs import ServiceSpec, StackSpec
+from shoal_common.api.states import TaskState
 from tests.unit.manager.scheduler.scheduler_helpers import after, node, placed, places, waiting
+from tests.unit.stack_specs.compose.swarm.test_project import on_swarm
 
 HOST = {"network_mode": "host"}
 SOCKET = {"volumes": ["/var/run/docker.sock:/docker.sock:ro"]}

@@ -5,10 +5,12 @@ task has ended.
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.api.changes import Put, TaskChange
-from cluster.api.objects import Node, NodeStatus, Service, Task
-from cluster.api.reports import NodeDescription, TaskStatus
-from cluster.api.specs import (
+from manager.scheduler.plan import schedule_tasks
+from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from shoal_common.api.changes import Put, TaskChange
+from shoal_common.api.objects import Node, NodeStatus, Service, Task
+from shoal_common.api.reports import NodeDescription, TaskStatus
+from shoal_common.api.specs import (
     ContainerSpec,
     DiscreteResource,
     GenericResource,
@@ -18,9 +20,7 @@ from cluster.api.specs import (
     ServiceSpec,
     TaskSpec,
 )
-from cluster.api.states import NodeState, TaskState
-from manager.scheduler.plan import schedule_tasks
-from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from shoal_common.api.states import NodeState, TaskState
 from testkit.snapshots import apply_changes
 
 

@@ -2,12 +2,12 @@
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.objects import Cluster, Service, Volume
-from cluster.api.specs import Mount, VolumeOptions
-from cluster.api.states import Availability
-from cluster.api.volumes import DRAIN_VOLUMES, STICKY_LABEL
+from shoal_common.api.changes import Put
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.objects import Cluster, Service, Volume
+from shoal_common.api.specs import Mount, VolumeOptions
+from shoal_common.api.states import Availability
+from shoal_common.api.storage.volumes import DRAIN_VOLUMES, STICKY_LABEL
 from tests.unit.manager.scheduler.scheduler_helpers import after, node, placed, places, service, waiting
 
 

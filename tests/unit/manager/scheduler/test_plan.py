@@ -3,14 +3,14 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.api.changes import TaskChange
-from cluster.api.specs import (
-    PortConfig,
-)
-from cluster.api.states import Availability, TaskState
 from manager.scheduler.feasibility_cache import FeasibilityCache
 from manager.scheduler.plan import SchedulingResult, schedule_tasks
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from shoal_common.api.changes import TaskChange
+from shoal_common.api.specs import (
+    PortConfig,
+)
+from shoal_common.api.states import Availability, TaskState
 from tests.unit.manager.scheduler.scheduler_helpers import (
     GIB,
     after,

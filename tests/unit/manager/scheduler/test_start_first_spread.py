@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from cluster.api.specs import Placement, UpdateConfig
+from shoal_common.api.specs import Placement, UpdateConfig
 from tests.unit.manager.orchestrator.conftest import World, web
 
 

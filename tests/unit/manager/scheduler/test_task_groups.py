@@ -1,8 +1,8 @@
 """New data goes to a node that has room for every service that shares it."""
 
-from cluster.api.extensions import Extensions
-from cluster.api.states import Availability
 from manager.scheduler.task_groups import TaskGroup, place_task_groups
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.states import Availability
 from tests.unit.manager.scheduler.scheduler_helpers import GIB, after, node, placed, service, waiting
 
 

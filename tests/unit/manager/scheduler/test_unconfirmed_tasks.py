@@ -4,15 +4,15 @@ come back.
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.objects import Cluster, NodeStatus, Service, Task
-from cluster.api.recoveries import Recovery
-from cluster.api.reports import ContainerStatus, TaskStatus
-from cluster.api.specs import ContainerSpec, Mount, Placement, ServiceSpec, TaskSpec
-from cluster.api.states import NodeState, TaskState
 from manager.recovery.recovery import plan_forced_recovery
 from manager.store.snapshot import Snapshot
+from shoal_common.api.changes import Put
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.objects import Cluster, NodeStatus, Service, Task
+from shoal_common.api.operations.recoveries import Recovery
+from shoal_common.api.reports import ContainerStatus, TaskStatus
+from shoal_common.api.specs import ContainerSpec, Mount, Placement, ServiceSpec, TaskSpec
+from shoal_common.api.states import NodeState, TaskState
 from testkit.snapshots import apply_changes
 from tests.unit.manager.scheduler.scheduler_helpers import after, node, placed, places, waiting, why
 

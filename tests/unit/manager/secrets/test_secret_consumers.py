@@ -10,22 +10,22 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from msgspec.structs import replace
 
-from cluster.api.changes import ChangeSet, Put
-from cluster.api.cluster_spec import ClusterSpec
-from cluster.api.commands import CreateSecret, Renewal, UpdateCluster, UpdateSecret
-from cluster.api.errors import InvalidArgument
-from cluster.api.extensions import Extensions
-from cluster.api.gitops import GitOpsState, Repository
-from cluster.api.objects import Cluster, Object, Secret, Service, Stack
-from cluster.api.specs import SecretSpec, ServiceSpec
-from cluster.api.states import Kind
-from cluster.api.web import Web, WebRoute
 from manager.controlapi.control import admit
 from manager.orchestrator.secret_versions.plan import plan_version_gc
 from manager.orchestrator.secret_versions.usage import list_version_usage
 from manager.secrets.secret_consumers import get_usable_secret_data, iter_secret_consumers
 from manager.store.apply import apply_change_set
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from shoal_common.api.changes import ChangeSet, Put
+from shoal_common.api.cluster_spec import ClusterSpec
+from shoal_common.api.commands import CreateSecret, Renewal, UpdateCluster, UpdateSecret
+from shoal_common.api.errors import InvalidArgument
+from shoal_common.api.ingress.web import Web, WebRoute
+from shoal_common.api.objects import Cluster, Object, Secret, Service, Stack
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import SecretSpec, ServiceSpec
+from shoal_common.api.stacks.gitops import GitOpsState, Repository
+from shoal_common.api.states import Kind
 from testkit.assertions import raises_code
 from testkit.certificates import Authority
 from tests.remedies.admission import status

@@ -4,7 +4,10 @@ not at all.
 
 import pytest
 
-from cluster.api.changes import (
+from manager.store.apply import ChangeRejection, apply_change_set
+from manager.store.frames import SnapshotRestorer, encode
+from manager.store.snapshot import EMPTY_SNAPSHOT, MAX_HISTORY_ENTRIES, MAX_TRACKED_REQUESTS, Snapshot
+from shoal_common.api.changes import (
     Change,
     ChangeSet,
     Expect,
@@ -15,12 +18,12 @@ from cluster.api.changes import (
     Scale,
     TaskChange,
 )
-from cluster.api.cluster_spec import ClusterSpec
-from cluster.api.extensions import Extensions
-from cluster.api.objects import Cluster, JobStatus, Network, Secret, Service, Task, UpdateStatus, Volume
-from cluster.api.reports import TaskStatus
-from cluster.api.secret_references import SecretReference
-from cluster.api.specs import (
+from shoal_common.api.cluster_spec import ClusterSpec
+from shoal_common.api.objects import Cluster, JobStatus, Network, Secret, Service, Task, UpdateStatus, Volume
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.secret_references import SecretReference
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import (
     ContainerSpec,
     EndpointSpec,
     NetworkAttachmentConfig,
@@ -32,11 +35,8 @@ from cluster.api.specs import (
     ServiceSpec,
     TaskSpec,
 )
-from cluster.api.states import Kind, TaskState
-from cluster.api.volumes import MovePhase, StaleCopy, VolumeBackup, VolumeMove
-from manager.store.apply import ChangeRejection, apply_change_set
-from manager.store.frames import SnapshotRestorer, encode
-from manager.store.snapshot import EMPTY_SNAPSHOT, MAX_HISTORY_ENTRIES, MAX_TRACKED_REQUESTS, Snapshot
+from shoal_common.api.states import Kind, TaskState
+from shoal_common.api.storage.volumes import MovePhase, StaleCopy, VolumeBackup, VolumeMove
 
 
 def web(

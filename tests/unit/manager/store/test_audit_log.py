@@ -1,14 +1,14 @@
 """The store keeps who asked for what, within a limit, also through a snapshot."""
 
-from cluster.api.changes import AuditEntry, ChangeSet
-from cluster.api.commands import AsUser, AttributedCommand, CreateSecret, RemoveSecret
-from cluster.api.objects import Cluster, Node, Secret
-from cluster.api.specs import SecretSpec
-from cluster.api.teams import Team, TeamRole, Teams
 from manager.controlapi.control import admit
 from manager.store.apply import apply_change_set
 from manager.store.frames import SnapshotRestorer, encode
 from manager.store.snapshot import EMPTY_SNAPSHOT, MAX_AUDIT_RECORDS
+from shoal_common.api.access.teams import Team, TeamRole, Teams
+from shoal_common.api.changes import AuditEntry, ChangeSet
+from shoal_common.api.commands import AsUser, AttributedCommand, CreateSecret, RemoveSecret
+from shoal_common.api.objects import Cluster, Node, Secret
+from shoal_common.api.specs import SecretSpec
 from testkit.snapshots import apply_changes, snapshot_with
 
 

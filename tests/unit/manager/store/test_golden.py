@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from cluster.api.objects import Attachment
-from cluster.api.states import Role, TaskState
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
+from shoal_common.api.objects import Attachment
+from shoal_common.api.states import Role, TaskState
 
 GOLDEN = sorted((Path(__file__).parent / "golden").glob("*.txt"))
 

@@ -5,12 +5,21 @@ from random import Random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.api.changes import Change, ChangeSet, Put, Remove, TaskChange
-from cluster.api.extensions import Dependency, Extensions
-from cluster.api.objects import Attachment, Endpoint, Network, Secret, Service, Task, VirtualIP
-from cluster.api.reports import TaskStatus
-from cluster.api.secret_references import SecretReference
-from cluster.api.specs import (
+from manager.store.apply import apply_change_set
+from manager.store.frames import SnapshotRestorer, encode
+from manager.store.indexes import Indexes, address_offset, get_spec_references, slot_of
+from manager.store.service_keys import iter_service_keys
+from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from manager.store.tables import Map
+from manager.store.templates import build_task_template
+from manager.store.usage import Usage
+from shoal_common.api.changes import Change, ChangeSet, Put, Remove, TaskChange
+from shoal_common.api.ingress.web import Web, WebRoute
+from shoal_common.api.objects import Attachment, Endpoint, Network, Secret, Service, Task, VirtualIP
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.secret_references import SecretReference
+from shoal_common.api.services.extensions import Dependency, Extensions
+from shoal_common.api.specs import (
     STACK_LABEL,
     ContainerSpec,
     DiscreteResource,
@@ -27,16 +36,7 @@ from cluster.api.specs import (
     ServiceSpec,
     TaskSpec,
 )
-from cluster.api.states import Kind, TaskState
-from cluster.api.web import Web, WebRoute
-from manager.store.apply import apply_change_set
-from manager.store.frames import SnapshotRestorer, encode
-from manager.store.indexes import Indexes, address_offset, get_spec_references, slot_of
-from manager.store.service_keys import iter_service_keys
-from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
-from manager.store.tables import Map
-from manager.store.templates import build_task_template
-from manager.store.usage import Usage
+from shoal_common.api.states import Kind, TaskState
 
 SERVICES = ("s1", "s2", "s3")
 TASKS = tuple(f"t{number}" for number in range(8))

@@ -2,10 +2,12 @@
 others by now.
 """
 
-from cluster.api.changes import Put
-from cluster.api.objects import Config, Network, Secret, Service
-from cluster.api.secret_references import ConfigReference, SecretReference
-from cluster.api.specs import (
+from manager.store.references import find_unusable_references
+from manager.store.snapshot import EMPTY_SNAPSHOT
+from shoal_common.api.changes import Put
+from shoal_common.api.objects import Config, Network, Secret, Service
+from shoal_common.api.secret_references import ConfigReference, SecretReference
+from shoal_common.api.specs import (
     ConfigSpec,
     ContainerSpec,
     EndpointSpec,
@@ -16,8 +18,6 @@ from cluster.api.specs import (
     ServiceSpec,
     TaskSpec,
 )
-from manager.store.references import find_unusable_references
-from manager.store.snapshot import EMPTY_SNAPSHOT
 from testkit.snapshots import apply_changes
 
 PORTS = (PortConfig(protocol="tcp", target_port=80, published_port=8080, publish_mode="ingress"),)

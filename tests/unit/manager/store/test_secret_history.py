@@ -3,13 +3,13 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, PruneDataVersions, Put, Remove
-from cluster.api.objects import Config, Secret
-from cluster.api.specs import ConfigSpec, SecretSpec
-from cluster.api.states import Kind
 from manager.store.frames import SnapshotRestorer, encode
 from manager.store.secret_history import get_version_data
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from shoal_common.api.changes import Change, PruneDataVersions, Put, Remove
+from shoal_common.api.objects import Config, Secret
+from shoal_common.api.specs import ConfigSpec, SecretSpec
+from shoal_common.api.states import Kind
 from testkit.snapshots import apply_changes
 
 FIRST = (

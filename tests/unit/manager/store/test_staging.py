@@ -2,15 +2,15 @@
 
 import pytest
 
-from cluster.api.changes import ChangeSet, Put, encode_entry
-from cluster.api.cluster_spec import ClusterSpec
-from cluster.api.errors import TooLarge
-from cluster.api.features import SLOW_STAGING, STAGED_CHANGES
-from cluster.api.objects import Cluster, Config
-from cluster.api.specs import ConfigSpec
 from manager.raft.core.state import Settings
 from manager.store.staging import MAX_CHANGE_SET_BYTES, MAX_ENTRY_BYTES, STAGING_TIMEOUT, split_change_set
 from manager.store.store import Store
+from shoal_common.api.changes import ChangeSet, Put, encode_entry
+from shoal_common.api.cluster_spec import ClusterSpec
+from shoal_common.api.errors import TooLarge
+from shoal_common.api.features import SLOW_STAGING, STAGED_CHANGES
+from shoal_common.api.objects import Cluster, Config
+from shoal_common.api.specs import ConfigSpec
 
 
 def config(name, size=900_000, fill=b"x"):

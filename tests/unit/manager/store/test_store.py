@@ -5,13 +5,13 @@ import asyncio
 import msgspec
 import pytest
 
-from cluster.aio.clock import ManualClock
-from cluster.api.changes import ChangeSet, Put, RecordRequest, TaskChange, encode_entry
-from cluster.api.errors import StaleSnapshot
-from cluster.api.objects import Cluster, Config, Node, Secret
-from cluster.api.specs import ConfigSpec, SecretSpec
 from manager.store.frames import MAX_FRAME_BYTES, CorruptSnapshot
 from manager.store.store import Store
+from shoal_common.aio.clock import ManualClock
+from shoal_common.api.changes import ChangeSet, Put, RecordRequest, TaskChange, encode_entry
+from shoal_common.api.errors import StaleSnapshot
+from shoal_common.api.objects import Cluster, Config, Node, Secret
+from shoal_common.api.specs import ConfigSpec, SecretSpec
 from testkit.memory_proposer import MemoryProposer
 
 

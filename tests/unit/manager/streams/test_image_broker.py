@@ -10,10 +10,10 @@ from typing import Any, cast
 
 import pytest
 
-from cluster.aio.clock import ManualClock
-from cluster.api.assignment import NodeImageRequest, StreamChunk
 from manager.streams.image_broker import ImageBroker, _is_image_missing
 from manager.streams.stream_broker import NodeRejected, StreamBridge, StreamHandler
+from shoal_common.aio.clock import ManualClock
+from shoal_common.api.assignment import NodeImageRequest, StreamChunk
 
 
 class Streams:

@@ -2,17 +2,17 @@
 
 import pytest
 
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.objects import Cluster, Node, NodeStatus, RaftMember, Service, Task
-from cluster.api.reports import NodeDescription, TaskStatus
-from cluster.api.specs import ContainerSpec, Mount, ServiceSpec, TaskSpec
-from cluster.api.states import NodeState, TaskState
 from manager.store.snapshot import Snapshot
 from manager.streams.image_sources import (
     is_authorized_for_image,
     list_image_sharing_nodes,
     rank_image_sources,
 )
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.objects import Cluster, Node, NodeStatus, RaftMember, Service, Task
+from shoal_common.api.reports import NodeDescription, TaskStatus
+from shoal_common.api.specs import ContainerSpec, Mount, ServiceSpec, TaskSpec
+from shoal_common.api.states import NodeState, TaskState
 from testkit.snapshots import snapshot_with
 
 IMAGE, FOLDER = "web:latest@sha256:1", "shoal-folder/web:abc"

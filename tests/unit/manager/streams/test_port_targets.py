@@ -5,18 +5,18 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.assignment import PORT_CONNECTED, StreamChunk
-from cluster.api.changes import Put
-from cluster.api.contracts import Caller
-from cluster.api.errors import ShoalError
-from cluster.api.extensions import Extensions, Readiness
-from cluster.api.objects import Cluster, Node, NodeStatus, Service, Task
-from cluster.api.reports import ContainerStatus, NodeDescription, TaskStatus
-from cluster.api.specs import ServiceSpec
-from cluster.api.states import NodeState, Role, TaskState
 from manager.store.snapshot import EMPTY_SNAPSHOT
 from manager.streams.port_targets import TaskFilter, select_port_targets
 from manager.streams.stream_broker import NodeRejected
+from shoal_common.api.assignment import PORT_CONNECTED, StreamChunk
+from shoal_common.api.changes import Put
+from shoal_common.api.contracts import Caller
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.objects import Cluster, Node, NodeStatus, Service, Task
+from shoal_common.api.reports import ContainerStatus, NodeDescription, TaskStatus
+from shoal_common.api.services.extensions import Extensions, Readiness
+from shoal_common.api.specs import ServiceSpec
+from shoal_common.api.states import NodeState, Role, TaskState
 from testkit.assertions import raises_code
 from testkit.snapshots import apply_changes
 from tests.unit.manager.streams.test_stream_broker import Room

@@ -8,18 +8,6 @@ from collections.abc import AsyncIterator
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.memory_stream import memory_stream_pair
-from cluster.api.assignment import OpenStreamRequest, StreamChunk
-from cluster.api.changes import Change, Put
-from cluster.api.contracts import Ack, Caller, NodePair
-from cluster.api.errors import FailedPrecondition, Forbidden, NoLeader, NotFound, ShoalError, Unavailable
-from cluster.api.features import REMOTE_CONTAINERS, REMOTE_ENGINES
-from cluster.api.objects import Cluster, Node, NodeStatus, Service, Task
-from cluster.api.reports import NodeDescription, TaskStatus
-from cluster.api.specs import ServiceSpec
-from cluster.api.states import NodeState, Role, TaskState
-from cluster.api.volume_transfer import OP_RECEIVE, OP_SEND, VolumeRequest
 from manager.store.snapshot import EMPTY_SNAPSHOT
 from manager.store.store import Store
 from manager.streams.stream_broker import (
@@ -29,6 +17,18 @@ from manager.streams.stream_broker import (
     NodeStream,
     StreamBroker,
 )
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.memory_stream import memory_stream_pair
+from shoal_common.api.assignment import OpenStreamRequest, StreamChunk
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.contracts import Ack, Caller, NodePair
+from shoal_common.api.errors import FailedPrecondition, Forbidden, NoLeader, NotFound, ShoalError, Unavailable
+from shoal_common.api.features import REMOTE_CONTAINERS, REMOTE_ENGINES
+from shoal_common.api.objects import Cluster, Node, NodeStatus, Service, Task
+from shoal_common.api.reports import NodeDescription, TaskStatus
+from shoal_common.api.specs import ServiceSpec
+from shoal_common.api.states import NodeState, Role, TaskState
+from shoal_common.api.storage.volume_transfer import OP_RECEIVE, OP_SEND, VolumeRequest
 from testkit.assertions import GoldenTable, mentions, raises_code
 from testkit.memory_proposer import MemoryProposer
 from testkit.snapshots import apply_changes

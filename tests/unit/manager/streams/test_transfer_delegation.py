@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from cluster.aio.byte_stream import StreamInterrupted
-from cluster.api.contracts import Ack, NodePair
-from cluster.api.errors import NotSupported, ShoalError, Unavailable
-from cluster.api.volume_transfer import OP_RECEIVE, OP_SEND, VolumeRequest
-from cluster.rpc.client import RpcError
 from manager.streams.transfer_delegation import NodePairConnector, choose_relay_manager
+from shoal_common.aio.byte_stream import StreamInterrupted
+from shoal_common.api.contracts import Ack, NodePair
+from shoal_common.api.errors import NotSupported, ShoalError, Unavailable
+from shoal_common.api.storage.volume_transfer import OP_RECEIVE, OP_SEND, VolumeRequest
+from shoal_common.rpc.client import RpcError
 
 PAIR = NodePair(
     source="w1",

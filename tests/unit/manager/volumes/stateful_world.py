@@ -4,14 +4,14 @@ from itertools import count
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Put, TaskChange
-from cluster.api.commands import CreateService, UpdateService
-from cluster.api.extensions import Extensions
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.reports import ContainerStatus, TaskStatus
-from cluster.api.states import NodeState, TaskState
 from manager.controlapi.control import admit
 from manager.dispatcher.assign import build_assigned_task
+from shoal_common.api.changes import Put, TaskChange
+from shoal_common.api.commands import CreateService, UpdateService
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.reports import ContainerStatus, TaskStatus
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.states import NodeState, TaskState
 from tests.unit.manager.volumes.volume_world import VolumeWorld, database
 from tests.unit.worker.worker_fixtures import HOST
 from worker.interfaces import SandboxPlan

@@ -5,13 +5,17 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.api.changes import Put
-from cluster.api.commands import ControlClusterBackups, SetBackupPolicy, SetVolumePrimary
-from cluster.api.errors import Unavailable
-from cluster.api.extensions import Extensions
-from cluster.api.objects import Volume
-from cluster.api.specs import (
+from manager.controlapi.validate_service import _MOUNT_TYPES
+from manager.volumes.cluster_backups.coverage import Omission, find_uncovered_data, list_covered_volumes
+from manager.volumes.cluster_backups.survey import record_survey, survey_nodes
+from node_agent.docker_api.resources.cluster_backups import restore_to_json
+from shoal_common.aio.clock import ManualClock
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import ControlClusterBackups, SetBackupPolicy, SetVolumePrimary
+from shoal_common.api.errors import Unavailable
+from shoal_common.api.objects import Volume
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import (
     DriverConfig,
     GlobalJobMode,
     GlobalMode,
@@ -21,13 +25,9 @@ from cluster.api.specs import (
     ServiceMode,
     VolumeOptions,
 )
-from cluster.api.states import TaskState
-from cluster.api.volume_transfer import VolumeInfo
-from cluster.api.volumes import STICKY_LABEL
-from docker_api.resources.cluster_backups import restore_to_json
-from manager.controlapi.validate_service import _MOUNT_TYPES
-from manager.volumes.cluster_backups.coverage import Omission, find_uncovered_data, list_covered_volumes
-from manager.volumes.cluster_backups.survey import record_survey, survey_nodes
+from shoal_common.api.states import TaskState
+from shoal_common.api.storage.volume_transfer import VolumeInfo
+from shoal_common.api.storage.volumes import STICKY_LABEL
 from tests.remedies.admission import status
 from tests.unit.manager.orchestrator.conftest import runs
 from tests.unit.manager.volumes.stateful_world import STATELESS, db, with_mounts

@@ -2,16 +2,22 @@
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.extensions import Extensions
-from cluster.api.labels import DRAIN_FORCE
-from cluster.api.volumes import DRAIN_VOLUMES, MovePhase, RestorePhase, VolumeBackup, VolumeRestore
 from manager.diagnostics.checks.backups import check_backups
 from manager.store.volume_stops import plan_stop_request
 from manager.volumes.backups import restores
 from manager.volumes.freezes import FreezeLimit
 from manager.volumes.moves import plan as moves
 from manager.volumes.steps import RequestStop
+from shoal_common.api.changes import Put
+from shoal_common.api.labels import DRAIN_FORCE
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.storage.volumes import (
+    DRAIN_VOLUMES,
+    MovePhase,
+    RestorePhase,
+    VolumeBackup,
+    VolumeRestore,
+)
 from tests.unit.manager.orchestrator.budget_world import BudgetWorld
 
 

@@ -3,29 +3,6 @@
 import pytest
 from msgspec.structs import replace
 
-from cli.commands.service_list import format_next_run
-from cluster.api.changes import Put
-from cluster.api.cluster_backups import RecoveryFile, RepositoryAccess
-from cluster.api.commands import (
-    BackUpVolume,
-    ControlClusterBackups,
-    EnableClusterBackups,
-    RestoreVolume,
-    SetBackupPolicy,
-    SetVolumePrimary,
-)
-from cluster.api.dns_failover import DnsName, DnsState
-from cluster.api.errors import ShoalError
-from cluster.api.extensions import Extensions, Readiness
-from cluster.api.membership import InitRequest, RestoreRequest
-from cluster.api.schedules import Schedule
-from cluster.api.specs import Mount, Placement, ReplicatedJobMode, ServiceMode
-from cluster.api.states import NodeState, TaskState
-from cluster.api.volume_replicas import VolumeReplica
-from cluster.api.volumes import SkippedBackup, VolumeBackup, VolumeJobResult
-from cluster.formats import age
-from docker_api.resources.cluster_backups import restore_to_json
-from docker_api.resources.views import service_to_json
 from manager.diagnostics.checks.cluster_backups import check_cluster_backups
 from manager.volumes.backups import restores
 from manager.volumes.backups.nodes import RepositoryBackup
@@ -42,7 +19,30 @@ from manager.volumes.cluster_backups.restored_state import (
     build_restored_state,
 )
 from manager.web.dns_records.plan import store_dns_state
+from node_agent.docker_api.resources.cluster_backups import restore_to_json
+from node_agent.docker_api.resources.views import service_to_json
 from node_agent.membership.init_cluster import build_initial_state
+from shoal.cli.commands.services.service_list import format_next_run
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import (
+    BackUpVolume,
+    ControlClusterBackups,
+    EnableClusterBackups,
+    RestoreVolume,
+    SetBackupPolicy,
+    SetVolumePrimary,
+)
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.ingress.dns_failover import DnsName, DnsState
+from shoal_common.api.operations.membership import InitRequest, RestoreRequest
+from shoal_common.api.services.extensions import Extensions, Readiness
+from shoal_common.api.services.schedules import Schedule
+from shoal_common.api.specs import Mount, Placement, ReplicatedJobMode, ServiceMode
+from shoal_common.api.states import NodeState, TaskState
+from shoal_common.api.storage.cluster_backups import RecoveryFile, RepositoryAccess
+from shoal_common.api.storage.volume_replicas import VolumeReplica
+from shoal_common.api.storage.volumes import SkippedBackup, VolumeBackup, VolumeJobResult
+from shoal_common.formats import age
 from testkit.assertions import raises_code
 from tests.remedies.admission import status
 from tests.unit.manager.orchestrator.conftest import runs, web

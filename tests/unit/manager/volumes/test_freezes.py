@@ -5,18 +5,18 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.changes import Put
-from cluster.api.commands import BackUpVolume, ReplicateVolume
-from cluster.api.errors import Unavailable
-from cluster.api.extensions import Extensions
-from cluster.api.specs import SECOND
 from manager.controlapi.control import admit
 from manager.store.store import Store
 from manager.volumes.backups.controller import BACKUP_RETRY_DELAY, POLL_INTERVAL, BackupController
 from manager.volumes.freezes import FREEZE_WINDOW, RecentFreezes
 from manager.volumes.replication.controller import ReplicationController
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import BackUpVolume, ReplicateVolume
+from shoal_common.api.errors import Unavailable
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import SECOND
 from testkit.memory_proposer import MemoryProposer
 from tests.unit.manager.volumes.backups.test_restores import Restoring
 from tests.unit.manager.volumes.volume_world import database

@@ -5,18 +5,18 @@ from collections.abc import Collection, Sequence
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.changes import Put, Remove
-from cluster.api.errors import Unavailable
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.ids import Id
-from cluster.api.states import Kind
-from cluster.api.volume_replicas import VolumeReplica
-from cluster.api.volumes import StaleCopy
 from manager.store.store import Store
 from manager.volumes.monitor import POLL_INTERVAL, VolumeMonitor, group_expected_volumes, plan_missing_updates
 from manager.volumes.replication.plan import find_due_syncs
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.changes import Put, Remove
+from shoal_common.api.errors import Unavailable
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.ids import Id
+from shoal_common.api.states import Kind
+from shoal_common.api.storage.volume_replicas import VolumeReplica
+from shoal_common.api.storage.volumes import StaleCopy
 from testkit.assertions import mentions
 from testkit.memory_proposer import MemoryProposer
 from tests.remedies.admission import status

@@ -7,15 +7,29 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put, Remove, TaskChange
-from cluster.api.commands import MoveVolume
-from cluster.api.errors import FailedPrecondition
-from cluster.api.extensions import Extensions, Readiness
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.objects import Stack
-from cluster.api.replicas import ANONYMOUS_VOLUMES, RUN_OF, anonymous_volume_name, default_hostname
-from cluster.api.reports import ContainerStatus, TaskStatus
-from cluster.api.specs import (
+from manager.dispatcher.assign import build_assigned_task
+from manager.dispatcher.service_endpoints import build_service_endpoint
+from manager.orchestrator.canaries import update_canary_state
+from manager.store.frames import SnapshotRestorer, encode
+from manager.store.replicas import adopt_hostnames, get_replica_mounts
+from manager.store.update_order import find_stop_first_path
+from manager.store.volumes import VolumeUsers
+from manager.volumes.listing import list_volumes
+from manager.volumes.plan import reconcile_volumes
+from shoal_common.api.changes import Put, Remove, TaskChange
+from shoal_common.api.commands import MoveVolume
+from shoal_common.api.errors import FailedPrecondition
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.objects import Stack
+from shoal_common.api.reports import ContainerStatus, TaskStatus
+from shoal_common.api.services.extensions import Extensions, Readiness
+from shoal_common.api.services.replicas import (
+    ANONYMOUS_VOLUMES,
+    RUN_OF,
+    anonymous_volume_name,
+    default_hostname,
+)
+from shoal_common.api.specs import (
     STACK_LABEL,
     ContainerSpec,
     GlobalMode,
@@ -29,17 +43,8 @@ from cluster.api.specs import (
     UpdateConfig,
     VolumeOptions,
 )
-from cluster.api.states import Availability, Kind, NodeState, TaskState, UpdateState
-from cluster.api.volumes import STICKY_LABEL
-from manager.dispatcher.assign import build_assigned_task
-from manager.dispatcher.service_endpoints import build_service_endpoint
-from manager.orchestrator.canaries import update_canary_state
-from manager.store.frames import SnapshotRestorer, encode
-from manager.store.replicas import adopt_hostnames, get_replica_mounts
-from manager.store.update_order import find_stop_first_path
-from manager.store.volumes import VolumeUsers
-from manager.volumes.listing import list_volumes
-from manager.volumes.plan import reconcile_volumes
+from shoal_common.api.states import Availability, Kind, NodeState, TaskState, UpdateState
+from shoal_common.api.storage.volumes import STICKY_LABEL
 from testkit.assertions import raises_code
 from tests.unit.manager.orchestrator.conftest import runs
 from tests.unit.manager.volumes.volume_world import VolumeWorld

@@ -3,8 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import ChangeSet, Put
-from cluster.api.commands import (
+from manager.controlapi.control import admit
+from manager.diagnostics.explain_task import suggest_volume_recovery
+from manager.store.apply import apply_change_set
+from shoal_common.api.changes import ChangeSet, Put
+from shoal_common.api.commands import (
     AsUser,
     AttributedCommand,
     MoveVolume,
@@ -12,13 +15,10 @@ from cluster.api.commands import (
     RemoveNode,
     SetVolumePrimary,
 )
-from cluster.api.errors import FailedPrecondition, Forbidden, InvalidArgument, NotFound
-from cluster.api.extensions import Extensions
-from cluster.api.specs import SECOND, STACK_LABEL
-from cluster.api.states import NodeState, TaskState
-from manager.controlapi.control import admit
-from manager.diagnostics.explain_task import suggest_volume_recovery
-from manager.store.apply import apply_change_set
+from shoal_common.api.errors import FailedPrecondition, Forbidden, InvalidArgument, NotFound
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import SECOND, STACK_LABEL
+from shoal_common.api.states import NodeState, TaskState
 from testkit.assertions import raises_code
 from tests.remedies.admission import assert_admitted, status
 from tests.unit.manager.access.teams.test_scope import swarm

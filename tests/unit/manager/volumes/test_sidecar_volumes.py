@@ -2,12 +2,12 @@
 
 import pytest
 
-from cluster.api.commands import MoveVolume, SetVolumePrimary
-from cluster.api.errors import FailedPrecondition
-from cluster.api.extensions import Extensions
-from cluster.api.states import TaskState
 from manager.store.volume_stops import plan_stop_tasks
 from manager.volumes.moves.plan import plan_switch
+from shoal_common.api.commands import MoveVolume, SetVolumePrimary
+from shoal_common.api.errors import FailedPrecondition
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.states import TaskState
 from testkit.assertions import raises_code
 from tests.unit.manager.orchestrator.conftest import web
 from tests.unit.manager.volumes.volume_world import VolumeWorld, database

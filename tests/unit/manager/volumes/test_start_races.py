@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import ChangeSet, Put, Remove, TaskChange
-from cluster.api.states import Kind, NodeState, TaskState
 from manager.scheduler.plan import schedule_tasks
 from manager.store.apply import apply_change_set
+from shoal_common.api.changes import ChangeSet, Put, Remove, TaskChange
+from shoal_common.api.states import Kind, NodeState, TaskState
 from tests.unit.manager.volumes.volume_world import VolumeWorld, database
 
 

@@ -3,15 +3,15 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put, Remove
-from cluster.api.commands import RemoveService
-from cluster.api.errors import FailedPrecondition
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.objects import Stack
-from cluster.api.specs import STACK_LABEL, StackSpec
-from cluster.api.states import Kind
 from manager.dispatcher.assign import build_assigned_task
 from manager.store.replicas import get_task_hostname
+from shoal_common.api.changes import Put, Remove
+from shoal_common.api.commands import RemoveService
+from shoal_common.api.errors import FailedPrecondition
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.objects import Stack
+from shoal_common.api.specs import STACK_LABEL, StackSpec
+from shoal_common.api.states import Kind
 from testkit.assertions import raises_code
 from tests.unit.manager.volumes.stateful_world import STATEFUL, STATELESS, StatefulWorld, db, with_mounts
 

@@ -3,18 +3,18 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.commands import DisableVolumeReplication, RemoveService, SetVolumePrimary
-from cluster.api.errors import FailedPrecondition, InvalidArgument
-from cluster.api.extensions import Extensions
-from cluster.api.hooks import Hook
-from cluster.api.specs import DriverConfig, Mount, Placement, UpdateConfig, VolumeOptions
-from cluster.api.states import Availability, NodeState, TaskState, UpdateState
-from cluster.api.volume_replicas import VolumeReplica
-from cluster.api.volumes import DRAIN_VOLUMES
 from manager.controlapi.volumes import fail_over_to_replicas
 from manager.store.volumes import VolumeUsers, find_dump_tasks
 from manager.volumes.moves.plan import plan_evacuation
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import DisableVolumeReplication, RemoveService, SetVolumePrimary
+from shoal_common.api.errors import FailedPrecondition, InvalidArgument
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.services.hooks import Hook
+from shoal_common.api.specs import DriverConfig, Mount, Placement, UpdateConfig, VolumeOptions
+from shoal_common.api.states import Availability, NodeState, TaskState, UpdateState
+from shoal_common.api.storage.volume_replicas import VolumeReplica
+from shoal_common.api.storage.volumes import DRAIN_VOLUMES
 from testkit.assertions import raises_code
 from tests.unit.manager.orchestrator.conftest import breaks, runs
 from tests.unit.manager.volumes.stateful_world import STATEFUL, STATELESS, StatefulWorld, db, with_mounts

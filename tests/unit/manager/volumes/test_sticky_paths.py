@@ -3,17 +3,6 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.commands import MoveVolume, RemoveVolumeCopy, SetVolumePrimary
-from cluster.api.errors import FailedPrecondition, InvalidArgument, NotFound
-from cluster.api.extensions import Extensions
-from cluster.api.objects import Volume
-from cluster.api.reports import ContainerStatus
-from cluster.api.specs import SECOND, BindOptions, ContainerSpec, Mount, Placement, ServiceSpec
-from cluster.api.states import Availability, NodeState, TaskState
-from cluster.api.sticky_paths import sticky_path_error
-from cluster.api.volume_transfer import VolumeInfo
-from cluster.api.volumes import DRAIN_VOLUMES
 from manager.controlapi.control import admit
 from manager.dispatcher.assign import allow_mountpoint_creation
 from manager.store.volumes import get_pinned_volumes
@@ -21,6 +10,17 @@ from manager.volumes.listing import list_volumes
 from manager.volumes.moves import plan
 from manager.volumes.moves.plan import require_move
 from manager.volumes.nested_paths import merge_nested_paths
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import MoveVolume, RemoveVolumeCopy, SetVolumePrimary
+from shoal_common.api.errors import FailedPrecondition, InvalidArgument, NotFound
+from shoal_common.api.objects import Volume
+from shoal_common.api.reports import ContainerStatus
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import SECOND, BindOptions, ContainerSpec, Mount, Placement, ServiceSpec
+from shoal_common.api.states import Availability, NodeState, TaskState
+from shoal_common.api.storage.sticky_paths import sticky_path_error
+from shoal_common.api.storage.volume_transfer import VolumeInfo
+from shoal_common.api.storage.volumes import DRAIN_VOLUMES
 from testkit.assertions import GoldenTable, mentions, raises_code
 from tests.remedies.admission import status
 from tests.unit.manager.orchestrator.conftest import web

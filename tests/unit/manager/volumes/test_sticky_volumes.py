@@ -6,8 +6,13 @@ It never begins with an empty or an old copy.
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put, TaskChange
-from cluster.api.commands import (
+from manager.controlapi.control import admit
+from manager.diagnostics.drain import TaskOutcome, preview_drain
+from manager.store.volumes import VolumeUsers, get_stale_cutoff
+from manager.volumes.listing import list_volumes
+from node_agent.docker_api.resources.volumes import volume_to_json
+from shoal_common.api.changes import Put, TaskChange
+from shoal_common.api.commands import (
     CreateService,
     RebalanceService,
     RemoveNode,
@@ -15,12 +20,12 @@ from cluster.api.commands import (
     SetVolumePrimary,
     UpdateService,
 )
-from cluster.api.errors import FailedPrecondition, InvalidArgument, NotFound
-from cluster.api.extensions import Extensions
-from cluster.api.labels import DRAIN_ORDER
-from cluster.api.objects import JobStatus, NodeStatus, Task
-from cluster.api.recoveries import Recovery
-from cluster.api.specs import (
+from shoal_common.api.errors import FailedPrecondition, InvalidArgument, NotFound
+from shoal_common.api.labels import DRAIN_ORDER
+from shoal_common.api.objects import JobStatus, NodeStatus, Task
+from shoal_common.api.operations.recoveries import Recovery
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import (
     ContainerSpec,
     DriverConfig,
     GlobalMode,
@@ -33,13 +38,8 @@ from cluster.api.specs import (
     UpdateConfig,
     VolumeOptions,
 )
-from cluster.api.states import NODE_LEFT_MESSAGE, Availability, NodeState, TaskState
-from cluster.api.volumes import DRAIN_VOLUMES, TASK_ENDED_BEFORE_RECOVERY
-from docker_api.resources.volumes import volume_to_json
-from manager.controlapi.control import admit
-from manager.diagnostics.drain import TaskOutcome, preview_drain
-from manager.store.volumes import VolumeUsers, get_stale_cutoff
-from manager.volumes.listing import list_volumes
+from shoal_common.api.states import NODE_LEFT_MESSAGE, Availability, NodeState, TaskState
+from shoal_common.api.storage.volumes import DRAIN_VOLUMES, TASK_ENDED_BEFORE_RECOVERY
 from testkit.assertions import GoldenTable, mentions, raises_code
 from tests.remedies.admission import of_service, status
 from tests.unit.manager.orchestrator.conftest import runs, web

@@ -6,13 +6,16 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Put, TaskChange
-from cluster.api.cluster_spec import STICKY_VOLUMES_LABEL
-from cluster.api.commands import Command
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.objects import Task, Volume
-from cluster.api.reports import ContainerStatus, TaskStatus
-from cluster.api.specs import (
+from manager.controlapi.control import admit
+from manager.volumes.listing import list_volumes
+from manager.volumes.plan import iter_pinned_task_ids, reconcile_volumes
+from shoal_common.api.changes import Change, Put, TaskChange
+from shoal_common.api.cluster_spec import STICKY_VOLUMES_LABEL
+from shoal_common.api.commands import Command
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.objects import Task, Volume
+from shoal_common.api.reports import ContainerStatus, TaskStatus
+from shoal_common.api.specs import (
     ContainerSpec,
     Mount,
     ReplicatedMode,
@@ -21,11 +24,8 @@ from cluster.api.specs import (
     TaskSpec,
     VolumeOptions,
 )
-from cluster.api.states import NodeState, TaskState
-from cluster.api.volumes import STICKY_LABEL
-from manager.controlapi.control import admit
-from manager.volumes.listing import list_volumes
-from manager.volumes.plan import iter_pinned_task_ids, reconcile_volumes
+from shoal_common.api.states import NodeState, TaskState
+from shoal_common.api.storage.volumes import STICKY_LABEL
 from tests.unit.manager.orchestrator.conftest import World
 
 UNLABELLED = ""

@@ -3,24 +3,24 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.cluster_spec import TRAEFIK_FILES_LABEL, TRAEFIK_LABELS, ClusterSpec
-from cluster.api.commands import ChangeTeams, CreateService, RemoveService, UpdateCluster
-from cluster.api.errors import InvalidArgument
-from cluster.api.features import FEATURE_LEVEL, WEB_RULES
-from cluster.api.objects import Config
-from cluster.api.specs import ConfigSpec, PortConfig
-from cluster.api.states import Kind
-from cluster.api.teams import PutTeam, Team
-from cluster.api.web import WebLogin, WebProxyConfig, WebRoute, WebSite
-from data_plane.web.plan import SITES_MAP, build_proxy_maps
 from manager.allocator.controller import Allocator
 from manager.controlapi.control import admit
 from manager.loops.leader_loop import StoreDelta
 from manager.store.snapshot import UNCHANGED, Snapshot
+from shoal_common.api.access.teams import PutTeam, Team
+from shoal_common.api.changes import Put
+from shoal_common.api.cluster_spec import TRAEFIK_FILES_LABEL, TRAEFIK_LABELS, ClusterSpec
+from shoal_common.api.commands import ChangeTeams, CreateService, RemoveService, UpdateCluster
+from shoal_common.api.errors import InvalidArgument
+from shoal_common.api.features import FEATURE_LEVEL, WEB_RULES
+from shoal_common.api.ingress.web import WebLogin, WebProxyConfig, WebRoute, WebSite
+from shoal_common.api.objects import Config
+from shoal_common.api.specs import ConfigSpec, PortConfig
+from shoal_common.api.states import Kind
 from testkit.assertions import GoldenTable, mentions, raises_code
 from tests.remedies.admission import of_service, status
 from tests.unit.manager.web.test_routes import SWARM, allocated, create, done, endpoint, put, told, update
+from worker.data_plane.web.plan import SITES_MAP, build_proxy_maps
 
 GOLDEN = GoldenTable("ingress_messages")
 WIKI, SIGN_ON = WebRoute(host="wiki.example.org", port=80), WebRoute(host="auth.example.org", port=9091)

@@ -10,37 +10,6 @@ from tempfile import TemporaryDirectory
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.accounts import Password
-from cluster.api.changes import Change, ChangeSet, PruneDataVersions, Put
-from cluster.api.cluster_spec import TRAEFIK_LABELS, WEB_NODES_LABEL, ClusterSpec
-from cluster.api.commands import (
-    ChangeTeams,
-    CreateService,
-    RemoveSecret,
-    RemoveService,
-    UnattributedCommand,
-    UpdateCluster,
-    UpdateService,
-)
-from cluster.api.endpoint import EndpointUpdate, ServiceEndpoint
-from cluster.api.errors import InvalidArgument
-from cluster.api.extensions import Extensions
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.objects import Cluster, Network, Node, NodeStatus, Secret, Service, Task
-from cluster.api.reports import NodeDescription, TaskStatus
-from cluster.api.specs import (
-    ContainerSpec,
-    EndpointSpec,
-    NetworkSpec,
-    NodeSpec,
-    PortConfig,
-    SecretSpec,
-    ServiceSpec,
-    TaskSpec,
-)
-from cluster.api.states import Kind, NodeState, TaskState
-from cluster.api.teams import PutMember, PutPassword, PutTeam, Team, TeamRole
-from cluster.api.web import CONSOLE_LABEL, INGRESS_UNAVAILABLE_PREFIX, TRUSTED_PROXIES_LABEL, Web, WebRoute
 from manager.allocator.controller import Allocator
 from manager.allocator.plan import plan
 from manager.controlapi.control import admit
@@ -52,6 +21,43 @@ from manager.store.apply import apply_change_set
 from manager.store.snapshot import EMPTY_SNAPSHOT, UNCHANGED, Snapshot
 from manager.web.certificates.plan import find_managed_names
 from manager.web.routes import get_allocated_routes
+from shoal_common.api.access.accounts import Password
+from shoal_common.api.access.teams import PutMember, PutPassword, PutTeam, Team, TeamRole
+from shoal_common.api.changes import Change, ChangeSet, PruneDataVersions, Put
+from shoal_common.api.cluster_spec import TRAEFIK_LABELS, WEB_NODES_LABEL, ClusterSpec
+from shoal_common.api.commands import (
+    ChangeTeams,
+    CreateService,
+    RemoveSecret,
+    RemoveService,
+    UnattributedCommand,
+    UpdateCluster,
+    UpdateService,
+)
+from shoal_common.api.errors import InvalidArgument
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.ingress.web import (
+    CONSOLE_LABEL,
+    INGRESS_UNAVAILABLE_PREFIX,
+    TRUSTED_PROXIES_LABEL,
+    Web,
+    WebRoute,
+)
+from shoal_common.api.network.endpoint import EndpointUpdate, ServiceEndpoint
+from shoal_common.api.objects import Cluster, Network, Node, NodeStatus, Secret, Service, Task
+from shoal_common.api.reports import NodeDescription, TaskStatus
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import (
+    ContainerSpec,
+    EndpointSpec,
+    NetworkSpec,
+    NodeSpec,
+    PortConfig,
+    SecretSpec,
+    ServiceSpec,
+    TaskSpec,
+)
+from shoal_common.api.states import Kind, NodeState, TaskState
 from testkit.assertions import GoldenTable, mentions, raises_code
 from testkit.certificates import Authority
 from tests.remedies.admission import of_service, status

@@ -1,10 +1,10 @@
 """Every request is counted once on its way from a node's proxy to the managers."""
 
-from cluster.aio.clock import ManualClock
-from cluster.api.traffic import NodeTraffic, RequestCounts
-from data_plane.web.metrics import SiteMetrics
 from manager.web.traffic import SAMPLE_SECONDS, TRAFFIC_RETENTION, TrafficHistory
 from node_agent.host.traffic_meter import TrafficMeter
+from shoal_common.aio.clock import ManualClock
+from shoal_common.api.ingress.traffic import NodeTraffic, RequestCounts
+from worker.data_plane.web.metrics import SiteMetrics
 
 
 async def test_node_reports_differences_across_a_counter_reset():

@@ -9,8 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
 from node_agent.config import Config
 from node_agent.docker_socket.controller import (
     DockerSocketController,
@@ -21,6 +19,8 @@ from node_agent.docker_socket.controller import (
 )
 from node_agent.docker_socket.symlink import SocketSymlink
 from node_agent.docker_socket.systemd import SystemdDropIn
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
 from testkit.assertions import mentions
 
 

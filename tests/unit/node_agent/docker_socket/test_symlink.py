@@ -9,8 +9,8 @@ from threading import Event, Thread
 
 import pytest
 
-from engine.docker.address import parse_engine_address
 from node_agent.docker_socket.symlink import SocketSymlink, probe_listener
+from worker.engines.docker.address import parse_engine_address
 
 Listen = Callable[[str], Path]
 

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from cluster.aio.clock import SystemClock
-from cluster.api.specs import SECOND
 from node_agent.fencing.client import WatchdogClient
 from node_agent.fencing.process import parse_container_ids, read_leases
+from shoal_common.aio.clock import SystemClock
+from shoal_common.api.specs import SECOND
 from testkit.leftovers import find_processes
 from testkit.waits import wait_until
 from worker.tasks.fencing import Leases

@@ -13,26 +13,12 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.commands import Command, DeployStack, SetStackRepository, UpdateService
-from cluster.api.errors import InvalidArgument, NotFound, OutOfSequence
-from cluster.api.features import DEPLOYMENTS
-from cluster.api.gitops import Commit, GitOpsState, Repository, parse_git_location
-from cluster.api.objects import Cluster, Service
-from cluster.api.specs import (
-    STACK_LABEL,
-    ReplicatedMode,
-    ServiceMode,
-    StackSpec,
-)
-from cluster.api.states import Kind
-from cluster.http.protocol import Headers
-from docker_api.resources.stack_check import DeployRequest
-from docker_api.resources.stack_deploys import build_deploy_commands
-from docker_api.resources.webhooks import has_valid_signature
 from manager.controlapi.control import admit
 from manager.diagnostics.checks.status import build_cluster_status
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from node_agent.docker_api.resources.stack_check import DeployRequest
+from node_agent.docker_api.resources.stack_deploys import build_deploy_commands
+from node_agent.docker_api.resources.webhooks import has_valid_signature
 from node_agent.gitops.git import summarize_git_error
 from node_agent.gitops.plan import (
     build_deployment_options,
@@ -42,9 +28,23 @@ from node_agent.gitops.plan import (
     is_permanent_rejection,
 )
 from node_agent.gitops.plan_subprocess import summarize_rejection
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import Command, DeployStack, SetStackRepository, UpdateService
+from shoal_common.api.errors import InvalidArgument, NotFound, OutOfSequence
+from shoal_common.api.features import DEPLOYMENTS
+from shoal_common.api.objects import Cluster, Service
+from shoal_common.api.specs import (
+    STACK_LABEL,
+    ReplicatedMode,
+    ServiceMode,
+    StackSpec,
+)
+from shoal_common.api.stacks.gitops import Commit, GitOpsState, Repository, parse_git_location
+from shoal_common.api.states import Kind
+from shoal_common.http.protocol import Headers
 from testkit.assertions import GoldenTable, mentions, raises_code
 from testkit.snapshots import apply_changes
-from tests.unit.docker_api.resources.plan_rig import stack_manifest
+from tests.unit.node_agent.docker_api.resources.plan_rig import stack_manifest
 
 GOLDEN = GoldenTable("gitops_messages")
 

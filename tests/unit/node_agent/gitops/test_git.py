@@ -2,8 +2,8 @@
 
 import pytest
 
-from cluster.api import gitops
 from node_agent.gitops.git import temporary_checkout
+from shoal_common.api.stacks import gitops
 from testkit.git_server import Repository, serve_repository
 
 

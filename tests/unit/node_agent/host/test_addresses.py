@@ -2,8 +2,6 @@
 
 import pytest
 
-from cluster.api.addresses import join_host_port
-from cluster.api.errors import InvalidArgument
 from node_agent.host.addresses import (
     choose_advertise_address,
     read_ipv6_addresses,
@@ -11,6 +9,8 @@ from node_agent.host.addresses import (
     split_port,
 )
 from node_agent.membership.node_addresses import resolve_node_addresses
+from shoal_common.api.errors import InvalidArgument
+from shoal_common.api.network.addresses import join_host_port
 from testkit.assertions import raises_code
 
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster.api.specs import DNSConfig
-from engine.host_dns import read_host_resolv_conf, read_podman_dns
 from node_agent.host.dockerd_dns import parse_dockerd_dns
+from shoal_common.api.specs import DNSConfig
+from worker.engines.host_dns import read_host_resolv_conf, read_podman_dns
 
 
 @pytest.mark.parametrize(

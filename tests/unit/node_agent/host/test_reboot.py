@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from cluster.aio.supervise import background
-from cluster.api.assignment import RebootOrder
 from node_agent.host.reboot import find_reboot_obstacle, reboot_host
+from shoal_common.aio.supervise import background
+from shoal_common.api.assignment import RebootOrder
 from testkit.assertions import mentions
 from worker.reboot import RebootHandler
 

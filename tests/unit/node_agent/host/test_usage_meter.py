@@ -6,9 +6,6 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.assignment import NodeUsage, TaskUsage
 from node_agent.host.usage_meter import (
     RELAY_IDLE_TIMEOUT,
     SAMPLE_INTERVAL,
@@ -16,6 +13,9 @@ from node_agent.host.usage_meter import (
     parse_cpu_time,
     parse_used_memory,
 )
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.assignment import NodeUsage, TaskUsage
 
 TICK = 1_000_000_000 // os.sysconf("SC_CLK_TCK")
 MEMINFO = "MemTotal:       1000 kB\nMemFree:        200 kB\nMemAvailable:   400 kB\nBuffers: 1 kB\n"

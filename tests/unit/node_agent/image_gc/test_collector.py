@@ -5,16 +5,16 @@ from types import SimpleNamespace
 
 import pytest
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.errors import NoLeader
-from cluster.api.image_gc import RetentionResponse
-from cluster.api.images import DIRECTORY_IMAGE_LABEL
-from cluster.api.specs import SECOND, STACK_LABEL
 from node_agent.image_gc.collector import DISK_PRESSURE_MESSAGE, RETRY_INTERVAL, ImageCollector
 from node_agent.image_gc.ledger import TRACK_TIMEOUT, BuildTracker, ImageLedger
 from node_agent.image_gc.plan import CacheRecord, History, plan_collection
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.errors import NoLeader
+from shoal_common.api.images.image_gc import RetentionResponse
+from shoal_common.api.images.images import DIRECTORY_IMAGE_LABEL
+from shoal_common.api.specs import SECOND, STACK_LABEL
 from worker.interfaces import LocalImage
 
 HOUR = 3600 * SECOND

@@ -7,17 +7,17 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import SystemClock
-from cluster.aio.supervise import background
-from cluster.api.changes import ChangeSet, Put, encode_entry
-from cluster.api.cluster_spec import ClusterSpec, EncryptionConfig
-from cluster.api.errors import NoLeader
-from cluster.api.objects import Cluster
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from node_agent.membership.autolock import AutolockController
 from node_agent.state.directory import StateDirectory
 from node_agent.state.keylock import format_unlock_key
+from shoal_common.aio.clock import SystemClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.changes import ChangeSet, Put, encode_entry
+from shoal_common.api.cluster_spec import ClusterSpec, EncryptionConfig
+from shoal_common.api.errors import NoLeader
+from shoal_common.api.objects import Cluster
 from testkit.waits import WAIT_TIMEOUT
 
 ONE, TWO = format_unlock_key(bytes(32)), format_unlock_key(bytes(range(32)))

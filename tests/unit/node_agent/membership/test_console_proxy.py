@@ -3,11 +3,6 @@
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.memory_stream import MemoryStream, memory_stream_pair
-from cluster.aio.supervise import scoped_task
-from cluster.api.assignment import ManagerAddr, StreamChunk
-from cluster.api.errors import Unavailable
 from node_agent.membership.console_proxy import (
     CONNECT_TIMEOUT,
     FAILURE_COOLDOWN,
@@ -15,6 +10,11 @@ from node_agent.membership.console_proxy import (
     PROBE_TIMEOUT,
     ConsoleProxy,
 )
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.memory_stream import MemoryStream, memory_stream_pair
+from shoal_common.aio.supervise import scoped_task
+from shoal_common.api.assignment import ManagerAddr, StreamChunk
+from shoal_common.api.errors import Unavailable
 
 M1, M2, M3 = (
     ManagerAddr(node_id=name, addr=f"{name}:2377", leader=name == "m2") for name in ("m1", "m2", "m3")

@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from cluster.aio.supervise import background
-from cluster.api.address_pools import parse_address_pools
-from cluster.api.errors import FailedPrecondition, InvalidArgument
-from cluster.api.membership import InitRequest
-from cluster.api.states import Role
 from node_agent.membership.init_cluster import force_new_cluster
 from node_agent.state.directory import NodeMetadata
+from shoal_common.aio.supervise import background
+from shoal_common.api.errors import FailedPrecondition, InvalidArgument
+from shoal_common.api.network.address_pools import parse_address_pools
+from shoal_common.api.operations.membership import InitRequest
+from shoal_common.api.states import Role
 from testkit.assertions import raises_code
-from tests.unit.host_tools.recovery.test_offline import founded
+from tests.unit.node_agent.host_tools.recovery.test_offline import founded
 from tests.unit.node_agent.membership.test_lifecycle import Host
 
 

@@ -12,20 +12,20 @@ from typing import NoReturn
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock, SystemClock
-from cluster.aio.supervise import background
-from cluster.api.errors import Unavailable
-from cluster.api.ids import id_from_bytes
-from cluster.api.specs import SECOND
-from cluster.api.states import Role
-from cluster.rpc.bootstrap import BOOTSTRAP_PORT_OFFSET
-from cluster.rpc.bootstrap_server import BootstrapServer
-from cluster.rpc.cert_validity import describe_clock_skew
-from cluster.rpc.identity import Identity, create_csr, generate_private_key
-from cluster.rpc.tokens import JoinToken, ca_digest
-from cluster.text.humanize import format_utc_time
 from manager.ca.authority import create_root_ca, issue_node_certificate
 from node_agent.membership.join import find_previous_node_ids, get_nat_warnings, request_join
+from shoal_common.aio.clock import ManualClock, SystemClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.errors import Unavailable
+from shoal_common.api.ids import id_from_bytes
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import Role
+from shoal_common.rpc.bootstrap import BOOTSTRAP_PORT_OFFSET
+from shoal_common.rpc.bootstrap_server import BootstrapServer
+from shoal_common.rpc.cert_validity import describe_clock_skew
+from shoal_common.rpc.identity import Identity, create_csr, generate_private_key
+from shoal_common.rpc.tokens import JoinToken, ca_digest
+from shoal_common.text.humanize import format_utc_time
 from testkit.assertions import assert_code, mentions
 from tests.unit.worker.worker_fixtures import HOST, assigned
 from tests.unit.worker.worker_harness import Stage

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from cluster.aio.supervise import background
-from cluster.api.errors import Unavailable
-from cluster.api.states import Role
 from manager.manager import MemberView
 from node_agent.membership.leave import format_manager_leave_error, leave_cluster
 from node_agent.state.key_files import SwarmLocked
 from node_agent.state.keylock import format_unlock_key
+from shoal_common.aio.supervise import background
+from shoal_common.api.errors import Unavailable
+from shoal_common.api.states import Role
 from testkit.assertions import mentions, raises_code
 from tests.unit.node_agent.membership.test_lifecycle import CLUSTER, Host
 

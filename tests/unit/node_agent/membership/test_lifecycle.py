@@ -10,13 +10,6 @@ from typing import cast
 
 import pytest
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.errors import Conflict, ShoalError, Unavailable
-from cluster.api.ids import Id, id_from_bytes
-from cluster.api.states import Role
-from cluster.rpc.identity import Identity, create_csr, generate_private_key, parse_certificate
 from manager.ca.authority import create_root_ca, issue_node_certificate
 from manager.manager import Manager
 from node_agent.membership.lifecycle import (
@@ -32,6 +25,13 @@ from node_agent.membership.lifecycle import (
 from node_agent.membership.swarm_node import Enrollment, ExitReason, SwarmNode
 from node_agent.state.directory import NodeMetadata, StateDirectory
 from node_agent.state.quarantine import list_quarantined_logs
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.errors import Conflict, ShoalError, Unavailable
+from shoal_common.api.ids import Id, id_from_bytes
+from shoal_common.api.states import Role
+from shoal_common.rpc.identity import Identity, create_csr, generate_private_key, parse_certificate
 from testkit.assertions import assert_code, mentions, raises_code
 
 CLUSTER, NODE = id_from_bytes(b"cluster-id-bytes"), id_from_bytes(b"the-node-id-byte")

@@ -6,15 +6,6 @@ import asyncio
 from types import SimpleNamespace
 from typing import cast
 
-from cluster.aio.supervise import background
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.assignment import ManagerAddr
-from cluster.api.contracts import ManagerReport, Recovery, SplitBrainClaim
-from cluster.api.errors import Fenced, NodeRemoved, NoLeader
-from cluster.api.objects import Cluster
-from cluster.api.recoveries import Recovery as Past
-from cluster.rpc.client import RpcError
-from cluster.rpc.pool import ConnectionPool
 from manager.manager import Manager
 from manager.raft.core.configuration import Configuration, Member, MemberId
 from manager.raft.driver import Raft
@@ -24,6 +15,15 @@ from node_agent.membership.manager_discovery import (
     check_seeds_for_fencing,
     make_fencing_check,
 )
+from shoal_common.aio.supervise import background
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import ManagerAddr
+from shoal_common.api.contracts import ManagerReport, Recovery, SplitBrainClaim
+from shoal_common.api.errors import Fenced, NodeRemoved, NoLeader
+from shoal_common.api.objects import Cluster
+from shoal_common.api.operations.recoveries import Recovery as Past
+from shoal_common.rpc.client import RpcError
+from shoal_common.rpc.pool import ConnectionPool
 from tests.sim.virtual_time import LoopClock, run
 
 ME, SECOND, THIRD = MemberId("me"), MemberId("second"), MemberId("third")

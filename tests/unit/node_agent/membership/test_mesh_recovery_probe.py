@@ -3,12 +3,12 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.assignment import ManagerAddr
-from cluster.api.contracts import WireGuardAssignment
-from data_plane.wireguard.keys import derive_public_key, generate_private_key
 from node_agent.membership.mesh_recovery_probe import MeshRecoveryProbe
-from tests.unit.data_plane.wireguard.swarms import node
-from tests.unit.data_plane.wireguard.test_tunnel import Host, opened
+from shoal_common.api.assignment import ManagerAddr
+from shoal_common.api.contracts import WireGuardAssignment
+from tests.unit.worker.data_plane.wireguard.swarms import node
+from tests.unit.worker.data_plane.wireguard.test_tunnel import Host, opened
+from worker.data_plane.wireguard.keys import derive_public_key, generate_private_key
 
 OLD = node(1, "203.0.113.1:51820", relays=True)
 NEW = replace(OLD, wireguard=replace(OLD.wireguard, key=derive_public_key(generate_private_key())))

@@ -6,15 +6,15 @@ from typing import cast
 
 import pytest
 
-from cluster.aio.supervise import background
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.contracts import MemberRequest
-from cluster.api.errors import Unavailable
 from manager.raft.core.configuration import Configuration, MemberId
 from manager.raft.core.configuration import Member as RaftMember
 from manager.raft.driver import Raft
 from manager.raft.status import Leadership
 from node_agent.membership.raft_member import LEADERLESS_TIMEOUT, RaftRegistration
+from shoal_common.aio.supervise import background
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.contracts import MemberRequest
+from shoal_common.api.errors import Unavailable
 from tests.sim.virtual_time import LoopClock, run
 
 ME, OTHER = MemberId("me"), MemberId("other")

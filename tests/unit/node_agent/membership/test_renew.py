@@ -10,16 +10,6 @@ from typing import cast
 
 import pytest
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.aio.watched_value import WatchedValue
-from cluster.api.contracts import IssuedCertificate
-from cluster.api.errors import NoLeader, ShoalError, Unavailable
-from cluster.api.ids import id_from_bytes
-from cluster.api.specs import SECOND
-from cluster.api.states import Role
-from cluster.rpc.identity import Identity, create_csr, generate_private_key, parse_certificate
-from cluster.text.humanize import format_utc_time
 from manager.ca.authority import create_root_ca, issue_node_certificate
 from manager.manager import Manager
 from node_agent.membership.renew import (
@@ -30,6 +20,16 @@ from node_agent.membership.renew import (
     renew_expired_certificate,
 )
 from node_agent.state.directory import NodeMetadata, StateDirectory
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.contracts import IssuedCertificate
+from shoal_common.api.errors import NoLeader, ShoalError, Unavailable
+from shoal_common.api.ids import id_from_bytes
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import Role
+from shoal_common.rpc.identity import Identity, create_csr, generate_private_key, parse_certificate
+from shoal_common.text.humanize import format_utc_time
 from testkit.assertions import mentions
 
 HOUR = 3600.0

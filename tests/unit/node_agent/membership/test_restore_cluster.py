@@ -6,18 +6,18 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from cli.commands.cluster_restore import _print_data_warnings
-from cluster.aio.clock import SystemClock
-from cluster.api.cluster_backups import RecoveryFile, state_entry_name
-from cluster.api.membership import InitRequest, RestoreRequest
-from cluster.api.volumes import VolumeBackup
-from cluster.formats import age
-from docker_api.resources.cluster_backups import restore_to_json
 from manager.controlapi.cluster_backups import build_backup_store
 from manager.volumes.cluster_backups.controller import _encrypt_state
 from manager.volumes.cluster_backups.restored_state import build_restored_state
+from node_agent.docker_api.resources.cluster_backups import restore_to_json
 from node_agent.membership.init_cluster import build_initial_state
 from node_agent.membership.restore_cluster import _open_restic, fetch_saved_cluster
+from shoal.cli.commands.cluster.cluster_restore import _print_data_warnings
+from shoal_common.aio.clock import SystemClock
+from shoal_common.api.operations.membership import InitRequest, RestoreRequest
+from shoal_common.api.storage.cluster_backups import RecoveryFile, state_entry_name
+from shoal_common.api.storage.volumes import VolumeBackup
+from shoal_common.formats import age
 from testkit.assertions import mentions
 from testkit.restic_repository import flip_bytes, make_repository
 from tests.unit.manager.volumes.test_cluster_backups import ACCESS, KEY, World

@@ -7,14 +7,6 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.api.changes import Put
-from cluster.api.contracts import Ack, ManagerReport, ManagerReportRequest, RivalCluster, SplitBrainClaim
-from cluster.api.errors import ShoalError, Unavailable
-from cluster.api.ids import Id
-from cluster.api.objects import Cluster, Node, NodeStatus, RaftMember
-from cluster.api.recoveries import Outage, Recovery
-from cluster.api.states import NodeState
 from manager.store.snapshot import Snapshot
 from node_agent.membership.split_brain_detector import (
     REMOVED_MANAGER_PROBE_PERIOD,
@@ -24,6 +16,14 @@ from node_agent.membership.split_brain_detector import (
     find_fenced_managers,
     format_split_brain_warning,
 )
+from shoal_common.aio.clock import ManualClock
+from shoal_common.api.changes import Put
+from shoal_common.api.contracts import Ack, ManagerReport, ManagerReportRequest, RivalCluster, SplitBrainClaim
+from shoal_common.api.errors import ShoalError, Unavailable
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Cluster, Node, NodeStatus, RaftMember
+from shoal_common.api.operations.recoveries import Outage, Recovery
+from shoal_common.api.states import NodeState
 from testkit.assertions import GoldenTable, mentions
 from testkit.snapshots import apply_changes, snapshot_with
 

@@ -11,22 +11,22 @@ from typing import cast
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.assignment import Endpoints, ManagerAddr, Welcome
-from cluster.api.endpoint import EndpointUpdate
-from cluster.api.errors import NodeRemoved, NoLeader, Unavailable
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.states import Role
-from cluster.rpc.client import RpcError
-from data_plane.plan.node_state import NodeNetworkState
 from node_agent.dependencies import NodeDependencies
 from node_agent.manager_loader import ManagerLoader
 from node_agent.membership.swarm_node import Enrollment, SwarmNode
 from node_agent.membership.worker_component import WorkerSide
 from node_agent.state.directory import ADDRESS_HISTORY_FILE, NodeMetadata, StateDirectory
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.assignment import Endpoints, ManagerAddr, Welcome
+from shoal_common.api.errors import NodeRemoved, NoLeader, Unavailable
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.network.endpoint import EndpointUpdate
+from shoal_common.api.states import Role
+from shoal_common.rpc.client import RpcError
 from testkit.assertions import mentions, raises_code
 from tests.unit.node_agent.membership.test_lifecycle import FACTS, certified
+from worker.data_plane.plan.node_state import NodeNetworkState
 from worker.tasks.journal import Journal
 
 HERE = replace(FACTS, advertise_addr="127.0.0.1:2377")

@@ -3,11 +3,6 @@
 from ipaddress import IPv4Network
 from random import Random
 
-from cluster.aio.supervise import background
-from cluster.api.assignment import ManagerAddr
-from cluster.api.contracts import WireGuardAssignment
-from cluster.api.errors import FailedPrecondition, Unavailable
-from cluster.api.wireguard import WireGuardStatus
 from node_agent.membership import wireguard_join
 from node_agent.membership.wireguard import (
     RECONNECT_INTERVAL,
@@ -15,9 +10,14 @@ from node_agent.membership.wireguard import (
     external_manager_hosts,
     find_manager_endpoint,
 )
+from shoal_common.aio.supervise import background
+from shoal_common.api.assignment import ManagerAddr
+from shoal_common.api.contracts import WireGuardAssignment
+from shoal_common.api.errors import FailedPrecondition, Unavailable
+from shoal_common.api.network.wireguard import WireGuardStatus
 from testkit.assertions import raises_code
-from tests.unit.data_plane.wireguard.swarms import at_home, node
-from tests.unit.data_plane.wireguard.test_tunnel import SETTINGS, Host, opened
+from tests.unit.worker.data_plane.wireguard.swarms import at_home, node
+from tests.unit.worker.data_plane.wireguard.test_tunnel import SETTINGS, Host, opened
 
 FIRST = node(1, "[2001:db8::1]:51820", "203.0.113.1:51820", relays=True)
 SECOND = node(2, "203.0.113.2:4711", relays=True)

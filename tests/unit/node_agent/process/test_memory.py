@@ -30,8 +30,8 @@ assert second() is None
 """
 OLD_CYCLE = """
 import asyncio, gc, weakref
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
 from functools import partial
 from node_agent.process import memory
 

@@ -2,9 +2,9 @@
 
 import logging
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
 from node_agent.process.recurring_errors import QUIET_PERIOD, RECURRENCE_THRESHOLD, RecurringErrorHandler
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
 
 
 def fail(task: str, logger: str = "worker.worker") -> None:

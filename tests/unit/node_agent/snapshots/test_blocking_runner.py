@@ -4,9 +4,9 @@ import threading
 
 import pytest
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
 from node_agent.snapshots.blocking_runner import JOB_TIMEOUT, BlockingRunner
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
 
 
 async def test_what_it_returns_and_what_it_raises_is_had() -> None:

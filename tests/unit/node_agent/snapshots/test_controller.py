@@ -10,19 +10,19 @@ from typing import TypeVar
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import Clock, ManualClock
-from cluster.aio.supervise import background
-from cluster.api.changes import Put
-from cluster.api.cluster_spec import ClusterSpec
-from cluster.api.errors import NoLeader
-from cluster.api.objects import Cluster, Volume
-from cluster.api.root_ca import RootCA
-from cluster.api.snapshot_settings import SNAPSHOT_DIR_LABEL, SNAPSHOT_INTERVAL_LABEL
-from host_tools.recovery.restore import read_archive
 from manager.store.snapshot import Snapshot
+from node_agent.host_tools.recovery.restore import read_archive
 from node_agent.snapshots.controller import SnapshotController, get_snapshot_settings, next_snapshot_delay
 from node_agent.snapshots.files import SnapshotDirectory
 from node_agent.snapshots.status import SnapshotStatus
+from shoal_common.aio.clock import Clock, ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.access.root_ca import RootCA
+from shoal_common.api.changes import Put
+from shoal_common.api.cluster_spec import ClusterSpec
+from shoal_common.api.errors import NoLeader
+from shoal_common.api.objects import Cluster, Volume
+from shoal_common.api.storage.snapshot_settings import SNAPSHOT_DIR_LABEL, SNAPSHOT_INTERVAL_LABEL
 from testkit.assertions import mentions
 from testkit.snapshots import apply_changes, snapshot_with
 

@@ -10,10 +10,10 @@ from pathlib import Path
 import pyrage
 import pytest
 
-from cluster.api.errors import InvalidArgument
-from cluster.api.snapshot_settings import SnapshotSettings
-from cluster.formats import age
 from node_agent.snapshots.files import SnapshotDirectory
+from shoal_common.api.errors import InvalidArgument
+from shoal_common.api.storage.snapshot_settings import SnapshotSettings
+from shoal_common.formats import age
 from testkit.assertions import raises_code
 
 NOON = datetime.datetime(2026, 5, 1, 12, tzinfo=datetime.UTC)

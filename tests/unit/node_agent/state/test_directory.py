@@ -11,18 +11,18 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.errors import Conflict, Internal
-from cluster.api.states import Role
-from cluster.api.wireguard import WireGuardSettings
-from cluster.rpc.identity import Identity, create_csr, generate_private_key
-from data_plane.wireguard.tunnel import SavedMeshState
 from manager.ca.authority import create_root_ca, issue_node_certificate
 from manager.raft.open_storage import open_storage
 from node_agent.state.directory import NodeMetadata, StateDirectory
 from node_agent.state.key_files import SwarmLocked
 from node_agent.state.keylock import WrongUnlockKey, format_unlock_key
 from node_agent.state.quarantine import list_quarantined_logs
+from shoal_common.api.errors import Conflict, Internal
+from shoal_common.api.network.wireguard import WireGuardSettings
+from shoal_common.api.states import Role
+from shoal_common.rpc.identity import Identity, create_csr, generate_private_key
 from testkit.assertions import raises_code
+from worker.data_plane.wireguard.tunnel import SavedMeshState
 
 NODE = NodeMetadata(
     node_id="n" * 25,

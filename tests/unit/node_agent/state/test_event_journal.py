@@ -5,15 +5,15 @@ from random import Random
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.api.changes import Put
-from cluster.api.objects import Secret
-from cluster.api.specs import SECOND, SecretSpec
-from docker_api.resources.event_log import MAX_EVENTS, EventLog
 from manager.raft.encryption import RecordCipher
 from manager.store.store import Store
+from node_agent.docker_api.resources.event_log import MAX_EVENTS, EventLog
 from node_agent.state.event_journal import EventJournal
-from tests.unit.docker_api.resources.test_event_log import change, settle
+from shoal_common.aio.clock import ManualClock
+from shoal_common.api.changes import Put
+from shoal_common.api.objects import Secret
+from shoal_common.api.specs import SECOND, SecretSpec
+from tests.unit.node_agent.docker_api.resources.test_event_log import change, settle
 
 
 @asynccontextmanager

@@ -9,15 +9,21 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from cluster.aio.clock import ManualClock
-from cluster.api.assignment import UpgradeOrder
-from cluster.api.maintenance import DEFAULT_STEP_TIMEOUT
-from cluster.api.specs import SECOND
-from cluster.api.upgrades import TRIAL_TIMEOUT, Installation, InstallationState, Package, UpgradeAction
 from node_agent.upgrade import installer
 from node_agent.upgrade.handler import FAULT_TIMEOUT, UpgradeHandler
 from node_agent.upgrade.installation import DEBIAN_PREFIX, find_obstacle, inspect_installation, is_venv_broken
 from node_agent.upgrade.storage import UpgradeStorage
+from shoal_common.aio.clock import ManualClock
+from shoal_common.api.assignment import UpgradeOrder
+from shoal_common.api.operations.maintenance import DEFAULT_STEP_TIMEOUT
+from shoal_common.api.operations.upgrades import (
+    TRIAL_TIMEOUT,
+    Installation,
+    InstallationState,
+    Package,
+    UpgradeAction,
+)
+from shoal_common.api.specs import SECOND
 from testkit.assertions import mentions
 
 

@@ -5,11 +5,11 @@ import itertools
 
 import pytest
 
-from cluster.aio.clock import SystemClock
-from cluster.api.contracts import PackageRequest
-from cluster.api.errors import NotFound, Unavailable
-from cluster.rpc.client import RpcError
 from node_agent.upgrade.storage import CHUNK_SIZE, UpgradeStorage
+from shoal_common.aio.clock import SystemClock
+from shoal_common.api.contracts import PackageRequest
+from shoal_common.api.errors import NotFound, Unavailable
+from shoal_common.rpc.client import RpcError
 from testkit.assertions import raises_code
 
 CONTENT = b"x" * (CHUNK_SIZE + 1)

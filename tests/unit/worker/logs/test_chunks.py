@@ -4,8 +4,8 @@ its reader was.
 
 import pytest
 
-from cluster.api.assignment import LogChunk, LogFormat
-from cluster.formats.docker_logs import SYSTEM_ERROR, encode_log_frame
+from shoal_common.api.assignment import LogChunk, LogFormat
+from shoal_common.formats.docker_logs import SYSTEM_ERROR, encode_log_frame
 from worker.interfaces import LogLine
 from worker.logs.chunks import (
     MAX_LINE_BYTES,

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from cluster.aio.byte_stream import CHUNK_SIZE, DEFAULT_WINDOW_SIZE
-from cluster.aio.supervise import background
-from cluster.api.assignment import Credit, LogChunk, LogFormat, LogStreamRequest, TaskLogOptions
-from cluster.api.errors import Unavailable
-from cluster.api.states import TaskState
-from cluster.formats.docker_logs import encode_log_frame
+from shoal_common.aio.byte_stream import CHUNK_SIZE, DEFAULT_WINDOW_SIZE
+from shoal_common.aio.supervise import background
+from shoal_common.api.assignment import Credit, LogChunk, LogFormat, LogStreamRequest, TaskLogOptions
+from shoal_common.api.errors import Unavailable
+from shoal_common.api.states import TaskState
+from shoal_common.formats.docker_logs import encode_log_frame
 from testkit.assertions import GoldenTable
 from testkit.memory_engine import ContainerBehavior
 from testkit.waits import WAIT_TIMEOUT

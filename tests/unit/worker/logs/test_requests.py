@@ -3,8 +3,8 @@
 import random
 from contextlib import aclosing
 
-from cluster.aio.clock import ManualClock
-from cluster.api.assignment import LogRange
+from shoal_common.aio.clock import ManualClock
+from shoal_common.api.assignment import LogRange
 from worker.interfaces import RequestBatch
 from worker.logs import requests
 from worker.logs.requests import RequestLogs

@@ -7,10 +7,10 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.api.assignment import AssignedTask, LogRange
-from cluster.api.log_retention import UNKNOWN_FILE, LogLimits, LogOrigin
-from cluster.api.specs import STACK_LABEL, ContainerSpec, SecretReference, TaskSpec
+from shoal_common.aio.clock import ManualClock
+from shoal_common.api.assignment import AssignedTask, LogRange
+from shoal_common.api.services.log_retention import UNKNOWN_FILE, LogLimits, LogOrigin
+from shoal_common.api.specs import STACK_LABEL, ContainerSpec, SecretReference, TaskSpec
 from testkit.memory_engine import ContainerBehavior
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Stage

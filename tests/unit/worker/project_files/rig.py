@@ -9,11 +9,11 @@ from types import SimpleNamespace
 import msgspec
 from msgspec.structs import replace
 
-from cluster.api.file_deliveries import DeliveryRequest
-from cluster.api.project_files import Listing
-from deploy.project.files.scan import iter_blocks
-from deploy.project.files.sources import Bind, Source
-from deploy.project.files.trees import list_volume
+from shoal.deploy.project.files.scan import iter_blocks
+from shoal.deploy.project.files.sources import Bind, Source
+from shoal.deploy.project.files.trees import list_volume
+from shoal_common.api.stacks.project_files import Listing
+from shoal_common.api.storage.file_deliveries import DeliveryRequest
 from worker.project_files.spool import Spool
 from worker.project_files.volume import UploadedVolume
 

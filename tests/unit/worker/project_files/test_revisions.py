@@ -8,9 +8,9 @@ import time
 
 import pytest
 
-from client.builder.dockerignore import IgnoreMatcher
-from cluster.api.errors import ShoalError
-from cluster.api.file_deliveries import VERSION_MISSING, DeliveryRequest
+from shoal.client.builder.dockerignore import IgnoreMatcher
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.storage.file_deliveries import VERSION_MISSING, DeliveryRequest
 from stack_specs.errors import FieldError
 from testkit.assertions import mentions, raises_code
 from tests.unit.worker.project_files.rig import Site, git, read, write

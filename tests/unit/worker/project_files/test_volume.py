@@ -7,9 +7,9 @@ import subprocess
 import pytest
 from msgspec.structs import replace
 
-from client.errors import CliError
-from cluster.api.errors import ShoalError
-from cluster.api.project_files import BLOCK_SIZE, Entry, Listing, hash_buckets, sign_writable
+from shoal.client.errors import CliError
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.stacks.project_files import BLOCK_SIZE, Entry, Listing, hash_buckets, sign_writable
 from testkit.assertions import raises_code
 from tests.unit.worker.project_files.rig import Site, read, write
 from worker.project_files.directory import ChangedConcurrently, VolumeDirectory

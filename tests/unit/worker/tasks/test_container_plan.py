@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.assignment import AssignedConfig, AssignedSecret
-from cluster.api.secret_references import ConfigReference, FileTarget, RuntimeTarget, SecretReference
-from cluster.api.specs import ContainerSpec, Mount
+from shoal_common.api.assignment import AssignedConfig, AssignedSecret
+from shoal_common.api.secret_references import ConfigReference, FileTarget, RuntimeTarget, SecretReference
+from shoal_common.api.specs import ContainerSpec, Mount
 from tests.unit.worker.worker_fixtures import HOST, assigned
 from worker.interfaces import SandboxPlan
 from worker.tasks.container_plan import (

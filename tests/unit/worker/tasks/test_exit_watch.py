@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.assignment import AssignedSecret, AssignedTask
-from cluster.api.reports import TaskStatus
-from cluster.api.secret_references import FileTarget, SecretReference
-from cluster.api.specs import ContainerSpec, RestartPolicy
-from cluster.api.states import TaskState
+from shoal_common.api.assignment import AssignedSecret, AssignedTask
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.secret_references import FileTarget, SecretReference
+from shoal_common.api.specs import ContainerSpec, RestartPolicy
+from shoal_common.api.states import TaskState
 from testkit.assertions import GoldenTable
 from testkit.memory_engine import ContainerBehavior
 from tests.unit.worker.worker_fixtures import assigned

@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.supervise import background
-from cluster.api.exit_reasons import NODE_DISCONNECTED
-from cluster.api.hooks import Hook
-from cluster.api.specs import SECOND
-from cluster.api.states import TaskState
 from node_agent.fencing.process import find_expired
+from shoal_common.aio.supervise import background
+from shoal_common.api.services.exit_reasons import NODE_DISCONNECTED
+from shoal_common.api.services.hooks import Hook
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import TaskState
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Daemon, Stage
 from worker.tasks.fencing import Leases

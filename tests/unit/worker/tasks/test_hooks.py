@@ -4,8 +4,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster.api.hooks import Hook
-from cluster.api.states import TaskState
+from shoal_common.api.services.hooks import Hook
+from shoal_common.api.states import TaskState
 from testkit.memory_engine import ContainerBehavior
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Stage

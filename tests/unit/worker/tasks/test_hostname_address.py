@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.specs import ContainerSpec, Mount
+from shoal_common.api.specs import ContainerSpec, Mount
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Stage
 from worker.interfaces import ContainerPlan, EngineNetwork, SandboxPlan

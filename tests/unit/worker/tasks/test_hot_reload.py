@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.assignment import AssignedSecret, AssignedTask
-from cluster.api.secret_references import FileTarget, SecretReference
-from cluster.api.specs import ContainerSpec
-from cluster.api.states import TaskState
+from shoal_common.api.assignment import AssignedSecret, AssignedTask
+from shoal_common.api.secret_references import FileTarget, SecretReference
+from shoal_common.api.specs import ContainerSpec
+from shoal_common.api.states import TaskState
 from testkit.memory_engine import ContainerBehavior
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Stage

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.endpoint import OverlayNetwork
-from cluster.api.reports import TaskStatus
-from cluster.api.states import TaskState
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.network.endpoint import OverlayNetwork
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.states import TaskState
 from tests.unit.worker.worker_fixtures import assigned
 from worker.tasks import journal as module
 from worker.tasks.journal import Journal, JournalHeader, JournalUnreadable

@@ -3,11 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.exit_reasons import HOST_SHUTDOWN
-from cluster.api.hooks import Hook
-from cluster.api.reports import TaskStatus
-from cluster.api.specs import SECOND, ContainerSpec, Limits, Resources
-from cluster.api.states import InvalidTransition, TaskState
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.services.exit_reasons import HOST_SHUTDOWN
+from shoal_common.api.services.hooks import Hook
+from shoal_common.api.specs import SECOND, ContainerSpec, Limits, Resources
+from shoal_common.api.states import InvalidTransition, TaskState
 from testkit.assertions import GoldenTable
 from tests.unit.worker.worker_fixtures import assigned
 from worker.interfaces import ContainerState

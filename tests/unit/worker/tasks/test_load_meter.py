@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.assignment import AssignedTask, TaskLoad
-from cluster.api.autoscale import MetricsRequest
-from cluster.api.extensions import Readiness
-from cluster.api.probes import PortProbe
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.assignment import AssignedTask, TaskLoad
+from shoal_common.api.services.autoscale import MetricsRequest
+from shoal_common.api.services.extensions import Readiness
+from shoal_common.api.services.probes import PortProbe
 from testkit.assertions import GoldenTable
 from testkit.memory_engine import ContainerBehavior, MemoryEngine
 from testkit.memory_sandbox import MemorySandbox

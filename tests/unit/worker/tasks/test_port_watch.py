@@ -5,12 +5,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.assignment import AssignedTask
-from cluster.api.extensions import Readiness
-from cluster.api.port_mismatch import FIRST_PORT_TIMEOUT
-from cluster.api.run_options import RunOptions
-from cluster.api.specs import Limits, PortConfig, Resources
-from cluster.api.states import TaskState
+from shoal_common.api.assignment import AssignedTask
+from shoal_common.api.network.port_mismatch import FIRST_PORT_TIMEOUT
+from shoal_common.api.services.extensions import Readiness
+from shoal_common.api.services.run_options import RunOptions
+from shoal_common.api.specs import Limits, PortConfig, Resources
+from shoal_common.api.states import TaskState
 from testkit.assertions import mentions
 from testkit.memory_engine import ContainerBehavior
 from tests.unit.worker.worker_fixtures import assigned

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.assignment import AssignedTask
-from cluster.api.extensions import Device, DeviceRequest, Readiness
-from cluster.api.specs import (
+from shoal_common.api.assignment import AssignedTask
+from shoal_common.api.services.extensions import Device, DeviceRequest, Readiness
+from shoal_common.api.specs import (
     SECOND,
     ContainerSpec,
     DiscreteResource,
@@ -19,13 +19,13 @@ from cluster.api.specs import (
     Resources,
     TaskSpec,
 )
-from cluster.api.states import TaskState
-from engine.docker.create import build_create_body
-from engine.docker.versions import MIN_API_VERSION, ApiVersion, EngineVersions, Unsupported
+from shoal_common.api.states import TaskState
 from testkit.assertions import GoldenTable
 from testkit.memory_engine import ContainerBehavior
 from tests.unit.worker.worker_fixtures import HOST, assigned
 from tests.unit.worker.worker_harness import Stage
+from worker.engines.docker.create import build_create_body
+from worker.engines.docker.versions import MIN_API_VERSION, ApiVersion, EngineVersions, Unsupported
 from worker.interfaces import ExecResult, SandboxPlan
 from worker.tasks.container_plan import build_container_plan
 from worker.tasks.port_watch import LISTEN_TIMEOUT, next_port_poll_delay

@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.extensions import Readiness
-from cluster.api.hooks import Hook
-from cluster.api.specs import SECOND
-from cluster.api.states import TaskState
+from shoal_common.api.services.extensions import Readiness
+from shoal_common.api.services.hooks import Hook
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import TaskState
 from testkit.memory_engine import ContainerBehavior
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Stage

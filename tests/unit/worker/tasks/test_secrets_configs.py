@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.assignment import AssignedConfig, AssignedSecret
-from cluster.api.run_options import RunOptions
-from cluster.api.secret_references import ConfigReference, FileTarget, SecretReference
-from cluster.api.specs import ContainerSpec
-from cluster.kernel.mountinfo import find_containing_mount, parse_mountinfo
+from shoal_common.api.assignment import AssignedConfig, AssignedSecret
+from shoal_common.api.secret_references import ConfigReference, FileTarget, SecretReference
+from shoal_common.api.services.run_options import RunOptions
+from shoal_common.api.specs import ContainerSpec
+from shoal_common.kernel.mountinfo import find_containing_mount, parse_mountinfo
 from tests.unit.worker.worker_fixtures import HOST, assigned
 from worker.interfaces import Process
 from worker.tasks.container_plan import InvalidTaskError

@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.assignment import AssignedTask
-from cluster.api.exit_reasons import MAIN_TASK_EXITED
-from cluster.api.run_options import RunOptions
-from cluster.api.specs import ContainerSpec
-from cluster.api.states import TaskState
+from shoal_common.api.assignment import AssignedTask
+from shoal_common.api.services.exit_reasons import MAIN_TASK_EXITED
+from shoal_common.api.services.run_options import RunOptions
+from shoal_common.api.specs import ContainerSpec
+from shoal_common.api.states import TaskState
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Stage
 from worker.interfaces import ContainerPlan, EngineNetwork, SandboxPlan

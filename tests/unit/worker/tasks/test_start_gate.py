@@ -5,8 +5,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster.api.start_on_attach import START_ON_ATTACH
-from cluster.api.states import TaskState
+from shoal_common.api.services.start_on_attach import START_ON_ATTACH
+from shoal_common.api.states import TaskState
 from tests.unit.worker.tasks.test_fencing import Host
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Stage

@@ -1,6 +1,6 @@
 """The timestamp of a running task changes with its readiness, not with its probe's output."""
 
-from cluster.api.states import TaskState
+from shoal_common.api.states import TaskState
 from worker.tasks.actions import Report
 from worker.tasks.record import TaskRecord, build_task_status
 

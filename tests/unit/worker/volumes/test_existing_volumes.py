@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.specs import ContainerSpec, DriverConfig, Mount, VolumeOptions
-from cluster.api.states import TaskState
-from cluster.api.volume_options import describe_option_diff
+from shoal_common.api.specs import ContainerSpec, DriverConfig, Mount, VolumeOptions
+from shoal_common.api.states import TaskState
+from shoal_common.api.storage.volume_options import describe_option_diff
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Stage
 

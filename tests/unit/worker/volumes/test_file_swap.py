@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.api.specs import Mount
+from shoal_common.api.specs import Mount
 from tests.unit.worker.project_files.test_volume import Site
 from worker.volumes.file_swap import VolumeFiles, find_disks_to_recover
 

@@ -14,13 +14,13 @@ from pathlib import Path
 
 import pytest
 
-from cluster.aio.clock import SystemClock
-from cluster.api.volume_backups import OP_BACKUP, OP_RESTORE
-from engine.cgroups import V2, parse_cgroup_mounts
+from shoal_common.aio.clock import SystemClock
+from shoal_common.api.storage.volume_backups import OP_BACKUP, OP_RESTORE
 from testkit.assertions import GoldenTable
 from testkit.restic_repository import make_repository
 from testkit.waits import wait_until
 from tests.unit.worker.volumes.backup.test_handler import SECRET, Node
+from worker.engines.cgroups import V2, parse_cgroup_mounts
 from worker.volumes import fs_snapshot
 from worker.volumes.freeze_tracker import FreezeTracker
 from worker.volumes.fs_snapshot import (

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from cluster.aio.byte_stream import ByteStream
-from cluster.aio.clock import ManualClock
-from cluster.aio.json_lines import JsonLineReader, encode_json_line
-from cluster.api.errors import Conflict, NotSupported, ShoalError
-from cluster.api.volume_backups import OP_BACKUP, OP_LIST_BACKUPS, BackupList, BackupProgress
-from cluster.api.volume_transfer import (
+from shoal_common.aio.byte_stream import ByteStream
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.json_lines import JsonLineReader, encode_json_line
+from shoal_common.api.errors import Conflict, NotSupported, ShoalError
+from shoal_common.api.storage.volume_backups import OP_BACKUP, OP_LIST_BACKUPS, BackupList, BackupProgress
+from shoal_common.api.storage.volume_transfer import (
     OP_EXEC,
     OP_FLUSH,
     OP_INSPECT,

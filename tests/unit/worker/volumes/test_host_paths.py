@@ -5,9 +5,9 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster.api.errors import InvalidArgument, Unavailable
-from cluster.api.project_data import HostPathInfo
-from cluster.kernel.mountinfo import parse_mountinfo
+from shoal_common.api.errors import InvalidArgument, Unavailable
+from shoal_common.api.stacks.project_data import HostPathInfo
+from shoal_common.kernel.mountinfo import parse_mountinfo
 from testkit.assertions import raises_code
 from worker.volumes.host_paths import ensure_host_directory, inspect_host_paths, resolve_network_share
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from engine.docker.volumes import _uses_volume
+from worker.engines.docker.volumes import _uses_volume
 from worker.interfaces import EngineError, LocalVolume
 from worker.volumes.host_paths import ensure_host_file, find_changed_file, remove_host_path
 from worker.volumes.host_volumes import HostPathVolumeStore

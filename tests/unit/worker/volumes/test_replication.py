@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from cluster.aio.byte_stream import ByteStream
-from cluster.aio.json_lines import JsonLineReader, encode_json_line
-from cluster.api.errors import Conflict
-from cluster.api.volume_transfer import (
+from shoal_common.aio.byte_stream import ByteStream
+from shoal_common.aio.json_lines import JsonLineReader, encode_json_line
+from shoal_common.api.errors import Conflict
+from shoal_common.api.storage.volume_transfer import (
     OP_COMMIT_STAGED,
     OP_INSPECT,
     OP_PREPARE,

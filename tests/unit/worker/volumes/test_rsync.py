@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.json_lines import encode_json_line
-from cluster.aio.memory_stream import MemoryStream, memory_stream_pair
-from cluster.api.errors import Unavailable
-from cluster.api.volume_transfer import SenderGreeting
+from shoal_common.aio.json_lines import encode_json_line
+from shoal_common.aio.memory_stream import MemoryStream, memory_stream_pair
+from shoal_common.api.errors import Unavailable
+from shoal_common.api.storage.volume_transfer import SenderGreeting
 from worker.interfaces import CopyOptions, EngineError
 from worker.subprocesses import check_installed
 from worker.volumes.rsync import RsyncCopier, build_receiver_command, extract_rsync_error, parse_capabilities

@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.accounts import DAY, Session
-from cluster.api.teams import Teams, Token, hash_token
 from manager.access.accounts.forward_auth import TICKET_TTL, issue_ticket, redeem_ticket, verify_pass
+from shoal_common.api.access.accounts import DAY, Session
+from shoal_common.api.access.teams import Teams, Token, hash_token
 
 NOW = 50 * DAY
 WIKI = "wiki.example.org"

@@ -3,11 +3,12 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.accounts import DAY, MAX_SESSION_LIFETIME, Accounts, Identity
-from cluster.api.commands import ChangeTeams
-from cluster.api.errors import Conflict, InvalidArgument, ShoalError
-from cluster.api.objects import Cluster
-from cluster.api.teams import (
+from manager.access.accounts.groups import expire_group_memberships, plan_group_sync
+from manager.access.teams.scope import get_teams, get_user_scope
+from manager.controlapi.control import admit
+from manager.store.snapshot import Snapshot
+from shoal_common.api.access.accounts import DAY, MAX_SESSION_LIFETIME, Accounts, Identity
+from shoal_common.api.access.teams import (
     PutMember,
     PutTeam,
     PutToken,
@@ -18,10 +19,9 @@ from cluster.api.teams import (
     Teams,
     Token,
 )
-from manager.access.accounts.groups import expire_group_memberships, plan_group_sync
-from manager.access.teams.scope import get_teams, get_user_scope
-from manager.controlapi.control import admit
-from manager.store.snapshot import Snapshot
+from shoal_common.api.commands import ChangeTeams
+from shoal_common.api.errors import Conflict, InvalidArgument, ShoalError
+from shoal_common.api.objects import Cluster
 from testkit.assertions import raises_code
 from testkit.snapshots import apply_changes, snapshot_with
 

@@ -10,11 +10,6 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from msgspec.structs import replace
 
-from cluster.aio.clock import SystemClock
-from cluster.api.accounts import Accounts, Identity, Password
-from cluster.api.errors import Forbidden, Unavailable
-from cluster.api.oidc_settings import OIDC_PROVIDER_LABEL, OidcSettings, oidc_settings_from_labels
-from cluster.api.teams import Team, TeamRole, Teams
 from manager.access.accounts.oidc import (
     OIDCClient,
     OIDCUser,
@@ -22,6 +17,11 @@ from manager.access.accounts.oidc import (
     resolve_oidc_user,
     verify_id_token,
 )
+from shoal_common.aio.clock import SystemClock
+from shoal_common.api.access.accounts import Accounts, Identity, Password
+from shoal_common.api.access.oidc_settings import OIDC_PROVIDER_LABEL, OidcSettings, oidc_settings_from_labels
+from shoal_common.api.access.teams import Team, TeamRole, Teams
+from shoal_common.api.errors import Forbidden, Unavailable
 from testkit.assertions import raises_code
 
 ISSUER = "https://id.example.org"

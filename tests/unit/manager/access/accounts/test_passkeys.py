@@ -12,8 +12,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from fido2.cose import ES256
 from fido2.webauthn import AttestationObject, AttestedCredentialData, AuthenticatorData
 
-from cluster.api.errors import InvalidArgument, Unauthorized
 from manager.access.accounts.passkeys import CHALLENGE_TTL, Passkeys
+from shoal_common.api.errors import InvalidArgument, Unauthorized
 from testkit.assertions import raises_code
 
 HOST, NOW = "console.example.org", 5 * CHALLENGE_TTL

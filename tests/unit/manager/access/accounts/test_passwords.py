@@ -2,8 +2,8 @@
 
 import pytest
 
-from cluster.api.errors import InvalidArgument
 from manager.access.accounts.passwords import check_password_strength, hash_password, verify_password
+from shoal_common.api.errors import InvalidArgument
 from testkit.assertions import raises_code
 
 CHEAP = (4, 8, 1)

@@ -5,22 +5,22 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put, Remove
-from cluster.api.commands import AsUser, CreateService, RemoveService, UpdateService
-from cluster.api.errors import Forbidden
-from cluster.api.hooks import HookRun
-from cluster.api.objects import Service, Volume
-from cluster.api.specs import UpdateConfig
-from cluster.api.states import Kind, UpdateState
-from cluster.api.teams import TeamRole
-from cluster.api.volumes import VolumeOwner
 from manager.access.teams.former_owners import record_former_owners
 from manager.controlapi.control import admit
 from manager.orchestrator.plan import plan
 from manager.orchestrator.volatile_state import ClockReading, VolatileState
+from shoal_common.api.access.teams import TeamRole
+from shoal_common.api.changes import Put, Remove
+from shoal_common.api.commands import AsUser, CreateService, RemoveService, UpdateService
+from shoal_common.api.errors import Forbidden
+from shoal_common.api.objects import Service, Volume
+from shoal_common.api.services.hooks import HookRun
+from shoal_common.api.specs import UpdateConfig
+from shoal_common.api.states import Kind, UpdateState
+from shoal_common.api.storage.volumes import VolumeOwner
 from testkit.assertions import raises_code
 from testkit.populated_objects import filled
-from tests.unit.docker_api.teams.access_rig import (
+from tests.unit.node_agent.docker_api.teams.access_rig import (
     BANK,
     DATA_NODE,
     SHOP,

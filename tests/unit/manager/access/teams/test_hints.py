@@ -2,12 +2,12 @@
 
 import pytest
 
-from cluster.api.specs import DiscreteResource, GenericResource
-from cluster.api.teams import Team
-from docker_api.teams.denial_hints import denial_hint
 from manager.access.teams.hints import redact_hints, redact_node_details, replace_denied_command
 from manager.access.teams.scope import Scope, filter_snapshot
 from manager.scheduler.explain import explain_rejections
+from node_agent.docker_api.teams.denial_hints import denial_hint
+from shoal_common.api.access.teams import Team
+from shoal_common.api.specs import DiscreteResource, GenericResource
 from tests.unit.manager.allocator import test_plan as allocator
 from tests.unit.manager.scheduler.scheduler_helpers import GIB, after, node, service, waiting
 

@@ -3,13 +3,21 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.commands import ChangeTeams
-from cluster.api.errors import Forbidden, InvalidArgument
-from cluster.api.teams import PutMember, PutReceivers, PutTeam, RemoveTeam, RemoveUser, TeamChange, TeamRole
 from manager.access.teams.admission import authorize_changes
 from manager.controlapi.control import admit
 from manager.store.snapshot import Snapshot
+from shoal_common.api.access.teams import (
+    PutMember,
+    PutReceivers,
+    PutTeam,
+    RemoveTeam,
+    RemoveUser,
+    TeamChange,
+    TeamRole,
+)
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import ChangeTeams
+from shoal_common.api.errors import Forbidden, InvalidArgument
 from testkit.assertions import raises_code
 from tests.unit.manager.access.teams.test_scope import BANK, SHOP, ask, scope, swarm
 

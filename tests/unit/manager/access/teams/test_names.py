@@ -5,14 +5,19 @@ for Traefik.
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.cluster_spec import TRAEFIK_LABELS, ClusterSpec
-from cluster.api.commands import CreateNetwork, CreateService, RemoveNetwork, UpdateService
-from cluster.api.errors import Conflict, Forbidden
-from cluster.api.extensions import Extensions, Readiness
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.objects import Network, Service
-from cluster.api.specs import (
+from manager.access.teams.traefik import ANY_HOST, find_claimed_hosts
+from manager.controlapi.control import admit
+from manager.store.snapshot import Snapshot
+from manager.web.routes import should_use_traefik_labels
+from shoal_common.api.access.teams import Team, TeamRole
+from shoal_common.api.changes import Put
+from shoal_common.api.cluster_spec import TRAEFIK_LABELS, ClusterSpec
+from shoal_common.api.commands import CreateNetwork, CreateService, RemoveNetwork, UpdateService
+from shoal_common.api.errors import Conflict, Forbidden
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.objects import Network, Service
+from shoal_common.api.services.extensions import Extensions, Readiness
+from shoal_common.api.specs import (
     STACK_LABEL,
     ContainerSpec,
     NetworkAttachmentConfig,
@@ -20,11 +25,6 @@ from cluster.api.specs import (
     ReplicatedMode,
     ServiceMode,
 )
-from cluster.api.teams import Team, TeamRole
-from manager.access.teams.traefik import ANY_HOST, find_claimed_hosts
-from manager.controlapi.control import admit
-from manager.store.snapshot import Snapshot
-from manager.web.routes import should_use_traefik_labels
 from testkit.assertions import raises_code
 from testkit.snapshots import apply_changes
 from tests.unit.manager.access.teams.test_scope import (

@@ -5,9 +5,9 @@ from typing import Any, get_args, get_type_hints
 
 import msgspec
 
-from cluster.api.extensions import Extensions
-from cluster.api.run_options import RunOptions
-from cluster.api.specs import ConfigSpec, ContainerSpec, NetworkSpec, SecretSpec, ServiceSpec, TaskSpec
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.services.run_options import RunOptions
+from shoal_common.api.specs import ConfigSpec, ContainerSpec, NetworkSpec, SecretSpec, ServiceSpec, TaskSpec
 
 CHECKED = (ServiceSpec, TaskSpec, ContainerSpec, Extensions, RunOptions)
 """`manager.access.teams.services` refuses those of their members that it does not know."""

@@ -8,16 +8,20 @@ from contextlib import nullcontext
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.cluster_spec import ALLOW_HOST_PATHS_LABEL, TRAEFIK_FILES_LABEL, ClusterSpec
-from cluster.api.commands import CreateService, Renewal, UpdateConfigObject, UpdateService
-from cluster.api.errors import Forbidden, ShoalError
-from cluster.api.extensions import Extensions
-from cluster.api.objects import Cluster, Config, Node, Service, Task
-from cluster.api.reports import NodeDescription
-from cluster.api.run_options import RunOptions
-from cluster.api.secret_references import FileTarget
-from cluster.api.specs import (
+from manager.access.teams.services import check_container_access, check_log_access
+from manager.controlapi.control import admit
+from manager.dispatcher.assign import build_assigned_task
+from manager.store.snapshot import Snapshot
+from shoal_common.api.changes import Put
+from shoal_common.api.cluster_spec import ALLOW_HOST_PATHS_LABEL, TRAEFIK_FILES_LABEL, ClusterSpec
+from shoal_common.api.commands import CreateService, Renewal, UpdateConfigObject, UpdateService
+from shoal_common.api.errors import Forbidden, ShoalError
+from shoal_common.api.objects import Cluster, Config, Node, Service, Task
+from shoal_common.api.reports import NodeDescription
+from shoal_common.api.secret_references import FileTarget
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.services.run_options import RunOptions
+from shoal_common.api.specs import (
     ConfigReference,
     ConfigSpec,
     ContainerSpec,
@@ -30,10 +34,6 @@ from cluster.api.specs import (
     ServiceMode,
     VolumeOptions,
 )
-from manager.access.teams.services import check_container_access, check_log_access
-from manager.controlapi.control import admit
-from manager.dispatcher.assign import build_assigned_task
-from manager.store.snapshot import Snapshot
 from testkit.assertions import raises_code
 from testkit.snapshots import apply_changes
 from tests.unit.manager.access.teams.test_scope import ask, mounting, scope, service, swarm

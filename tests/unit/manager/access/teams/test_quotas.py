@@ -3,17 +3,17 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.commands import CreateService, PauseUpdate, UpdateService
-from cluster.api.errors import Forbidden
-from cluster.api.extensions import Extensions
-from cluster.api.objects import Task
-from cluster.api.reports import TaskStatus
-from cluster.api.specs import Limits, ReplicatedMode, Reservations, Resources, ServiceMode, ServiceSpec
-from cluster.api.states import TaskState
-from cluster.api.teams import Team
 from manager.controlapi.control import admit
 from manager.store.snapshot import Snapshot
+from shoal_common.api.access.teams import Team
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import CreateService, PauseUpdate, UpdateService
+from shoal_common.api.errors import Forbidden
+from shoal_common.api.objects import Task
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import Limits, ReplicatedMode, Reservations, Resources, ServiceMode, ServiceSpec
+from shoal_common.api.states import TaskState
 from testkit.assertions import raises_code
 from testkit.snapshots import apply_changes
 from tests.unit.manager.access.teams.test_scope import (

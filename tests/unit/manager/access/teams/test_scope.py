@@ -6,9 +6,15 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.certificates import AcmeOrder, IssuanceAttempt
-from cluster.api.changes import Put
-from cluster.api.commands import (
+from manager.access.teams.admission import redact_details
+from manager.access.teams.quotas import compute_quota_usage
+from manager.access.teams.scope import Scope, filter_snapshot, get_user_scope, infer_stack
+from manager.access.teams.services import check_container_access
+from manager.controlapi.control import admit
+from manager.store.snapshot import Snapshot
+from shoal_common.api.access.teams import PutTeam, Team, TeamRole, Teams
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import (
     AsUser,
     ChangeTeams,
     CreateConfig,
@@ -22,14 +28,25 @@ from cluster.api.commands import (
     UpdateService,
     UserCommand,
 )
-from cluster.api.errors import Forbidden, NotFound, ShoalError
-from cluster.api.extensions import Dependency, Device, DeviceRequest, Extensions
-from cluster.api.gitops import GitOpsState, Repository
-from cluster.api.objects import Certificate, Cluster, Config, Endpoint, Network, Node, Secret, Service, Task
-from cluster.api.reports import NodeDescription, TaskStatus
-from cluster.api.run_options import RunOptions
-from cluster.api.secret_references import FileTarget
-from cluster.api.specs import (
+from shoal_common.api.errors import Forbidden, NotFound, ShoalError
+from shoal_common.api.ingress.certificates import AcmeOrder, IssuanceAttempt
+from shoal_common.api.ingress.web import Web, WebRoute, WebSite
+from shoal_common.api.objects import (
+    Certificate,
+    Cluster,
+    Config,
+    Endpoint,
+    Network,
+    Node,
+    Secret,
+    Service,
+    Task,
+)
+from shoal_common.api.reports import NodeDescription, TaskStatus
+from shoal_common.api.secret_references import FileTarget
+from shoal_common.api.services.extensions import Dependency, Device, DeviceRequest, Extensions
+from shoal_common.api.services.run_options import RunOptions
+from shoal_common.api.specs import (
     IPAM,
     STACK_LABEL,
     ConfigSpec,
@@ -58,16 +75,9 @@ from cluster.api.specs import (
     TaskSpec,
     VolumeOptions,
 )
-from cluster.api.specs import Limits as ResourceLimits
-from cluster.api.states import Role
-from cluster.api.teams import PutTeam, Team, TeamRole, Teams
-from cluster.api.web import Web, WebRoute, WebSite
-from manager.access.teams.admission import redact_details
-from manager.access.teams.quotas import compute_quota_usage
-from manager.access.teams.scope import Scope, filter_snapshot, get_user_scope, infer_stack
-from manager.access.teams.services import check_container_access
-from manager.controlapi.control import admit
-from manager.store.snapshot import Snapshot
+from shoal_common.api.specs import Limits as ResourceLimits
+from shoal_common.api.stacks.gitops import GitOpsState, Repository
+from shoal_common.api.states import Role
 from testkit.assertions import raises_code
 from testkit.snapshots import apply_changes, snapshot_with
 

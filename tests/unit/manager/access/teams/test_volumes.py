@@ -5,8 +5,12 @@ from typing import get_args
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.commands import (
+from manager.access.teams.admission import authorize_changes, authorize_command
+from manager.access.teams.scope import can_view_backup, filter_snapshot
+from manager.access.teams.services import check_service_policy, check_volume_access
+from manager.store.snapshot import Snapshot
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import (
     BackUpVolume,
     RemoveStack,
     RestoreVolume,
@@ -15,15 +19,11 @@ from cluster.api.commands import (
     StopVolumeJob,
     UserCommand,
 )
-from cluster.api.errors import Forbidden, NotFound
-from cluster.api.extensions import Extensions
-from cluster.api.objects import Node, NodeDescription, Service, Volume
-from cluster.api.specs import ContainerSpec, DriverConfig, Mount
-from cluster.api.volumes import BackupRun, VolumeBackup
-from manager.access.teams.admission import authorize_changes, authorize_command
-from manager.access.teams.scope import can_view_backup, filter_snapshot
-from manager.access.teams.services import check_service_policy, check_volume_access
-from manager.store.snapshot import Snapshot
+from shoal_common.api.errors import Forbidden, NotFound
+from shoal_common.api.objects import Node, NodeDescription, Service, Volume
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import ContainerSpec, DriverConfig, Mount
+from shoal_common.api.storage.volumes import BackupRun, VolumeBackup
 from testkit.assertions import raises_code
 from testkit.snapshots import apply_changes
 from tests.unit.manager.access.teams.test_scope import scope, service, swarm

@@ -5,12 +5,12 @@ for those for long.
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.autoscale import Autoscale
-from cluster.api.contracts import AutoscaleReport
-from cluster.api.extensions import Extensions
-from cluster.api.specs import Placement, ServiceSpec
 from manager.diagnostics.checks.autoscaling import is_at_max_replicas
 from manager.diagnostics.problem import Problem
+from shoal_common.api.contracts import AutoscaleReport
+from shoal_common.api.services.autoscale import Autoscale
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import Placement, ServiceSpec
 from tests.remedies.admission import status
 from tests.unit.manager.assertions import assert_problem
 from tests.unit.manager.orchestrator.conftest import World, web

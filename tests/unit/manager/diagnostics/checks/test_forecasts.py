@@ -5,19 +5,19 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.certificates import ACME_EMAIL_LABEL as ACME_EMAIL
-from cluster.api.certificates import AcmeFailure, AcmeFailureKind, IssuanceAttempt
-from cluster.api.changes import Put
-from cluster.api.extensions import Extensions
-from cluster.api.objects import Certificate, Endpoint, Volume
-from cluster.api.specs import SECOND, ContainerSpec, Limits, Mount, Resources
-from cluster.api.states import NodeState, TaskState
-from cluster.api.volumes import VolumeBackup
-from cluster.api.web import WebRoute, WebSite
-from docker_api.resources.status import build_status_json
 from manager.diagnostics.checks.forecasts import DAY, forecast_problems
 from manager.load.utilization_history import CapacityResource, Forecast
 from manager.web.certificates.plan import get_acme_settings
+from node_agent.docker_api.resources.status import build_status_json
+from shoal_common.api.changes import Put
+from shoal_common.api.ingress.certificates import ACME_EMAIL_LABEL as ACME_EMAIL
+from shoal_common.api.ingress.certificates import AcmeFailure, AcmeFailureKind, IssuanceAttempt
+from shoal_common.api.ingress.web import WebRoute, WebSite
+from shoal_common.api.objects import Certificate, Endpoint, Volume
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import SECOND, ContainerSpec, Limits, Mount, Resources
+from shoal_common.api.states import NodeState, TaskState
+from shoal_common.api.storage.volumes import VolumeBackup
 from tests.unit.manager.assertions import assert_problem, assert_wording
 from tests.unit.manager.orchestrator.conftest import World, web
 

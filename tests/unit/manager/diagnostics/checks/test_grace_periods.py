@@ -5,13 +5,13 @@ from datetime import UTC, datetime
 import pytest
 from msgspec.structs import replace
 
-from cli.commands.status import format_status
-from cluster.api.changes import Put
-from cluster.api.extensions import Extensions
-from cluster.api.features import READINESS_TIMES
-from cluster.api.specs import SECOND, RestartPolicy
-from cluster.api.states import TaskState
-from docker_api.resources.status import status_to_json
+from node_agent.docker_api.resources.status import status_to_json
+from shoal.cli.commands.status import format_status
+from shoal_common.api.changes import Put
+from shoal_common.api.features import READINESS_TIMES
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import SECOND, RestartPolicy
+from shoal_common.api.states import TaskState
 from tests.remedies.admission import status
 from tests.unit.manager.orchestrator.conftest import World, runs, web
 

@@ -2,10 +2,10 @@
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.extensions import Extensions
 from manager.deployments.images import list_node_local_images
 from manager.diagnostics.checks.images import list_prunable_images
+from shoal_common.api.changes import Put
+from shoal_common.api.services.extensions import Extensions
 from tests.remedies.admission import status
 from tests.unit.manager.assertions import assert_problem, assert_wording
 from tests.unit.manager.orchestrator.conftest import World, web

@@ -7,14 +7,14 @@ from datetime import UTC, datetime
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.extensions import Dependency, Extensions
-from cluster.api.objects import JobStatus
-from cluster.api.reports import ContainerStatus
-from cluster.api.schedules import JobRun, JobRuns, RunState, Schedule
-from cluster.api.specs import ReplicatedJobMode, ServiceMode
-from cluster.api.states import TaskState
 from manager.diagnostics.problem import Problem
+from shoal_common.api.changes import Put
+from shoal_common.api.objects import JobStatus
+from shoal_common.api.reports import ContainerStatus
+from shoal_common.api.services.extensions import Dependency, Extensions
+from shoal_common.api.services.schedules import JobRun, JobRuns, RunState, Schedule
+from shoal_common.api.specs import ReplicatedJobMode, ServiceMode
+from shoal_common.api.states import TaskState
 from tests.remedies.admission import of_service, status
 from tests.unit.manager.assertions import assert_problem, assert_wording
 from tests.unit.manager.orchestrator.conftest import World, runs, web

@@ -2,8 +2,8 @@
 
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.states import NodeState
+from shoal_common.api.changes import Put
+from shoal_common.api.states import NodeState
 from tests.remedies.admission import status
 from tests.unit.manager.assertions import assert_problem, assert_wording
 from tests.unit.manager.orchestrator.conftest import World

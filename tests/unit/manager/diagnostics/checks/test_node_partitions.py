@@ -5,17 +5,17 @@ noticed.
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.objects import Cluster, NodeStatus, RaftMember
-from cluster.api.reports import NodeDescription
-from cluster.api.specs import NodeSpec
-from cluster.api.states import NodeState, Role
-from cluster.api.wireguard import WireGuardStatus
-from data_plane.problem_reporter import describe_lost_address
 from manager.leader.membership import mark_node_left
+from shoal_common.api.changes import Put
+from shoal_common.api.network.wireguard import WireGuardStatus
+from shoal_common.api.objects import Cluster, NodeStatus, RaftMember
+from shoal_common.api.reports import NodeDescription
+from shoal_common.api.specs import NodeSpec
+from shoal_common.api.states import NodeState, Role
 from tests.remedies.admission import status
 from tests.unit.manager.assertions import assert_problem, assert_wording
 from tests.unit.manager.orchestrator.conftest import World
+from worker.data_plane.problem_reporter import describe_lost_address
 
 
 def say(world: World, name: str, *unreachable: str, level: int = 8) -> None:

@@ -5,14 +5,18 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.cluster_spec import EncryptionConfig
-from cluster.api.extensions import Dependency, Device, Extensions
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.hooks import Hook
-from cluster.api.objects import JobStatus, NodeStatus, RaftMember, Task, UpdateStatus, Volume
-from cluster.api.reports import MANAGER_FAILURE_PREFIX, ContainerStatus
-from cluster.api.specs import (
+from manager.diagnostics.checks.managers import UNREACHABLE_MANAGERS_PREFIX, list_unreachable_managers
+from manager.diagnostics.checks.placement import has_node_local_data
+from manager.diagnostics.explain_service import explain_unschedulable_update
+from manager.diagnostics.problem import Problem, RemediationAction, format_name_list
+from shoal_common.api.changes import Put
+from shoal_common.api.cluster_spec import EncryptionConfig
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.objects import JobStatus, NodeStatus, RaftMember, Task, UpdateStatus, Volume
+from shoal_common.api.reports import MANAGER_FAILURE_PREFIX, ContainerStatus
+from shoal_common.api.services.extensions import Dependency, Device, Extensions
+from shoal_common.api.services.hooks import Hook
+from shoal_common.api.specs import (
     IPAM,
     SECOND,
     ContainerSpec,
@@ -35,13 +39,9 @@ from cluster.api.specs import (
     UpdateConfig,
     VolumeOptions,
 )
-from cluster.api.states import Availability, NodeState, Role, TaskState, UpdateState
-from cluster.api.volume_replicas import VolumeFailover, VolumeReplica
-from cluster.api.volumes import RestorePhase, VolumeBackup, VolumeRestore
-from manager.diagnostics.checks.managers import UNREACHABLE_MANAGERS_PREFIX, list_unreachable_managers
-from manager.diagnostics.checks.placement import has_node_local_data
-from manager.diagnostics.explain_service import explain_unschedulable_update
-from manager.diagnostics.problem import Problem, RemediationAction, format_name_list
+from shoal_common.api.states import Availability, NodeState, Role, TaskState, UpdateState
+from shoal_common.api.storage.volume_replicas import VolumeFailover, VolumeReplica
+from shoal_common.api.storage.volumes import RestorePhase, VolumeBackup, VolumeRestore
 from tests.remedies.admission import of_service, status
 from tests.unit.manager.assertions import assert_problem, assert_wording
 from tests.unit.manager.orchestrator.conftest import Script, World, runs, web

@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.objects import Cluster
+from shoal_common.api.changes import Put
+from shoal_common.api.objects import Cluster
 from tests.remedies.admission import status
 from tests.unit.manager.orchestrator.conftest import World
 

@@ -3,11 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put, TaskChange
-from cluster.api.objects import Network
-from cluster.api.port_mismatch import Listeners, find_port_mismatch
-from cluster.api.specs import EndpointSpec, NetworkSpec, PortConfig
 from manager.diagnostics.checks.slot_scan import SLOW_START_THRESHOLD
+from shoal_common.api.changes import Put, TaskChange
+from shoal_common.api.network.port_mismatch import Listeners, find_port_mismatch
+from shoal_common.api.objects import Network
+from shoal_common.api.specs import EndpointSpec, NetworkSpec, PortConfig
 from tests.remedies.admission import of_service, status
 from tests.unit.manager.assertions import assert_problem, assert_wording
 from tests.unit.manager.orchestrator.conftest import World, web

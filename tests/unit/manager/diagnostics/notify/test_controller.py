@@ -9,23 +9,23 @@ from random import Random
 
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.changes import Put, Remove
-from cluster.api.cluster_spec import ClusterSpec
-from cluster.api.errors import StaleSnapshot
-from cluster.api.features import FEATURE_LEVEL, FORECASTS
-from cluster.api.notifications import NOTIFY_LABEL, Notification, ReceiverAddress
-from cluster.api.objects import Cluster, Network, Node, NodeStatus, Secret, Service
-from cluster.api.reports import NodeDescription
-from cluster.api.specs import NetworkSpec, SecretSpec, ServiceSpec
-from cluster.api.states import Kind, NodeState
-from cluster.api.teams import Team, Teams
 from manager.diagnostics.notify.controller import MAX_REJECTIONS_UNVERIFIED, Notifier, send_test_notifications
 from manager.diagnostics.notify.delivery import DeliveryError
 from manager.load.utilization_history import CapacityResource, Forecast
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.access.teams import Team, Teams
+from shoal_common.api.changes import Put, Remove
+from shoal_common.api.cluster_spec import ClusterSpec
+from shoal_common.api.errors import StaleSnapshot
+from shoal_common.api.features import FEATURE_LEVEL, FORECASTS
+from shoal_common.api.objects import Cluster, Network, Node, NodeStatus, Secret, Service
+from shoal_common.api.operations.notifications import NOTIFY_LABEL, Notification, ReceiverAddress
+from shoal_common.api.reports import NodeDescription
+from shoal_common.api.specs import NetworkSpec, SecretSpec, ServiceSpec
+from shoal_common.api.states import Kind, NodeState
 from testkit.memory_proposer import MemoryProposer
 from tests.remedies.admission import status
 from tests.unit.manager.assertions import assert_problem, assert_wording

@@ -11,9 +11,9 @@ from collections.abc import Mapping
 
 import pytest
 
-from cluster.api.notifications import Alert, Notification, parse_receiver_address
-from cluster.http.trust import apply_docker_verify_flags
 from manager.diagnostics.notify.delivery import DeliveryError, send_notification
+from shoal_common.api.operations.notifications import Alert, Notification, parse_receiver_address
+from shoal_common.http.trust import apply_docker_verify_flags
 from testkit.certificates import Authority
 from testkit.notification_sink import Request, http_server, mail_server
 

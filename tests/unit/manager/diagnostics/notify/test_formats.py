@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from cluster.api.notifications import (
+from manager.diagnostics.notify.formats import build_email, build_webhook_request, format_lines, format_title
+from shoal_common.api.operations.notifications import (
     NOTIFY_LABEL,
     Alert,
     Notification,
@@ -18,8 +19,7 @@ from cluster.api.notifications import (
     parse_receiver_address,
     receivers_from_labels,
 )
-from cluster.api.specs import SECOND
-from manager.diagnostics.notify.formats import build_email, build_webhook_request, format_lines, format_title
+from shoal_common.api.specs import SECOND
 from tests.unit.manager.assertions import assert_wording
 
 SINCE = 1_700_000_000 * SECOND

@@ -11,9 +11,9 @@ import pytest
 import uvloop
 from aiosmtpd.smtp import SMTP, AuthResult
 
-from cluster.http.dial import connect_socket
-from cluster.http.trust import apply_docker_verify_flags
 from manager.diagnostics.notify.mail import Mail, MailRejected, send_mail
+from shoal_common.http.dial import connect_socket
+from shoal_common.http.trust import apply_docker_verify_flags
 from testkit.certificates import Authority
 
 HOST = "127.0.0.1"

@@ -9,16 +9,6 @@ from random import Random
 
 import pytest
 
-from cluster.api.notifications import (
-    Alert,
-    DeliveryFailure,
-    Notification,
-    NotificationEvent,
-    NotificationState,
-    Receiver,
-)
-from cluster.api.specs import SECOND
-from cluster.api.states import Kind
 from manager.diagnostics.checks.receivers import DROPPED_REPORT_PERIOD
 from manager.diagnostics.notify.plan import (
     FIRING_DELAY,
@@ -33,6 +23,16 @@ from manager.diagnostics.notify.plan import (
     update_timers,
 )
 from manager.diagnostics.problem import Problem
+from shoal_common.api.operations.notifications import (
+    Alert,
+    DeliveryFailure,
+    Notification,
+    NotificationEvent,
+    NotificationState,
+    Receiver,
+)
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import Kind
 from tests.unit.manager.assertions import assert_wording
 from tests.unit.manager.orchestrator.conftest import World, web
 

@@ -5,19 +5,24 @@ is under way.
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.api.assignment import NodeUsage, TaskUsage
-from cluster.api.autoscale import LABEL_CPU_TARGET, Autoscale, is_external_autoscaler, resolve_autoscale
-from cluster.api.changes import Change, Put, Scale
-from cluster.api.extensions import Extensions
-from cluster.api.objects import Cluster, Node, NodeStatus, Service, Task, UpdateStatus
-from cluster.api.reports import TaskStatus
-from cluster.api.specs import ContainerSpec, ReplicatedMode, ServiceMode, ServiceSpec, TaskSpec
-from cluster.api.states import NodeState, TaskState, UpdateState
 from manager.dispatcher.usages import UsageCache
 from manager.load.autoscaler.controller import EVALUATION_INTERVAL, METRICS_TTL, UPDATE_IDLE_AFTER, Autoscaler
 from manager.loops.leader_loop import StoreDelta
 from manager.store.snapshot import EMPTY_SNAPSHOT, Changes, Snapshot
+from shoal_common.aio.clock import ManualClock
+from shoal_common.api.assignment import NodeUsage, TaskUsage
+from shoal_common.api.changes import Change, Put, Scale
+from shoal_common.api.objects import Cluster, Node, NodeStatus, Service, Task, UpdateStatus
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.services.autoscale import (
+    LABEL_CPU_TARGET,
+    Autoscale,
+    is_external_autoscaler,
+    resolve_autoscale,
+)
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import ContainerSpec, ReplicatedMode, ServiceMode, ServiceSpec, TaskSpec
+from shoal_common.api.states import NodeState, TaskState, UpdateState
 from testkit.assertions import GoldenTable
 from testkit.snapshots import apply_changes
 

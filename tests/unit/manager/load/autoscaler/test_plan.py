@@ -8,9 +8,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.api.assignment import TaskLoad, TaskUsage
-from cluster.api.autoscale import Autoscale
-from cluster.api.specs import SECOND, Limits, Reservations, Resources
 from manager.load.autoscaler.plan import RecommendationHistory, ScalingDecision, decide_replicas
 from manager.load.autoscaler.readings import (
     MAX_RECOMMENDED_REPLICAS,
@@ -19,6 +16,9 @@ from manager.load.autoscaler.readings import (
     evaluate_targets,
     format_metric,
 )
+from shoal_common.api.assignment import TaskLoad, TaskUsage
+from shoal_common.api.services.autoscale import Autoscale
+from shoal_common.api.specs import SECOND, Limits, Reservations, Resources
 from testkit.assertions import GoldenTable, mentions
 
 GOLDEN = GoldenTable("autoscaler_status")

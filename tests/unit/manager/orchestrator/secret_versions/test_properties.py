@@ -5,17 +5,17 @@ rollback is kept.
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.api.changes import Put
-from cluster.api.commands import Command, CreateService, Renewal, UpdateSecret, UpdateService
-from cluster.api.errors import FailedPrecondition
-from cluster.api.objects import Secret
-from cluster.api.secret_references import FileTarget, SecretReference
-from cluster.api.specs import ContainerSpec, SecretSpec, ServiceSpec, TaskSpec
 from manager.controlapi.control import admit
 from manager.orchestrator.secret_versions.plan import plan_version_gc, plan_version_rollout
 from manager.store.secret_history import get_version_data
 from manager.store.secret_versions import get_file_references
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import Command, CreateService, Renewal, UpdateSecret, UpdateService
+from shoal_common.api.errors import FailedPrecondition
+from shoal_common.api.objects import Secret
+from shoal_common.api.secret_references import FileTarget, SecretReference
+from shoal_common.api.specs import ContainerSpec, SecretSpec, ServiceSpec, TaskSpec
 from testkit.snapshots import apply_changes
 
 SECRETS, SERVICES = ("x0", "x1"), ("s0", "s1")

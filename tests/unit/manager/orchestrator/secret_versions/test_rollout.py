@@ -5,8 +5,17 @@ it in place if they are set to.
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put, TaskChange
-from cluster.api.commands import (
+from manager.controlapi.control import admit
+from manager.orchestrator.secret_versions.plan import plan_version_gc, plan_version_rollout
+from manager.orchestrator.secret_versions.usage import (
+    explain_version_status,
+    get_task_versions,
+    list_version_usage,
+)
+from manager.store.secret_history import get_version_data
+from manager.store.secret_versions import get_file_references
+from shoal_common.api.changes import Put, TaskChange
+from shoal_common.api.commands import (
     CreateService,
     PauseUpdate,
     RemoveSecret,
@@ -15,13 +24,13 @@ from cluster.api.commands import (
     UpdateSecret,
     UpdateService,
 )
-from cluster.api.errors import InvalidArgument, ShoalError
-from cluster.api.extensions import Extensions
-from cluster.api.feature_gates import feature_for_changes
-from cluster.api.features import DATA_VERSIONS, FEATURE_LEVEL
-from cluster.api.objects import Config, Secret, Task
-from cluster.api.secret_references import ConfigReference, FileTarget, SecretReference
-from cluster.api.specs import (
+from shoal_common.api.errors import InvalidArgument, ShoalError
+from shoal_common.api.feature_gates import feature_for_changes
+from shoal_common.api.features import DATA_VERSIONS, FEATURE_LEVEL
+from shoal_common.api.objects import Config, Secret, Task
+from shoal_common.api.secret_references import ConfigReference, FileTarget, SecretReference
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import (
     ConfigSpec,
     ContainerSpec,
     Mount,
@@ -33,17 +42,8 @@ from cluster.api.specs import (
     UpdateConfig,
     VolumeOptions,
 )
-from cluster.api.states import Kind, TaskState
-from cluster.api.volumes import STICKY_LABEL
-from manager.controlapi.control import admit
-from manager.orchestrator.secret_versions.plan import plan_version_gc, plan_version_rollout
-from manager.orchestrator.secret_versions.usage import (
-    explain_version_status,
-    get_task_versions,
-    list_version_usage,
-)
-from manager.store.secret_history import get_version_data
-from manager.store.secret_versions import get_file_references
+from shoal_common.api.states import Kind, TaskState
+from shoal_common.api.storage.volumes import STICKY_LABEL
 from testkit.assertions import raises_code
 from tests.unit.manager.assertions import assert_wording
 

@@ -4,18 +4,18 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.assignment import LogChunk, LogStreamRequest
-from cluster.api.changes import Change, Put
-from cluster.api.contracts import Ack, Caller
-from cluster.api.errors import ShoalError
-from cluster.api.objects import Node, NodeStatus, Task
-from cluster.api.reports import ContainerStatus, NodeDescription, TaskStatus
-from cluster.api.states import NodeState, Role, TaskState
 from manager.store.store import Store
 from manager.streams.logs.broker import LogBroker
 from manager.streams.logs.selection import LogRequest
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.assignment import LogChunk, LogStreamRequest
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.contracts import Ack, Caller
+from shoal_common.api.errors import ShoalError
+from shoal_common.api.objects import Node, NodeStatus, Task
+from shoal_common.api.reports import ContainerStatus, NodeDescription, TaskStatus
+from shoal_common.api.states import NodeState, Role, TaskState
 from testkit.memory_proposer import MemoryProposer
 
 

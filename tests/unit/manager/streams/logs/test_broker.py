@@ -7,8 +7,11 @@ from collections.abc import Awaitable, Callable, Collection
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.supervise import background
-from cluster.api.assignment import (
+from manager.store.snapshot import Snapshot
+from manager.streams.logs.selection import LogRequest, RemovedSelector, ServiceSelector, TaskSelector
+from manager.streams.logs.subscription import MIN_CREDIT_BYTES, WINDOW_BYTES
+from shoal_common.aio.supervise import background
+from shoal_common.api.assignment import (
     LOG_CHUNK_OVERHEAD,
     Credit,
     LogChunk,
@@ -16,20 +19,17 @@ from cluster.api.assignment import (
     LogStreamRequest,
     TaskLogOptions,
 )
-from cluster.api.changes import Put, Remove, TaskChange
-from cluster.api.cluster_spec import ClusterSpec
-from cluster.api.contracts import Ack, Caller
-from cluster.api.errors import Forbidden, NoLeader, TooLarge
-from cluster.api.features import REQUEST_LOGS, RETAINED_LOGS
-from cluster.api.log_retention import KEEP_LOGS
-from cluster.api.objects import Cluster, Node, NodeStatus, Service
-from cluster.api.reports import NodeDescription, TaskStatus
-from cluster.api.specs import ServiceSpec
-from cluster.api.states import Kind, NodeState, Role, TaskState
-from cluster.formats.docker_logs import format_log_context
-from manager.store.snapshot import Snapshot
-from manager.streams.logs.selection import LogRequest, RemovedSelector, ServiceSelector, TaskSelector
-from manager.streams.logs.subscription import MIN_CREDIT_BYTES, WINDOW_BYTES
+from shoal_common.api.changes import Put, Remove, TaskChange
+from shoal_common.api.cluster_spec import ClusterSpec
+from shoal_common.api.contracts import Ack, Caller
+from shoal_common.api.errors import Forbidden, NoLeader, TooLarge
+from shoal_common.api.features import REQUEST_LOGS, RETAINED_LOGS
+from shoal_common.api.objects import Cluster, Node, NodeStatus, Service
+from shoal_common.api.reports import NodeDescription, TaskStatus
+from shoal_common.api.services.log_retention import KEEP_LOGS
+from shoal_common.api.specs import ServiceSpec
+from shoal_common.api.states import Kind, NodeState, Role, TaskState
+from shoal_common.formats.docker_logs import format_log_context
 from testkit.assertions import GoldenTable
 from tests.unit.manager.streams.logs.broker_rig import Client, Publisher, Scene, node, task
 

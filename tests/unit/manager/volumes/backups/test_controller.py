@@ -9,23 +9,28 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.changes import Put, TaskChange
-from cluster.api.commands import BackUpVolume, Command, RestoreVolume, StopVolumeJob
-from cluster.api.errors import FailedPrecondition, ShoalError, Unavailable
-from cluster.api.extensions import Extensions
-from cluster.api.ids import Id
-from cluster.api.objects import Task, Volume
-from cluster.api.reports import TaskStatus
-from cluster.api.states import TaskState
-from cluster.api.volume_backups import BACKUP_DAMAGED, OP_BACKUP, OP_STAGE_RESTORE, BackupProgress
-from cluster.api.volume_transfer import VolumeInfo, VolumeRequest
-from cluster.api.volumes import RestorePhase, VolumeBackup
 from manager.controlapi.control import admit
 from manager.store.store import Store
 from manager.volumes.backups.controller import BACKUP_RETRY_DELAY, LOAD_RETRY_TIMEOUT, BackupController
 from manager.volumes.freezes import RecentFreezes
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.changes import Put, TaskChange
+from shoal_common.api.commands import BackUpVolume, Command, RestoreVolume, StopVolumeJob
+from shoal_common.api.errors import FailedPrecondition, ShoalError, Unavailable
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Task, Volume
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.states import TaskState
+from shoal_common.api.storage.volume_backups import (
+    BACKUP_DAMAGED,
+    OP_BACKUP,
+    OP_STAGE_RESTORE,
+    BackupProgress,
+)
+from shoal_common.api.storage.volume_transfer import VolumeInfo, VolumeRequest
+from shoal_common.api.storage.volumes import RestorePhase, VolumeBackup
 from testkit.assertions import mentions
 from testkit.memory_proposer import MemoryProposer
 from tests.unit.manager.volumes.backups.test_restores import DUMP, Restoring

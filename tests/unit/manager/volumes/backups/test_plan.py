@@ -7,18 +7,18 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.commands import BackUpVolume, CreateService, StopVolumeJob, UpdateService
-from cluster.api.errors import FailedPrecondition, NotFound
-from cluster.api.extensions import Extensions
-from cluster.api.specs import SECOND, ServiceSpec
-from cluster.api.states import NodeState, TaskState
-from cluster.api.volumes import VolumeBackup
 from manager.controlapi.backup_repository import require_backup_repository
 from manager.controlapi.control import admit
 from manager.volumes.backups import plan
 from manager.volumes.backups.commands import build_dump_command
 from manager.volumes.backups.plan import DAY, BackupSource
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import BackUpVolume, CreateService, StopVolumeJob, UpdateService
+from shoal_common.api.errors import FailedPrecondition, NotFound
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import SECOND, ServiceSpec
+from shoal_common.api.states import NodeState, TaskState
+from shoal_common.api.storage.volumes import VolumeBackup
 from testkit.assertions import GoldenTable, mentions, raises_code
 from tests.remedies.admission import status
 from tests.unit.manager.volumes.backups.test_restores import Restoring

@@ -3,8 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.commands import (
+from manager.store.backup_policies import get_backup_policy
+from manager.volumes.backups import plan, restores
+from manager.volumes.schedules import find_scheduled_backups
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import (
     CreateService,
     DeployStack,
     RebuildReplica,
@@ -12,13 +15,10 @@ from cluster.api.commands import (
     SetBackupPolicy,
     UpdateService,
 )
-from cluster.api.errors import Conflict, InvalidArgument
-from cluster.api.extensions import Extensions
-from cluster.api.specs import StackSpec
-from cluster.api.volume_backups import DEFAULT_RETENTION
-from manager.store.backup_policies import get_backup_policy
-from manager.volumes.backups import plan, restores
-from manager.volumes.schedules import find_scheduled_backups
+from shoal_common.api.errors import Conflict, InvalidArgument
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import StackSpec
+from shoal_common.api.storage.volume_backups import DEFAULT_RETENTION
 from testkit.assertions import raises_code
 from tests.remedies.admission import status
 from tests.unit.manager.volumes.backups.test_plan import HOUR, MADE, Saving

@@ -6,18 +6,18 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.errors import FailedPrecondition, Forbidden, NotFound
-from cluster.api.project_data import DIRECTORY_LABEL
-from cluster.api.specs import STACK_LABEL, Mount, VolumeOptions
-from cluster.api.teams import Team, TeamRole, Teams
-from docker_api.http.messages import Query
-from docker_api.resources.service_restores import ServiceRestoreHandlers
-from docker_api.teams.swarm import TeamSwarm
 from manager.access.teams.scope import get_user_scope
 from manager.controlapi.control import admit
 from manager.controlapi.volumes import collect_volume_warnings
 from manager.store.volumes import get_dump_volume
+from node_agent.docker_api.http.messages import Query
+from node_agent.docker_api.resources.service_restores import ServiceRestoreHandlers
+from node_agent.docker_api.teams.swarm import TeamSwarm
+from shoal_common.api.access.teams import Team, TeamRole, Teams
+from shoal_common.api.changes import Put
+from shoal_common.api.errors import FailedPrecondition, Forbidden, NotFound
+from shoal_common.api.specs import STACK_LABEL, Mount, VolumeOptions
+from shoal_common.api.stacks.project_data import DIRECTORY_LABEL
 from testkit.assertions import mentions, raises_code
 from tests.unit.manager.volumes.backups.test_service_restores import RestoreWorld
 from tests.unit.manager.volumes.stateful_world import STATEFUL, STATELESS, db, with_mounts

@@ -8,18 +8,6 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Change, Put
-from cluster.api.cluster_spec import ClusterSpec
-from cluster.api.commands import RestoreVolume, StopVolumeJob
-from cluster.api.errors import Conflict, FailedPrecondition, ShoalError, Unavailable
-from cluster.api.extensions import Extensions
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.objects import Secret, Task, Volume
-from cluster.api.specs import SecretSpec
-from cluster.api.states import Availability, NodeState, TaskState
-from cluster.api.volume_replicas import VolumeReplica
-from cluster.api.volume_transfer import VolumeInfo
-from cluster.api.volumes import RestorePhase, VolumeBackup
 from manager.controlapi.backups import find_colocated_volumes
 from manager.controlapi.control import admit
 from manager.orchestrator.volatile_state import VolatileState
@@ -39,6 +27,18 @@ from manager.volumes.backups.restores import (
     require_restore,
 )
 from manager.volumes.moves import plan as moves
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.cluster_spec import ClusterSpec
+from shoal_common.api.commands import RestoreVolume, StopVolumeJob
+from shoal_common.api.errors import Conflict, FailedPrecondition, ShoalError, Unavailable
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.objects import Secret, Task, Volume
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import SecretSpec
+from shoal_common.api.states import Availability, NodeState, TaskState
+from shoal_common.api.storage.volume_replicas import VolumeReplica
+from shoal_common.api.storage.volume_transfer import VolumeInfo
+from shoal_common.api.storage.volumes import RestorePhase, VolumeBackup
 from testkit.assertions import GoldenTable, mentions, raises_code
 from tests.unit.manager.volumes.volume_world import VolumeWorld, database
 

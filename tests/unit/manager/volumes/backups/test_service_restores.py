@@ -3,22 +3,22 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import TaskChange
-from cluster.api.commands import RestoreService, RestoreVolume
-from cluster.api.errors import FailedPrecondition, NotFound
-from cluster.api.states import NodeState
-from cluster.api.volume_transfer import VolumeInfo
-from cluster.api.volumes import EMPTY_BACKUP, VolumeBackup
-from docker_api.resources.service_restores import (
-    RestoreSelection,
-    select_previous_files,
-    select_service_backups,
-)
 from manager.dispatcher.assign import build_assigned_task
 from manager.store.service_backups import is_replica_lagging
 from manager.volumes.backups import restores
 from manager.volumes.backups.nodes import RepositoryBackup
 from manager.volumes.backups.restores import Finish, LoadDumps, RestoreProgress, RollBack, StopTasks, Wait
+from node_agent.docker_api.resources.service_restores import (
+    RestoreSelection,
+    select_previous_files,
+    select_service_backups,
+)
+from shoal_common.api.changes import TaskChange
+from shoal_common.api.commands import RestoreService, RestoreVolume
+from shoal_common.api.errors import FailedPrecondition, NotFound
+from shoal_common.api.states import NodeState
+from shoal_common.api.storage.volume_transfer import VolumeInfo
+from shoal_common.api.storage.volumes import EMPTY_BACKUP, VolumeBackup
 from testkit.assertions import mentions, raises_code
 from tests.unit.manager.volumes.stateful_world import STATEFUL, db
 from tests.unit.manager.volumes.test_cluster_backups import WITH_DUMPS, World

@@ -3,25 +3,6 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put
-from cluster.api.commands import CancelVolumeMove, MoveVolume, ReleaseVolumeCopy, SetVolumePrimary
-from cluster.api.errors import Conflict, FailedPrecondition, NotFound, ShoalError, Unavailable
-from cluster.api.extensions import Extensions
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.objects import Volume
-from cluster.api.reports import ContainerStatus
-from cluster.api.specs import (
-    ContainerSpec,
-    Mount,
-    Placement,
-    Reservations,
-    Resources,
-    ServiceSpec,
-    VolumeOptions,
-)
-from cluster.api.states import Availability, NodeState, TaskState
-from cluster.api.volume_transfer import VolumeInfo
-from cluster.api.volumes import DRAIN_VOLUMES, STICKY_LABEL, StaleCopy, VolumeBackup, VolumeRestore
 from manager.controlapi.control import admit
 from manager.controlapi.volumes import release_volume_copy, remove_terminated_tasks
 from manager.store.volume_stops import plan_stop_tasks
@@ -37,6 +18,31 @@ from manager.volumes.moves.plan import (
     StopTasks,
     Switch,
     Wait,
+)
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import CancelVolumeMove, MoveVolume, ReleaseVolumeCopy, SetVolumePrimary
+from shoal_common.api.errors import Conflict, FailedPrecondition, NotFound, ShoalError, Unavailable
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.objects import Volume
+from shoal_common.api.reports import ContainerStatus
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import (
+    ContainerSpec,
+    Mount,
+    Placement,
+    Reservations,
+    Resources,
+    ServiceSpec,
+    VolumeOptions,
+)
+from shoal_common.api.states import Availability, NodeState, TaskState
+from shoal_common.api.storage.volume_transfer import VolumeInfo
+from shoal_common.api.storage.volumes import (
+    DRAIN_VOLUMES,
+    STICKY_LABEL,
+    StaleCopy,
+    VolumeBackup,
+    VolumeRestore,
 )
 from testkit.assertions import GoldenTable, mentions, raises_code
 from tests.remedies.admission import of_service, status

@@ -2,8 +2,8 @@
 
 import pytest
 
-from cluster.api.volume_transfer import CopyProgress, OperationResult
 from manager.volumes.moves.transfer import find_root_cause
+from shoal_common.api.storage.volume_transfer import CopyProgress, OperationResult
 
 FULL = 'rsync: [receiver] write failed on "/v/big": No space left on device (28)'
 UNREADABLE = 'rsync: [sender] read errors mapping "/v/big": Input/output error (5)'

@@ -6,21 +6,21 @@ from contextlib import asynccontextmanager
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put, Remove, TaskChange
-from cluster.api.commands import CancelVolumeMove, MoveVolume, ReplicateVolume, SetVolumePrimary
-from cluster.api.errors import StaleSnapshot
-from cluster.api.extensions import Extensions
-from cluster.api.features import FENCING
-from cluster.api.hooks import HookRun
-from cluster.api.maintenance import Maintenance, NodeReboot, Reboot, RebootPhase
-from cluster.api.objects import JobStatus
-from cluster.api.specs import SECOND
-from cluster.api.states import Availability, Kind, TaskState
 from manager.dispatcher.nodes import plan_absence, plan_node_updates
 from manager.maintenance.rolling import store_operation
 from manager.volumes.moves.transfer import NodeOperationError
 from manager.volumes.replication.controller import POLL_INTERVAL
 from manager.volumes.replication.failover import FENCE_MARGIN, fence_delay
+from shoal_common.api.changes import Put, Remove, TaskChange
+from shoal_common.api.commands import CancelVolumeMove, MoveVolume, ReplicateVolume, SetVolumePrimary
+from shoal_common.api.errors import StaleSnapshot
+from shoal_common.api.features import FENCING
+from shoal_common.api.objects import JobStatus
+from shoal_common.api.operations.maintenance import Maintenance, NodeReboot, Reboot, RebootPhase
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.services.hooks import HookRun
+from shoal_common.api.specs import SECOND
+from shoal_common.api.states import Availability, Kind, TaskState
 from testkit.assertions import GoldenTable, mentions
 from tests.remedies.admission import status
 from tests.unit.manager.volumes.replication.test_replication import MINUTE, STOPS, Swarm

@@ -8,40 +8,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.changes import Put, Remove, TaskChange
-from cluster.api.commands import (
-    Command,
-    DisableVolumeReplication,
-    MoveVolume,
-    RemoveNode,
-    RemoveVolumeCopy,
-    ReplicateVolume,
-    SetVolumePrimary,
-)
-from cluster.api.errors import FailedPrecondition, InvalidArgument, ShoalError
-from cluster.api.extensions import Extensions
-from cluster.api.feature_gates import feature_for_changes, feature_for_command
-from cluster.api.features import VOLUME_REPLICATION
-from cluster.api.ids import Id
-from cluster.api.objects import Stack, StaleCopy, Volume
-from cluster.api.specs import SECOND, STACK_LABEL, Mount, ServiceSpec, StackSpec, VolumeOptions
-from cluster.api.states import Availability, Kind, NodeState, TaskState
-from cluster.api.volume_replicas import (
-    SYNC_INTERVAL_LABEL,
-    VolumeReplica,
-    parse_replication_duration,
-    replication_settings_from_labels,
-)
-from cluster.api.volume_transfer import (
-    OP_COMMIT_STAGED,
-    OP_INSPECT,
-    OP_PREPARE,
-    CopyProgress,
-    VolumeInfo,
-    VolumeRequest,
-)
 from manager.controlapi.control import admit
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
@@ -53,6 +19,40 @@ from manager.volumes.moves.transfer import NodeOperationError
 from manager.volumes.plan import reconcile_volumes
 from manager.volumes.replication.controller import POLL_INTERVAL, ReplicationController
 from manager.volumes.replication.plan import reconcile_replication_labels
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.changes import Put, Remove, TaskChange
+from shoal_common.api.commands import (
+    Command,
+    DisableVolumeReplication,
+    MoveVolume,
+    RemoveNode,
+    RemoveVolumeCopy,
+    ReplicateVolume,
+    SetVolumePrimary,
+)
+from shoal_common.api.errors import FailedPrecondition, InvalidArgument, ShoalError
+from shoal_common.api.feature_gates import feature_for_changes, feature_for_command
+from shoal_common.api.features import VOLUME_REPLICATION
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Stack, StaleCopy, Volume
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import SECOND, STACK_LABEL, Mount, ServiceSpec, StackSpec, VolumeOptions
+from shoal_common.api.states import Availability, Kind, NodeState, TaskState
+from shoal_common.api.storage.volume_replicas import (
+    SYNC_INTERVAL_LABEL,
+    VolumeReplica,
+    parse_replication_duration,
+    replication_settings_from_labels,
+)
+from shoal_common.api.storage.volume_transfer import (
+    OP_COMMIT_STAGED,
+    OP_INSPECT,
+    OP_PREPARE,
+    CopyProgress,
+    VolumeInfo,
+    VolumeRequest,
+)
 from testkit.assertions import GoldenTable, mentions, raises_code
 from testkit.memory_proposer import MemoryProposer
 from tests.remedies.admission import status

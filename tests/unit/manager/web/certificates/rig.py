@@ -13,18 +13,6 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.aio.supervise import background
-from cluster.api.certificates import AcmeAccount, AcmeSettings, ChallengeRecord
-from cluster.api.changes import Put
-from cluster.api.cluster_spec import ClusterSpec
-from cluster.api.dns_key import DnsKey
-from cluster.api.eab_key import EabKey
-from cluster.api.extensions import Extensions
-from cluster.api.features import FEATURE_LEVEL
-from cluster.api.objects import Certificate, Cluster, Endpoint, Service
-from cluster.api.specs import ServiceSpec
-from cluster.api.web import Web, WebRoute, WebSite
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from manager.web.certificates.acme import (
@@ -45,6 +33,18 @@ from manager.web.certificates.challenges import get_account_thumbprint
 from manager.web.certificates.controller import CertificateController
 from manager.web.certificates.dns_updates import DnsUpdateDenied
 from manager.web.certificates.preflight import ValidationBlocked
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.changes import Put
+from shoal_common.api.cluster_spec import ClusterSpec
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.ingress.certificates import AcmeAccount, AcmeSettings, ChallengeRecord
+from shoal_common.api.ingress.dns_key import DnsKey
+from shoal_common.api.ingress.eab_key import EabKey
+from shoal_common.api.ingress.web import Web, WebRoute, WebSite
+from shoal_common.api.objects import Certificate, Cluster, Endpoint, Service
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import ServiceSpec
 from testkit.memory_proposer import MemoryProposer
 from tests.unit.manager.rejecting_proposer import RefusingProposer
 

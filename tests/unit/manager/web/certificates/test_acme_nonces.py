@@ -5,9 +5,9 @@ import json
 from itertools import count
 from types import SimpleNamespace
 
-from cluster.aio.clock import ManualClock
-from cluster.api.certificates import AcmeAccount
 from manager.web.certificates import acme
+from shoal_common.aio.clock import ManualClock
+from shoal_common.api.ingress.certificates import AcmeAccount
 
 
 async def test_fifty_orders_request_at_most_ten_nonces_per_second(monkeypatch):

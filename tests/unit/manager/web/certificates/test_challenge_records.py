@@ -3,14 +3,14 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.changes import Put, Remove
-from cluster.api.features import CHALLENGE_RECORDS
-from cluster.api.objects import Secret
-from cluster.api.specs import SecretSpec
-from cluster.api.states import Kind
 from manager.web.certificates.challenge_records import ChallengeRecords
 from manager.web.certificates.dns_lookups import wait_for_txt
 from manager.web.certificates.dnspython import load_dnspython
+from shoal_common.api.changes import Put, Remove
+from shoal_common.api.features import CHALLENGE_RECORDS
+from shoal_common.api.objects import Secret
+from shoal_common.api.specs import SecretSpec
+from shoal_common.api.states import Kind
 from tests.remedies.admission import status
 from tests.unit.manager.web.certificates.rig import Rig
 

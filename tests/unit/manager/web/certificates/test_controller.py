@@ -4,12 +4,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.api.changes import Put, Remove
-from cluster.api.eab_key import EabKey
-from cluster.api.errors import Unavailable
-from cluster.api.objects import Secret
-from cluster.api.specs import SECOND, SecretSpec
-from cluster.api.states import Kind
 from manager.web.certificates.acme import (
     AcmeError,
     CaServerError,
@@ -19,6 +13,12 @@ from manager.web.certificates.acme import (
 )
 from manager.web.certificates.challenges import iter_web_certificates
 from manager.web.certificates.preflight import ValidationBlocked
+from shoal_common.api.changes import Put, Remove
+from shoal_common.api.errors import Unavailable
+from shoal_common.api.ingress.eab_key import EabKey
+from shoal_common.api.objects import Secret
+from shoal_common.api.specs import SECOND, SecretSpec
+from shoal_common.api.states import Kind
 from testkit.assertions import mentions
 from tests.remedies.admission import status
 from tests.unit.manager.web.certificates.rig import DAY, HOUR, Rig

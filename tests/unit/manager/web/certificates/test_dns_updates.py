@@ -4,11 +4,11 @@ import dns.asyncresolver
 import dns.tsig
 import pytest
 
-from cluster.aio.clock import SystemClock
-from cluster.api.certificates import ChallengeRecord
-from cluster.api.dns_key import DnsKey
 from manager.web.certificates.dns_updates import Rfc2136Provider
 from manager.web.certificates.preflight import ValidationBlocked
+from shoal_common.aio.clock import SystemClock
+from shoal_common.api.ingress.certificates import ChallengeRecord
+from shoal_common.api.ingress.dns_key import DnsKey
 from testkit.assertions import GoldenTable
 from tests.unit.manager.web.certificates.servers import dns_server
 

@@ -5,12 +5,6 @@ import dns.message
 import dns.rrset
 import pytest
 
-from cluster.aio.clock import SystemClock
-from cluster.api.cluster_spec import ClusterSpec
-from cluster.api.external_addresses import list_public_addresses
-from cluster.api.objects import Cluster, Node, NodeStatus
-from cluster.api.reports import NodeDescription
-from cluster.api.wireguard import WireGuardStatus
 from manager.store.snapshot import Snapshot
 from manager.store.tables import Map
 from manager.web.certificates.acme import challenge_path
@@ -23,6 +17,12 @@ from manager.web.certificates.preflight import (
     check_probe_results,
     is_routable,
 )
+from shoal_common.aio.clock import SystemClock
+from shoal_common.api.cluster_spec import ClusterSpec
+from shoal_common.api.external_addresses import list_public_addresses
+from shoal_common.api.network.wireguard import WireGuardStatus
+from shoal_common.api.objects import Cluster, Node, NodeStatus
+from shoal_common.api.reports import NodeDescription
 from testkit.assertions import GoldenTable
 from tests.unit.manager.web.certificates.servers import BROKEN, dns_server, http_server
 

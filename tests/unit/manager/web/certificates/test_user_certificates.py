@@ -5,20 +5,20 @@ status and in figures.
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import ManualClock
-from cluster.api.changes import Put
-from cluster.api.commands import CreateService, Renewal, UpdateSecret, UpdateService
-from cluster.api.contracts import Caller
-from cluster.api.extensions import Extensions
-from cluster.api.objects import Endpoint, Network, Secret
-from cluster.api.specs import SECOND, ContainerSpec, NetworkSpec, SecretSpec, ServiceSpec, TaskSpec
-from cluster.api.states import Role
-from cluster.api.web import Web, WebRoute, WebSite
-from docker_api.http.timestamps import format_rfc3339
-from docker_api.resources import views
 from manager.controlapi.control import Control
 from manager.store.store import Store
-from node_agent.api.metrics import certificate_expiry_metric
+from node_agent.docker_api.http.timestamps import format_rfc3339
+from node_agent.docker_api.resources import views
+from node_agent.listeners.metrics import certificate_expiry_metric
+from shoal_common.aio.clock import ManualClock
+from shoal_common.api.changes import Put
+from shoal_common.api.commands import CreateService, Renewal, UpdateSecret, UpdateService
+from shoal_common.api.contracts import Caller
+from shoal_common.api.ingress.web import Web, WebRoute, WebSite
+from shoal_common.api.objects import Endpoint, Network, Secret
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import SECOND, ContainerSpec, NetworkSpec, SecretSpec, ServiceSpec, TaskSpec
+from shoal_common.api.states import Role
 from testkit.assertions import mentions
 from testkit.certificates import NOW, self_signed
 from testkit.memory_proposer import MemoryProposer

@@ -1,30 +1,34 @@
-"""DNS failover against a zone in memory. integration/test_dns_failover.py covers the real providers."""
+"""DNS failover against a zone in memory. integration/ingress/test_dns_failover.py covers the real providers."""
 
 from contextlib import asynccontextmanager
 
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.supervise import background
-from cluster.api.certificates import ACME_DNS_LABEL
-from cluster.api.changes import Put, Remove
-from cluster.api.cluster_backups import ClusterRestore
-from cluster.api.commands import UpdateCluster, UpdateService
-from cluster.api.dns_failover import DNS_PROVIDER_LABEL, DnsObstacle
-from cluster.api.dns_providers import LEXICON_PROVIDERS, TESTED_PROVIDERS, ZONE_REWRITING_PROVIDERS
-from cluster.api.errors import InvalidArgument
-from cluster.api.features import DNS_PROVIDERS, FEATURE_LEVEL
-from cluster.api.maintenance import Maintenance, NodeReboot, Reboot, RebootPhase
-from cluster.api.objects import Node, NodeDescription, NodeStatus, Secret
-from cluster.api.specs import ContainerSpec, Mount, NodeSpec, SecretSpec, TaskSpec
-from cluster.api.states import Availability, Kind, NodeState
-from cluster.api.volumes import VolumeBackup
-from cluster.api.web import INGRESS_UNAVAILABLE_PREFIX
 from manager.controlapi import clusters, services
 from manager.web.dns_records.controller import DnsFailoverController
 from manager.web.dns_records.monitor import HostnameMonitor
 from manager.web.dns_records.plan import find_withdrawal_blocker, get_dns_state
 from manager.web.dns_records.records import ProviderError, Record
+from shoal_common.aio.supervise import background
+from shoal_common.api.changes import Put, Remove
+from shoal_common.api.commands import UpdateCluster, UpdateService
+from shoal_common.api.errors import InvalidArgument
+from shoal_common.api.features import DNS_PROVIDERS, FEATURE_LEVEL
+from shoal_common.api.ingress.certificates import ACME_DNS_LABEL
+from shoal_common.api.ingress.dns_failover import DNS_PROVIDER_LABEL, DnsObstacle
+from shoal_common.api.ingress.dns_providers import (
+    LEXICON_PROVIDERS,
+    TESTED_PROVIDERS,
+    ZONE_REWRITING_PROVIDERS,
+)
+from shoal_common.api.ingress.web import INGRESS_UNAVAILABLE_PREFIX
+from shoal_common.api.objects import Node, NodeDescription, NodeStatus, Secret
+from shoal_common.api.operations.maintenance import Maintenance, NodeReboot, Reboot, RebootPhase
+from shoal_common.api.specs import ContainerSpec, Mount, NodeSpec, SecretSpec, TaskSpec
+from shoal_common.api.states import Availability, Kind, NodeState
+from shoal_common.api.storage.cluster_backups import ClusterRestore
+from shoal_common.api.storage.volumes import VolumeBackup
 from testkit.assertions import raises_code
 from tests.remedies.admission import status
 from tests.unit.manager.web.certificates.rig import Rig

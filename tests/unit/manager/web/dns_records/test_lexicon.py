@@ -8,13 +8,17 @@ import pytest
 import requests
 from lexicon._private.discovery import find_providers
 
-from cluster.aio.clock import SystemClock
-from cluster.api.dns_failover import parse_failover_settings
-from cluster.api.dns_providers import LEXICON_PROVIDERS, LexiconCredentials, parse_dns_credentials
 from manager.web.dns_records.lexicon_challenges import LexiconProvider
 from manager.web.dns_records.lexicon_process import run_job
 from manager.web.dns_records.lexicon_zone import Job, JobResult, LexiconZone
 from manager.web.dns_records.records import RecordChange
+from shoal_common.aio.clock import SystemClock
+from shoal_common.api.ingress.dns_failover import parse_failover_settings
+from shoal_common.api.ingress.dns_providers import (
+    LEXICON_PROVIDERS,
+    LexiconCredentials,
+    parse_dns_credentials,
+)
 
 ZONE, TOKEN = "example.org", {"auth_token": "hunter2"}
 

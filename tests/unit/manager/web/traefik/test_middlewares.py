@@ -2,8 +2,8 @@
 
 import pytest
 
-from cluster.api.web import WebLogin, WebRules
 from manager.web.traefik.middlewares import UnsupportedMiddleware, parse_traefik_file, translate_middlewares
+from shoal_common.api.ingress.web import WebLogin, WebRules
 from testkit.assertions import GoldenTable
 
 GOLDEN = GoldenTable("traefik_label_warnings")

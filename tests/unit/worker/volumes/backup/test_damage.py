@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.api.volume_backups import (
+from shoal_common.api.storage.volume_backups import (
     BACKUP_DAMAGED,
     BACKUP_UNREADABLE,
     INDEX_DAMAGED,
@@ -19,7 +19,7 @@ from cluster.api.volume_backups import (
     OP_RESTORE,
     OP_STAGE_RESTORE,
 )
-from cluster.api.volume_transfer import OperationResult
+from shoal_common.api.storage.volume_transfer import OperationResult
 from testkit.assertions import mentions
 from testkit.restic_repository import flip_bytes, locate_content, make_repository, run_restic, write_lock
 from tests.unit.worker.volumes.backup.test_handler import SECRET, Node, small_disk

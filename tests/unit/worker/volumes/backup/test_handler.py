@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from cluster.aio.clock import SystemClock
-from cluster.aio.json_lines import JsonLineReader, encode_json_line
-from cluster.aio.supervise import scoped_task
-from cluster.api.backup_settings import build_sftp_args
-from cluster.api.errors import Conflict
-from cluster.api.volume_backups import (
+from shoal_common.aio.clock import SystemClock
+from shoal_common.aio.json_lines import JsonLineReader, encode_json_line
+from shoal_common.aio.supervise import scoped_task
+from shoal_common.api.errors import Conflict
+from shoal_common.api.storage.backup_settings import build_sftp_args
+from shoal_common.api.storage.volume_backups import (
     OP_BACKUP,
     OP_CLEAR,
     OP_DISCARD_PREVIOUS,
@@ -34,8 +34,14 @@ from cluster.api.volume_backups import (
     BackupStore,
     parse_retention,
 )
-from cluster.api.volume_transfer import OP_INSPECT, OperationResult, Proceed, VolumeInfo, VolumeRequest
-from cluster.api.volumes import VolumeBackup
+from shoal_common.api.storage.volume_transfer import (
+    OP_INSPECT,
+    OperationResult,
+    Proceed,
+    VolumeInfo,
+    VolumeRequest,
+)
+from shoal_common.api.storage.volumes import VolumeBackup
 from testkit.assertions import GoldenTable, assert_code, raises_code
 from testkit.restic_repository import make_repository
 from testkit.waits import eventually, wait_until

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster.api.volume_backups import BackupStore
+from shoal_common.api.storage.volume_backups import BackupStore
 from worker.volumes.backup.restic_errors import parse_restic_error
 
 

@@ -1,6 +1,0 @@
-"""Docker Engine API server, for both Docker and Shoal clients.
-
-`http/` parses and routes requests. `resources/` handles swarm requests, with one module per resource type.
-`passthrough/` proxies all other requests to the local engine, or to the node that runs the container. For
-containerd, which lacks this API, `containerd_node.api` implements it.
-"""

@@ -1,9 +1,0 @@
-"""Container engine implementations of the interfaces in `worker.interfaces`.
-
-  docker/         dockerd and Podman, through the Docker Engine API
-
-The standalone containerd engine lives in `containerd_node`.
-
-`discovery.py` selects a node's engine, `launcher.py` starts one if none is running, and `lock.py` prevents
-other daemons from using it. Tests use a fake engine (`testkit/memory_engine.py`).
-"""

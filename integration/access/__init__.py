@@ -1,0 +1,1 @@
+"""Tests of teams, sign-in and node identity."""

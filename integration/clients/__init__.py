@@ -1,0 +1,1 @@
+"""Tests of the CLI, and of other clients of the API."""

@@ -1,0 +1,1 @@
+"""Tests of stacks, rollouts, rollbacks and GitOps."""

@@ -1,0 +1,1 @@
+"""Tests of the container engines and of images."""

@@ -1,0 +1,1 @@
+"""Tests of HTTP ingress and DNS failover."""

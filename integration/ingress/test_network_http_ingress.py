@@ -1,0 +1,131 @@
+"""Host names on several nodes: every node answers for tasks anywhere, and only its proxy reaches what is
+behind the names.
+"""
+
+import asyncio
+import re
+import shutil
+from collections import Counter
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from integration.ingress.test_web_proxy import Echo, Server
+from shoal_common.api.ingress.web import WebProxyConfig, WebRoute, WebSite
+from shoal_common.api.specs import PortConfig
+from testkit.browsers import curl_flags, with_cookies
+from testkit.netlab import Host, engine_skip_reason
+from testkit.plane_rig import Machines, Rig, network, rig
+from testkit.plane_tasks import Task
+from testkit.waits import WAIT_TIMEOUT
+
+REASON = engine_skip_reason() or ("" if shutil.which("haproxy") else "needs haproxy")
+pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.skipif(bool(REASON), reason=REASON)]
+INTERNAL = 32000
+BEHIND = PortConfig(
+    protocol="tcp", published_port=INTERNAL, target_port=80, publish_mode="ingress", host_ip="127.0.0.1"
+)
+
+
+def site(name: str, *, sticky: bool = False) -> WebSite:
+    return WebSite(routes=(WebRoute(host=name, port=80),), ports={80: INTERNAL}, sticky=sticky)
+
+
+@pytest.fixture(params=[(), (2,)], ids=["", "one in userspace"])
+async def cluster(there: Machines, tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Rig]:
+    async with rig(there, tmp_path, containers=bool(request.param), unlinked=request.param) as running:
+        running.answers = WebProxyConfig()
+        yield running
+
+
+class Named(Echo):
+    """Says by which task it answers."""
+
+    task = ""
+
+    def extra(self) -> dict[str, object]:
+        return {"task": self.task}
+
+
+@contextmanager
+def serving(*tasks: Task) -> Iterator[None]:
+    servers = []
+    for task in tasks:
+        with task.inside():
+            servers.append(Server(("0.0.0.0", 80), type("Answer", (Named,), {"task": task.id})))
+    yield
+    for server in servers:
+        server.end()
+
+
+async def asked(client: Host, node: Host, *flags: str, times: int = 20) -> Counter[str]:
+    """The tasks that answered."""
+    command = (
+        "curl",
+        "-s",
+        "-m",
+        str(WAIT_TIMEOUT),
+        *curl_flags("-H", "Host: app.example.org", "-H", "Connection: close", *flags),
+        *[f"http://{node.address}/"] * times,
+    )
+    said = await asyncio.to_thread(client.run, *command)
+    return Counter(re.findall(r'"task": "([^"]*)"', said))
+
+
+async def test_every_node_answers_for_every_task_and_nothing_but_the_proxy_gets_behind_the_name(
+    cluster: Rig,
+) -> None:
+    one, two, three = cluster.nodes
+    on = () if not two.linked else (network(1),)
+    cluster.service("app", *on, ports=[BEHIND], web=site("app.example.org"))
+    tasks = [await cluster.run("app", node, serve=False) for node in (one, two)]
+    world = cluster.lab.host("world", "10.99.0.9/24")
+    with serving(*tasks):
+        for node in (one, two, three):
+            assert (await asked(world, node.host)).keys() == {task.id for task in tasks}, node.host.name
+        assert not any(node.trouble for node in cluster.nodes if node.linked)
+        for node in (one, three):
+            for address in (
+                "127.0.0.1",
+                "10.96.0.1",
+                "10.96.0.2",
+                "10.96.0.3",
+                *(other.host.address for other in cluster.nodes),
+            ):
+                with pytest.raises(RuntimeError):
+                    await asyncio.to_thread(
+                        node.host.run, "curl", "-s", "-m", "2", f"http://{address}:{INTERNAL}/"
+                    )
+
+
+async def test_a_client_with_a_cookie_stays_with_its_task_through_every_node_until_that_one_is_gone(
+    cluster: Rig,
+) -> None:
+    one, two, three = cluster.nodes
+    if not two.linked:
+        pytest.skip("a node whose kernel may not be programmed balances each connection")
+    cluster.service("app", network(1), ports=[BEHIND], web=site("app.example.org", sticky=True))
+    tasks = [await cluster.run("app", node, serve=False) for node in (one, two, two, two)]
+    world = cluster.lab.host("world", "10.99.0.9/24")
+    with serving(*tasks):
+        chosen = {}
+        for client in range(8):
+            jar = str(cluster.nodes[0].folder / f"jar{client}")
+            first = await asked(world, one.host, "-c", jar, times=1)
+            (chosen[jar],) = first
+            for node in (one, two, three):
+                assert (await asked(world, node.host, "-b", jar, times=6)).keys() == first.keys(), (
+                    node.host.name
+                )
+        assert len(set(chosen.values())) > 1, "eight clients are shared out"
+        jar, task = next((jar, task) for jar, task in chosen.items() if task != tasks[0].id)
+        seat = Path(jar).read_text().split()[-1]
+        among_others = await asked(world, two.host, "-b", with_cookies(f"shoal={seat}"))
+        assert among_others.keys() == {task}
+        gone = next(one for one in tasks if one.id == task)
+        await cluster.set_ready(gone, ready=False)
+        (after,) = await asked(world, three.host, "-b", jar, "-c", jar, times=4)
+        assert after != task
+        assert (await asked(world, one.host, "-b", jar)).keys() == {after}

@@ -1,0 +1,124 @@
+"""`make deb`: a package for this machine's Debian installs, takes over from install.sh, and leaves nothing.
+
+It is installed for real, with dpkg, on a copy of this machine that exists only in memory.
+"""
+
+import subprocess
+import textwrap
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from shoal_common.version import VERSION
+from testkit.assertions import assert_lines
+from testkit.cluster_rig import REPOSITORY
+from testkit.netlab import lab_skip_reason
+
+BUILD = REPOSITORY / "packaging/deb/build.py"
+
+
+def _release() -> str:
+    """The release whose package fits this machine, or nothing."""
+    lines = Path("/etc/os-release").read_text().splitlines()
+    fields = {name: value.strip('"') for name, _, value in (line.partition("=") for line in lines)}
+    return {"debian 12": "debian12", "debian 13": "debian13", "ubuntu 24.04": "ubuntu24.04"}.get(
+        f"{fields.get('ID')} {fields.get('VERSION_ID')}", ""
+    )
+
+
+pytestmark = [
+    pytest.mark.soak,
+    pytest.mark.root,
+    pytest.mark.skipif(bool(lab_skip_reason()), reason=lab_skip_reason() or "never"),
+    pytest.mark.skipif(not _release(), reason="no package is made for this release of the system"),
+]
+
+_COPY_OF_HOST = """\
+set -e
+mount -t tmpfs none "$1"; cd "$1"
+mkdir upper work host
+mount -t overlay overlay -o lowerdir=/,upperdir=upper,workdir=work host
+mount -t proc none host/proc
+mount -t tmpfs none host/run
+mount --bind "$2" host/mnt
+exec chroot host sh -c "$3" 2>&1
+"""
+
+
+@pytest.fixture(scope="module")
+def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("deb")
+    subprocess.run(
+        (REPOSITORY / ".venv/bin/python", BUILD, "--compression", "none", "--to", folder, _release()),
+        check=True,
+    )
+    return next(folder.glob("*.deb"))
+
+
+@pytest.fixture
+def host(package: Path, tmp_path: Path) -> Callable[[str], list[str]]:
+    """Runs a script on a copy of this machine with the package in /mnt, and returns its output."""
+
+    def run(script: str) -> list[str]:
+        install = (
+            "install() { dpkg --install --force-depends --no-triggers /mnt/*.deb | sed -n '/^Setting "
+            "up/,$p' | tail -n +2; }\n"
+        )
+        paths = "export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin; cd /\n"
+        command = (
+            "unshare",
+            "--mount",
+            "sh",
+            "-c",
+            _COPY_OF_HOST,
+            "sh",
+            str(tmp_path),
+            str(package.parent),
+            paths + install + textwrap.dedent(script),
+        )
+        return subprocess.run(command, capture_output=True, text=True, check=False).stdout.splitlines()
+
+    return run
+
+
+def test_it_installs_runs_and_goes_without_a_trace(host: Callable[[str], list[str]]) -> None:
+    output = host("""
+        install
+        shoal --version
+        cd /tmp && /usr/lib/shoal/bin/python -c 'import node_agent.daemon, cli.main; print(node_agent.__file__[:15])'; cd /
+        find /usr/lib/shoal -path '*/node_agent/__pycache__/daemon.*' | wc -l
+        dpkg --verify shoal
+        dpkg --purge shoal >/dev/null
+        ls -d /usr/lib/shoal /usr/bin/shoal* /usr/lib/systemd/system/shoal* /usr/share/doc/shoal 2>/dev/null
+    """)
+    assert_lines(
+        output,
+        ["shoald &"],
+        f"Shoal version {VERSION}",
+        "/usr/lib/shoal/",
+        "1",
+    )
+
+
+def test_it_takes_over_from_install_sh(host: Callable[[str], list[str]]) -> None:
+    """The links and units of install.sh would hide those of the package."""
+    output = host("""
+        mkdir -p /srv/shoal/bin /etc/systemd/system /usr/local/bin
+        for name in shoal shoald; do ln -s /srv/shoal/bin/$name /usr/local/bin/$name; done
+        echo changed >/etc/systemd/system/shoald.service
+        mkdir /etc/systemd/system/docker.socket.d
+        echo 'ExecStartPost=-/srv/shoal/bin/shoald docker-socket hold' >/etc/systemd/system/docker.socket.d/shoal.conf
+        install
+        readlink -f "$(command -v shoald)"
+        ls /etc/systemd/system | grep shoal
+        cat /etc/systemd/system/docker.socket.d/shoal.conf
+    """)
+    assert_lines(
+        output,
+        ["rm -r /srv/shoal"],
+        ["shoald &"],
+        "/usr/lib/shoal/bin/shoald",
+        "shoald.service.dpkg-old",
+        "ExecStartPost=-/usr/lib/shoal/bin/shoald docker-socket hold",
+    )

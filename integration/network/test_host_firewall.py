@@ -1,0 +1,304 @@
+"""The host's own firewall, as others have written it, and our rules among theirs, by the real tools."""
+
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from shoal_common.kernel.netlink import Netlink
+from shoal_common.kernel.netns import enter_netns
+from testkit.netlab import Host, Lab, lab_skip_reason
+from testkit.waits import scale_for_load
+from tests.firewalls.samples import HEALTHY, UFW
+from worker.data_plane.kernel.host_firewall import HostFirewall
+from worker.data_plane.kernel.nft import CommandRuleset, Ruleset, open_ruleset
+from worker.data_plane.kernel.overlay import Underlay, detect_underlay
+from worker.data_plane.plan.host_firewall import HostTraffic, TaskBridge, analyze_firewall, has_same_rules
+from worker.data_plane.plan.object_names import WIREGUARD_DEVICE
+
+pytestmark = [pytest.mark.root, pytest.mark.skipif(bool(lab_skip_reason()), reason=lab_skip_reason())]
+COMMENT = "für das Büro".encode("latin-1").decode(errors="surrogateescape")
+TABLE = (
+    f"add table ip office {{ chain doors {{ type filter hook input priority 0; tcp dport 22 accept "
+    f'comment "{COMMENT}"; }}; }}'
+)
+
+
+@pytest.fixture
+def host() -> Iterator[Host]:
+    with Lab("walls") as lab:
+        yield lab.host("one", "10.97.0.1/24")
+
+
+def test_a_daemon_with_many_open_files_can_program_a_namespace(host: Host) -> None:
+    script = f"""
+import os, resource
+from worker.data_plane.kernel.nft import open_ruleset
+resource.setrlimit(resource.RLIMIT_NOFILE, (2048, 2048))
+files = [os.open(os.devnull, os.O_RDONLY) for _ in range(1100)]
+open_ruleset("{host.namespace}").run("add table ip crowded")
+"""
+    subprocess.run((sys.executable, "-c", script), check=True)
+    assert "crowded" in host.run("nft", "list tables")
+
+
+@pytest.mark.parametrize("opened", [open_ruleset, CommandRuleset])
+def test_a_ruleset_stays_with_its_namespace_when_the_pid_is_reused(tmp_path, opened) -> None:
+    with Lab("reuse") as lab:
+        first, second = lab.host("one", "10.97.0.1/24"), lab.host("two", "10.97.0.2/24")
+        path = tmp_path / "net"
+        path.symlink_to(first.namespace)
+        with closing(opened(path)) as rules:
+            path.unlink()
+            path.symlink_to(second.namespace)
+            rules.run("add table ip task")
+        assert ["task" in host.run("nft", "list tables") for host in (first, second)] == [True, False]
+
+
+@pytest.mark.parametrize("opened", [open_ruleset, CommandRuleset])
+def test_a_comment_that_is_not_utf_8_keeps_no_node_from_starting(
+    host: Host, opened: Callable[[Path], Ruleset]
+) -> None:
+    host.run(
+        "iptables",
+        "-A",
+        "INPUT",
+        "-p",
+        "tcp",
+        "--dport",
+        "22",
+        "-m",
+        "comment",
+        "--comment",
+        COMMENT,
+        "-j",
+        "ACCEPT",
+    )
+    host.run("nft", TABLE)
+    rules = opened(host.namespace)
+    try:
+        assert "tcp dport 22 accept" in rules.run("list table ip office")
+        assert HostFirewall(host.namespace).apply(HostTraffic(), rules).problems == ()
+    finally:
+        rules.close()
+
+
+@pytest.mark.parametrize("ip", ["-4", "-6"])
+def test_clients_of_a_host_in_a_tunnel_come_in_beside_it(host: Host, ip: str) -> None:
+    """So rules that close a published port at eth0 are seen."""
+    host.run("ip", "link", "add", WIREGUARD_DEVICE, "mtu", "1420", "type", "bridge")
+    host.run("ip", "address", "add", "10.66.0.1/24", "dev", WIREGUARD_DEVICE)
+    host.run("ip", "link", "set", WIREGUARD_DEVICE, "up")
+    host.run("ip", ip, "route", "add", "default", "dev", "eth0")
+    kernel = Netlink(namespace=host.namespace)
+    try:
+        for others in ([], ["10.66.0.2"]):
+            assert detect_underlay(kernel, "10.66.0.1", others) == Underlay(1420, "eth0", WIREGUARD_DEVICE)
+    finally:
+        kernel.close()
+
+
+HERE = HostTraffic(
+    bridges=(TaskBridge(name="sb-net100000000", subnet="10.50.1.0/24", gateway="10.50.1.1"),), uplink="eth0"
+)
+SWARMS_OWN = (
+    "-i eth0 -o docker_gwbridge -p tcp --dport 8401 ! -s 192.0.2.0/24 -j DROP",
+    "-i eth0 -p tcp -m multiport --dports 443,8000:8010 -j REJECT",
+    "-i eth0 -p udp --sport 1024: --dport 8402 -m conntrack --ctstate NEW -j DROP",
+    "-i eth0 -p tcp --syn --dport 8403 -m comment --comment office -j REJECT --reject-with tcp-reset",
+)
+"""Each is copied for published ports, in other words."""
+
+
+@pytest.mark.parametrize("name", HEALTHY)
+def test_our_rules_are_read_back_as_they_were_written_and_go_without_a_trace(
+    host: Host, tmp_path: Path, name: str
+) -> None:
+    """Or each look would write them again."""
+    saved = tmp_path / "rules"
+    saved.write_text(HEALTHY[name].snapshots)
+    host.run("iptables-restore", str(saved))
+    if "DOCKER-USER" in HEALTHY[name].snapshots:
+        for rule in SWARMS_OWN:
+            host.run("iptables", "-I", "DOCKER-USER", *rule.split())
+    before = host.run("iptables-save", "-t", "filter")
+    firewall, rules = HostFirewall(host.namespace), open_ruleset(host.namespace)
+    try:
+        assert firewall.apply(HERE, rules).problems == ()
+        held = host.run("iptables-save", "-t", "filter")
+        assert ("SHOAL-USER" in held) is ("DOCKER-USER" in held)
+        assert analyze_firewall(held, [], HERE).restore_input == ""
+        firewall.clear(HERE.mark_base)
+        assert has_same_rules(host.run("iptables-save", "-t", "filter"), before)
+    finally:
+        rules.close()
+
+
+# -- what passes ---------------------------------------------------------------------------------------------
+PUBLISHED = "tcp dport { 8401, 8402 } ct mark set 0x80000 dnat to 10.50.1.5:80"
+"""As our own table does it."""
+DOCKERS = {name: sample.snapshots for name, sample in HEALTHY.items() if "DOCKER-USER" in sample.snapshots}
+
+
+class Way:
+    """From a client outside to a task on a host, and from that task to the host's name server."""
+
+    def __init__(self, lab: Lab) -> None:
+        self.host, self.client = lab.hosts["one"], lab.host("world", "10.97.0.9/24")
+        self._task = Path(f"{self.host.namespace}-task")
+        for command in (
+            f"ip netns add {self._task.name}",
+            f"ip -n {self.host.name} link add sb-net100000000 type bridge",
+            (
+                f"ip -n {self.host.name} link add port netns {self.host.name} type veth peer name eth0 netns "
+                f"{self._task.name}"
+            ),
+            f"ip -n {self.host.name} link set port master sb-net100000000 up",
+            f"ip -n {self.host.name} link set sb-net100000000 up",
+            f"ip -n {self.host.name} addr add 10.50.1.1/24 dev sb-net100000000",
+            f"ip -n {self._task.name} addr add 10.50.1.5/24 dev eth0",
+            f"ip -n {self._task.name} link set eth0 up",
+            f"ip -n {self._task.name} route add default via 10.50.1.1",
+        ):
+            subprocess.run(command.split(), check=True)
+        self.host.run("sysctl", "-qw", "net.ipv4.ip_forward=1")
+        self.host.run(
+            "nft",
+            f"add table ip ours {{ chain pre {{ type nat hook prerouting priority -100; iifname eth0 "
+            f"{PUBLISHED}; }}; }}",
+        )
+        with enter_netns(self._task):
+            self._serves = socket.create_server(("10.50.1.5", 80))
+        with self.host.inside():
+            self._names = socket.create_server(("10.50.1.1", 53))
+
+    def is_open(self, port: int) -> bool:
+        with self.client.inside():
+            return _connects(self.host.address, port)
+
+    def has_names(self) -> bool:
+        with enter_netns(self._task):
+            return _connects("10.50.1.1", 53)
+
+    def close(self) -> None:
+        self._serves.close()
+        self._names.close()
+
+
+def _connects(address: str, port: int) -> bool:
+    try:
+        socket.create_connection((address, port), timeout=scale_for_load(2)).close()
+    except OSError:
+        return False
+    return True
+
+
+@pytest.fixture
+def way() -> Iterator[Way]:
+    with Lab("walls") as lab:
+        lab.host("one", "10.97.0.1/24")
+        made = Way(lab)
+        yield made
+        made.close()
+
+
+@pytest.mark.parametrize("name", DOCKERS)
+def test_published_ports_are_open_but_for_those_that_an_administrator_closes(
+    way: Way, tmp_path: Path, name: str
+) -> None:
+    """By a rule from before ours or after them, and by one that was written for Docker Swarm."""
+    saved = tmp_path / "rules"
+    saved.write_text(DOCKERS[name])
+    way.host.run("iptables-restore", str(saved))
+    firewall, rules = HostFirewall(way.host.namespace), open_ruleset(way.host.namespace)
+    try:
+        assert firewall.apply(HERE, rules).problems == ()
+        assert (way.is_open(8401), way.is_open(8402), way.has_names()) == (True, True, True)
+        closing = (
+            "DOCKER-USER",
+            "-i",
+            "eth0",
+            "-p",
+            "tcp",
+            "-m",
+            "conntrack",
+            "--ctorigdstport",
+            "8401",
+            "-j",
+            "REJECT",
+        )
+        way.host.run("iptables", "-I", *closing)
+        assert (way.is_open(8401), way.is_open(8402)) == (False, True), "at once"
+        firewall.apply(HERE, rules)
+        assert (way.is_open(8401), way.is_open(8402)) == (False, True)
+        way.host.run("iptables", "-D", *closing)
+        way.host.run(
+            "iptables",
+            "-I",
+            "DOCKER-USER",
+            "-o",
+            "docker_gwbridge",
+            "-p",
+            "tcp",
+            "--dport",
+            "8402",
+            "!",
+            "-s",
+            "192.0.2.0/24",
+            "-j",
+            "REJECT",
+        )
+        firewall.apply(HERE, rules)
+        assert (way.is_open(8401), way.is_open(8402)) == (True, False)
+    finally:
+        rules.close()
+
+
+def test_a_host_speaks_to_itself_and_names_are_answered_while_ufw_reloads(way: Way, tmp_path: Path) -> None:
+    """It empties its chains then, and its policy drops all."""
+    saved = tmp_path / "rules"
+    saved.write_text(UFW.snapshots)
+    way.host.run("iptables-restore", str(saved))
+    rules = open_ruleset(way.host.namespace)
+    try:
+        assert HostFirewall(way.host.namespace).apply(HERE, rules).problems == ()
+        for chain in [line.split()[0][1:] for line in UFW.snapshots.splitlines() if line.startswith(":ufw-")]:
+            way.host.run("iptables", "-F", chain)
+        with way.host.inside(), socket.create_server((way.host.address, 2377)):
+            assert _connects(way.host.address, 2377)
+            assert not way.is_open(2377), "to others nothing is opened"
+        assert way.has_names()
+    finally:
+        rules.close()
+
+
+def test_a_slow_or_failed_listing_is_not_mistaken_for_a_flushed_firewall(
+    host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    saved = tmp_path / "rules"
+    saved.write_text(next(one.snapshots for one in HEALTHY.values() if "DOCKER-USER" in one.snapshots))
+    host.run("iptables-restore", str(saved))
+    firewall, rules = HostFirewall(host.namespace), open_ruleset(host.namespace)
+    try:
+        report = firewall.apply(HERE, rules)
+        before = host.run("iptables-save", "-t", "filter")
+        slow = tmp_path / "iptables-save"
+        slow.write_text("#!/bin/sh\nexec sleep 60\n")
+        slow.chmod(0o755)
+        with monkeypatch.context() as patch:
+            patch.setenv("PATH", str(tmp_path), prepend=":")
+            patch.setattr("worker.data_plane.kernel.host_firewall._COMMAND_TIMEOUT", 0.5)
+            assert firewall.apply(HostTraffic(), rules) == report
+            slow.write_text("#!/bin/sh\nexit 4\n")
+            patch.setattr("worker.data_plane.kernel.host_firewall._COMMAND_TIMEOUT", 60)
+            failed = firewall.apply(HostTraffic(), rules)
+            assert failed.is_unreadable
+            assert failed.firewalls == report.firewalls
+        assert firewall.apply(HERE, rules).problems == report.problems
+        assert has_same_rules(host.run("iptables-save", "-t", "filter"), before)
+    finally:
+        rules.close()

@@ -1,0 +1,338 @@
+"""From a client that shares no files with the nodes, containers see what they would under Docker Compose."""
+
+import json
+import os
+import shutil
+from functools import partial
+
+import pytest
+
+from integration.upgrades.test_cluster_upgrade_from import extract_commit
+from integration.week.player import play_week, prepare_cluster
+from integration.week.steps import SHORT_SEED
+from testkit import node_disk
+from testkit.api_client import send_request
+from testkit.assertions import fails_with, mentions
+from testkit.cluster_rig import REPOSITORY
+from testkit.commands import run
+from testkit.netlab import run_parallel
+from testkit.podman import podman_skip_reason
+from testkit.remote_checkout import SERVICE, start_remote_cluster
+from testkit.restic_repository import make_repository
+from testkit.waits import wait_until
+
+pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.timeout(600)]
+ON_WORKER = {**SERVICE, "deploy": {"placement": {"constraints": ["node.role == worker"]}}}
+
+
+@pytest.fixture(scope="module")
+def remote(archive):
+    with start_remote_cluster("pmount", archive) as started:
+        yield started
+
+
+def clone(remote, checkout, user):
+    """Return another user's copy of a checkout and its surroundings, with new times and another owner."""
+    shutil.copytree(checkout.directory.parent, remote.home / user, symlinks=True, copy_function=shutil.copy)
+    run(("chown", "-hR", "1234:1234", str(remote.home / user)))
+    return remote.checkout(f"{user}/{checkout.directory.name}")
+
+
+def upgrade(remote):
+    for daemon in remote.cluster.daemons.values():
+        node_disk.keep_namespace(remote.cluster.folder / "disks", daemon.name, daemon.engine_pid)
+        daemon.stop()
+        daemon.source = REPOSITORY
+        daemon.start()
+    wait_until(lambda: remote.manager.get("/shoal/stacks/any/files")["CanStage"], what="the upgrade ends")
+
+
+def test_files_are_shared_and_updated_from_two_checkouts(remote):
+    ann = remote.checkout("ann/shop")
+    ann.write({"conf/a": "a1", "conf/b": "b1", "init.sql": "i1", "site/index": "s1", "../up.ini": "u1"})
+    ann.write({"../db/row": "r1", "empty": "", "site/same": "t1"})
+    os.chown(ann.directory / "../db", 2000, 2000)
+    ann.define(
+        ON_WORKER,
+        app=[
+            "./conf:/conf",
+            "./init.sql:/init.sql",
+            "../db:/db",
+            "./照片:/photos",
+            "./音乐:/music",
+            "/tmp:/tmp",
+        ],
+        web=["./conf/new:/new:ro", "./conf/a:/a:ro"],
+        site=["./site:/site:ro", "../up.ini:/up.ini:ro", "./empty:/empty:ro"],
+    )
+    assert "uploads 7 files" in ann("up", "-d")
+    script = "printf n1 >/conf/new/n; printf b2 >/conf/b; touch /photos/p; ls /music; stat -c %u /db"
+    assert ann.shell("app", script) == "2000"
+    containers = ann("ps", "-q")
+
+    bob = clone(remote, ann, "bob")
+    shutil.rmtree(bob.directory / "../db")
+    bob.write({"conf/a": "a2", "conf/b": "b3", "init.sql": "i2"})
+    assert "conflict in ./conf/b:" in bob("up", "-d")
+    assert bob("ps", "-q") == containers
+    assert bob.shell("app", "cat /conf/b /init.sql /db/row") == "b2i2r1"
+    assert bob.shell("web", "cat /a /new/n") == "a2n1"
+
+    bob.shell("app", "printf i3 >/init.sql")
+    bob.write({"site/index": "s2", "init.sql": "i4"})
+    assert "shoal up -d --overwrite ./conf/b --overwrite ./init.sql" in bob("up", "--dry-run")
+    bob("cp", f"{bob.directory}/init.sql", "app:/init.sql")
+    assert bob.shell("app", "cat /init.sql") == "i4"
+    assert "conflict" not in bob("up", "-d", "--overwrite", "./conf/b")
+    assert bob.shell("app", "cat /conf/b") == "b3"
+    assert bob.shell("site", "cat /site/* /up.ini /empty") == "s2t1u1"
+    with fails_with("only copy of ./conf"):
+        bob("down", "-v")
+    bob("down", "-v", "--yes")
+    assert "shop_" not in remote.cluster.daemons["w1"].docker("volume", "ls", "-q")
+
+
+def test_checkout_changes_only_the_services_and_files_that_it_names(remote):
+    ann, script = remote.checkout("gil/notes"), "sh /app/main.sh && exec sleep 10000"
+    services = {
+        "web": {**ON_WORKER, "command": ["sh", "-c", script], "user": "33", "volumes": [".:/app"]},
+        "db": {**ON_WORKER, "volumes": ["./key:/key:ro", "./dist:/dist:ro", "./pub:/pub:ro", "./data:/data"]},
+    }
+    services = {name: {**service, "secrets": ["pw", "env"]} for name, service in services.items()}
+    services["web"]["depends_on"] = {"migrate": {"condition": "service_completed_successfully"}}
+    services["migrate"] = {**ON_WORKER, "command": "sh -c 'ls /app/steps >/app/ran'", "volumes": [".:/app"]}
+    secrets = {"pw": {"file": "../pw"}, "env": {"file": ".env"}}
+    compose = json.dumps({"name": "notes", "services": services, "secrets": secrets})
+    ann.write({"compose.yaml": compose, ".gitignore": ".env\nkey\ndist\npub/built", "../pw": "live"})
+    ann.write({"main.sh": "true", "lib/old": "o", "data/.gitkeep": "", "steps/1": "", "pub/index": "i1"})
+    ann.write({".env": "production", "key": "k", "dist/a": "d", "pub/built/a": "b"})
+    commit = "git add -A && git -c user.name=t -c user.email=t@t commit -qm change"
+    run(("sh", "-c", f"cd {ann.directory} && git init -q && {commit}"))
+    output = ann("up", "-d")
+    assert mentions(output, "includes", "./.env", "./key")
+    assert mentions(output, "--no-deps --user 0 --entrypoint chown web -R 33 /app")
+    ann("run", "--no-deps", "--user", "0", "--entrypoint", "chown", "web", "-R", "33", "/app")
+    ann.shell("web", "test ! -e /app/.git; printf w >/app/lib/written")
+    containers, probe = ann("ps", "-q"), "cat /app/.env /app/main.sh /app/lib/* /run/secrets/pw"
+
+    bob = remote.checkout("hal/notes")
+    run(("sh", "-c", f"umask 077 && git clone -q {ann.directory} {bob.directory}"))
+    bob.write({".env": "development", "../pw": "live"})
+    assert mentions(bob("up", "-d"), "./.env", "--yes")
+    bob.write({"../pw": "dev", "main.sh": "syntax (error", "lib/new": "n"})
+    (bob.directory / "lib/old").unlink()
+    output = bob("run", "--quiet", "--no-deps", "web", "sh", "-c", f"{probe}; printf r >/app/data/run")
+    assert "productionsyntax (errornwdev" in output
+    with fails_with("also reach db", "--yes"):
+        bob("restart", "web")
+    assert ann("ps", "-q") == containers
+    assert ann.shell("web", probe) == "productiontrueowlive"
+    assert ann.shell("db", "cat /key /dist/a /pub/built/a /data/run /run/secrets/env") == "kdbrproduction"
+    assert "notes_pw-run" not in remote.manager.shoal("secret", "ls")
+
+    bob.write({"../pw": "live"})
+    with fails_with("web"):
+        bob("restart", "web")
+    remote.manager.shoal("stack", "rollback", "notes")
+    bob("restart", "web")
+    assert ann.shell("web", probe) == "productiontrueowlive"
+    with fails_with("rollback", "succeeded"):
+        bob("up", "-d", "--rollback-on-failure", "web")
+    assert ann.shell("web", probe) == "productiontrueowlive"
+    ann.write({"steps/2": "", "new/file": ""})
+    ann("up", "-d")
+    assert ann.shell("web", "touch /app/new/written; xargs </app/ran") == "1 2"
+    assert "~" not in ann("restart", "db")
+    ann.write({"key": "k" * 2**20, "dist/a": "e"})  # too large for a config
+    ann("restart", "--yes", "db")
+    assert ann.shell("db", "cat /dist/a; wc -c </key") == f"e{2**20}"
+    assert remote.manager.get("/shoal/stacks/notes/file")["Differences"] == []
+    ann("down", "-v", "--yes")
+
+
+def test_commands_of_a_short_week_change_only_what_they_name(remote, tmp_path):
+    prepare_cluster(remote, tmp_path)
+    play_week(remote, SHORT_SEED)
+
+
+@pytest.mark.soak
+def test_files_on_podman(archive):
+    if reason := podman_skip_reason():
+        pytest.skip(reason)
+    with start_remote_cluster("pmpod", archive, podman=True) as remote:
+        test_files_are_shared_and_updated_from_two_checkouts(remote)
+
+
+@pytest.mark.soak
+def test_data_survives_an_outer_mount_a_move_and_a_rollback(remote):
+    shoal = remote.checkout("cat/wiki")
+    shoal.write({"install": "i", "code": "c1", "lib/x": "x", "../site/index": "s1"})
+    shoal.define(db=["./data/db:/db"])
+    shoal("up", "-d")
+    shoal.shell("db", "printf row >/db/table")
+    shoal.define(db=["./data/db:/db", "./lib:/lib2"], app=[".:/code", "../site:/site:ro"])
+    shoal("up", "-d", "--yes")
+    assert shoal.shell("app", "rm /code/install; cat /code/data/db/table") == "row"
+
+    (volume,) = (item for item in remote.manager.get("/shoal/volumes") if item.get("Beside") == "wiki:.")
+    remote.manager.shoal("volume", "move", volume["Name"], {"m1": "w1", "w1": "m1"}[volume["Home"]["Node"]])
+    shoal.write({"code": "c2", "lib/y": "y", "../site/index": "s2"})
+    assert "conflict" not in shoal("up", "-d")
+    assert shoal.shell("app", "test ! -e /code/install; cat /code/code /site/index") == "c2s2"
+    remote.manager.shoal("stack", "rollback", "--detach=false", "wiki")
+    assert shoal.shell("app", "cat /code/code /site/index") == "c1s1"
+    shoal("up", "-d")
+    shoal.write({"lib/y": "z"})
+    shoal("restart", "--yes", "db")
+    assert shoal.shell("db", "cat /lib2/* /db/table") == "xzrow"
+
+    # A mounted subdirectory that has become a link must not show the node's files.
+    shoal.shell("app", f"rm -r /code/lib; ln -s {remote.home} /code/lib")
+    with fails_with("db", "lib") as failed:
+        shoal("restart", "db")
+    assert "outside the volume" in failed.value.output or "escapes" in failed.value.output
+    shoal("down", "-v", "--yes")
+
+
+@pytest.mark.soak
+def test_concurrent_first_deployments_fill_one_volume(remote):
+    first = remote.checkout("dan/race")
+    first.write({f"data/{number}": str(number) for number in range(200)})
+    first.define({"build": "./missing"}, app=["./data:/data"])
+    os.truncate(first.directory / "data/0", 11 * 10**9)
+    with fails_with("upload limit"):
+        first("up", "-d")
+    first.write({"data/0": "0"})
+    first.define(app=["./data:/data"])
+    both = [first, clone(remote, first, "eve")]
+    # One of the plans may be stale.
+    run_parallel(lambda one: run(("sh", "-c", '"$@" || "$@"', "-", *one.command("up", "-d"))), both)
+    assert first.shell("app", "ls -A /data | wc -l") == "200"
+    first("down", "-v", "--yes")
+
+
+@pytest.mark.soak
+def test_team_member_uploads_only_to_their_own_stack(remote, tmp_path):
+    manager, socket = remote.manager, remote.manager.folder / "teams.sock"
+    manager.shoal("team", "create", "docs", "--stack", "docs")
+    token = manager.shoal("user", "token", "fay", "--team", "docs", "--role", "deploy").strip()
+    headers = {"Authorization": f"Bearer {token}"}
+    (tmp_path / "config.json").write_text(json.dumps({"HttpHeaders": headers}))
+    shoal = remote.checkout("fay/docs", connection=("--config", str(tmp_path), "-H", f"unix://{socket}"))
+    service = {key: value for key, value in SERVICE.items() if key != "network_mode"}
+    shoal.define(service, app=["./static:/s:ro", "./conf:/conf", "./app.ini:/app.ini"])
+    for text in "12":
+        shoal.write({"static/a": text, "conf/a": text, "app.ini": text})
+        shoal("up", "-d", "--pull", "never")
+        assert shoal.shell("app", "cat /s/a /conf/a /app.ini") == text * 3
+    post = partial(send_request, socket, "POST", headers=headers)
+    assert post("/shoal/stacks/bank/files").status == 403
+    assert post("/shoal/stacks/docs/files?volume=bank_folder-data&node=m1").status == 400
+    shoal.define(service, app=[{"type": "image", "source": "shoal-folder/bank:1", "target": "/s"}])
+    with fails_with("restricted"):
+        shoal("up", "-d", "--pull", "never", "--yes")
+    shoal("down", "-v", "--yes")
+
+
+@pytest.mark.soak
+def test_project_of_the_first_release_keeps_its_data_and_containers(archive, tmp_path):
+    source = extract_commit("caf11fb", tmp_path / "old")
+    with start_remote_cluster("pmold", archive, source) as remote:
+        old, new = remote.checkout("ann/blog", source), remote.checkout("ann/blog")
+        old.write({"data/conf": "c1", "data/install": "i", "data/cert": "p1", "site/a": "s1", "app.ini": "a"})
+        app = ["../posts:/m/1", "./data:/m/2", "./data/up:/m/3", "./a/b:/m/4", "./a-b:/m/5", "./etc/x:/x"]
+        old.write({"etc/x/ours": "o1", "etc/x/theirs": "t1"})
+        web = ["./site:/site:ro", "./app.ini:/app.ini:ro", "./data/cert:/cert:ro", "./none:/none:ro"]
+        old.define(ON_WORKER, app=app, web=web)
+        old("up", "-d")
+        files = old.shell("app", "rm /m/2/install; for n in 1 2 3 4 5; do touch /m/$n/$n; done; ls -R /m")
+        old.shell("app", "printf t2 >/x/theirs")
+        containers = old("ps", "-q")
+        assert "until all nodes are upgraded" in new("up", "-d")
+
+        upgrade(remote)
+        colleague = clone(remote, new, "bob")
+        for client in (new, old, colleague):
+            output = client("up", "-d")
+            assert client("ps", "-q") == containers, output
+        assert all(
+            note in output for note in ("stored on a node", "do not share", "share their", "are copies")
+        )
+        for client in (new, colleague):
+            client.define(ON_WORKER, app=[*app[:-1], "./etc:/outer"], web=web)
+        colleague.write({"data/conf": "c2", "site/a": "s2"})
+        colleague("up", "-d", "--force-recreate", "--yes")
+        assert colleague.shell("app", "printf p2 >/m/2/cert; cat /m/2/conf") == "c2"
+        assert colleague.shell("web", "cat /site/a /cert") == "s2p2"
+        new("down")
+        new("up", "-d")
+        assert new.shell("app", "ls -R /m") == files
+        assert new.shell("app", "cat /outer/x/*") == "o1t2"
+
+        new.define(ON_WORKER, app=["./posts:/m/1"])
+        with fails_with(f"source to {remote.home}/ann/posts", "shoal down app"):
+            new("up", "-d", "--yes")
+        new.define(ON_WORKER, app=[f"{remote.home}/ann/posts:/m/1"])
+        new("up", "-d", "--yes")
+        assert new.shell("app", "ls /m/1") == "1"
+
+
+@pytest.mark.soak
+def test_project_of_the_previous_release_keeps_its_containers_and_rolls_back(archive, tmp_path):
+    source = extract_commit("639618d", tmp_path / "old")
+    with start_remote_cluster("pmprev", archive, source) as remote:
+        old, new = remote.checkout("ann/blog", source), remote.checkout("ann/blog")
+        old.write(
+            {"app/main": "1", "app/old": "o", "app/.env": "e1", "app/cache/a": "a", ".gitignore": ".env"}
+        )
+        port = {"target": 80, "published": 8080, "mode": "host"}
+        service = {key: value for key, value in ON_WORKER.items() if key not in ("network_mode", "deploy")}
+        old.define(service | {"ports": [port]}, app=["./app:/app", "/app/cache", "./site:/site:ro"])
+        old.write({"site/index": "s"})
+        script = "git init -q site && git -C site add -A && git init -q && git add app && chmod -R go= site"
+        run(("sh", "-c", f"cd {old.directory} && {script}"))
+        old("up", "-d")
+        old.shell("app", "printf w >/app/written")
+        containers = old("ps", "-q")
+
+        upgrade(remote)
+        for client in (new, old, new):
+            output = client("up", "-d")
+            assert client("ps", "-q") == containers, output
+        new.write({"app/main": "2", "app/.env": "e2"})
+        (new.directory / "app/old").unlink()
+        new("up", "-d")
+        assert new.shell("app", "cat /app/main /app/.env; test ! -e /app/old") == "2e2"
+        remote.manager.shoal("stack", "rollback", "blog")
+        assert new.shell("app", "cat /app/main /app/old /app/.env /app/written") == "1oe2w"
+
+
+@pytest.mark.soak
+def test_restored_cluster_has_the_files_and_takes_edits(archive, tmp_path):
+    with start_remote_cluster("pmback", archive) as remote:
+        shoal, recovery = remote.checkout("ann/shop"), str(tmp_path / "recovery")
+        shoal.write(
+            {"conf/ours": "o1", "conf/theirs": "t1", "conf/install": "i", "app.ini": "a1", "site/a": "s"}
+        )
+        shoal.define(app=["./conf:/conf", "./app.ini:/app.ini", "./site:/site:ro"])
+        shoal("up", "-d")
+        shoal.shell("app", "rm /conf/install; printf t2 >/conf/theirs")
+        make_repository(tmp_path / "repository", "night")
+        (tmp_path / "keys").write_text("RESTIC_PASSWORD=night\n")
+        flags = ("--recovery-file", recovery, "--credentials", str(tmp_path / "keys"))
+        remote.manager.shoal("cluster", "backup", "enable", str(tmp_path / "repository"), *flags)
+
+        new = remote.cluster.add("new").start()
+        new.shoal("cluster", "restore", recovery, "--advertise-addr", new.address)
+        shoal = remote.checkout("ann/shop", connection=("-H", new.url))
+        shoal.write({"conf/ours": "o2", "app.ini": "a2"})
+        shoal("up", "-d")
+        assert shoal.shell("app", "cat /conf/* /app.ini /site/a") == "o2t2a2s"
+
+        # A restarted daemon still releases the subpaths that it emulates.
+        node_disk.keep_namespace(remote.cluster.folder / "disks", new.name, new.engine_pid)
+        new.stop()
+        new.start()
+        wait_until(lambda: shoal("ps", "-q"), what="the manager is back")
+        shoal("down", "-v", "--yes")
+        assert "shop_" not in new.docker("volume", "ls", "-q")

@@ -1,0 +1,1 @@
+"""Tests of Raft, damaged state and cluster backups."""

@@ -1,0 +1,1 @@
+"""Tests of volumes, their backups and stateful services."""

@@ -1,0 +1,1 @@
+"""Tests of upgrades, and of state that earlier versions wrote."""

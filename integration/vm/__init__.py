@@ -1,0 +1,1 @@
+"""Tests on stock Debian virtual machines."""

@@ -1,0 +1,287 @@
+"""`make test-vm`: from a laptop to HTTPS on two stock Debian hosts, then an upgrade and reboots under traffic.
+
+The laptop is a network namespace. It types the README's commands, and reaches the virtual machines only over
+their common switch. The addresses count as public, so the cluster uses the kernel's WireGuard. The first host
+has Docker, and cloud-init is about to enable ufw on it. The second has no engine. They download everything else
+as a user's hosts would.
+"""
+
+import http.client
+import json
+import shutil
+import socket
+import ssl
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+from integration.vm.stock_steps import RUNNING, check_haproxy_service, claim, run_on_debian, step
+from testkit.images import busybox_archive
+from testkit.laptop import Laptop, install_client
+from testkit.netlab import Lab, run_parallel
+from testkit.pebble import Pebble, pebble
+from testkit.stock_debian import StockDebian
+from testkit.waits import wait_until
+
+NODES = {"one": "198.51.100.1", "two": "198.51.100.2"}
+LAPTOP = "198.51.100.9"
+HOSTNAME = "app.example.org"
+REQUEST_TIMEOUT = 30.0
+REQUEST_INTERVAL = 0.5
+MAX_TRAFFIC_SECONDS = 7200
+REMOVE_ENGINE = """\
+apt-get purge -y '?installed ?name(^docker)' containerd runc
+rm -rf /etc/docker /var/lib/docker
+! command -v dockerd && ! command -v containerd
+"""
+INSTALL_CLOUD_INIT = """\
+apt-get update
+apt-get install -y --no-install-recommends cloud-init
+cat >/etc/cloud/cloud.cfg.d/99-test.cfg <<'END'
+datasource_list: [NoCloud]
+network: {config: disabled}
+cloud_init_modules: []
+cloud_config_modules: []
+cloud_final_modules: [scripts_user]
+END
+mkdir -p /var/lib/cloud/seed/nocloud
+cd /var/lib/cloud/seed/nocloud
+echo 'instance-id: one' >meta-data
+cat >user-data <<'END'
+#!/bin/sh
+until pgrep -f 'cloud-init status --wait'; do sleep 2; done
+ufw allow 22/tcp && ufw --force enable
+END
+"""
+"""cloud-init reads only local files, and enables the firewall only after something has begun to wait for it."""
+DOCKERFILE = """\
+FROM scratch
+ADD root.tar /
+CMD ["/bin/httpd", "-f", "-h", "/etc"]
+"""
+COMPOSE_FILE = f"""\
+services:
+  web:
+    build: .
+    init: true
+    deploy:
+      replicas: 2
+    x-shoal:
+      web: [{HOSTNAME}=80]
+      readiness: {{tcp: 80}}
+"""
+
+
+@dataclass
+class Site:
+    shoal: Laptop
+    ca: Pebble
+    hosts: dict[str, StockDebian]
+
+    def collect(self, script: str) -> dict[str, str]:
+        return {name: host.run(script) for name, host in self.hosts.items()}
+
+    def fetch(self, node: str, tls: ssl.SSLContext) -> str:
+        """Request a page through the node, and return the hostname of the replica that served it."""
+        with self.shoal.host.inside():
+            plain = socket.create_connection((NODES[node], 443), REQUEST_TIMEOUT)
+        with plain, closing(http.client.HTTPConnection(HOSTNAME)) as connection:
+            connection.sock = tls.wrap_socket(plain, server_hostname=HOSTNAME)
+            connection.request("GET", "/hostname")
+            response = connection.getresponse()
+            if response.status != 200:
+                raise http.client.HTTPException(f"status {response.status}")
+            return response.read().decode().strip()
+
+    def trust_ca(self) -> ssl.SSLContext:
+        return ssl.create_default_context(cafile=self.ca.issuer())
+
+
+class Request(NamedTuple):
+    node: str
+    start: float
+    end: float
+    error: str
+
+
+@contextmanager
+def traffic(site: Site) -> Iterator[list[Request]]:
+    """Send requests through every node, each on a new connection and without retries."""
+    requests: list[Request] = []
+    tls, done, deadline = site.trust_ca(), threading.Event(), time.time() + MAX_TRAFFIC_SECONDS
+
+    def send(node: str) -> None:
+        while not done.wait(REQUEST_INTERVAL) and (start := time.time()) < deadline:
+            error = ""
+            try:
+                site.fetch(node, tls)
+            except (OSError, http.client.HTTPException) as failure:
+                error = repr(failure)
+            requests.append(Request(node, start, time.time(), error))
+
+    threads = [threading.Thread(target=send, args=(node,)) for node in NODES]
+    for thread in threads:
+        thread.start()
+    try:
+        yield requests
+    finally:
+        done.set()
+        for thread in threads:
+            thread.join()
+
+
+def check_requests(requests: list[Request]) -> None:
+    counts = Counter(request.node for request in requests)
+    claim("every node received requests", held=counts.keys() == NODES.keys())
+    failures = [
+        f"{time.strftime('%T', time.gmtime(request.start))} {request.node}: {request.error}"
+        for request in requests
+        if request.error
+    ]
+    claim(f"none of {len(requests)} requests failed", held=not failures, shown="\n".join(failures))
+    print(f"    {len(requests)} requests, none failed")
+
+
+@contextmanager
+def create_site(suite: str, directory: Path) -> Iterator[Site]:
+    with ExitStack() as stack:
+        lab = stack.enter_context(Lab("vm"))
+        hosts = {}
+        with step(f"create two disks with Debian {suite}"):
+            for name, address in NODES.items():
+                (directory / name).mkdir()
+                hosts[name] = StockDebian(suite, directory / name)
+                stack.callback(hosts[name].kill)
+                hosts[name].connect(lab, name, f"{address}/28")
+        with step("install cloud-init on one host, and remove the engine from the other"):
+            hosts["one"].prepare(INSTALL_CLOUD_INIT)
+            hosts["two"].prepare(REMOVE_ENGINE)
+        with step("install the client"):
+            venv, _ = install_client(directory)
+            shoal = Laptop(lab.host("laptop", f"{LAPTOP}/28"), directory, venv, hosts["one"].key)
+        ca = stack.enter_context(pebble(shoal.host, (), directory / "ca"))
+        ca.point(HOSTNAME, NODES["one"])
+        with step("boot"):
+            run_parallel(StockDebian.power_on, hosts.values())
+            hosts["two"].wait_for_boot()
+        for name, host in hosts.items():
+            host.run(f"echo {NODES['one']} {HOSTNAME} >>/etc/hosts")
+            shoal.trust(NODES[name], host_key=host.run("cat /etc/ssh/ssh_host_ed25519_key.pub") + "\n")
+        try:
+            yield Site(shoal, ca, hosts)
+        except BaseException:
+            for host in hosts.values():
+                print(host.read_journal())
+            raise
+
+
+def create_cluster(site: Site) -> None:
+    acme = ("--acme-email", "me@example.org", "--acme-server", site.ca.url, "--acme-root", str(site.ca.root))
+    output = site.shoal("cluster", "create", f"root@{NODES['one']}", "--open-firewall", *acme)
+    site.shoal("swarm", "update", "--dispatcher-heartbeat", "10s")  # for an emulated CPU
+    claim("the command waited for cloud-init", held="Waiting for cloud-init" in output)
+    site.hosts["one"].wait_for_boot()
+    rules = site.hosts["one"].run("ufw status")
+    claim("the firewall that cloud-init enabled allows WireGuard", held="51820/udp" in rules, shown=rules)
+
+
+def deploy(site: Site) -> None:
+    app = site.shoal.directory / "app"
+    shutil.copy(busybox_archive(site.shoal.directory), app / "root.tar")
+    (app / "Dockerfile").write_text(DOCKERFILE)
+    (app / "compose.yaml").write_text(COMPOSE_FILE)
+    site.shoal("up", "-d")
+    wait_for_https(site, "one")
+
+
+def wait_for_https(site: Site, node: str) -> None:
+    tls = site.trust_ca()
+    wait_until(lambda: site.fetch(node, tls), what=f"{node} serves HTTPS", seconds=600, every=1)
+
+
+def add_node(site: Site) -> None:
+    site.shoal("node", "add", f"root@{NODES['two']}")
+    for node in json.loads(site.shoal("node", "inspect", *NODES)):
+        claim("the mesh uses the kernel", held=node["Shoal"]["WireGuard"]["Driver"] == "kernel")
+    live_restore = site.hosts["two"].run("docker info --format '{{.LiveRestoreEnabled}}'")
+    claim("Docker was installed with live-restore", held=live_restore == "true")
+    for host in site.hosts.values():
+        check_haproxy_service(host, "inactive", "disabled")
+    wait_for_https(site, "two")
+    site.shoal("service", "rebalance", "app_web")
+    wait_for_balance(site)
+
+
+def wait_for_balance(site: Site) -> None:
+    wait_until(
+        lambda: [len(tasks.split()) for tasks in site.collect(RUNNING).values()] == [1, 1],
+        what="each node runs one replica",
+        seconds=600,
+        every=5,
+    )
+
+
+def upgrade(site: Site) -> None:
+    """The new version is the client's installation with an edited file."""
+    with next(site.shoal.venv.glob("lib/*/site-packages/cluster/version.py")).open("a") as file:
+        file.write("# Another build.\n")
+    tasks, daemons = site.collect(RUNNING), site.collect("systemctl show --value -p MainPID shoald")
+    old_builds = site.collect("cat /opt/shoal/lib/shoal-build-id")
+    with traffic(site) as requests:
+        site.shoal("cluster", "upgrade", "--timeout", "30m")
+    for script, before in (
+        ("cat /opt/shoal/lib/shoal-build-id", old_builds),
+        ("systemctl show --value -p MainPID shoald", daemons),
+    ):
+        after = site.collect(script)
+        claim("every node runs the new build", held=all(after[node] != before[node] for node in NODES))
+    claim("no container restarted", held=site.collect(RUNNING) == tasks)
+    check_requests(requests)
+
+
+def reboot(site: Site) -> None:
+    """A node is down from the start of its shutdown until the command reports it as rebooted."""
+    back_at = {}
+    with traffic(site) as requests, site.shoal.start("node", "reboot", "--all", "--yes") as process:
+        for line in process.stdout or ():
+            print(line, end="", flush=True)
+            if line.endswith(": rebooted\n"):
+                back_at[line.partition(":")[0]] = time.time()
+        claim("the command succeeded", held=process.wait() == 0 and back_at.keys() == NODES.keys())
+        wait_for_balance(site)
+    shutdowns = site.collect("journalctl --boot -1 --output short-unix --grep 'System is rebooting'")
+    down_at = {node: float(line.split()[0]) for node, line in shutdowns.items()}
+    check_requests(
+        [item for item in requests if item.end < down_at[item.node] or item.start > back_at[item.node]]
+    )
+    # An emulated machine can freeze for longer than a peer's probe waits.
+    wait_until(lambda: is_healthy(site), what="the cluster is healthy", seconds=120, every=5)
+
+
+def is_healthy(site: Site) -> bool:
+    with site.shoal.start("status") as process:
+        print(process.communicate()[0], end="", flush=True)
+    return process.returncode == 0
+
+
+def run_steps(suite: str, directory: Path) -> None:
+    with create_site(suite, directory) as site:
+        for title, action in (
+            ("shoal cluster create", create_cluster),
+            ("shoal up", deploy),
+            ("shoal node add", add_node),
+            ("shoal cluster upgrade", upgrade),
+            ("shoal node reboot --all", reboot),
+        ):
+            with step(title):
+                action(site)
+
+
+if __name__ == "__main__":
+    sys.exit(run_on_debian(run_steps))

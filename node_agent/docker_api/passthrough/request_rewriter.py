@@ -1,0 +1,246 @@
+"""Swarm-specific rewriting of engine requests and responses.
+
+Mounts of the engine's socket are redirected to Shoal's, so that processes in the container see the swarm.
+Network names are translated by `select_prunable_networks`.
+"""
+
+import posixpath
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from node_agent.docker_api.http.messages import (
+    ApiRequest,
+    ApiResponse,
+    EnginePassthrough,
+    Json,
+    Query,
+    Response,
+    json_response,
+    to_api_response,
+)
+from node_agent.docker_api.http.routing import Route
+from node_agent.docker_api.passthrough.body_schema import validate_container_body
+from node_agent.docker_api.passthrough.cluster_networks import (
+    NetworkMapper,
+    mentions_task_bridge,
+    rewrite_create_networks,
+    translate_container_networks,
+    translate_engine_error,
+    translate_network_event,
+)
+from node_agent.docker_api.passthrough.container_lists import translate_container_query
+from node_agent.docker_api.passthrough.container_names import (
+    expand_name_filter,
+    find_named_container,
+    mentions_container_name,
+    with_compose_name,
+)
+from node_agent.docker_api.passthrough.prune import (
+    CONTAINERS,
+    NETWORKS,
+    StickyVolumeLookup,
+    make_prune_handler,
+    make_volume_prune_handler,
+    no_sticky_volumes,
+    reject_native_prune,
+)
+from shoal_common.aio.clock import Clock
+from shoal_common.api.errors import InvalidArgument
+from worker.engines.docker.client import EngineClient, quote_path_segment
+from worker.engines.docker.responses import EngineResponse
+from worker.tasks.container_plan import ENGINE_SOCKETS
+
+
+# -- socket mounts -------------------------------------------------------------------------------------------
+def redirect_socket_mounts(host_config: Json, *, socket_path: str) -> Json:
+    """Return a HostConfig whose bind mounts of the engine's socket use `socket_path` instead."""
+    rewritten = dict(host_config)
+    if binds := host_config.get("Binds"):
+        rewritten["Binds"] = [_redirect_bind(bind, socket_path) for bind in binds]
+    if mounts := host_config.get("Mounts"):
+        rewritten["Mounts"] = [_redirect_mount(mount, socket_path) for mount in mounts]
+    return rewritten
+
+
+def _redirect_bind(bind: str, socket_path: str) -> str:
+    source, colon, rest = bind.partition(":")
+    if not _is_engine_socket(source):
+        return bind
+    return f"{socket_path}{colon}{rest}"
+
+
+def _redirect_mount(mount: Json, socket_path: str) -> Json:
+    if mount.get("Type") != "bind" or not _is_engine_socket(mount.get("Source")):
+        return mount
+    return {**mount, "Source": socket_path}
+
+
+def _is_engine_socket(path: object) -> bool:
+    """Return True if `path` is a well-known engine socket path."""
+    return isinstance(path, str) and path.startswith("/") and posixpath.normpath(path) in ENGINE_SOCKETS
+
+
+# -- routes --------------------------------------------------------------------------------------------------
+def _needs_translation(body: bytes) -> bool:
+    return mentions_task_bridge(body) or mentions_container_name(body)
+
+
+class RequestRewriter:
+    """Handlers for the proxied requests that need rewriting."""
+
+    def __init__(
+        self,
+        client: EngineClient,
+        mapper: NetworkMapper,
+        clock: Clock,
+        *,
+        api_socket: str | None,
+        sticky_volumes: StickyVolumeLookup = no_sticky_volumes,
+    ) -> None:
+        self._sticky_volumes = sticky_volumes
+        self._client, self._mapper, self._clock, self._api_socket = client, mapper, clock, api_socket
+
+    def routes(self) -> Sequence[Route]:
+        prune_containers = make_prune_handler(CONTAINERS, self._client, self._clock)
+        prune_networks = make_prune_handler(
+            NETWORKS, self._client, self._clock, prune_cluster=self._mapper.prune
+        )
+        return [
+            Route("POST", "/containers/create", self.create),
+            Route("GET", "/containers/json", self.list_containers),
+            Route("GET", "/containers/{id}/json", self.inspect_container),
+            Route("POST", "/containers/prune", prune_containers),
+            Route("POST", "/networks/prune", prune_networks),
+            Route("POST", "/volumes/prune", make_volume_prune_handler(self._client, self._sticky_volumes)),
+            *(Route("POST", f"/libpod/{kind}/prune", reject_native_prune) for kind in ("volumes", "system")),
+            Route("POST", "/networks/{id:*}/connect", self.connect),
+            Route("POST", "/networks/{id:*}/disconnect", self.disconnect),
+        ]
+
+    def translate_event(self, line: bytes) -> bytes | None:
+        """Translate an engine event for the `/events` stream."""
+        return translate_network_event(line, self._mapper)
+
+    async def create(self, request: ApiRequest) -> Response:
+        """Create a container, replacing swarm networks with their bridges.
+
+        The managers allocate the container's addresses first. They are released if the engine rejects the
+        request.
+        """
+        body: Json = await request.json(dict[str, Any])
+        validate_container_body(body)
+        if self._api_socket is not None and body.get("HostConfig"):
+            host_config = redirect_socket_mounts(body["HostConfig"], socket_path=self._api_socket)
+            body = {**body, "HostConfig": host_config}
+        versions, name = await self._client.get_versions(), request.query.get("name")
+        rewritten, endpoints = await rewrite_create_networks(body, self._mapper, versions, name=name)
+        if not endpoints:
+            return EnginePassthrough(body=msgspec.json.encode(rewritten))
+
+        async def release_on_error(reply: EngineResponse) -> ApiResponse:
+            if not reply.ok:
+                await self._mapper.release_endpoints(endpoints)
+                return translate_engine_error(reply, self._mapper)
+            return to_api_response(reply)
+
+        return EnginePassthrough(body=msgspec.json.encode(rewritten), transform_response=release_on_error)
+
+    async def list_containers(self, request: ApiRequest) -> Response:
+        """List containers, translating bridge names to swarm network names."""
+        expanded = await expand_name_filter(self._client, request.query)
+        query = translate_container_query(
+            Query(expanded) if expanded else request.query, self._mapper.find_bridge
+        )
+
+        async def translate_response(reply: EngineResponse) -> ApiResponse:
+            # Fast path: most lists need no translation and are not parsed.
+            if not reply.ok or (query.is_task is None and not _needs_translation(reply.body)):
+                return to_api_response(reply)
+            containers = filter(query.includes, reply.json() or ())
+            return json_response(
+                [
+                    translate_container_networks(with_compose_name(container), self._mapper)
+                    for container in containers
+                ]
+            )
+
+        return EnginePassthrough(query=query.text or expanded, transform_response=translate_response)
+
+    async def inspect_container(self, _: ApiRequest) -> Response:
+        """Inspect a container, translating bridge names to swarm network names."""
+
+        async def translate_response(reply: EngineResponse) -> ApiResponse:
+            if not reply.ok or not _needs_translation(reply.body):
+                return to_api_response(reply)
+            return json_response(translate_container_networks(with_compose_name(reply.json()), self._mapper))
+
+        return EnginePassthrough(transform_response=translate_response)
+
+    async def connect(self, request: ApiRequest) -> Response:
+        """Connect a container to a network. On a swarm network, the managers allocate its address first."""
+        body = await request.json(dict[str, Any])
+        validate_container_body(body)
+        reference = body.get("Container") or ""
+        if not reference:
+            raise InvalidArgument("Container is required", code="missing_field", field="Container")
+        details = await self._inspect_container(reference)
+        name = details.get("Name", "").lstrip("/")
+        if not name and (named := await find_named_container(self._client, reference)):
+            # The engine's DNS server knows only the task's name.
+            config = body.get("EndpointConfig") or {}
+            config = {**config, "Aliases": [*(config.get("Aliases") or ()), reference]}
+            body = {**body, "Container": named["Id"], "EndpointConfig": config}
+        container = {"Name": name or reference}
+        network, settings = request.params["id"], body.get("EndpointConfig") or {}
+        endpoint = await self._mapper.prepare_endpoint(network, settings, container=container)
+        if endpoint is None:
+            return EnginePassthrough(body=msgspec.json.encode(body))
+        rewritten = {**body, "EndpointConfig": endpoint.settings_for(await self._client.get_versions())}
+
+        async def finish_connect(reply: EngineResponse) -> ApiResponse:
+            if reply.ok and endpoint.network in (details.get("NetworkSettings", {}).get("Networks") or ()):
+                reply = await self._replace_endpoint(endpoint.network, rewritten)
+            if not reply.ok:
+                await self._mapper.release_endpoints([endpoint])
+                return translate_engine_error(reply, self._mapper)
+            # Refresh before responding, because the client may inspect the container next.
+            await self._mapper.refresh_attachments()
+            return to_api_response(reply)
+
+        path = f"/networks/{quote_path_segment(endpoint.network)}/connect"
+        return EnginePassthrough(
+            path=path, body=msgspec.json.encode(rewritten), transform_response=finish_connect
+        )
+
+    async def _inspect_container(self, container: str) -> Json:
+        """Return the container's details, which are empty if the engine lacks it."""
+        reply = await self._client.request("GET", f"/containers/{quote_path_segment(container)}/json")
+        return dict(reply.json()) if reply.ok else {}
+
+    async def _replace_endpoint(self, bridge: str, body: Json) -> EngineResponse:
+        """Apply a stopped container's new settings, as swarm mode does. On a bridge, Docker ignores them."""
+        # An attachment is released without a grace period only once its container has been seen.
+        await self._mapper.refresh_attachments()
+        path = f"/networks/{quote_path_segment(bridge)}"
+        reply = await self._client.request(
+            "POST", f"{path}/disconnect", json={"Container": body["Container"]}
+        )
+        return await self._client.request("POST", f"{path}/connect", json=body) if reply.ok else reply
+
+    async def disconnect(self, request: ApiRequest) -> Response:
+        """Disconnect a container from a network. On a swarm network, its address is then released."""
+        bridge = self._mapper.find_bridge(request.params["id"])
+        if bridge is None:
+            return EnginePassthrough()
+
+        async def finish_disconnect(reply: EngineResponse) -> ApiResponse:
+            if not reply.ok:
+                return translate_engine_error(reply, self._mapper)
+            await self._mapper.refresh_attachments()
+            return to_api_response(reply)
+
+        return EnginePassthrough(
+            path=f"/networks/{quote_path_segment(bridge)}/disconnect", transform_response=finish_disconnect
+        )

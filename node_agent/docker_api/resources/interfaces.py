@@ -1,0 +1,184 @@
+"""Interfaces through which API handlers access the swarm: one for all users and one for administrators.
+
+Team members get a `Swarm` that exposes only their own stacks (`teams.swarm`) and does not implement
+`AdminSwarm`. A method added to `AdminSwarm` is therefore denied to them by construction: a handler that needs
+it cannot be built on a member's view.
+"""
+
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from typing import Protocol
+
+from node_agent.docker_api.manager_types import (
+    CheckImages,
+    Command,
+    Forecast,
+    ImageLocation,
+    LogRequest,
+    NodeStream,
+    RepositoryBackup,
+    Snapshot,
+    TrafficHistory,
+    UsagePoint,
+)
+from shoal_common.aio.byte_stream import ByteStream
+from shoal_common.api.assignment import LogChunk
+from shoal_common.api.contracts import AutoscaleReport, UsagePage
+from shoal_common.api.ids import Id
+from shoal_common.api.images.image_gc import NodeImage
+from shoal_common.api.images.images import ImageProgress
+from shoal_common.api.operations.membership import InitRequest, JoinRequest, LocalState, ManagerView
+from shoal_common.api.operations.notifications import DeliveryTestResult
+from shoal_common.api.outcome import Outcome
+from shoal_common.api.storage.cluster_backups import RecoveryFile
+from shoal_common.api.storage.volume_backups import BackupStore
+
+
+class Swarm(Protocol):
+    """Swarm operations that are available to all users."""
+
+    @property
+    def node_id(self) -> Id:
+        """The local node's ID. Empty outside a swarm, and for team members."""
+        ...
+
+    @property
+    def no_leader_reason(self) -> str:
+        """On managers, why the cluster has no leader. Empty while it has one."""
+        ...
+
+    def managers(self) -> Mapping[Id, ManagerView]:
+        """On managers, return the current status of each Raft member."""
+        ...
+
+    async def read(self) -> Snapshot:
+        """Return a snapshot that includes every acknowledged write.
+
+        Raises Unavailable with Docker's message if this node is not a manager.
+        """
+        ...
+
+    def local_snapshot(self) -> Snapshot | None:
+        """Return this manager's possibly stale snapshot, or None on other nodes."""
+        ...
+
+    async def execute(self, command: Command) -> Outcome:
+        """Execute a command on the leader. On return, it is committed and visible to `read`."""
+        ...
+
+    def logs(self, request: LogRequest) -> AsyncIterator[LogChunk]: ...
+
+    async def connect(
+        self, task_id: Id, local_stream: ByteStream, *, node_id: Id = "", port: int = 0
+    ) -> NodeStream:
+        """Open a stream to the engine on a task's node, scoped to the task's container.
+
+        Without a task, connect to the engine on `node_id`, scoped to node-level requests. With `port`,
+        connect to that TCP port of the task instead.
+        """
+        ...
+
+    def generate_id(self) -> Id: ...
+
+
+class AdminSwarm(Swarm, Protocol):
+    """Swarm operations that are restricted to administrators."""
+
+    @property
+    def state(self) -> LocalState: ...
+
+    @property
+    def is_manager(self) -> bool: ...
+
+    def manager(self) -> "ManagerQueries":
+        """Return the local manager. Raises Unavailable with Docker's message if there is none."""
+        ...
+
+    async def find_image(self, reference: str, *, everywhere: bool) -> Sequence[ImageLocation]:
+        """Return the nodes that have an image. Checks only the local node unless `everywhere` is set."""
+        ...
+
+    async def locate_image_copies(self, reference: str) -> Sequence[ImageLocation]:
+        """Return the nodes that have an image. May stop after two."""
+        ...
+
+    async def fetch_needed_images(self, images: Sequence[NodeImage]) -> Sequence[str]:
+        """Return the IDs of the images that a service or a rollback needs. Also available on workers.
+
+        Raises ShoalError if no manager responds.
+        """
+        ...
+
+    def transfer_image(self, reference: str, node_id: Id) -> AsyncGenerator[ImageProgress, None]:
+        """Have a node fetch an image from other nodes, and yield progress. Raises Unavailable."""
+        ...
+
+    # -- membership ------------------------------------------------------------------------------------------
+    async def init(self, request: InitRequest) -> Id: ...
+
+    async def preview_restore(self, request: InitRequest) -> Snapshot:
+        """Return the state that `init` would create from the request's backup."""
+        ...
+
+    async def list_cluster_backups(self, recovery: RecoveryFile) -> Sequence[RepositoryBackup]: ...
+
+    async def join(self, request: JoinRequest) -> Sequence[str]:
+        """Join a swarm, and return warnings."""
+        ...
+
+    async def leave(self, *, force: bool) -> None: ...
+
+    async def unlock(self, key: str) -> None:
+        """Unlock this manager. Raises Conflict if it is not locked, or WrongUnlockKey (401)."""
+        ...
+
+    def generate_secret(self) -> str:
+        """Generate the secret part of a join token."""
+        ...
+
+    def generate_unlock_key(self) -> str:
+        """Generate a manager unlock key (`SWMKEY-1-...`)."""
+        ...
+
+
+class ManagerQueries(Protocol):
+    """Admin queries that the manager serves directly. Implemented by `manager.manager.Manager`."""
+
+    traffic: TrafficHistory
+    """Recent HTTP ingress requests."""
+
+    async def fetch_usage(self) -> UsagePage:
+        """Return the leader's latest per-node usage and autoscaling metrics."""
+        ...
+
+    async def fetch_scaling_decisions(self) -> Sequence[AutoscaleReport]:
+        """Return only the autoscaling data, which takes one request regardless of cluster size."""
+        ...
+
+    def get_load_history(self, object_id: Id) -> Sequence[UsagePoint]:
+        """Return the last day's usage of a node, a service or the whole swarm, oldest first."""
+        ...
+
+    async def fetch_forecasts(self) -> Sequence[Forecast]:
+        """Return the disks and memory that are predicted to run out soon."""
+        ...
+
+    async def send_test_notifications(self, team: str = "") -> Sequence[DeliveryTestResult]:
+        """Send a test notification from this node to each receiver of a team, or of the swarm."""
+        ...
+
+    def create_image_check(self) -> CheckImages:
+        """Return the image check for the rollbacks of one request."""
+        ...
+
+    async def check_backup_access(self, store: BackupStore) -> bool:
+        """Return False if the repository does not exist. Raises ShoalError if no node can use it."""
+        ...
+
+    async def list_backups(
+        self, volume: str = "", *, include_cluster: bool = False
+    ) -> Sequence[RepositoryBackup]:
+        """Return the backups of one volume or of all volumes, newest first.
+
+        Includes backups from other swarms that share the repository.
+        """
+        ...

@@ -1,0 +1,127 @@
+"""Builds the API handlers for one user's view of the cluster."""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from node_agent.docker_api.http.routing import Route
+from node_agent.docker_api.resources.audit import AuditResource
+from node_agent.docker_api.resources.event_log import EventLog
+from node_agent.docker_api.resources.events import EventsResource
+from node_agent.docker_api.resources.gitops import GitOpsResource
+from node_agent.docker_api.resources.live_events import LiveEvents
+from node_agent.docker_api.resources.node_files import ContentImages
+from node_agent.docker_api.resources.node_resources import NodeResourceHandlers
+from node_agent.docker_api.resources.nodes import NodeHandlers
+from node_agent.docker_api.resources.planner_api import PlannerThreads, ReadOnlyRoutes
+from node_agent.docker_api.resources.port_forward import PortForwardHandlers
+from node_agent.docker_api.resources.progress import ProgressHandlers
+from node_agent.docker_api.resources.project_files import ProjectFileHandlers
+from node_agent.docker_api.resources.rebuilds import RebuildHandlers
+from node_agent.docker_api.resources.rollouts import RolloutHandlers
+from node_agent.docker_api.resources.runs import JobRunHandlers
+from node_agent.docker_api.resources.secrets import SecretConfigHandlers
+from node_agent.docker_api.resources.service_logs import LogHandlers
+from node_agent.docker_api.resources.service_restores import ServiceRestoreHandlers
+from node_agent.docker_api.resources.services import ServiceHandlers
+from node_agent.docker_api.resources.shared_images import SharedImages
+from node_agent.docker_api.resources.stack_check import StackCheckHandlers
+from node_agent.docker_api.resources.stack_deploys import StackDeployHandlers
+from node_agent.docker_api.resources.stack_plans import StackDeployer, StackPlanHandlers, TeamMember
+from node_agent.docker_api.resources.stack_revisions import StackRevisionHandlers
+from node_agent.docker_api.resources.stacks import StackFileHandlers
+from node_agent.docker_api.resources.system import SystemHandlers
+from node_agent.docker_api.resources.tasks import TaskHandlers
+from node_agent.docker_api.resources.volume_backups import VolumeBackupHandlers
+from node_agent.docker_api.teams.containers import TeamContainerHandlers
+from node_agent.docker_api.teams.networks import TeamNetworkHandlers
+from node_agent.docker_api.teams.own_teams import TeamMemberHandlers
+from node_agent.docker_api.teams.routes import filter_allowed_routes
+from node_agent.docker_api.teams.status import TeamStatusHandlers
+from node_agent.docker_api.teams.swarm import TeamSwarm
+from node_agent.docker_api.teams.usage import TeamUsageHandlers
+from node_agent.docker_api.teams.volumes import TeamVolumeHandlers
+from node_agent.docker_api.teams.why import TeamExplainHandlers
+from shoal_common.aio.clock import Clock
+from shoal_common.api.states import Kind
+from worker.engines.docker.client import EngineClient
+
+
+class SharedDependencies(NamedTuple):
+    """Node components shared by the handlers of all users."""
+
+    link: EngineClient
+    events: EventLog
+    clock: Clock
+    images: SharedImages
+    system: SystemHandlers
+    lists: NodeResourceHandlers
+    planner_threads: PlannerThreads
+    content: ContentImages
+
+
+async def _skip_network_check(_: str) -> None:
+    """Accept any network name.
+
+    Team members cannot see the local engine's networks, so a conflict error would leak their names.
+    """
+
+
+def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Sequence[Route]:
+    """Return all candidate routes. `routes.filter_allowed_routes` selects those that the user may call."""
+    engine, events, clock, images, system, node_resources, planner_threads, content = dependencies
+
+    # The `resources` handlers see only the filtered view. The others filter the full state themselves.
+    live = LiveEvents(events, swarm, clock, redact=swarm.filter_event)
+    resources = (
+        TeamContainerHandlers(swarm, engine, system, clock),
+        EventsResource(
+            None,
+            events,
+            clock,
+            redact=swarm.filter_event,
+            live_handler=live.stream,
+            get_complete_since=events.get_complete_since,
+        ),
+        AuditResource(swarm, clock),
+        ServiceHandlers(swarm, clock, images),
+        LogHandlers(swarm, clock),
+        TaskHandlers(swarm),
+        TeamExplainHandlers(swarm, clock),
+        RolloutHandlers(swarm),
+        ProgressHandlers(swarm, clock, unfiltered=swarm.unfiltered, redact=swarm.redact_messages),
+        RebuildHandlers(swarm, swarm.unfiltered, swarm.user),
+        PortForwardHandlers(swarm, swarm.authorize_container_access),
+        JobRunHandlers(swarm),
+        NodeHandlers(swarm),
+        SecretConfigHandlers(swarm, Kind.SECRET),
+        SecretConfigHandlers(swarm, Kind.CONFIG),
+        TeamNetworkHandlers(swarm),
+        TeamStatusHandlers(swarm, clock),
+        TeamMemberHandlers(swarm, clock),
+        TeamUsageHandlers(swarm, clock),
+        TeamVolumeHandlers(swarm, node_resources),
+        ServiceRestoreHandlers(swarm, swarm.backups, swarm.unfiltered, swarm.user),
+        VolumeBackupHandlers(swarm, swarm.backups),
+        StackFileHandlers(swarm),
+        ProjectFileHandlers(swarm.unfiltered, node_resources, content, swarm.scope),
+        StackRevisionHandlers(
+            swarm,
+            images,
+            unfiltered=swarm.unfiltered,
+            user=swarm.user,
+            redact=swarm.redact_messages,
+            clock=clock,
+            get_traffic=lambda: swarm.traffic,
+        ),
+        StackDeployHandlers(swarm),
+        GitOpsResource(swarm),
+        StackCheckHandlers(swarm.unfiltered, _skip_network_check, user=swarm.user),
+    )
+    # `TeamContainerHandlers` serves a filtered /info.
+    system_routes = [route for route in system.routes() if route.pattern != "/info"]
+    routes = [*system_routes, *(route for resource in resources for route in resource.routes())]
+    reads = ReadOnlyRoutes(filter_allowed_routes(routes, swarm.scope), None, is_admin=False)
+    deployer = StackDeployer(
+        swarm, planner_threads, reads, images, member=TeamMember(swarm.scope, swarm.unfiltered)
+    )
+    return [*routes, *StackPlanHandlers(swarm, deployer).routes()]

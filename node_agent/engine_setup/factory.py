@@ -1,0 +1,41 @@
+"""Factory for the configured container engine: dockerd, a Docker-compatible engine, or containerd."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from random import Random
+
+from node_agent.config import Config
+from node_agent.engine_setup.components import EngineComponents, build_engine_config, is_containerd
+from node_agent.host.dockerd_dns import DockerdDnsReader
+from shoal_common.aio.clock import Clock
+from worker.engines.discovery import open_engine
+from worker.engines.docker.client import EngineClient
+from worker.engines.docker.image_store import DockerImageStore
+from worker.engines.docker.networks import DockerNetworks
+
+
+@asynccontextmanager
+async def open_engine_components(
+    config: Config, *, clock: Clock, rng: Random
+) -> AsyncIterator[EngineComponents]:
+    """Open the engine and yield its components.
+
+    Raises ShoalError with a one-line message if the engine is unusable.
+    """
+    if is_containerd(config):
+        # Imported lazily because it accounts for a fifth of all loaded modules.
+        from node_agent.engine_setup.containerd import open_containerd  # noqa: PLC0415
+
+        async with open_containerd(config, clock=clock) as components:
+            yield components
+        return
+    async with open_engine(build_engine_config(config), clock=clock, rng=rng) as engine:
+        with (
+            closing(EngineClient(engine.address)) as client,
+            # No timeout, because saving or loading an image can stall for a long time.
+            closing(EngineClient(engine.address, liveness_timeout=None)) as transfer_client,
+        ):
+            networks = DockerNetworks(client, read_engine_dns=DockerdDnsReader())
+            yield EngineComponents(
+                engine=engine, images=DockerImageStore(transfer_client), networks=networks, api=client
+            )

@@ -1,0 +1,157 @@
+"""The API handlers that only managers need. They replace the stand-ins of `manager_routes`."""
+
+from functools import partial
+
+from node_agent.docker_api.http.routing import Router
+from node_agent.docker_api.resources.accounts import AccountsResource
+from node_agent.docker_api.resources.audit import AuditResource
+from node_agent.docker_api.resources.cluster import ClusterResource
+from node_agent.docker_api.resources.cluster_backups import ClusterBackupHandlers
+from node_agent.docker_api.resources.data_locations import DataLocationsResource
+from node_agent.docker_api.resources.existing_volumes import VolumeAdopter
+from node_agent.docker_api.resources.explanations import ExplanationsResource
+from node_agent.docker_api.resources.gitops import GitOpsResource
+from node_agent.docker_api.resources.gitops_preview import GitOpsPreviewResource
+from node_agent.docker_api.resources.node_files import ContentImages
+from node_agent.docker_api.resources.node_resources import NodeResourceHandlers
+from node_agent.docker_api.resources.nodes import NodeHandlers
+from node_agent.docker_api.resources.passwords import PasswordVerifier
+from node_agent.docker_api.resources.planner_api import PlannerThreads, ReadOnlyRoutes
+from node_agent.docker_api.resources.port_forward import PortForwardHandlers
+from node_agent.docker_api.resources.problem_events import ProblemMonitor
+from node_agent.docker_api.resources.progress import ProgressHandlers
+from node_agent.docker_api.resources.project_files import ProjectFileHandlers
+from node_agent.docker_api.resources.reboots import RebootHandlers
+from node_agent.docker_api.resources.rebuilds import RebuildHandlers
+from node_agent.docker_api.resources.rollouts import RolloutHandlers
+from node_agent.docker_api.resources.runs import JobRunHandlers
+from node_agent.docker_api.resources.secrets import SecretConfigHandlers
+from node_agent.docker_api.resources.service_logs import LogHandlers
+from node_agent.docker_api.resources.service_restores import ServiceRestoreHandlers
+from node_agent.docker_api.resources.services import ServiceHandlers
+from node_agent.docker_api.resources.shared_images import SharedImages
+from node_agent.docker_api.resources.stack_check import StackCheckHandlers
+from node_agent.docker_api.resources.stack_deploys import StackDeployHandlers
+from node_agent.docker_api.resources.stack_plans import StackDeployer, StackPlanHandlers
+from node_agent.docker_api.resources.stack_revisions import StackRevisionHandlers
+from node_agent.docker_api.resources.stacks import StackFileHandlers
+from node_agent.docker_api.resources.status import StatusHandlers
+from node_agent.docker_api.resources.swarm import SwarmHandlers
+from node_agent.docker_api.resources.tasks import TaskHandlers
+from node_agent.docker_api.resources.teams import TeamAdminHandlers
+from node_agent.docker_api.resources.upgrades import UpgradeHandlers
+from node_agent.docker_api.resources.usage import UsageHandlers
+from node_agent.docker_api.resources.volume_backups import VolumeBackupHandlers
+from node_agent.docker_api.resources.volume_moves import VolumeMoveHandlers
+from node_agent.docker_api.resources.volume_replicas import VolumeReplicaHandlers
+from node_agent.docker_api.resources.volumes import VolumeHandlers
+from node_agent.docker_api.resources.webhooks import WebhookHandlers
+from node_agent.docker_api.teams.console_listener import create_console_gateway
+from node_agent.docker_api.teams.gateway import TeamGateway
+from node_agent.docker_api.teams.handlers import SharedDependencies, build_team_routes
+from node_agent.docker_api.teams.sessions import SessionManager
+from node_agent.gitops.on_demand import OnDemandGitOps
+from node_agent.listeners.node_api import Loop, NodeApi
+from node_agent.process import system as machine
+from node_agent.upgrade.storage import UpgradeStorage
+from shoal_common.api.states import Kind
+from shoal_common.version import VERSION
+
+
+def install_manager_api(api: NodeApi) -> tuple[Loop, ...]:
+    """Add the manager's handlers to the API's servers, and return their background loops."""
+    config, swarm, client, dependencies = api.config, api.swarm, api.client, api.dependencies
+    clock, events = api.clock, dependencies.events
+    status = StatusHandlers(swarm, clock)
+    problems = ProblemMonitor(status.fetch_status, swarm.local_snapshot, events, clock)
+    api.metrics.get_problem_counts = lambda: problems.counts
+    images = SharedImages(swarm, client)
+    lists = NodeResourceHandlers(swarm, client, clock)
+    passwords = PasswordVerifier(swarm, clock, machine.generate_token_secret)
+    data_locations = DataLocationsResource(swarm, lists.engine_client_for)
+    content = ContentImages(
+        client,
+        images.copy_here,
+        str(config.data),
+        dependencies.image_ledger.reserve,
+        dependencies.reused_images,
+    )
+    volume_adopter, planner_threads = VolumeAdopter(swarm, data_locations), PlannerThreads()
+    gitops = OnDemandGitOps(
+        swarm,
+        clock,
+        api_socket=config.socket_path,
+        checkout_dir=config.data / "repositories",
+        key_dir=config.runtime / "repositories",
+    )
+
+    resources = (
+        ServiceHandlers(swarm, clock, images, volume_adopter),
+        images,
+        LogHandlers(swarm, clock),
+        TaskHandlers(swarm),
+        RolloutHandlers(swarm),
+        ProgressHandlers(swarm, clock),
+        RebuildHandlers(swarm),
+        PortForwardHandlers(swarm),
+        ExplanationsResource(swarm, clock),
+        JobRunHandlers(swarm),
+        VolumeMoveHandlers(swarm),
+        VolumeReplicaHandlers(swarm),
+        ServiceRestoreHandlers(swarm, lambda volume: swarm.manager().list_backups(volume)),
+        VolumeBackupHandlers(swarm, lambda volume: swarm.manager().list_backups(volume)),
+        ClusterBackupHandlers(swarm),
+        status,
+        NodeHandlers(swarm),
+        RebootHandlers(swarm),
+        UpgradeHandlers(swarm, UpgradeStorage(config.data, clock)),
+        UsageHandlers(swarm, clock),
+        SecretConfigHandlers(swarm, Kind.SECRET),
+        SecretConfigHandlers(swarm, Kind.CONFIG),
+        SwarmHandlers(swarm, clock, generate_serial=machine.generate_serial),
+        ClusterResource(swarm, clock, product=VERSION),
+        StackCheckHandlers(swarm, api.networks.check_name_available),
+        StackFileHandlers(swarm),
+        StackRevisionHandlers(swarm, images, clock=clock, get_traffic=lambda: swarm.manager().traffic),
+        StackDeployHandlers(swarm),
+        GitOpsResource(swarm),
+        GitOpsPreviewResource(gitops.preview),
+        lists,
+        VolumeHandlers(swarm, lists.engine_client_for),
+        data_locations,
+        ProjectFileHandlers(swarm, lists, content),
+        TeamAdminHandlers(swarm, clock, machine.generate_serial),
+        AccountsResource(swarm, clock, passwords),
+        AuditResource(swarm, clock),
+    )
+    routes = [*api.routes, *(route for resource in resources for route in resource.routes())]
+    reads = ReadOnlyRoutes(routes, client, is_admin=True)
+    deployer = StackDeployer(
+        swarm, planner_threads, reads, images, locations=data_locations, volumes=volume_adopter
+    )
+    routes += StackPlanHandlers(swarm, deployer).routes()
+    api.server.router = Router(routes)
+    api.webhook_server.router = Router(WebhookHandlers(swarm).routes())
+
+    # Team API
+    node_services = SharedDependencies(
+        client, events, clock, images, api.system, lists, planner_threads, content
+    )
+    sessions = SessionManager(swarm, clock)
+    api.team_gateway.target = gateway = TeamGateway(
+        swarm,
+        clock,
+        admin_server=api.server,
+        upstream=api.proxy,
+        routes=partial(build_team_routes, node_services),
+        sessions=sessions,
+    )
+    api.console_gateway.target = create_console_gateway(
+        swarm, clock, passwords=passwords, sessions=sessions, team_gateway=gateway
+    )
+    return (
+        problems.run,
+        sessions.run,
+        passwords.failed_sign_ins.run,
+        partial(gitops.run, swarm.wait_for_local_snapshot, deployer, machine.new_rng()),
+    )

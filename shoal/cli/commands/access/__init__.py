@@ -1,0 +1,1 @@
+"""Commands for teams, users and the audit log."""

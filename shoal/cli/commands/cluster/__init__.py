@@ -1,0 +1,1 @@
+"""Commands that create, check, back up and upgrade a cluster."""

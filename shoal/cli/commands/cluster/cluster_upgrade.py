@@ -1,0 +1,98 @@
+"""`cluster upgrade`: upgrade all nodes to this client's build.
+
+The command uploads the package to a manager and shows the progress. The leader performs the upgrade.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+
+from shoal.cli.framework.command import Command, Waits
+from shoal.cli.services.maintenance_progress import OperationKind, check_services, watch_operation
+from shoal.cli.session import Session
+from shoal.client.connection.client import Json
+from shoal.client.errors import ApiError, CliError, UsageError
+from shoal.client.flags.parser import POSITIVE_DURATION, SWITCH, Flag, ParsedArguments
+from shoal.client.provision.wheel import build_installer, build_wheel
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.operations.maintenance import DEFAULT_STEP_TIMEOUT
+
+UPGRADE = OperationKind(
+    path="/shoal/upgrade",
+    noun="upgrade",
+    participle="upgraded",
+    resume_command="shoal cluster upgrade",
+    cancel_command="shoal cluster upgrade --cancel",
+)
+
+
+def _upgrade(session: Session, parsed: ParsedArguments) -> None:
+    flags = parsed.flags
+    if flags.is_enabled("cancel"):
+        if unused := [name for name in ("dry-run", "timeout") if name in flags]:
+            raise UsageError(f"--{unused[0]} cannot be combined with --cancel.")
+        session.report_warnings(session.client.post(f"{UPGRADE.path}/cancel"))
+        session.print_line("The upgrade was canceled.")
+        return
+    wheel = build_wheel()
+    package = build_installer(wheel)
+    target = _format_version(wheel.version, wheel.build_id)
+    query = {
+        "version": wheel.version,
+        "buildID": wheel.build_id,
+        "featureLevel": FEATURE_LEVEL,
+        "sha256": hashlib.sha256(package).hexdigest(),
+        "timeout": flags.value("timeout") or DEFAULT_STEP_TIMEOUT,
+    }
+    try:
+        preview = session.client.post(UPGRADE.path, None, {**query, "dryRun": True})
+    except ApiError as error:
+        if not error.has_code("unknown_route"):
+            raise
+        raise CliError(
+            "the daemon is Docker, or a version of Shoal that predates this command. Upgrade each host "
+            "manually once, as described in the upgrade guide"
+        ) from error
+    session.report_warnings(preview)
+    if not preview["Nodes"] and not preview["InProgress"]:
+        session.print_line(f"No node to upgrade to {target}.")
+        return
+    for line in _format_plan(preview, target):
+        session.print_line(line)
+    if flags.is_enabled("dry-run"):
+        return
+    affected = check_services(session, flags)
+    response = session.client.post(UPGRADE.path, iter((package,)), query)
+    if response["Snapshot"]:
+        session.print_line(f"Saved a snapshot to {response['Snapshot']}")
+    if response["ID"] and not flags.is_enabled("detach"):
+        watch_operation(session, UPGRADE, response["ID"], affected)
+        exception = ", except for the skipped nodes" if response["Warnings"] else ""
+        session.print_line(f"The upgrade to {target} is complete{exception}.")
+
+
+def _format_version(version: str, build_id: str) -> str:
+    return f"{version} (build {build_id})" if build_id else version
+
+
+def _format_plan(preview: Json, target: str) -> Iterator[str]:
+    yield f"{'Remaining nodes' if preview['InProgress'] else 'Nodes'} to upgrade to {target}, one at a time:"
+    for node in preview["Nodes"]:
+        yield f"  {node['Name']} ({node['Role']}): {_format_version(node['Version'], node['BuildID'])}"
+    if any(node["InterruptsControlPlane"] for node in preview["Nodes"]):
+        yield "With fewer than three managers, the control plane is unavailable while a manager restarts."
+
+
+upgrade = Command(
+    "upgrade",
+    _upgrade,
+    help="Upgrade all nodes to the version of this client",
+    flags=(
+        Flag("cancel", SWITCH, "Cancel the upgrade that is running or halted"),
+        Flag("detach", SWITCH, "Exit without waiting for the upgrade", short="d"),
+        Flag("dry-run", SWITCH, "Check the nodes and show their order"),
+        Flag("timeout", POSITIVE_DURATION, "Maximum time for each step of a node (ms|s|m|h) (default 15m)"),
+    ),
+    waits=Waits.SERVICES,
+)

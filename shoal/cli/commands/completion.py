@@ -1,0 +1,27 @@
+"""`shoal completion SHELL`: prints the tab completion script for a shell."""
+
+from __future__ import annotations
+
+from shoal.cli.framework.command import Command, CommandGroup
+from shoal.cli.session import Session
+from shoal.client.flags.parser import ParsedArguments
+
+
+def _make_shell_command(shell: str) -> Command:
+
+    def act(session: Session, _: ParsedArguments) -> None:
+        # Imported lazily because it loads click, which `--help` does not need.
+        from shoal.cli.framework.completion import generate_completion_script  # noqa: PLC0415
+
+        session.print_text(generate_completion_script(shell, "shoal"))
+
+    return Command(
+        shell, act, help=f"Generate the {shell} completion script, to be sourced from your shell profile"
+    )
+
+
+group = CommandGroup(
+    "completion",
+    {shell: _make_shell_command(shell) for shell in ("bash", "fish", "zsh")},
+    help="Generate a shell completion script",
+)

@@ -1,0 +1,101 @@
+"""`logs`: shows the logs of a container or of all tasks of a service.
+
+If no container has the name, it is treated as a service, as in `service logs`.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from shoal.cli.containers import terminal
+from shoal.cli.containers.resolve_target import inspect_container
+from shoal.cli.framework.command import Command
+from shoal.cli.session import Session
+from shoal.client.connection.client import get_or_none, iter_frames
+from shoal.client.errors import ApiError, CliError
+from shoal.client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
+from shoal.client.flags.timestamps import parse_time_range
+from shoal_common.text.escape import escape_control_chars
+
+FLAGS = (
+    Flag("details", SWITCH, "Show extra attributes from the logging driver"),
+    Flag("follow", SWITCH, "Stream new log output", short="f"),
+    Flag(
+        "since", TEXT, "Show logs after a timestamp (e.g. 2013-01-02T13:23:37Z) or relative time (e.g. 42m)"
+    ),
+    Flag("tail", TEXT, "Number of most recent lines to show", short="n", default='"all"'),
+    Flag("timestamps", SWITCH, "Prefix each line with its timestamp", short="t"),
+    Flag("until", TEXT, "Show logs before a timestamp or relative time"),
+)
+
+
+def _logs(session: Session, parsed: ParsedArguments) -> None:
+    """Show logs. Services are looked up only if no container matches, which saves two requests."""
+    flags, (name,) = parsed.flags, parsed.args
+    container = get_or_none(session.client, f"/containers/{name}/json")
+    # A node that is not in a swarm responds with 503.
+    if container is None and get_or_none(session.client, f"/services/{name}", not_found_statuses=(404, 503)):
+        _show_service_logs(session, parsed)
+        return
+    # The name may also refer to a task on any node.
+    try:
+        container = container or inspect_container(session.client, name)
+    except ApiError as error:
+        if error.status != 404:
+            raise
+        # Or to a removed task or service whose logs were retained.
+        try:
+            _show_service_logs(session, parsed)
+        except CliError:
+            raise error from None
+        return
+    with (
+        session.client.stream(f"/containers/{container['Id']}/logs", _build_query(flags)) as response,
+        # Ctrl-C is the normal way to stop --follow.
+        suppress(KeyboardInterrupt),
+    ):
+        # Logs bypass the text buffer, so flush it first to preserve ordering.
+        session.out.flush()
+        if container["Config"]["Tty"]:
+            terminal.copy_output(response, framed=False)
+        else:
+            for stream, chunk in iter_frames(response):
+                _write_log_chunk(session, stream, chunk)
+
+
+def _show_service_logs(session: Session, parsed: ParsedArguments) -> None:
+    from shoal.cli.commands.services.service_logs import logs_command  # noqa: PLC0415 - lazy import for startup time
+
+    logs_command.handler(session, parsed)
+
+
+def _build_query(flags: Flags) -> dict[str, object]:
+    query: dict[str, object] = {"stdout": True, "stderr": True, "tail": flags.text("tail", "all")}
+    query |= {name: True for name in ("details", "follow", "timestamps") if flags.is_enabled(name)}
+    return query | parse_time_range(flags)
+
+
+def _write_log_chunk(session: Session, stream: int, chunk: bytes) -> None:
+    """Write a log chunk to stdout or stderr.
+
+    On a terminal, control characters other than colors are escaped so that a container cannot alter its
+    state. Files and pipes get the raw bytes.
+    """
+    target = session.err if stream == 2 else session.out
+    if target.isatty():
+        text = chunk.decode("utf-8", "replace").replace("\r\n", "\n").replace("\r", "\n")
+        target.write(escape_control_chars(text, keep="\n\t", allow_colors=True))
+    else:
+        target.buffer.write(chunk)
+    target.flush()
+    session.flush()
+
+
+logs = Command(
+    "logs",
+    _logs,
+    help="Show the logs of a container or service",
+    arguments="CONTAINER|SERVICE[.SLOT]",
+    flags=FLAGS,
+    complete="container",
+)

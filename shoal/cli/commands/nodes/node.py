@@ -1,0 +1,461 @@
+"""`shoal node`: manage swarm nodes.
+
+Updates use optimistic concurrency: the spec is posted with the version that was read, and the managers reject
+it if the node has changed since. Drain settings that the Docker API has no fields for are stored as node
+labels.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
+from typing import Any
+
+from shoal.cli.cmdutil.batch import run_for_each
+from shoal.cli.formatting.render import (
+    QUIET,
+    Listing,
+    format_page,
+    get_output_format,
+    make_format_flag,
+    print_listing,
+)
+from shoal.cli.framework.command import Command, CommandGroup, LazyCommand, Waits
+from shoal.cli.session import Session
+from shoal.cli.views.drain_preview import format_drain_preview
+from shoal.cli.views.task_table import (
+    TASK_TABLE_FLAGS,
+    format_task_state,
+    resolve_node_id,
+    resolve_task_filters,
+    show_tasks,
+)
+from shoal.cli.views.usage_columns import NODE_USAGE_COLUMNS, USAGE_FLAG, fetch_node_usage_cells
+from shoal.client.connection.client import Json, fetch_swarm_info
+from shoal.client.errors import ApiError, CliError
+from shoal.client.flags import values
+from shoal.client.flags.key_values import FILTER, LABELS, group_filters
+from shoal.client.flags.parser import LIST, SWITCH, TEXT, Flag, Flags, ParsedArguments
+from shoal.client.flags.swarm import AVAILABILITY
+from shoal.client.util.names import natural_sort_key
+from shoal_common.text.confusables import find_confusable, find_confusable_at_edges
+
+DRAIN_ORDER_LABEL = "io.shoal.drain-order"
+DRAIN_FORCE_LABEL = "io.shoal.drain-force"
+DRAIN_VOLUMES_LABEL = "io.shoal.drain-volumes"
+RELAY_LABEL = "io.shoal.relay"
+WIREGUARD_PORT_LABEL = "io.shoal.wireguard-port"
+HEADERS = {
+    "ID": "ID",
+    "Self": "SELF",
+    "Hostname": "HOSTNAME",
+    "Status": "STATUS",
+    "Availability": "AVAILABILITY",
+    "ManagerStatus": "MANAGER STATUS",
+    "EngineVersion": "ENGINE VERSION",
+    "TLSStatus": "TLS STATUS",
+}
+# As in Docker, the ID column marks the current node with an asterisk.
+DEFAULT_LISTING = Listing(
+    {**HEADERS, "Marked": "ID"},
+    ("Marked", "Hostname", "Status", "Availability", "ManagerStatus", "EngineVersion"),
+)
+USAGE_LISTING = Listing(
+    {**DEFAULT_LISTING.headers, **NODE_USAGE_COLUMNS},
+    ("Marked", "Hostname", "Status", "Availability", *NODE_USAGE_COLUMNS),
+)
+RAW_FIELDS = {
+    "node_id": "ID",
+    "hostname": "Hostname",
+    "status": "Status",
+    "availability": "Availability",
+    "manager_status": "ManagerStatus",
+}
+
+
+# -- ls and ps -----------------------------------------------------------------------------------------------
+def _ls(session: Session, parsed: ParsedArguments) -> None:
+    client = session.client
+    output_format, quiet = get_output_format(parsed.flags), parsed.flags.is_enabled("quiet")
+    nodes = client.list("/nodes", group_filters(parsed.flags.get_list("filter")))
+    nodes.sort(key=lambda node: natural_sort_key(_get_hostname(node)))
+    # The current-node marker and the TLS status need a second request.
+    needs_swarm = nodes and (output_format or not quiet)
+    swarm = fetch_swarm_info(client) if needs_swarm else {}
+    rows = [build_node_row(node, swarm) for node in nodes]
+
+    headers, table = HEADERS, DEFAULT_LISTING
+    if parsed.flags.is_enabled("usage") and not quiet:
+        headers, table = {**HEADERS, **NODE_USAGE_COLUMNS}, USAGE_LISTING
+        usage = fetch_node_usage_cells(client)
+        rows = [{**row, **usage[row["ID"]]} for row in rows if row["ID"] in usage]
+    if output_format in {"", "table"}:
+        for row in rows:
+            row["Marked"] = f"{row['ID']} *" if row["Self"] else row["ID"]
+        print_listing(session, table, rows, output_format, quiet=quiet)
+    else:
+        # Templates get the marker as a separate field, {{.Self}}.
+        print_listing(session, Listing(headers, (), RAW_FIELDS), rows, output_format, quiet=quiet)
+
+
+def _get_hostname(node: Json) -> str:
+    return str((node.get("Description") or {}).get("Hostname") or "")
+
+
+def build_node_row(node: Json, swarm: Json) -> dict[str, Any]:
+    """Build the table row for a node. `swarm` is the local daemon's swarm info."""
+    manager, description = node.get("ManagerStatus") or {}, node.get("Description") or {}
+    return {
+        "ID": node["ID"],
+        "Self": node["ID"] == swarm.get("NodeID"),
+        "Hostname": _get_hostname(node),
+        "Status": format_task_state((node.get("Status") or {}).get("State")),
+        "Availability": format_task_state((node.get("Spec") or {}).get("Availability")),
+        "ManagerStatus": "Leader"
+        if manager.get("Leader")
+        else format_task_state(manager.get("Reachability")),
+        "EngineVersion": (description.get("Engine") or {}).get("EngineVersion") or "",
+        "TLSStatus": _format_tls_status(
+            description.get("TLSInfo"), (swarm.get("Cluster") or {}).get("TLSInfo")
+        ),
+    }
+
+
+def _format_tls_status(node_tls_info: Json, cluster_tls_info: Json) -> str:
+    """Compare the node's trusted root CA with the cluster's. They differ during a CA rotation."""
+    if not node_tls_info or not cluster_tls_info:
+        return "Unknown"
+    return "Ready" if node_tls_info == cluster_tls_info else "Needs Rotation"
+
+
+def _ps(session: Session, parsed: ParsedArguments) -> None:
+    """List the tasks of the given nodes. An error for one node does not hide the others."""
+    tasks: dict[str, Json] = {}
+    errors = []
+    task_filters = group_filters(parsed.flags.get_list("filter"))
+    for name in parsed.args or ("self",):
+        try:
+            node = session.client.get(f"/nodes/{resolve_node_id(session.client, name)}")
+            node_tasks = session.client.list(
+                "/tasks", {**resolve_task_filters(session, task_filters), "node": [node["ID"]]}
+            )
+        except CliError as error:
+            errors.append(error.message)
+            continue
+        for task in node_tasks:
+            # Two arguments may refer to the same node.
+            tasks.setdefault(task["ID"], task)
+    if tasks or not errors:
+        show_tasks(session, list(tasks.values()), parsed.flags)
+    if errors:
+        raise CliError("\n".join(errors))
+
+
+# -- rm and update -------------------------------------------------------------------------------------------
+def _rm(session: Session, parsed: ParsedArguments) -> None:
+    query = {"force": True} if parsed.flags.is_enabled("force") else None
+
+    def remove(name: str) -> None:
+        try:
+            session.client.delete(f"/nodes/{name}", query)
+        except ApiError as error:
+            if error.has_code("node_not_down"):
+                error.message += "\nRun `shoal swarm leave` on that host, then remove the node again"
+            raise
+
+    run_for_each(session, parsed.args, remove)
+
+
+def _update(session: Session, parsed: ParsedArguments) -> None:
+    """Update a node, or preview a drain with --dry-run."""
+    flags = parsed.flags
+    node = session.client.get(f"/nodes/{parsed.args[0]}")
+    if flags.is_enabled("dry-run"):
+        _show_drain_preview(session, node, flags)
+        return
+    moves_volumes = flags.is_enabled("move-volumes")
+    if flags.is_enabled("relay"):
+        _check_relay(node)
+    spec = _build_updated_spec(node["Spec"], flags)
+    if moves_volumes or "wireguard-port" in flags:
+        from shoal.client.services import feature_gate  # noqa: PLC0415 - only needed for these flags
+
+        # An older daemon would store the label and ignore it.
+        levels = {"--move-volumes": feature_gate.VOLUME_HOMES} if moves_volumes else {}
+        if "wireguard-port" in flags:
+            levels["--wireguard-port"] = feature_gate.WIREGUARD_PORTS
+        feature_gate.check_options_supported(session.client, levels)
+    follow_drain = None
+    if spec.get("Availability") == "drain" and flags.has_any(
+        "availability", "detach", "force", "move-volumes"
+    ):
+        from shoal.cli.commands.nodes import node_drain  # noqa: PLC0415 - only needed for drains
+
+        options = {"moves_volumes": moves_volumes, "detach": flags.value("detach")}
+        affected = node_drain.check_services(session, node["ID"], **options)
+        follow_drain = partial(
+            node_drain.follow_drain, session, node["ID"], parsed.args[0], affected, **options
+        )
+    _submit_spec(session, node, spec)
+    for warning in _iter_label_warnings(flags.get_list("label-add")):
+        session.warn(warning)
+    if follow_drain is not None:
+        follow_drain()
+    session.print_line(parsed.args[0])
+
+
+def _iter_label_warnings(labels: Iterable[str]) -> Iterator[str]:
+    """Yield warnings for labels with stray copy-paste characters, which no constraint would match."""
+    for label in labels:
+        name, _, value = label.partition("=")
+        if suspicious_char := find_confusable(name) or find_confusable_at_edges(value):
+            yield (
+                f"label {label!r} contains {suspicious_char}, possibly copied from a web page. The label "
+                "was saved as given"
+            )
+
+
+def _build_updated_spec(current_spec: Json, flags: Flags) -> Json:
+    """Apply the flags to a copy of the node spec. Raises CliError if a drain-only flag is used without a
+    drain.
+
+    Drain labels are removed when the node becomes available again, so that they don't carry over to the next
+    drain.
+    """
+    spec = dict(current_spec)
+    if "role" in flags:
+        spec["Role"] = flags.text("role").lower()
+    if "availability" in flags:
+        spec["Availability"] = flags.text("availability").lower()
+    if flags.has_any("label-add", "label-rm"):
+        labels = {**(spec.get("Labels") or {}), **values.parse_key_values(flags.get_list("label-add"))}
+        for key in flags.get_list("label-rm"):
+            if key not in labels:
+                raise CliError(f"key {key} doesn't exist in node's labels")
+            del labels[key]
+        spec["Labels"] = labels
+    if "relay" in flags:
+        labels = {key: value for key, value in (spec.get("Labels") or {}).items() if key != RELAY_LABEL}
+        spec["Labels"] = {**labels, RELAY_LABEL: "true"} if flags.is_enabled("relay") else labels
+    if "wireguard-port" in flags:
+        spec["Labels"] = {**(spec.get("Labels") or {}), WIREGUARD_PORT_LABEL: flags.text("wireguard-port")}
+
+    is_drained = spec.get("Availability") == "drain"
+    if "order" in flags or not is_drained:
+        spec["Labels"] = _apply_drain_order(
+            spec.get("Labels") or {}, flags.text("order"), is_drained=is_drained
+        )
+    moves_volumes = flags.is_enabled("move-volumes")
+    if moves_volumes and not is_drained:
+        raise CliError(
+            "--move-volumes requires --availability drain: volumes move with their tasks during a drain"
+        )
+    # --move-volumes applies to the current drain only. Forcing a drain that is waiting does not cancel it.
+    if moves_volumes or ("availability" in flags and not flags.is_enabled("force")):
+        labels = {
+            key: value for key, value in (spec.get("Labels") or {}).items() if key != DRAIN_VOLUMES_LABEL
+        }
+        if moves_volumes:
+            labels[DRAIN_VOLUMES_LABEL] = "move"
+        spec["Labels"] = labels
+    if flags.is_enabled("force"):
+        if not is_drained:
+            raise CliError("--force requires --availability drain: it lets a drain ignore disruption budgets")
+        spec["Labels"] = {**(spec.get("Labels") or {}), DRAIN_FORCE_LABEL: "true"}
+    elif "availability" in flags:
+        spec["Labels"] = {key: value for key, value in spec["Labels"].items() if key != DRAIN_FORCE_LABEL}
+    return spec
+
+
+def _check_relay(node: Json) -> None:
+    """Raise CliError if --relay would have no effect on the node."""
+    if node["Spec"].get("Role") == "manager":
+        raise CliError("--relay applies only to workers: managers already relay traffic between nodes")
+    if not (node.get("Shoal") or {}).get("WireGuard"):
+        raise CliError(
+            "--relay requires the WireGuard mesh, which is not enabled. Enable it with `shoal swarm update "
+            "--wireguard`"
+        )
+
+
+def _show_drain_preview(session: Session, node: Json, flags: Flags) -> None:
+    """Show which tasks a drain would move. Rejects other flags, because only drains support a dry run."""
+    other_flags = set(flags.names()) - {"availability", "order", "force", "dry-run"}
+    if other_flags or flags.text("availability").lower() != "drain":
+        raise CliError(
+            "--dry-run only previews a drain: it requires --availability drain and cannot be combined with "
+            "other flags except --order and --force"
+        )
+    query = {"order": flags.text("order"), **({"force": "true"} if flags.is_enabled("force") else {})}
+    preview = session.client.get(f"/shoal/nodes/{node['ID']}/drain", query)
+    session.print_text(format_page([*format_drain_preview(preview)]))
+
+
+def _apply_drain_order(labels: Mapping[str, str], order: str, *, is_drained: bool) -> Mapping[str, str]:
+    """Return `labels` with the drain order label set or removed.
+
+    Raises CliError if the order is unknown or the node is not drained.
+    """
+    if order and order not in {"start-first", "stop-first"}:
+        raise CliError(f'invalid value "{order}" for --order: expected start-first or stop-first')
+    if order and not is_drained:
+        raise CliError(
+            "--order requires --availability drain: it controls whether a drained task stops before its "
+            "replacement starts"
+        )
+    other_labels = {key: value for key, value in labels.items() if key != DRAIN_ORDER_LABEL}
+    # Without the label, each service's update order applies.
+    return {**other_labels, DRAIN_ORDER_LABEL: order} if order else other_labels
+
+
+def _submit_spec(session: Session, node: Json, spec: Json) -> None:
+    """Post an updated node spec. The managers reject it if the node's version is stale."""
+    session.client.post(f"/nodes/{node['ID']}/update", spec, {"version": node["Version"]["Index"]})
+    if spec.get("Role") == "manager" != node["Spec"].get("Role") and session.endpoint.context:
+        from shoal.client.connection.ssh import refresh_managers  # noqa: PLC0415 - lazy import
+
+        mesh = (node.get("Shoal") or {}).get("WireGuard")
+        host = mesh.get("ExternalAddr", "") if mesh else node["Status"].get("Addr", "")
+        refresh_managers(session.endpoint, promoted={node["ID"]: host})
+
+
+# -- promote and demote --------------------------------------------------------------------------------------
+def _promote(session: Session, parsed: ParsedArguments) -> None:
+    _set_role(
+        session,
+        parsed,
+        "manager",
+        "Node {} is already a manager.",
+        "Node {} promoted to a manager in the swarm.",
+    )
+
+
+def _demote(session: Session, parsed: ParsedArguments) -> None:
+    _set_role(session, parsed, "worker", "Node {} is already a worker.", "Manager {} demoted in the swarm.")
+
+
+def _set_role(
+    session: Session, parsed: ParsedArguments, role: str, unchanged_message: str, success_message: str
+) -> None:
+    """Change the role of the given nodes, printing the same messages as the Docker CLI.
+
+    Role changes are asynchronous, so `node ls` may lag briefly.
+    """
+    for name in parsed.args:
+        node = session.client.get(f"/nodes/{name}")
+        if node["Spec"].get("Role") == role:
+            session.print_line(unchanged_message.format(name))
+            continue
+        _submit_spec(session, node, {**node["Spec"], "Role": role})
+        session.print_line(success_message.format(name))
+
+
+# -- command definitions -------------------------------------------------------------------------------------
+ls = Command(
+    "ls",
+    _ls,
+    help="List swarm nodes",
+    flags=(
+        Flag("filter", FILTER, "Filter nodes (e.g. role=manager)", short="f"),
+        make_format_flag("nodesFormat"),
+        QUIET,
+        USAGE_FLAG,
+    ),
+    aliases=("list",),
+)
+ps = Command(
+    "ps",
+    _ps,
+    help="List the tasks on one or more nodes (default: this node)",
+    arguments="[NODE...]",
+    flags=TASK_TABLE_FLAGS,
+    complete="node",
+)
+rm = Command(
+    "rm",
+    _rm,
+    help="Remove one or more nodes from the swarm",
+    arguments="NODE [NODE...]",
+    flags=(Flag("force", SWITCH, "Remove the node even if it is not down", short="f"),),
+    aliases=("remove",),
+    complete="node",
+)
+update = Command(
+    "update",
+    _update,
+    help="Update a node",
+    arguments="NODE",
+    flags=(
+        Flag("availability", TEXT, "Node availability: active, pause or drain", complete=AVAILABILITY),
+        Flag(
+            "detach",
+            SWITCH,
+            "Do not wait for a drain (default: wait only for --move-volumes)",
+            short="d",
+        ),
+        Flag(
+            "dry-run",
+            SWITCH,
+            "Preview which tasks would move and to which nodes (requires --availability drain)",
+        ),
+        Flag("force", SWITCH, "Ignore the disruption budgets of services (requires --availability drain)"),
+        Flag("label-add", LABELS, "Add or update a label"),
+        Flag("label-rm", LIST, "Remove a label"),
+        Flag(
+            "move-volumes",
+            SWITCH,
+            "Move the node's volumes along with their tasks (requires --availability drain)",
+        ),
+        Flag(
+            "order",
+            TEXT,
+            "Drain order: start-first or stop-first (default: each service's update order)",
+            complete="start-first|stop-first",
+        ),
+        Flag("relay", SWITCH, "Use this worker to relay traffic between nodes that cannot connect directly"),
+        Flag("role", TEXT, "Node role: worker or manager", complete="worker|manager"),
+        Flag("wireguard-port", TEXT, "UDP port of the node's WireGuard interface"),
+    ),
+    complete="node",
+    waits=Waits.SERVICES,
+)
+promote = Command(
+    "promote",
+    _promote,
+    help="Promote one or more nodes to managers",
+    arguments="NODE [NODE...]",
+    complete="node",
+)
+demote = Command(
+    "demote",
+    _demote,
+    help="Demote one or more managers to workers",
+    arguments="NODE [NODE...]",
+    complete="node",
+)
+
+group = CommandGroup(
+    "node",
+    {
+        "add": LazyCommand(
+            "shoal.cli.commands.cluster.provision",
+            "add",
+            "Install Shoal on a host over SSH and join it to the cluster",
+        ),
+        "demote": demote,
+        "inspect": LazyCommand(
+            "shoal.cli.commands.nodes.node_inspect", "inspect", "Show details of one or more nodes"
+        ),
+        "ls": ls,
+        "promote": promote,
+        "ps": ps,
+        "reboot": LazyCommand(
+            "shoal.cli.commands.nodes.node_reboot",
+            "reboot",
+            "Drain, reboot and reactivate nodes, one at a time",
+        ),
+        "rm": rm,
+        "update": update,
+    },
+    help="Manage swarm nodes",
+)

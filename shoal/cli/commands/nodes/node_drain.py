@@ -1,0 +1,98 @@
+"""What `node update` does after it has requested a drain.
+
+As in Docker, it returns at once by default. A disruption budget can keep tasks running on the node, so it
+then warns that the node must not be shut down yet.
+"""
+
+from __future__ import annotations
+
+from shlex import quote
+
+from shoal.cli.commands.volumes.volume_move import wait_for_drain_moves
+from shoal.cli.services import restarts
+from shoal.cli.services.progress_line import ProgressDisplay
+from shoal.cli.session import Session
+from shoal.client.connection.client import Json
+from shoal.client.errors import ApiError, CliError
+from shoal.client.waiting import Waiter
+
+
+def check_services(
+    session: Session, node_id: str, *, moves_volumes: bool, detach: bool | None
+) -> restarts.Affected:
+    """Return the services that `follow_drain` waits for. Call this before the drain is requested."""
+    if detach or not (moves_volumes or detach is False):
+        return restarts.Affected({})
+    targets = restarts.fetch_node_services(session, [node_id]) if detach is False else {}
+    volumes = session.client.list("/shoal/volumes") if moves_volumes else ()
+    users = {
+        task["Name"].rpartition(".")[0]
+        for volume in volumes
+        if (volume.get("Home") or {}).get("NodeID") == node_id
+        for task in volume["Tasks"]
+    }
+    # On a node that is already drained, these tasks have been waiting for exactly this move.
+    return restarts.check_beforehand(
+        session, targets | restarts.fetch_targets(session, users), awaiting_node=users
+    )
+
+
+def follow_drain(
+    session: Session,
+    node_id: str,
+    name: str,
+    affected: restarts.Affected,
+    *,
+    moves_volumes: bool,
+    detach: bool | None,
+) -> None:
+    """`detach` is None if the flag was not given, which waits only for volume moves."""
+    ongoing = (
+        "The drain continues in the background. To follow it, run `shoal node update --detach=false "
+        f"{quote(name)}`"
+    )
+    with Waiter(session, ongoing) as waiter:
+        if moves_volumes and not detach:
+            wait_for_drain_moves(session, waiter, node_id)
+        if detach is False:
+            wait_for_evictions(session, waiter, node_id)
+        else:
+            _warn_pending_evictions(session, waiter, node_id, name)
+    done = f"node {name} was set to drain"
+    undo = f"To use the node again, run `shoal node update --availability active {quote(name)}`"
+    restarts.wait_for_restart(session, affected, done, undo=undo, is_maintenance=True)
+
+
+def wait_for_evictions(session: Session, waiter: Waiter, node_id: str) -> None:
+    """Show progress until the tasks have stopped. Raises CliError if the drain is canceled first."""
+    display, has_waited = ProgressDisplay(session), False
+    while evictions := _fetch_evictions(waiter, node_id):
+        more = f" (and {len(evictions) - 1} more)" if len(evictions) > 1 else ""
+        display.show(f"{evictions[0]['Name']}{more}: {evictions[0]['Reason']}")
+        has_waited = True
+        waiter.pause()
+    if has_waited:
+        display.clear()
+        availability = waiter.get(f"/nodes/{node_id}")["Spec"]["Availability"]
+        if availability != "drain":
+            raise CliError(f"the drain was canceled: the node's availability was changed to {availability}")
+
+
+def _warn_pending_evictions(session: Session, waiter: Waiter, node_id: str, name: str) -> None:
+    evictions = _fetch_evictions(waiter, node_id)
+    for eviction in evictions:
+        session.warn(f"{eviction['Name']} is still running on node {name} ({eviction['Reason']})")
+    if evictions:
+        session.warn(
+            f"do not shut down node {name} yet. To wait until it is safe, run `shoal node update "
+            f"--detach=false {quote(name)}`"
+        )
+
+
+def _fetch_evictions(waiter: Waiter, node_id: str) -> list[Json]:
+    try:
+        return list(waiter.get(f"/shoal/nodes/{node_id}/evictions"))
+    except ApiError as error:
+        if error.status == 404:
+            return []  # Docker, or a version without disruption budgets
+        raise

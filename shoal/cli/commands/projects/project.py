@@ -1,0 +1,427 @@
+"""`shoal project`: manage Compose projects defined in `compose.yaml`.
+
+Most subcommands are in separate modules: `project_views` (listings), `project_logs`, `project_exec`
+(container access) and `project_lifecycle` (start and stop).
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Iterable
+from typing import Any, TypeVar
+
+from shoal.cli.formatting.json_format import format_compact_json
+from shoal.cli.framework.command import Command, CommandGroup, LazyCommand
+from shoal.cli.session import Session
+from shoal.client import inputs
+from shoal.client.errors import CliError
+from shoal.client.flags.parser import LIST, SWITCH, TEXT, Flag, Flags, ParsedArguments
+from shoal.client.util.cwd import get_working_directory
+from shoal.client.util.files import open_output_file
+from shoal.deploy.deployed import DeployedProject, fetch_deployed_project
+from shoal_common.version import VERSION
+from stack_specs.compose.files import NoProjectFiles, ProjectOptions, chain_env
+from stack_specs.compose.project import Project
+from stack_specs.compose.project_loader import (
+    read_merged_files,
+    read_project,
+    read_project_context,
+    read_project_name,
+)
+from stack_specs.errors import StackError
+from stack_specs.render import dump_yaml
+from stack_specs.yaml_scalars import Value
+
+PROJECT_FLAGS = (
+    Flag("env-file", LIST, "Environment files to use instead of .env", complete="file"),
+    Flag(
+        "file",
+        LIST,
+        'Compose files, merged in order ("-" for standard input)',
+        short="f",
+        complete="file",
+    ),
+    Flag("profile", LIST, "Profiles to enable (* for all)"),
+    Flag(
+        "project-directory",
+        TEXT,
+        "Base directory for relative paths",
+        default="directory of the first Compose file",
+    ),
+    Flag("project-name", TEXT, "Project name", short="p"),
+    # Accepted and ignored, for compatibility with scripts written for Compose.
+    Flag("ansi", TEXT, "Ignored, for Compose compatibility (use NO_COLOR)", hidden=True),
+    Flag(
+        "parallel",
+        TEXT,
+        "Ignored, for Compose compatibility (operations always run in parallel)",
+        hidden=True,
+    ),
+    Flag(
+        "progress",
+        TEXT,
+        "Ignored, for Compose compatibility (piped output is always plain text)",
+        hidden=True,
+    ),
+)
+"""Project selection flags. As in `docker compose`, they may precede the subcommand."""
+_HASH_EXCLUDED_KEYS = ("build", "pull_policy", "scale", "depends_on", "profiles")
+"""Service keys that don't affect the container configuration."""
+
+
+class _LocalFiles:
+    """Local filesystem access for the Compose loader."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+
+    def read(self, path: str) -> bytes:
+        """Read a file, or stdin if `path` is "-"."""
+        from stack_specs.limits import read_limited  # noqa: PLC0415 - lazy import for startup time
+
+        piped = self._session.piped_files
+        if path in piped:
+            inputs.mark_untracked()
+            return piped[path]
+        data = read_limited(self._session.stdin) if path == "-" else inputs.read_file(path, read_limited)
+        # The files are read once for the context, and again for the command.
+        if path == "-" or not os.path.isfile(path):
+            piped[path] = data
+        return data
+
+    def is_file(self, path: str) -> bool:
+        inputs.track(inputs.KIND, path)
+        return os.path.isfile(path)
+
+
+Content = TypeVar("Content")
+
+
+def _load_project_files(
+    session: Session, flags: Flags, services: tuple[str, ...], reader: Callable[..., Content]
+) -> Content:
+    """Call `reader` on the Compose files selected by the flags. Raises CliError if they are invalid."""
+    selection = ProjectOptions(
+        files=flags.get_list("file"),
+        env_files=flags.get_list("env-file"),
+        directory=flags.text("project-directory"),
+        name=flags.text("project-name"),
+        profiles=flags.get_list("profile"),
+        services=services,
+    )
+    # Use the logical working directory: a symlink's target may change with each release.
+    cwd = get_working_directory(session.env)
+    try:
+        return reader(
+            selection, files=_LocalFiles(session), env=chain_env(session.env, {"PWD": cwd}), cwd=cwd
+        )
+    except StackError as error:
+        needs_only_name = reader is read_project_name and isinstance(error, NoProjectFiles)
+        advice = "\nFor a deployed project, you can instead add -p PROJECT" if needs_only_name else ""
+        raise CliError(f"{error}{advice}") from error
+
+
+def load_project(session: Session, flags: Flags, services: tuple[str, ...] = ()) -> Project:
+    """Load the project selected by the flags and print its warnings. Raises CliError if it is invalid."""
+    project = _load_project_files(session, flags, services, read_project)
+    for warning in project.warnings:
+        session.warn(f"WARNING: {warning}")
+    return project
+
+
+def resolve_project_name(session: Session, flags: Flags) -> str:
+    """Return the project name, reading the Compose files only if it was not set explicitly.
+
+    Commands that act on a running project need only the name. A half-edited file or a missing `env_file`
+    therefore doesn't block commands such as `logs`.
+    """
+    return get_explicit_project_name(session, flags) or _load_project_files(
+        session, flags, (), read_project_name
+    )
+
+
+def load_project_context(session: Session, flags: Flags) -> tuple[str, str]:
+    """Return the context that the Compose files name, and its file. Raises CliError if that is unclear."""
+    try:
+        return _load_project_files(session, flags, (), read_project_context)
+    except CliError as error:
+        raise CliError(
+            f"{error.message}\nThe Compose file may select a cluster (x-shoal.context). Fix the file, or add "
+            "--context before the command"
+        ) from error
+
+
+def get_explicit_project_name(session: Session, flags: Flags) -> str:
+    """Return the name set by --project-name or COMPOSE_PROJECT_NAME, or "" if neither is set."""
+    return flags.text("project-name") or session.env.get("COMPOSE_PROJECT_NAME") or ""
+
+
+def fetch_selected_project(session: Session, flags: Flags) -> DeployedProject:
+    """Fetch the deployed state of the project selected by the flags."""
+    return fetch_deployed_project(session, resolve_project_name(session, flags))
+
+
+def confirm_project(session: Session, flags: Flags) -> None:
+    """Prompt for confirmation if the deployed project has the same name as the local one but is unrelated.
+
+    Used by mutating commands that do not require the Compose files.
+    """
+    if get_explicit_project_name(session, flags) or (project := try_load_project(session, flags)) is None:
+        return
+    from shoal.cli.project.identity import confirm_same_project  # noqa: PLC0415 - only needed by mutating commands
+
+    confirm_same_project(session, project)
+
+
+def try_load_project(session: Session, flags: Flags) -> Project | None:
+    """Load the project, or return None if its files are missing, invalid or read from stdin."""
+    if "-" in flags.get_list("file"):
+        return None
+    try:
+        return _load_project_files(session, flags, (), read_project)
+    except CliError:
+        return None
+
+
+# -- `project config` ----------------------------------------------------------------------------------------
+
+
+def _show_config(session: Session, parsed: ParsedArguments) -> None:
+    """Print the project in canonical form, or the part selected by a flag."""
+    flags = parsed.flags
+    if flags.is_enabled("no-interpolate"):
+        _write_output(
+            session, flags, _format_project(_load_project_files(session, flags, (), read_merged_files), flags)
+        )
+        return
+    project = load_project(session, flags, parsed.args)
+    if flags.is_enabled("quiet"):
+        return
+    lister = next((show for name, show in _LISTERS.items() if flags.is_enabled(name)), None)
+    if lister is not None:
+        text = "".join(f"{line}\n" for line in sorted(lister(project)))
+    elif "hash" in flags:
+        text = "".join(f"{line}\n" for line in _hash_services(project, flags.text("hash")))
+    else:
+        tree = project.to_dict(in_yaml=flags.text("format", "yaml") == "yaml")
+        # Escape dollar signs, which Compose would otherwise interpolate.
+        text = _format_project(tree, flags).replace("$", "$$")
+    _write_output(session, flags, text)
+
+
+def _write_output(session: Session, flags: Flags, text: str) -> None:
+    """Write the text to the --output file, or to stdout."""
+    if "output" not in flags:
+        session.print_raw(text)
+        return
+    with open_output_file(flags.text("output")) as file:
+        file.write(text.encode())
+
+
+def _format_project(tree: Value, flags: Flags) -> str:
+    """Serialize a project as YAML or JSON. Raises CliError for an unknown format."""
+    output_format = flags.text("format", "yaml")
+    if output_format not in ("yaml", "json"):
+        raise CliError(f"invalid value {output_format!r} for --format: expected yaml or json")
+    if output_format == "yaml":
+        return dump_yaml(tree)
+    return json.dumps(tree, indent=2, ensure_ascii=False) + "\n"
+
+
+def _list_images(project: Project) -> Iterable[str]:
+    """Return the image of each service. Build-only services get Compose's default image name."""
+    services = project.model.services.items()
+    return [service.image or f"{project.model.name}-{name}" for name, service in services]
+
+
+def _list_profiles(project: Project) -> Iterable[str]:
+    """Return the profiles of all services, including disabled ones."""
+    services = [*project.model.services.values(), *project.disabled.values()]
+    return {profile for service in services for profile in service.profiles}
+
+
+def _list_environment(project: Project) -> Iterable[str]:
+    """Return the variables available for interpolation."""
+    return [f"{name}={value}" for name, value in project.environment.items()]
+
+
+_LISTERS: dict[str, Callable[[Project], Iterable[str]]] = {
+    "environment": _list_environment,
+    "images": _list_images,
+    "networks": lambda project: project.model.networks,
+    "profiles": _list_profiles,
+    "services": lambda project: project.model.services,
+    "volumes": lambda project: project.model.volumes,
+}
+"""Listing function for each `config` flag that prints one entry per line."""
+
+
+def _hash_services(project: Project, names: str) -> Iterable[str]:
+    """Yield "NAME HASH" for each named service, hashing its container configuration."""
+    import hashlib  # noqa: PLC0415 - only needed for `config --hash`
+
+    services: dict[str, Any] = project.to_dict()["services"]
+    selected = sorted(services) if names == "*" else names.split(",")
+    for name in selected:
+        if name not in services:
+            raise CliError(f"no such service: {name}")
+        options = {key: value for key, value in services[name].items() if key not in _HASH_EXCLUDED_KEYS}
+        text = json.dumps(options, sort_keys=True)
+        yield f"{name} {hashlib.sha256(text.encode()).hexdigest()}"
+
+
+def _show_version(session: Session, parsed: ParsedArguments) -> None:
+    """Print the Shoal version, for scripts that run `compose version`."""
+    if parsed.flags.text("format", "pretty") == "json":
+        session.print_line(format_compact_json({"version": VERSION}))
+    else:
+        session.print_line(VERSION if parsed.flags.is_enabled("short") else f"Shoal version {VERSION}")
+
+
+# -- command definitions -------------------------------------------------------------------------------------
+_NO_INTERPOLATE_HINT = "use --no-interpolate to show the files without variable substitution"
+config = Command(
+    "config",
+    _show_config,
+    help="Show the resolved project configuration in canonical form",
+    arguments="[SERVICE...]",
+    flags=(
+        *PROJECT_FLAGS,
+        Flag("environment", SWITCH, "Show the variables available for interpolation"),
+        Flag("format", TEXT, "Output format: yaml or json", default='"yaml"', complete="yaml|json"),
+        Flag(
+            "hash",
+            TEXT,
+            "Show the configuration hashes of the given services (comma-separated, or * for all)",
+        ),
+        Flag("images", SWITCH, "List image names"),
+        Flag("networks", SWITCH, "List network names"),
+        Flag(
+            "no-consistency",
+            SWITCH,
+            "Ignored, for Compose compatibility (inconsistent projects are always rejected)",
+            hidden=True,
+        ),
+        Flag("no-interpolate", SWITCH, "Skip variable interpolation"),
+        Flag("output", TEXT, "Output file (default: standard output)", short="o", complete="file"),
+        Flag("profiles", SWITCH, "List profile names"),
+        Flag("quiet", SWITCH, "Validate the project without printing it", short="q"),
+        Flag("services", SWITCH, "List service names"),
+        Flag("volumes", SWITCH, "List volume names"),
+    ),
+    hints={
+        "lock-image-digests": "`up` pins image digests at deploy time",
+        "models": "models require Docker Desktop's model runner",
+        "no-env-resolution": _NO_INTERPOLATE_HINT,
+        "no-normalize": _NO_INTERPOLATE_HINT,
+        "no-path-resolution": _NO_INTERPOLATE_HINT,
+        "resolve-image-digests": "`up` resolves image digests at deploy time",
+        "variables": (
+            "use --environment to show variable values, or --no-interpolate to see where they are used"
+        ),
+    },
+)
+version = Command(
+    "version",
+    _show_version,
+    help="Show the Shoal version",
+    flags=(
+        Flag(
+            "format",
+            TEXT,
+            "Output format: pretty or json",
+            short="f",
+            default='"pretty"',
+            complete="pretty|json",
+        ),
+        Flag("short", SWITCH, "Print only the version number"),
+    ),
+)
+_LIFECYCLE, _IMAGES, _EXEC, _LOGS, _VIEWS = (
+    f"shoal.cli.commands.project_{part}" for part in ("lifecycle", "images", "exec", "logs", "views")
+)
+group = CommandGroup(
+    "project",
+    {
+        "attach": LazyCommand(_EXEC, "attach", "Attach the terminal to a service container's main process"),
+        "build": LazyCommand(_IMAGES, "build", "Build service images"),
+        "commit": LazyCommand(_EXEC, "commit", "Create an image from a container's changes"),
+        "config": config,
+        "cp": LazyCommand(_EXEC, "cp", "Copy files between a service container and the local filesystem"),
+        "down": LazyCommand(
+            "shoal.cli.commands.projects.up",
+            "down",
+            "Remove the project and its rollback history, preserving its data",
+        ),
+        "events": LazyCommand(_EXEC, "events", "Stream events for services and for containers on this node"),
+        "exec": LazyCommand(_EXEC, "exec_", "Run a command in a running service container"),
+        "export": LazyCommand(_EXEC, "export", "Export a container's filesystem to a tar file"),
+        "history": LazyCommand(
+            "shoal.cli.commands.projects.project_revisions", "history", "Show the project's revisions"
+        ),
+        "images": LazyCommand(_VIEWS, "images", "List the images used by the project's containers"),
+        "kill": LazyCommand(_LIFECYCLE, "kill", "Send a signal to containers"),
+        "logs": LazyCommand(_LOGS, "logs", "Show service logs from all nodes"),
+        "ls": LazyCommand(_VIEWS, "ls", "List projects running in the cluster"),
+        "pause": LazyCommand(_LIFECYCLE, "pause", "Pause containers"),
+        "port": LazyCommand(_VIEWS, "port", "Show the published address of a service port"),
+        "port-forward": LazyCommand(_EXEC, "port_forward", "Forward local ports to a service"),
+        "ps": LazyCommand(_VIEWS, "ps", "List the project's containers on all nodes"),
+        "pull": LazyCommand(_IMAGES, "pull", "Pull service images for the next `up`"),
+        "push": LazyCommand(_IMAGES, "push_", "Push the project's built images"),
+        "restart": LazyCommand(_LIFECYCLE, "restart", "Restart services by replacing their containers"),
+        "rm": LazyCommand(_LIFECYCLE, "rm", "Remove stopped services"),
+        "rollback": LazyCommand(
+            "shoal.cli.commands.projects.project_revisions",
+            "rollback",
+            "Restore the project's previous revision",
+        ),
+        "run": LazyCommand(
+            "shoal.cli.commands.projects.project_run",
+            "run",
+            "Run a one-off command in a new service container",
+        ),
+        "scale": LazyCommand(_LIFECYCLE, "scale", "Scale services until the next `up`"),
+        "start": LazyCommand(
+            _LIFECYCLE,
+            "start",
+            "Start stopped or exited services and their dependencies",
+        ),
+        "stats": LazyCommand(_VIEWS, "stats", "Show live resource usage of the project's containers"),
+        "status": LazyCommand(
+            "shoal.cli.commands.projects.project_status",
+            "status",
+            "Show cluster problems and a summary of the project",
+        ),
+        "stop": LazyCommand(_LIFECYCLE, "stop", "Stop services, preserving their data for the next `start`"),
+        "top": LazyCommand(_VIEWS, "top", "List the processes running in the project's containers"),
+        "unpause": LazyCommand(_LIFECYCLE, "unpause", "Resume paused containers"),
+        "up": LazyCommand(
+            "shoal.cli.commands.projects.up", "up", "Deploy the Compose project in the current directory"
+        ),
+        "version": version,
+        "volumes": LazyCommand(_VIEWS, "volumes", "List the project's volumes on all nodes"),
+        "watch": LazyCommand(
+            "shoal.cli.commands.projects.project_watch",
+            "watch",
+            "Watch for file changes and sync them to running containers",
+        ),
+        "wait": LazyCommand(_LIFECYCLE, "wait", "Wait for containers to exit and return their exit code"),
+    },
+    help="Manage Compose projects",
+    flags=(
+        *PROJECT_FLAGS,
+        Flag(
+            "dry-run", SWITCH, "Preview changes without applying them (`up` and `rollback` only)", hidden=True
+        ),
+    ),
+    hints={
+        "bridge": "use `docker compose bridge` to convert a project to another format",
+        "create": (
+            "services start as soon as they are created. To preview what would start, run `shoal up "
+            "--dry-run`"
+        ),
+        "publish": "use `docker compose publish` to push Compose files to a registry",
+    },
+)

@@ -1,0 +1,53 @@
+"""`project watch` and `up --watch`: sync file changes to running containers."""
+
+from __future__ import annotations
+
+from threading import Event
+
+from shoal.cli.commands.projects import up
+from shoal.cli.commands.projects.project import PROJECT_FLAGS, load_project
+from shoal.cli.framework.command import Command, Waits
+from shoal.cli.project.failures import ServicesNotRunning
+from shoal.cli.project.watch_session import create_project_watcher
+from shoal.cli.prompts import YES
+from shoal.cli.session import Session
+from shoal.client.flags.parser import SWITCH, Flag, ParsedArguments
+from shoal.deploy.deployed import check_manager
+
+
+def _watch(session: Session, parsed: ParsedArguments) -> None:
+    """Start the project, then sync file changes until interrupted."""
+    flags = parsed.flags
+    project = load_project(session, flags, parsed.args)
+    check_manager(session)
+    watcher = create_project_watcher(session, project)
+    if not flags.is_enabled("no-up"):
+        try:
+            up.up.handler(session, ParsedArguments(flags.with_value("detach", True), parsed.args))
+        except ServicesNotRunning as error:
+            session.warn(error.cause)  # the next edit may fix it
+    try:
+        watcher.run(Event())
+    except KeyboardInterrupt:
+        session.print_line("Services are still running. Stop them with `shoal down`")
+
+
+watch = Command(
+    "watch",
+    _watch,
+    help="Watch for file changes and sync them to running containers",
+    arguments="[SERVICE...]",
+    flags=(
+        *PROJECT_FLAGS,
+        YES,
+        Flag("no-up", SWITCH, "Do not build and start the services first"),
+        Flag(
+            "prune",
+            SWITCH,
+            "Ignored, for Compose compatibility (old images are removed automatically)",
+            hidden=True,
+        ),
+        Flag("quiet", SWITCH, "Ignored, for Compose compatibility", hidden=True),
+    ),
+    waits=Waits.SERVICES,
+)

@@ -1,0 +1,14 @@
+"""`service rm`: remove services. Returns immediately, and the tasks stop in the background."""
+
+from __future__ import annotations
+
+from shoal.cli.cmdutil.simple_command import per_name_command
+
+rm = per_name_command(
+    "rm",
+    "DELETE /services/{}",
+    "Remove one or more services",
+    arguments="SERVICE [SERVICE...]",
+    aliases=("remove",),
+    complete="service",
+)

@@ -1,0 +1,107 @@
+"""`service restore`: restore all volumes of a service together, or undo that.
+
+The cluster performs the restore. This command previews it, asks, and waits until the services are healthy.
+"""
+
+from __future__ import annotations
+
+from decimal import Decimal
+from shlex import quote
+
+from shoal.cli.commands.volumes.volume_backup import (
+    SKIP_DAMAGED,
+    announcing_repository_wait,
+    describe_restore_source,
+    parse_skip_damaged,
+    wait_for_restored_data,
+)
+from shoal.cli.framework.command import ONE, Command, Waits
+from shoal.cli.prompts import YES, confirm_destructive_action
+from shoal.cli.services.restarts import Affected, fetch_targets, print_result, wait_for_restart
+from shoal.cli.services.wrapping import print_wrapped
+from shoal.cli.session import Session
+from shoal.client.connection.client import Json, escape_path_segment
+from shoal.client.errors import CliError, UsageError
+from shoal.client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
+from shoal.client.flags.service import DETACH
+from shoal.client.flags.timestamps import parse_timestamp
+from shoal.client.waiting import Waiter
+
+
+def _restore(session: Session, parsed: ParsedArguments) -> None:
+    (name,) = parsed.args
+    flags = parsed.flags
+    path, selection = f"/shoal/services/{escape_path_segment(name)}/restore", _parse_selection(flags)
+    with announcing_repository_wait(session):
+        preview = session.client.post(path, selection, query={"dryRun": True})
+    _print_preview(session, preview)
+    if flags.is_enabled("dry-run"):
+        return
+    if not flags.is_enabled("yes"):
+        summary = f"All tasks that use these volumes will stop, and the data of {name} will be replaced"
+        confirm_destructive_action(session, summary, "Continue?")
+    confirmed = [volume["Backup"]["ID"] for volume in preview["Volumes"] if "Backup" in volume]
+    with announcing_repository_wait(session):
+        job = session.client.post(path, {**selection, "Backups": confirmed})
+    if flags.is_enabled("detach"):
+        session.print_line(name)
+        return
+    wait_for_restored_data(
+        session, [volume["Name"] for volume in job["Volumes"]], job["ID"], f"service {name}"
+    )
+    undo = (
+        "The replaced data is retained for a day. To bring it back, run `shoal service restore --undo "
+        f"{quote(name)}`"
+    )
+    # `name` may be a prefix of the ID.
+    service_id = Waiter(session).get(f"/services/{escape_path_segment(name)}")["ID"]
+    affected = Affected(fetch_targets(session, {service_id, *job["OtherServices"]}))
+    wait_for_restart(session, affected, f"the data of {name} was restored", undo=undo)
+    print_wrapped(session, undo)
+    print_result(session, name, f"Restored the data of service {name}.")
+
+
+def _parse_selection(flags: Flags) -> Json:
+    selection: Json = {"Undo": flags.is_enabled("undo"), "Swarm": flags.text("swarm")}
+    if selection["Undo"] and selection["Swarm"]:
+        raise UsageError("--undo cannot be combined with --swarm.")
+    if flags.is_enabled("latest"):
+        selection["Latest"] = True
+    if "at" in flags:
+        try:
+            seconds = parse_timestamp(flags.text("at"))
+        except ValueError as error:
+            hint = 'expected a value such as 2h, "yesterday 14:00" or 2026-01-31T15:04'
+            raise CliError(f'invalid value for "at": {error}; {hint}') from None
+        selection["At"] = int(Decimal(seconds).scaleb(9))
+    return {**selection, **parse_skip_damaged(flags)}
+
+
+def _print_preview(session: Session, preview: Json) -> None:
+    for volume in preview["Volumes"]:
+        content = describe_restore_source(volume["Backup"]) if "Backup" in volume else "starts empty"
+        print_wrapped(session, f"{volume['Name']} on {volume['Node']}: {content}")
+    if preview["SourceReplica"] and len(preview["Volumes"]) > 1:
+        session.print_line(f"Source replica: {preview['SourceReplica']:d}")
+    session.report_warnings(preview)
+
+
+restore = Command(
+    "restore",
+    _restore,
+    help="Restore all volumes of a service from backups",
+    arguments="SERVICE",
+    arity=ONE,
+    flags=(
+        Flag("at", TEXT, 'Use the last backup before this time (e.g. 2h, "yesterday 14:00")'),
+        DETACH,
+        Flag("dry-run", SWITCH, "Show what would be replaced, without changing anything"),
+        Flag("latest", SWITCH, "Use the newest backups, even if they are suspect"),
+        SKIP_DAMAGED,
+        Flag("swarm", TEXT, "Use the backups of the swarm with this ID"),
+        Flag("undo", SWITCH, "Bring back the data that the last restore replaced"),
+        YES,
+    ),
+    complete="service",
+    waits=Waits.SERVICES,
+)

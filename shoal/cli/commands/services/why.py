@@ -1,0 +1,88 @@
+"""`service why` and `task why`: explain why tasks are not running, including resource shortfalls.
+
+A pending task only reports "no suitable node". Any manager can rerun the scheduler's checks and report what
+each node lacks. The `reasons` module formats the response.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+
+from shoal.cli.cmdutil.batch import fetch_each
+from shoal.cli.commands.services.service_ps import raise_for_missing_services, resolve_service_ids
+from shoal.cli.formatting.json_format import format_compact_json
+from shoal.cli.formatting.render import JSON_FORMAT, format_page, is_json_format
+from shoal.cli.framework.command import Command
+from shoal.cli.session import Session
+from shoal.cli.views.explanations import format_service_explanation, format_task_explanation
+from shoal.client.connection.client import Json
+from shoal.client.errors import ApiError, CliError
+from shoal.client.flags.parser import UINT, Flag, ParsedArguments
+
+FLAGS = (
+    JSON_FORMAT,
+    Flag("nodes", UINT, "Maximum number of lines listing ineligible nodes (0 for all)", default="10"),
+)
+
+
+def _service_why(session: Session, parsed: ParsedArguments) -> None:
+    """Explain the given services. Accepts names and ID prefixes, like `service ps`."""
+    services, missing = resolve_service_ids(session, parsed.args)
+    _print_explanations(session, parsed, services, "services", format_service_explanation)
+    raise_for_missing_services(missing)
+
+
+def _task_why(session: Session, parsed: ParsedArguments) -> None:
+    _print_explanations(session, parsed, list(parsed.args), "tasks", format_task_explanation)
+
+
+def _print_explanations(
+    session: Session,
+    parsed: ParsedArguments,
+    names: list[str],
+    kind: str,
+    format_lines: Callable[..., Iterator[str]],
+) -> None:
+    """Fetch and print an explanation for each name. An unknown name does not suppress the others."""
+    use_json = is_json_format(parsed.flags)
+    explanations, errors = fetch_each(names, lambda name: session.client.get(f"/shoal/{kind}/{name}/why"))
+    if kind == "services" and explanations:
+        _add_problems(session, explanations)
+    for explanation in explanations:
+        if use_json:
+            session.print_line(format_compact_json(explanation))
+        else:
+            session.print_text(
+                format_page([*format_lines(explanation, max_node_lines=parsed.flags.value("nodes", 10))])
+            )
+    if errors:
+        raise CliError("\n".join(errors))
+
+
+def _add_problems(session: Session, explanations: Sequence[Json]) -> None:
+    """Add each service's entries from `shoal status`, so that the two commands cannot disagree."""
+    try:
+        problems = session.client.get("/shoal/status").get("Troubles") or ()
+    except ApiError as error:
+        session.warn(f"WARNING: the explanation omits the problems in `shoal status`: {error.message}")
+        return
+    for explanation in explanations:
+        explanation["Troubles"] = [item for item in problems if explanation["ID"] in item.get("IDs", ())]
+
+
+service_why = Command(
+    "why",
+    _service_why,
+    help="Explain why services are not running",
+    arguments="SERVICE [SERVICE...]",
+    flags=FLAGS,
+    complete="service",
+)
+task_why = Command(
+    "why",
+    _task_why,
+    help="Explain why tasks are not running",
+    arguments="TASK [TASK...]",
+    flags=FLAGS,
+    complete="task",
+)

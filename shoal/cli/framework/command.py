@@ -1,0 +1,338 @@
+"""Commands and command groups, with lazy imports.
+
+For `shoal service scale web=3`, `resolve_command` walks from the root through `service` and `scale` to a
+`Command`. `Command.run` parses the remaining arguments, checks their count and calls the handler. The
+structure and error messages match the Docker CLI, because users and scripts rely on them.
+"""
+
+import enum
+import importlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from shoal.cli.framework import usage
+from shoal.cli.session import Session
+from shoal.client.connection.docker_config import read_config
+from shoal.client.errors import CliError, UsageError
+from shoal.client.flags.parser import (
+    SWITCH,
+    TIME_LIMIT,
+    Flag,
+    Flags,
+    ParsedArguments,
+    UnknownFlag,
+    parse_args,
+)
+
+HELP = Flag("help", SWITCH, "Show help for this command", short="h", hidden=True)
+WAIT_TIMEOUT = Flag("wait-timeout", TIME_LIMIT, "Maximum time to wait for the result (e.g. 90s or 5m)")
+"""Added to every command that waits. It can't be --timeout, which is the stop grace period in Docker."""
+
+
+class Arity(NamedTuple):
+    """The allowed number of positional arguments. A `maximum` of None means unlimited."""
+
+    minimum: int
+    maximum: int | None
+
+    def check(self, count: int, path: str) -> None:
+        """Raise UsageError with the Docker CLI's message if `count` is out of range."""
+        if self.minimum <= count and (self.maximum is None or count <= self.maximum):
+            return
+        if self.maximum == 0:
+            raise UsageError(f"shoal: '{path}' accepts no arguments")
+        if self.minimum == self.maximum:
+            expected = f"requires {_format_argument_count(self.minimum)}"
+        elif self.maximum is None or count < self.minimum:
+            expected = f"requires at least {_format_argument_count(self.minimum)}"
+        else:
+            expected = f"requires at most {_format_argument_count(self.maximum)}"
+        raise UsageError(f"shoal: '{path}' {expected}")
+
+
+NONE = Arity(0, 0)
+ONE = Arity(1, 1)
+TWO = Arity(2, 2)
+ONE_OR_MORE = Arity(1, None)
+
+
+def parse_arity(arguments: str) -> Arity:
+    """Derive the arity from a usage string. `IMAGE [COMMAND] [ARG...]` means one or more."""
+    words = arguments.split()
+    required = sum(not word.startswith("[") for word in words)
+    return Arity(required, None if "..." in arguments else len(words))
+
+
+# -- single commands -----------------------------------------------------------------------------------------
+class Waits(enum.Enum):
+    """What a command can wait for. A test derives this from the code, and fails if a command disagrees."""
+
+    SERVICES = enum.auto()
+    """It ends with the managers' verdict on services, through `shoal.deploy.wait`."""
+    OTHER = enum.auto()
+    """It only waits for something else, such as a backup, through `shoal.client.waiting`."""
+
+
+class Command:
+    """A CLI command: its flags, positional arguments and handler.
+
+    The handler applies flag defaults, so it can detect which flags were explicitly set. An update must send
+    only the fields that the user changed.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        handler: Callable[[Session, ParsedArguments], None],
+        *,
+        help: str,  # noqa: A002 - conventional name
+        arguments: str = "",
+        arity: Arity | None = None,
+        flags: Sequence[Flag] = (),
+        interspersed: bool = True,
+        aliases: Sequence[str] = (),
+        complete: str = "",
+        hints: Mapping[str, str] | None = None,
+        waits: Waits | None = None,
+    ) -> None:
+        """`arguments` is the usage string. Pass `arity` only if it cannot be derived from that string.
+
+        `interspersed` allows flags after positional arguments. Disable it for `run` and `exec`, whose
+        arguments form another command line. `complete` is the completion source for arguments. `hints` maps
+        commonly tried but unsupported flags to suggestions.
+        """
+        self.name = name
+        self.help = help
+        self.arguments = arguments
+        self.arity = arity or parse_arity(arguments)
+        self.aliases = tuple(aliases)
+        self.complete = complete
+        self.handler = handler
+        self.waits = waits
+        self._interspersed = interspersed
+        self._hints = hints or {}
+        if waits and all(flag.name != WAIT_TIMEOUT.name for flag in flags):
+            flags = (*flags, WAIT_TIMEOUT)
+        # -h is not always help: in `shoal run`, it sets the hostname.
+        overrides_short_help = any(flag.short == HELP.short for flag in flags)
+        self.flags = (*flags, HELP._replace(short="") if overrides_short_help else HELP)
+
+    def run(self, session: Session, path: str, args: Sequence[str]) -> None:
+        """Parse the arguments, then print help or call the handler."""
+        self.execute(session, path, self.parse(args))
+
+    def parse(self, args: Sequence[str]) -> ParsedArguments:
+        """Separate the flags from the positional arguments. Raises UsageError."""
+        try:
+            return parse_args(args, self.flags, interspersed=self._interspersed)
+        except UnknownFlag as error:
+            hint = self._hints.get(error.name) or self._suggest_flag(error.name)
+            if not hint:
+                raise
+            raise UnknownFlag(f"{error.message}; {hint}", error.name) from None
+
+    def execute(self, session: Session, path: str, parsed: ParsedArguments) -> None:
+        # Handle --help before the arity check, so that it works without required arguments.
+        if parsed.flags.is_enabled("help"):
+            session.print_text(self.format_help(path))
+            return
+        self.arity.check(len(parsed.args), path)
+        flags = self._apply_configured_defaults(session, parsed.flags)
+        if any(flag.name in ("project-name", "compose-file") for flag in self.flags):
+            session.project_flags = flags
+        session.assume_yes = flags.is_enabled("yes")
+        if WAIT_TIMEOUT.name in flags:
+            from shoal.client.waiting import WaitLimit  # noqa: PLC0415 - lazy import
+
+            session.wait_limit = WaitLimit(flags.value(WAIT_TIMEOUT.name))
+        self.handler(session, parsed._replace(flags=flags))
+
+    def _suggest_flag(self, name: str) -> str:
+        """Return a "did you mean" hint for a misspelled flag, or an empty string."""
+        from difflib import get_close_matches  # noqa: PLC0415 - lazy import
+
+        canonical = {word: flag.name for flag in self.flags for word in (flag.name, *flag.aliases)}
+        matches = get_close_matches(name, canonical, n=1, cutoff=0.75)
+        return f"did you mean --{canonical[matches[0]]}?" if matches else ""
+
+    def _apply_configured_defaults(self, session: Session, flags: Flags) -> Flags:
+        """Fill in unset flags from the environment and Docker's config.json.
+
+        As in the Docker CLI, a configured format does not override --quiet, and an unreadable config file
+        only causes a warning.
+        """
+        for flag in self.flags:
+            # Precedence: command line, environment, config file.
+            if flag.env_var and flag.name not in flags and (value := session.env.get(flag.env_var)):
+                flags = flags.with_value(flag.name, flag.kind.parse(value))
+
+        configurable = [flag for flag in self.flags if flag.config_key and flag.name not in flags]
+        if flags.has_any("quiet", "pretty"):
+            configurable = [flag for flag in configurable if flag.name != "format"]
+        if not configurable:
+            return flags  # avoid reading the config file
+        try:
+            config = read_config(session.config_dir)
+        except CliError as error:
+            session.warn(f"WARNING: {error.message}")
+            return flags
+        for flag in configurable:
+            if value := config.get(flag.config_key):
+                flags = flags.with_value(flag.name, str(value))
+        return flags
+
+    def format_help(self, path: str) -> str:
+        return usage.format_command_help(
+            path, self.format_usage(path), self.help, aliases=self.aliases, flags=self.flags
+        )
+
+    def format_usage(self, path: str) -> str:
+        words = [path]
+        if any(not flag.hidden for flag in self.flags):
+            words.append("[OPTIONS]")
+        words += (
+            f"--{flag.name} {'FILE' if flag.complete == 'file' else 'VALUE'}"
+            for flag in self.flags
+            if flag.is_required
+        )
+        if self.arguments:
+            words.append(self.arguments)
+        return " ".join(words)
+
+
+# -- groups --------------------------------------------------------------------------------------------------
+class LazyCommand(NamedTuple):
+    """A reference to a command whose module is imported on first use, plus its help summary."""
+
+    module: str
+    attribute: str
+    help: str
+    aliases: tuple[str, ...] = ()
+
+
+class CommandGroup:
+    """A group of subcommands, such as `shoal service`."""
+
+    aliases: tuple[str, ...] = ()
+
+    def __init__(
+        self,
+        name: str,
+        entries: "Mapping[str, Command | CommandGroup | LazyCommand]",
+        *,
+        help: str,  # noqa: A002
+        flags: Sequence[Flag] = (),
+        hints: Mapping[str, str] | None = None,
+    ) -> None:
+        """`entries` maps names to subcommands, in help order.
+
+        `flags` are shared by all subcommands and can precede the subcommand name. `hints` maps commonly tried
+        but unsupported commands to an explanation and an alternative.
+        """
+        self.name, self.help, self.flags = name, help, tuple(flags)
+        self.hints = hints or {}
+        self.entries = dict(entries)
+        self._canonical: dict[str, str] = {}
+        for command_name, entry in entries.items():
+            self._canonical.update(dict.fromkeys((command_name, *entry.aliases), command_name))
+
+    def resolve_alias(self, word: str) -> str | None:
+        """Return the canonical name for a command name or alias, or None.
+
+        Help and errors use this name, so `shoal stack up` appears as `shoal stack deploy`.
+        """
+        return self._canonical.get(word)
+
+    def find(self, word: str) -> "Command | CommandGroup | None":
+        """Return the subcommand with this name or alias, or None.
+
+        Imports the subcommand's module, so call it only for commands on the command line.
+        """
+        name = self.resolve_alias(word)
+        if name is None:
+            return None
+        entry = self.entries[name]
+        if not isinstance(entry, LazyCommand):
+            return entry
+        command = getattr(importlib.import_module(entry.module), entry.attribute)
+        assert isinstance(command, Command | CommandGroup), f"{entry} is not a command"
+        return command
+
+    def list_names(self) -> list[str]:
+        """Return the names and aliases of the subcommands."""
+        return [*self._canonical]
+
+    def format_help(self, path: str) -> str:
+        commands = {name: entry.help for name, entry in self.entries.items()}
+        return usage.format_group_help(self.format_usage(path), path, self.help, commands, self.flags)
+
+    def format_usage(self, path: str) -> str:
+        if self.flags:
+            return f"{path} [OPTIONS] COMMAND"
+        return f"{path} COMMAND"
+
+
+# -- command resolution --------------------------------------------------------------------------------------
+class Invocation(NamedTuple):
+    """A resolved command, its full name for help and errors, and its remaining arguments."""
+
+    command: Command | CommandGroup
+    path: str
+    args: tuple[str, ...]
+
+
+class UnknownCommand(UsageError):
+    """A group has no such subcommand. `words` are that name and the arguments after it."""
+
+    def __init__(self, message: str, words: Sequence[str]) -> None:
+        super().__init__(message)
+        self.words = words
+
+
+def resolve_command(root: CommandGroup, path: str, args: Sequence[str]) -> Invocation:
+    """Walk the command tree along `args`, stopping at an unknown name or a group's --help.
+
+    Flags that precede a subcommand are forwarded to it, as in `project -f a.yaml config`.
+    """
+    command: Command | CommandGroup = root
+    flags: tuple[str, ...] = ()
+    rest = tuple(args)
+    while isinstance(command, CommandGroup) and rest:
+        if rest[0].startswith("-") and command.flags:
+            group_flags, rest = parse_args(rest, (*command.flags, HELP), interspersed=False)
+            flags = tuple(to_long_flags(group_flags))
+        subcommand = None
+        if rest and not rest[0].startswith("-"):
+            subcommand = command.find(rest[0])
+        if subcommand is None:
+            break
+        path = f"{path} {command.resolve_alias(rest[0])}"
+        command, rest = subcommand, rest[1:]
+    return Invocation(command, path, (*flags, *rest))
+
+
+def to_long_flags(flags: Flags) -> Iterator[str]:
+    """Yield the flags in --NAME=VALUE form, since a short flag can mean something else to the subcommand."""
+    for name in flags.names():
+        value = flags.value(name)
+        for text in value if isinstance(value, list) else [value]:
+            yield f"--{name}={text}"
+
+
+def run_invocation(session: Session, invocation: Invocation) -> None:
+    """Run a command. For a group, print its help or reject an unknown subcommand."""
+    command, path, args = invocation
+    if isinstance(command, Command):
+        command.run(session, path, args)
+        return
+    parsed = parse_args(args, (*command.flags, HELP), interspersed=False)
+    if parsed.args and not parsed.flags.is_enabled("help"):
+        message = f"shoal: unknown command: {path} {parsed.args[0]}"
+        if hint := command.hints.get(parsed.args[0]):
+            raise UsageError(f"{message}; {hint}")
+        raise UnknownCommand(message, parsed.args)
+    session.print_text(command.format_help(path))
+
+
+def _format_argument_count(count: int) -> str:
+    return f"{count} argument" + ("" if count == 1 else "s")

@@ -1,0 +1,253 @@
+"""Suggestions for an unknown command, which is more often another tool's word than a typo.
+
+The words are looked up in a table of jobs, translated to Shoal's nouns and verbs, and searched for in the
+command tree. `app logs`, `ps:scale` and `machines list` therefore need no entries of their own.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from difflib import get_close_matches
+from itertools import pairwise
+
+from shoal.cli.framework.command import (
+    Command,
+    CommandGroup,
+    Invocation,
+    LazyCommand,
+    resolve_command,
+    to_long_flags,
+)
+from shoal.cli.session import Session
+from shoal.client.errors import UsageError
+from shoal.client.flags.parser import UnknownFlag
+
+JOBS = {
+    "deploy, redeploy, apply, publish, release create, project create, project update": (
+        "To deploy the project in this directory, run `shoal up -d`"
+    ),
+    "setup, launch, init, bootstrap, install, provision, node init, node bootstrap, cluster init": (
+        "To set up a server, run `shoal cluster create USER@HOST`. To deploy to it, run `shoal up -d`"
+    ),
+    "node create, node clone, node join, cluster add, cluster join": (
+        "To add a server, run `shoal node add USER@HOST`"
+    ),
+    "release, rollout, revision, deployment": "To list the revisions, run `shoal project history`",
+    "rollback, revert, undo, release rollback": "To restore the previous revision, run `shoal rollback`",
+    "destroy, teardown, uninstall, undeploy, project destroy, project delete": (
+        "To stop the project and keep its data, run `shoal down`"
+    ),
+    "scale, resize, autoscale, scale count, ps scale": (
+        "To change the number of replicas, run `shoal project scale SERVICE=REPLICAS`"
+    ),
+    "ssh, shell, sh, bash, ssh console, node exec, node ssh, node run": (
+        "For a shell in a service, run `shoal exec SERVICE sh`. To list the servers, run `shoal node ls`"
+    ),
+    "pg, psql, postgres, mysql, redis, db, database, addon": (
+        "A database is a service of the project. To connect, run `shoal exec SERVICE COMMAND` or "
+        "`shoal port-forward SERVICE PORT`"
+    ),
+    "sftp, scp, copy, ssh sftp": "To copy files, run `shoal cp SERVICE:PATH PATH`",
+    "tunnel, forward, proxy": (
+        "To reach a service's port, run `shoal port-forward SERVICE PORT`. To check the HTTPS proxy, run "
+        "`shoal status`"
+    ),
+    "proxy log, caddy log, traefik log": "To see HTTP requests, run `shoal service logs --requests SERVICE`",
+    "env, envify, var, variable, config set, config unset, config get, config show, config edit": (
+        "Variables are set in the Compose file or in .env. To see them, run `shoal project config`. To apply "
+        "a change, run `shoal up -d`"
+    ),
+    "secret set, secret import, secret add": (
+        "To store a secret, run `shoal secret create NAME FILE` or `shoal secret update NAME FILE`. For the "
+        "`secrets` in the Compose file, run `shoal up -d`"
+    ),
+    "cert, certificate, domain, dns, ssl, tls, https, ingress, route, caddy, traefik": (
+        "Set hostnames with `x-shoal: {web: [HOSTNAME=PORT]}` on the service, and run `shoal up -d`. "
+        "Certificates are automatic. To check them, run `shoal status`"
+    ),
+    "open, url, detail, health, check, overview, project info, project show": (
+        "For the project's state and addresses, run `shoal status`"
+    ),
+    "dashboard, ui, gui, admin": "To open the web console, run `shoal console`",
+    "backup, snapshot, dump, volume snapshot": (
+        "To turn on backups, run `shoal cluster backup enable REPOSITORY`. To make one, run `shoal volume "
+        "backup VOLUME`. To list them, run `shoal volume backups`"
+    ),
+    "restore, backup restore, snapshot restore": (
+        "To restore a service's data, run `shoal service restore SERVICE`"
+    ),
+    "metric, monitor, usage": "For resource usage, run `shoal project stats`",
+    "tail, log": "To follow the logs, run `shoal logs -f SERVICE`",
+    "migrate, job, one-off": "To run a one-off command, run `shoal project run --rm SERVICE COMMAND`",
+    "maintenance, suspend, resume": (
+        "To take services offline, run `shoal project stop`. To bring them back, run `shoal project start`"
+    ),
+    "drain, cordon, node stop, node cordon": (
+        "To move the tasks off a server, run `shoal node update --availability drain NODE`"
+    ),
+    "plan, preview, validate": "To see what a deployment would change, run `shoal up --dry-run`",
+    "lock, lock release": "Deployments need no lock. To see the current one, run `shoal stack status`",
+    "ip, region": "To list the servers, run `shoal node ls`. For an address, run `shoal node inspect NODE`",
+    "auth, token, access, member, org": (
+        "To see your access, run `shoal whoami`. To add a person, run `shoal user invite USER`"
+    ),
+    "auth login, auth logout, signup, git remote": (
+        "There is no account to log in to. To connect to a cluster, run `shoal context create NAME --docker "
+        "host=ssh://USER@HOST`"
+    ),
+    "registry": "Built images need no registry. To pull private ones, run `shoal login`",
+    "cleanup, clean, gc": "To remove unused data from a server, run `shoal system prune`",
+    "cluster ls": "To list the clusters, run `shoal context ls`. To list the servers, run `shoal node ls`",
+    "ls": "To list the containers, run `shoal project ps`. To list the projects, run `shoal project ls`",
+}
+"""Advice by the words that other tools use for the job, in the singular and after `SYNONYMS`."""
+SYNONYMS = {
+    **dict.fromkeys(("app", "application", "accessory", "compose", "dyno", "process"), "project"),
+    **dict.fromkeys(("machine", "server", "host", "vm"), "node"),
+    **dict.fromkeys(("describe", "view"), "inspect"),
+    "ctx": "context",
+    "svc": "service",
+    "services": "service",
+    "pod": "task",
+    "storage": "volume",
+    "list": "ls",
+    "remove": "rm",
+    "boot": "start",
+}
+_FALLBACK_VERBS = {
+    **dict.fromkeys(("delete", "destroy", "unset"), "rm"),
+    **dict.fromkeys(("info", "show", "get", "status"), "inspect"),
+    **dict.fromkeys(("add", "new"), "create"),
+    **dict.fromkeys(("set", "edit"), "update"),
+    "container": "ps",
+    "reboot": "restart",
+    "restart": "reboot",
+    "switch": "use",
+}
+"""The verb to try in a group that lacks the typed one."""
+USAGE_ADVICE = {
+    "shoal rollback": "To choose the revision, run `shoal rollback --to REVISION`",
+    "shoal status": "For one service, run `shoal service why SERVICE`",
+    "shoal config": "For the Compose project's configuration, run `shoal project config`",
+}
+"""Advice on a usage error, for the commands that take other arguments in other tools."""
+_ADVICE = {phrase: advice for phrases, advice in JOBS.items() for phrase in phrases.split(", ")}
+_GROUP_ATTRIBUTES = ("group", "config", "secret")
+
+
+def suggest(root: CommandGroup, group: CommandGroup, path: str, args: Sequence[str]) -> str:
+    """Return a sentence that names the command for `args`, which `group` does not know, or ""."""
+    paths = [*_list_paths(root)]
+    known = {word for path in paths for word in path} | {
+        *" ".join(_ADVICE).split(),
+        *SYNONYMS,
+        *_FALLBACK_VERBS,
+    }
+    scope = path.split()[1:]
+    typed = [word for arg in args[:3] for word in arg.lower().split(":") if re.match(r"\w", word)]
+    words = [*scope[:1], *(_normalize(word, known) for word in typed)][:3]
+    if not scope and words[:1] == ["volumes"]:  # also a command of `project`
+        words[0] = "volume"
+    typos = get_close_matches(args[0], group.list_names(), n=1, cutoff=0.75)
+    if scope:
+        is_typo = bool(get_close_matches(args[0], typos, cutoff=0.85))
+    else:  # `servce ls` is no request for `ls`
+        is_typo = bool(words) and words[0] not in known and (bool(typos) or words[1:2] == ["ls"])
+    if typed and not is_typo and (advice := _find(words, paths, is_scoped=bool(scope))):
+        return advice.replace(". ", ".\n")
+    if typos:
+        return f"Did you mean `{typos[0]}`?"
+    if not scope and (corrected := get_close_matches(args[0], sorted(known), n=1, cutoff=0.8)):
+        return _find([_normalize(corrected[0], known)], paths, is_scoped=False).replace(". ", ".\n")
+    return ""
+
+
+def advise_on_usage(session: Session, root: CommandGroup, call: Invocation, error: UsageError) -> str:
+    """Return a sentence that names the command to run after a usage error, or ""."""
+    if isinstance(error, UnknownFlag) and (words := find_accepting_command(root, call)):
+        return f"Did you mean {format_command(session, root, words)}?"
+    return USAGE_ADVICE.get(call.path, "")
+
+
+def format_command(session: Session, root: CommandGroup, words: Iterable[str]) -> str:
+    """Format a command for the same cluster."""
+    prefix = to_long_flags(session.command_line.global_flags) if session.command_line else ()
+    return f"`{shlex.join((root.name, *prefix, *words))}`"
+
+
+def find_accepting_command(root: CommandGroup, call: Invocation) -> tuple[str, ...]:
+    """Return the words of a command with the same name that accepts all the arguments, or ().
+
+    Commands such as `volume rm` get none, because their namesakes act on other objects.
+    """
+    *scope, name = call.path.split()[1:] or [""]
+    if scope not in ([], ["container"], ["project"]) or not isinstance(call.command, Command):
+        return ()
+    for group in ("project", "service", "stack"):
+        command, path, args = resolve_command(root, root.name, (group, name))
+        if isinstance(command, Command) and not args:
+            with suppress(UsageError):
+                command.arity.check(len(command.parse(call.args).args), path)
+                return (group, name, *call.args)
+    return ()
+
+
+def _normalize(word: str, known: set[str]) -> str:
+    forms = (word, word.removesuffix("s"), word.removesuffix("es"), re.sub("ies$", "y", word))
+    word = next((form for form in forms if form in known), word)
+    return SYNONYMS.get(word, word)
+
+
+def _find(words: Sequence[str], paths: Sequence[tuple[str, ...]], *, is_scoped: bool) -> str:
+    """Try the most specific reading first: a noun with its verb, then each word alone.
+
+    If `is_scoped`, the first word is a group that the user has typed correctly.
+    """
+    singular = [word.removesuffix("s") if word in ("logs", "backups") else word for word in words]
+    for pair in reversed([*pairwise(singular)]):
+        if advice := _ADVICE.get(" ".join(pair)):
+            return advice
+    noun, verb = "project" if words[0] == "ps" else words[0], words[1] if len(words) > 1 else "ls"
+    for path in ((noun, verb), (noun, _FALLBACK_VERBS.get(verb, verb))):
+        if path in paths:
+            return _format_commands([path])
+    # In `certs list` the first word names the job, and in `pg:backups` or `service exec` the second does.
+    is_group = (noun, "ls") in paths
+    order = (
+        (1,)
+        if is_scoped
+        else (1, 0)
+        if is_group or verb in ("backup", "backups", "restore", "logs")
+        else (0, 1)
+    )
+    for index in (index for index in order if index < len(words)):
+        if advice := _ADVICE.get(singular[index]):
+            return advice
+        if matches := [path for path in paths if path[-1] == words[index]]:
+            return _format_commands(matches)
+    return _format_commands([(noun, "--help")]) if is_group and not is_scoped else ""
+
+
+def _format_commands(paths: Sequence[tuple[str, ...]]) -> str:
+    """Name the commands, with those for a project first."""
+    order = ("project", "service", "cluster", "system", "node")
+    ranked = sorted(paths, key=lambda path: order.index(path[0]) if path[0] in order else len(order))
+    commands = (" ".join(("shoal", *path)) for path in ranked[:3])
+    return f"Did you mean {' or '.join(f'`{command}`' for command in commands)}?"
+
+
+def _list_paths(root: CommandGroup) -> Iterator[tuple[str, ...]]:
+    """Yield the commands of the first two levels. Only the modules of groups are imported."""
+    for name, entry in root.entries.items():
+        group = (
+            root.find(name)
+            if isinstance(entry, LazyCommand) and entry.attribute in _GROUP_ATTRIBUTES
+            else None
+        )
+        if not isinstance(group, CommandGroup):
+            yield (name,)
+        elif name != "container":  # its commands are also at the top level
+            yield from ((name, child) for child in group.entries)

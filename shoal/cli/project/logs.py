@@ -1,0 +1,236 @@
+"""Merged log output for a project's services.
+
+As in Compose, each line is prefixed with its container name: `web-1  | GET /`.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import cycle
+from typing import NamedTuple
+
+from shoal.cli.project.streams import merge_streams
+from shoal.cli.session import Session
+from shoal.client.connection.client import Client, Json, get_or_none, iter_frame_batches, iter_frames
+from shoal.client.errors import CliError
+from shoal.client.log_decoder import NODE_ID_KEY, TASK_ID_KEY, LineAssembler, parse_log_context
+from shoal.deploy.deployed import (
+    TERMINAL_STATES,
+    DeployedProject,
+    ProjectTarget,
+    ProjectTask,
+    format_slot,
+    label_overlapping_tasks,
+    select_current_tasks,
+)
+from shoal_common.formats.docker_logs import SLOT_KEY
+from shoal_common.text.escape import escape_control_chars
+
+_COLORS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)
+"""ANSI color codes, assigned to services round-robin."""
+_LABEL_LIFETIME = 1.0
+"""Seconds after which the labels of overlapping tasks are fetched again."""
+
+
+class LogOptions(NamedTuple):
+    """Options for selecting and formatting log lines."""
+
+    follow: bool = False
+    tail: str = "all"
+    """Number of lines to show from the end of each container's log."""
+    timestamps: bool = False
+    show_prefix: bool = True
+    use_color: bool = True
+    time_range: Mapping[str, str] = {}
+    """The `since` and `until` query parameters."""
+    hidden: Collection[str] = ()
+    """Services to exclude."""
+
+
+class LogLine(NamedTuple):
+    """One line of a container's log. `stream` is 2 for stderr."""
+
+    service: str
+    slot: str
+    stream: int
+    text: bytes
+    label: str = ""
+    """See `label_overlapping_tasks`."""
+
+
+def show_logs(
+    session: Session, project: DeployedProject, targets: Sequence[ProjectTarget], options: LogOptions
+) -> None:
+    """Print the targets' logs. With `follow`, continue until the streams end."""
+    by_service: dict[str, set[str]] = {}
+    for target in targets:
+        if target.service not in options.hidden:
+            by_service.setdefault(target.service, set()).add(target.slot)
+    colors = dict(zip(by_service, cycle(_COLORS), strict=False))
+    use_color = options.use_color and session.use_color
+    # Allow for the slot suffix, as in `web-1`.
+    width = max((len(name) + 2 for name in by_service), default=0)
+
+    replaced = (
+        _fetch_replaced_task_ids(session, project, by_service) if options.tail != "all" else frozenset()
+    )
+    readers = [
+        partial(_stream_service_logs, project.services[name], name, options, replaced) for name in by_service
+    ]
+    for line in merge_streams(session, readers):
+        slots = by_service[line.service]
+        # The API cannot filter logs by slot, so filter client-side.
+        if "" not in slots and line.slot not in slots:
+            continue
+        prefix = ""
+        if options.show_prefix:
+            name = f"{line.service}-{line.slot}" if line.slot else line.service
+            width = max(width, len(name))
+            name += f" ({line.label})" if line.label else ""
+            prefix = f"{escape_control_chars(name):<{width}}  | "
+            if use_color:
+                prefix = f"\x1b[{colors[line.service]}m{prefix}\x1b[0m"
+        _write_line(session, line, prefix)
+
+
+def _fetch_replaced_task_ids(
+    session: Session, project: DeployedProject, names: Iterable[str]
+) -> frozenset[str]:
+    """Fetch the IDs of tasks that have been replaced.
+
+    The swarm retains their logs, which often explain a failure, but --tail should only cover the current
+    containers.
+    """
+    services = [project.services[name] for name in names]
+    if not services:
+        return frozenset()
+    tasks = session.client.list("/tasks", {"service": [service["ID"] for service in services]})
+    # A pending task has no logs yet, so its predecessor still counts as current.
+    started = [task for task in tasks if task["Status"]["State"] in ("starting", "running", *TERMINAL_STATES)]
+    current = select_current_tasks(started, services, with_predecessors=True)
+    return frozenset(str(task["ID"]) for task in started) - {str(task["ID"]) for task in current}
+
+
+def print_log_tail(session: Session, task: Json, name: str, count: int) -> None:
+    """Print the last `count` lines of a task's log, prefixed with `name`."""
+    has_tty = bool(((task.get("Spec") or {}).get("ContainerSpec") or {}).get("TTY"))
+    query = {"stdout": True, "stderr": True, "tail": count}
+    with session.client.stream(f"/tasks/{task['ID']}/logs", query) as response:
+        if has_tty:
+            lines = [(1, line) for line in response.read().splitlines()]
+        else:
+            lines = [(stream, line) for stream, frame in iter_frames(response) for line in frame.splitlines()]
+        for stream, text in lines:
+            _write_line(session, LogLine(name, "", stream, text + b"\n"), f"{escape_control_chars(name)}  | ")
+
+
+def _write_line(session: Session, line: LogLine, prefix: str) -> None:
+    """Print a log line, escaping control characters on a terminal."""
+    target = session.err if line.stream == 2 else session.out
+    if target.isatty():
+        text = line.text.decode("utf-8", "replace").rstrip("\r\n")
+        target.write(prefix + escape_control_chars(text, keep="\t") + "\n")
+        target.flush()
+        return
+    # Flush the text layer before writing to the underlying buffer.
+    target.flush()
+    target.buffer.write(prefix.encode() + line.text)
+    target.flush()
+    session.flush()
+
+
+def _stream_service_logs(
+    service: Json, name: str, options: LogOptions, replaced: Collection[str], client: Client
+) -> Iterator[LogLine]:
+    """Yield a service's log lines, excluding those of `replaced` tasks."""
+    has_tty = bool(service["Spec"]["TaskTemplate"]["ContainerSpec"].get("TTY"))
+    query: dict[str, object] = {"stdout": True, "stderr": True, "tail": options.tail, **options.time_range}
+    if not has_tty:
+        query["details"] = True  # the details identify the task
+    if options.time_range:
+        query["kept"] = True  # include retained logs of removed containers
+    if options.follow:
+        query["follow"] = True
+    if options.timestamps:
+        query["timestamps"] = True
+    with client.stream(f"/services/{service['ID']}/logs", query) as response:
+        if has_tty:
+            # TTY output is not multiplexed, so lines cannot be attributed to a task.
+            pending = b""
+            while chunk := response.read1():
+                # The last element may be a partial line.
+                *lines, pending = (pending + chunk).split(b"\n")
+                for text in lines:
+                    yield LogLine(name, "", 1, text + b"\n")
+            if pending:
+                yield LogLine(name, "", 1, pending + b"\n")
+            return
+        assembler = LineAssembler(has_timestamps=options.timestamps)
+        slots, labels = _SlotCache(client, service), _LabelCache(client, service)
+        for frames in iter_frame_batches(response):
+            for stream, frame in frames:
+                line = assembler.add(stream, frame)
+                if line is not None and line.details[TASK_ID_KEY] not in replaced:
+                    timestamp = line.timestamp + b" " if line.timestamp else b""
+                    label = labels.lookup(line.details[TASK_ID_KEY])
+                    yield LogLine(name, slots.lookup(line.context), stream, timestamp + line.text, label)
+        for stream, line in assembler.flush():
+            if line.details[TASK_ID_KEY] in replaced:
+                continue
+            label = labels.lookup(line.details[TASK_ID_KEY])
+            yield LogLine(name, slots.lookup(line.context), stream, line.text, label)
+
+
+class _LabelCache:
+    """Caches the labels of a service's overlapping tasks, which would otherwise have the same prefix."""
+
+    def __init__(self, client: Client, service: Json) -> None:
+        self._client, self._service = client, service
+        self._known: set[str] = set()
+        self._labels: Mapping[str, str] = {}
+        self._expires_at = 0.0
+
+    def lookup(self, task_id: str) -> str:
+        """Return the task's label. Asks the managers only about a new task, or while tasks overlap."""
+        if task_id not in self._known or (self._labels and time.monotonic() >= self._expires_at):
+            self._known.add(task_id)
+            with suppress(CliError):  # The service may be gone, and its logs still have to be shown.
+                self._refresh()
+        return self._labels.get(task_id, "")
+
+    def _refresh(self) -> None:
+        self._labels, self._expires_at = {}, time.monotonic() + _LABEL_LIFETIME
+        tasks = self._client.list("/tasks", {"service": [self._service["ID"]]})
+        self._known.update(task["ID"] for task in tasks)
+        self._labels = label_overlapping_tasks(
+            ProjectTask("", format_slot(self._service, task) or task.get("NodeID", ""), task)
+            for task in select_current_tasks(tasks, [self._service], with_predecessors=True)
+        )
+
+
+class _SlotCache:
+    """Caches each task's slot, or its node's hostname for a global service."""
+
+    def __init__(self, client: Client, service: Json) -> None:
+        self._client, self._service = client, service
+        self._cache: dict[bytes, str] = {}
+
+    def lookup(self, context: bytes) -> str:
+        """Return the slot of the task identified by a log line's context."""
+        if context not in self._cache:
+            details = parse_log_context(context)
+            if SLOT_KEY in details:
+                task = {"Slot": details[SLOT_KEY]}  # the task was removed
+            else:
+                task = get_or_none(self._client, f"/tasks/{details[TASK_ID_KEY]}") or {}
+            self._cache[context] = format_slot(self._service, task) or self._fetch_hostname(
+                details[NODE_ID_KEY]
+            )
+        return self._cache[context]
+
+    def _fetch_hostname(self, node_id: str) -> str:
+        node = get_or_none(self._client, f"/nodes/{node_id}") or {}
+        return str((node.get("Description") or {}).get("Hostname") or node_id)

@@ -1,0 +1,60 @@
+"""Deploys the local files of the services that `project restart` or `project start` names."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from shoal.cli.project import rollout
+from shoal.cli.session import Session
+from shoal.client.flags.parser import Flags
+from shoal.client.services.feature_gate import fetch_feature_level
+from shoal.deploy.deployed import DeployedProject
+from shoal.deploy.pending import RenderedStack
+from shoal.deploy.project.files.resolve import Selection, prepare_files
+from shoal.deploy.project.restart import Spec, render_restart
+from shoal.deploy.stack_source import InvalidStackError
+from shoal_common.api.features import FILE_REVISIONS
+from stack_specs.compose.project import Project
+
+
+def restart_with_files(
+    session: Session,
+    flags: Flags,
+    project: Project,
+    deployed: DeployedProject,
+    specs: Mapping[str, Spec],
+    *,
+    action: str,
+) -> bool:
+    """Restart the services with their changed files, and wait. Return False if no file was deployed."""
+    if fetch_feature_level(session.client) < FILE_REVISIONS.level:
+        session.warn("! File changes are not applied until all managers are upgraded. Run `shoal up` instead")
+        return False
+    assume_yes = flags.is_enabled("yes")
+    selection = Selection(
+        specs.keys(), "restart", confirm=rollout.make_file_prompt(session, assume_yes=assume_yes)
+    )
+
+    def render() -> RenderedStack:
+        files = prepare_files(session, project, selection)
+        if files.rolled_back:
+            session.warn_once(
+                f"! {', '.join(sorted(files.rolled_back))}: the files stay as the last rollback left them. "
+                "To deploy the local ones, run `shoal up`"
+            )
+        return render_restart(project, files, deployed.services, specs)
+
+    try:
+        pending, result = rollout.deploy(
+            session, render, prompts=() if assume_yes else rollout.INCIDENTAL_PROMPTS, is_incidental=True
+        )
+    except InvalidStackError as error:
+        # A checkout that lacks a secret, for example, can still restart the service.
+        session.warn(f"! File changes were not applied: {error}")
+        return False
+    if result is None:
+        return False
+    session.print_line(f"{action} {', '.join(specs)}")
+    session.out.flush()
+    rollout.wait_for_rollout(session, pending, result)
+    return True

@@ -1,0 +1,191 @@
+"""The one way in which a command changes a project's images, secrets, configs or files.
+
+`deploy` prints the plan, asks for its confirmations, and commits it as a revision. `up`, `project run`,
+`start`, `restart` and `watch` differ only in the manifest that they render.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from functools import cache
+
+from shoal.cli.confirmations import ALL_PROMPTS, check_plan, confirm_plan, plan_with_primary_node
+from shoal.cli.project import failures
+from shoal.cli.prompts import ask
+from shoal.cli.services.convergence import warn_about_problems
+from shoal.cli.services.stack_rollout import wait_for_stack
+from shoal.cli.services.wrapping import print_wrapped
+from shoal.cli.session import Session
+from shoal.client.errors import ApiError, CliError, ConvergenceError
+from shoal.deploy.apply import apply_deployment, describe_conflict
+from shoal.deploy.pending import PendingDeployment, RenderedStack, upload
+from shoal.deploy.plan import OTHER_SERVICES, REPLICA_OUTAGE, UNREACHABLE_DATA, UNUSED_DATA, ApplyResult, Plan
+from shoal.deploy.progress import Target, WaitOptions
+from shoal.deploy.project.change_summary import find_text_column, format_project_plan
+from shoal.deploy.project.files.resolve import Selection, prepare_files
+from shoal.deploy.project.files.scan import FileChanged
+from shoal.deploy.project.render import UpOptions, render_project
+from shoal.deploy.revisions import describe_live, iter_probation_notes
+from shoal.deploy.wait import fetch_deployment
+from shoal_common.text.escape import escape_control_chars
+from stack_specs.compose.project import Project
+
+INCIDENTAL_PROMPTS = (UNREACHABLE_DATA, UNUSED_DATA, REPLICA_OUTAGE, OTHER_SERVICES)
+"""The prompts of a command that deploys only on its way to something else."""
+_MAX_ATTEMPTS = 3
+
+
+def deploy(
+    session: Session,
+    render: Callable[[], RenderedStack],
+    *,
+    prompts: Collection[str] = ALL_PROMPTS,
+    primary_node: str | None = None,
+    is_incidental: bool = False,
+    should_apply: Callable[[Plan], bool] = lambda _: True,
+) -> tuple[PendingDeployment, ApplyResult | None]:
+    """Plan, show, confirm and commit a project, without waiting. The result is None if nothing was applied.
+
+    `render` reads the local files. It is called again if they, or the deployed ones, change before the
+    commit. With `is_incidental`, a plan without changes is not applied, and only its warnings are shown.
+    """
+    stack = ""
+    for attempt in range(1, _MAX_ATTEMPTS + 1):
+        pending = plan_with_primary_node(session, render(), primary_node)
+        plan, files, stack = pending.plan, pending.rendered.files, pending.plan.stack
+        if pending.is_outdated:
+            continue
+        has_changes = plan.has_changes or (not is_incidental and files is not None and files.needs_revision)
+        if is_incidental and not has_changes and plan.rejection is None:
+            for warning in () if files is None else files.iter_warnings():
+                session.warn_once(f"! {warning}")
+            upload(session, pending)  # an older node takes files without a revision
+            return pending, None
+        is_wanted = should_apply(plan)
+        for line in format_project_plan(plan):
+            print_wrapped(session, line, indent=find_text_column(line))
+        check_plan(session, plan)
+        if not is_wanted:
+            return pending, None
+        try:
+            return pending, _apply(
+                session, pending, confirm_plan(session, plan, prompts), has_changes=has_changes
+            )
+        except FileChanged as error:
+            if attempt == _MAX_ATTEMPTS:
+                raise
+            session.warn(f"{error.problem}, so the plan is made again")
+    raise CliError(describe_conflict(session, stack))
+
+
+def _apply(
+    session: Session, pending: PendingDeployment, confirmations: Collection[str], *, has_changes: bool
+) -> ApplyResult:
+    """Apply the plan if it changes anything or follows a failure. Raises CliError if it is stale."""
+    plan = pending.plan
+    places_data = plan.placement.volumes or plan.placement.directories
+    if has_changes or plan.is_file_changed or plan.follows_failure or places_data:
+        try:
+            return apply_deployment(session, pending, confirmations, plan.precondition)
+        except ApiError as error:
+            if error.has_code("plan_stale"):
+                raise CliError(describe_conflict(session, plan.stack)) from error
+            raise
+    upload(session, pending)  # the nodes note which files this checkout has
+    return ApplyResult(services={service.name: service.id for service in plan.services})
+
+
+def deploy_and_wait(
+    session: Session,
+    project: Project,
+    images: Mapping[str, str],
+    options: UpOptions,
+    *,
+    prompts: Collection[str],
+) -> None:
+    """Deploy the services that another command needs, and wait for them to start. Protected files stay."""
+    selection = Selection(options.policies.only)
+
+    def render() -> RenderedStack:
+        return render_project(
+            session, project, images, options, files=prepare_files(session, project, selection)
+        )
+
+    pending, result = deploy(session, render, prompts=prompts, is_incidental=True)
+    if result is not None:
+        wait_for_rollout(session, pending, result)
+
+
+def make_file_prompt(session: Session, *, assume_yes: bool, can_ask: bool = True) -> Callable[[str], bool]:
+    """Return `Selection.confirm`. Without a terminal, the answer is no, and the command continues."""
+
+    @cache
+    def confirm(reason: str) -> bool:
+        if assume_yes or not (can_ask and session.is_terminal):
+            return assume_yes
+        return ask(session, f"{escape_control_chars(reason)}. Change the deployed files?")
+
+    return confirm
+
+
+def wait_for_rollout(session: Session, pending: PendingDeployment, result: ApplyResult) -> None:
+    """Wait for the services to start and for their dependents to restart.
+
+    Raises ServicesNotRunning if the deployment fails.
+    """
+    plan = pending.plan
+    keys = {service.name: service.key for service in plan.services}
+
+    def wait(targets: Mapping[str, Target], options: WaitOptions) -> None:
+        by_key = {
+            keys.get(name, name.removeprefix(f"{plan.stack}_")): target for name, target in targets.items()
+        }
+        failures.wait_until_running(session, plan.stack, by_key, options)
+
+    if pending.fallback is None:
+        _announce_restarts(session, plan)
+    try:
+        wait_for_stack(session, pending, result, wait)
+    except ConvergenceError as error:
+        raise failures.ServicesNotRunning(error.message, code=error.code) from error
+    # Report problems such as port conflicts, which would have failed the start in Compose.
+    warn_about_problems(session, [result.services[name] for name in keys if name in result.services])
+    if pending.fallback is not None:
+        _finish_on_client(session, pending)
+
+
+def print_outcome(session: Session, pending: PendingDeployment, result: ApplyResult) -> None:
+    """After a successful wait, say which revision is live, and where."""
+    if pending.fallback is not None:
+        return  # the cluster has no revisions
+    with suppress(CliError):  # the outcome is already known, so an error must not replace it
+        status = fetch_deployment(session, pending.plan.stack)
+        number = status["Revision"]
+        if result.changed and number != result.revision:
+            print_wrapped(session, f"Revision {number} has already replaced revision {result.revision}.")
+        elif status["State"] == "successful":
+            print_wrapped(session, describe_live(status))
+            for note in iter_probation_notes(status) if result.changed else ():
+                print_wrapped(session, note)
+        elif status["State"] == "running":
+            print_wrapped(session, f"Revision {number} is not fully deployed yet.")
+
+
+def _announce_restarts(session: Session, plan: Plan) -> dict[str, str]:
+    """Print the dependents that the deployment restarts, and return their IDs by key."""
+    dependents = {service.key: service.id for service in plan.services if service.restarts_after}
+    if dependents:
+        session.report_progress(f"Restarting {', '.join(dependents)}")
+    return dependents
+
+
+def _finish_on_client(session: Session, pending: PendingDeployment) -> None:
+    """Restart dependents and remove old images, which the leader of an older cluster does not do."""
+    from shoal.deploy import fallback  # noqa: PLC0415 - imports the planner
+
+    if dependents := _announce_restarts(session, pending.plan):
+        fallback.restart_services(session, dependents.values())
+        targets = {key: Target(service_id, since=0) for key, service_id in dependents.items()}
+        failures.wait_until_running(session, pending.plan.stack, targets, WaitOptions())
+    fallback.remove_previous_images(session, pending)

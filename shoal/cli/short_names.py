@@ -1,0 +1,436 @@
+"""Short names: in the directory of project `notes`, `web` means `notes_web`, and no stack means `notes`.
+
+Names are resolved before the command starts, so it runs only once. An object that has the name as typed
+always wins, and is looked up first, because reading the Compose file takes longer. If a lookup fails, the
+command runs as typed and reports its own error. `shoal.cli.name_rules` says what each command's arguments
+name.
+
+Outside a project, a command makes no additional request unless it has failed.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from shoal.cli.framework.command import Command, CommandGroup, Invocation, resolve_command
+from shoal.cli.name_rules import Action, Kind, Rule
+from shoal.cli.project_directory import find_project_name, is_in_project
+from shoal.cli.session import Session
+from shoal.client.errors import (
+    ApiError,
+    CliError,
+    ConvergenceError,
+    DaemonUnavailable,
+    SilentExit,
+    UsageError,
+)
+from shoal.client.flags.parser import Flags, ParsedArguments, UnknownFlag
+
+if TYPE_CHECKING:
+    from shoal.client.connection.client import Json
+    from stack_specs.compose.project import Project
+
+_NOT_FOUND_STATUSES = (400, 403, 404, 406, 409, 501, 503)
+"""Includes those for an ambiguous ID prefix, another team's object, and a node that is not a manager."""
+_MIN_ID_PREFIX = 6
+"""A shorter name that matches the start of an ID, such as `db`, does so by chance."""
+_REPLICA = r"(.+?)(?:[.-](\d+)|\.([^.]+)|(-primary|-replicas))"
+_VOLUME_KINDS = (Kind.VOLUME, Kind.BACKED_UP_VOLUME)
+
+
+def run_with_short_names(session: Session, root: CommandGroup, call: Invocation, rule: Rule) -> None:
+    """Run a command once: as typed, with full names, or as its `project` counterpart."""
+    assert isinstance(call.command, Command)
+    resolver = _Resolver(session, root, call.command, call, rule)
+    try:
+        command, path, parsed = resolver.resolve()
+        command.execute(session, path, parsed)
+    except (SilentExit, DaemonUnavailable, ConvergenceError):
+        raise
+    except CliError as error:
+        with suppress(CliError):  # never hide the command's error
+            if advice := resolver.advise(error):
+                error.message += f"\n{advice}"
+        raise
+
+
+class _Resolver:
+    """Resolves the names of one command line."""
+
+    def __init__(
+        self, session: Session, root: CommandGroup, command: Command, call: Invocation, rule: Rule
+    ) -> None:
+        self._session, self._root, self._command, self._rule = session, root, command, rule
+        self._path, self._words = call.path, call.args
+        self._parsed = ParsedArguments(Flags({}), ())
+        self._is_in_project = is_in_project(session)
+        self._project = _ProjectNames(session)
+        self._is_parsed = self._is_resolved = False
+
+    def resolve(self) -> tuple[Command, str, ParsedArguments]:
+        """Return the command to run, its path and its arguments."""
+        command, rule = self._command, self._rule
+        try:
+            self._parsed = parsed = command.parse(self._words)
+            self._is_parsed = True
+            if not self._is_in_project or parsed.flags.is_enabled("help"):
+                return command, self._path, parsed
+            if rule.kind is Kind.STACK and not parsed.args and rule.action is not Action.ADVISE:
+                parsed = parsed._replace(args=(self._project.name,) if self._project.name else ())
+                self._is_resolved = bool(parsed.args)
+            command.arity.check(len(parsed.args), self._path)
+        except UsageError:
+            # The `project` command has other flags, and may take any number of services.
+            if self._is_in_project and (forwarded := self._forward(needs_names=False)):
+                return forwarded
+            raise
+        if rule.kind not in (Kind.STACK, Kind.IMAGE, Kind.NOTHING) and (full_names := self._full_names):
+            if forwarded := self._forward(needs_names=True):
+                return forwarded
+            if rule.action in (Action.RESOLVE, Action.CONFIRM):
+                parsed, self._is_resolved = self._substitute(full_names), True
+            elif taken := [name for name in full_names if self._project.is_id_prefix(rule.kind, name)]:
+                raise CliError(f"No such {rule.kind.value}: {', '.join(taken)}")
+            elif parsed.flags.is_enabled("force") and command.name == "rm":  # succeeds for a missing name
+                self._session.warn(self._advise_in_project())
+                self._is_resolved = True
+            elif full_names.keys() == {*self._list_names(parsed)}:
+                raise CliError(f"No such {rule.kind.value}: {', '.join(full_names)}")
+        if rule.kind is Kind.IMAGE and command.name in ("run", "create"):
+            self._warn_before_pull(parsed.args[0])
+        if self._is_resolved and rule.action is Action.CONFIRM:
+            from shoal.cli.commands.projects.project import confirm_project  # noqa: PLC0415 - lazy import for startup time
+
+            self._session.assume_yes = parsed.flags.is_enabled("yes")
+            confirm_project(self._session, Flags({}))
+        return command, self._path, parsed._replace(flags=self._resolve_flags(parsed.flags))
+
+    # -- arguments -------------------------------------------------------------------------------------------
+    def _list_names(self, parsed: ParsedArguments) -> list[str]:
+        """Return the names in the arguments, without the rest of `web=3` or `web:/path`."""
+        arguments = parsed.args[self._rule.positions]
+        if self._command.name == "cp":
+            return [text.partition(":")[0] for text in arguments if re.match(r"[^/.:][^:]*:", text)]
+        return [text.partition("=")[0] for text in arguments]
+
+    @cached_property
+    def _full_names(self) -> dict[str, str]:
+        """The full name for each short name among the arguments."""
+        flags = self._parsed.flags
+        # This restores any backup under a new name.
+        if self._rule.kind is Kind.BACKED_UP_VOLUME and "node" in flags and "backup" in flags:
+            return {}
+        return self._project.expand(self._rule.kind, self._list_names(self._parsed), flags.text("type"))
+
+    def _substitute(self, full_names: Mapping[str, str]) -> ParsedArguments:
+        args, positions = [*self._parsed.args], self._rule.positions
+        pattern = r"^[^:]+(?=:)" if self._command.name == "cp" else r"^[^=]+"
+        args[positions] = [
+            re.sub(pattern, lambda match: full_names.get(match[0], match[0]), text)
+            for text in args[positions]
+        ]
+        return self._parsed._replace(args=tuple(args))
+
+    def _resolve_flags(self, flags: Flags) -> Flags:
+        """Resolve `--filter service=web`, and warn about other flags that have a short name.
+
+        Those are stored in a service, and may refer to a service that will be created later.
+        """
+        for flag in self._command.flags:
+            if flag.complete == "service" and flag.name in flags:
+                values = flags.get_list(flag.name) if flag.kind.repeatable else [flags.text(flag.name)]
+                names = [re.split("[:=,]", value)[0] for value in values if value]
+                for name, full_name in self._project.expand(Kind.SERVICE, names).items():
+                    self._session.warn(
+                        f"WARNING: there is no service {name}. For the one in project {self._project.name}, "
+                        f"use --{flag.name} {full_name}"
+                    )
+        if "filter" not in flags or self._rule.kind not in (Kind.SERVICE, Kind.STACK):
+            return flags
+        filters = flags.get_list("filter")
+        full_names = self._project.expand(Kind.SERVICE, [name for key, name in filters if key == "service"])
+        return flags.with_value(
+            "filter",
+            [(key, full_names.get(name, name) if key == "service" else name) for key, name in filters],
+        )
+
+    # -- the `project` command -------------------------------------------------------------------------------
+    @cached_property
+    def _counterpart(self) -> tuple[Command, str, ParsedArguments] | None:
+        """The counterpart with the same arguments, or None if it does not accept them."""
+        command, path, _ = resolve_command(self._root, self._root.name, self._rule.counterpart.split())
+        if not isinstance(command, Command):
+            return None
+        try:
+            parsed = command.parse(self._words)
+            command.arity.check(len(parsed.args), path)
+        except UsageError:
+            return None
+        return command, path, parsed
+
+    def _forward(self, *, needs_names: bool) -> tuple[Command, str, ParsedArguments] | None:
+        """Return the counterpart if the command line is valid for it and has only short names."""
+        if self._rule.action not in (Action.RESOLVE, Action.FORWARD) or self._counterpart is None:
+            return None
+        parsed = self._counterpart[2]
+        names = self._list_names(parsed)
+        # With such a flag, the names would belong to another project.
+        if parsed.flags.has_any("file", "project-name", "project-directory", "env-file"):
+            return None
+        if not names and (self._rule.action is Action.FORWARD or not self._project.name):
+            return None
+        full_names = self._full_names if needs_names else self._project.expand(Kind.CONTAINER, names)
+        if full_names.keys() != {*names}:
+            return None
+        self._is_resolved = True
+        return self._counterpart
+
+    # -- advice ----------------------------------------------------------------------------------------------
+    def advise(self, error: CliError) -> str:
+        """Return the command that would work, or "" if the error is not about a name."""
+        if self._is_resolved or (
+            isinstance(error, ApiError) and error.status not in (400, 403, 404, 500, 503)
+        ):
+            return ""
+        if isinstance(error, UnknownFlag):
+            from shoal.cli.framework.suggestions import find_accepting_command  # noqa: PLC0415 - lazy import
+
+            if find_accepting_command(self._root, Invocation(self._command, self._path, self._words)):
+                return ""  # `shoal.cli.main` names it
+        if self._is_in_project and (
+            advice := self._advise_in_project(is_usage=isinstance(error, UsageError))
+        ):
+            return advice
+        if self._rule.kind is not Kind.SERVICE or isinstance(error, UsageError):
+            return ""
+        if isinstance(error, ApiError) and error.status != 404:
+            return ""
+        return _advise_full_names(self._session, self._list_names(self._parsed))
+
+    def _warn_before_pull(self, image: str) -> None:
+        """Advise now if a service's name is about to be pulled as an image. The command still runs."""
+        with suppress(CliError):  # the command reports its own errors
+            if self._project.is_service_without_image(image) and (
+                advice := self._advise_counterpart(is_usage=False)
+            ):
+                self._session.warn(advice)
+                self._is_resolved = True
+
+    def _advise_in_project(self, *, is_usage: bool = False) -> str:
+        rule, project = self._rule, self._project
+        if rule.kind is Kind.STACK:
+            if (
+                not self._is_parsed
+                or self._parsed.args
+                or rule.action is not Action.ADVISE
+                or not project.name
+            ):
+                return ""
+            words = rule.counterpart.split() or [*self._path.split()[1:], *self._words, project.name]
+            return f"For the project in this directory, run {self._format(words)}"
+        if is_usage or rule.kind is Kind.IMAGE:
+            return self._advise_counterpart(is_usage=is_usage)
+        if not (full_names := self._full_names):
+            undeployed = [name for name in self._list_names(self._parsed) if project.is_undeployed(name)]
+            if rule.kind in _VOLUME_KINDS or not undeployed:
+                return ""
+            return f"Service {undeployed[0]} is not deployed. Run {self._format(('up', '-d'))}"
+        if rule.counterpart.startswith("project"):
+            is_same = self._counterpart is not None and full_names.keys() == {*self._list_names(self._parsed)}
+            words = [*rule.counterpart.split(), *(self._words if is_same else full_names)]
+        elif rule.counterpart:
+            words = [*rule.counterpart.split(), *[*full_names.values()][:1]]
+        else:
+            words = [*self._path.split()[1:], *(full_names.get(word, word) for word in self._words)]
+        kind = "volume" if rule.kind in _VOLUME_KINDS else "service"
+        return f"For the {kind} of project {project.name}, run {self._format(words)}"
+
+    def _advise_counterpart(self, *, is_usage: bool) -> str:
+        """Advise on a command line that is invalid or names no image, but may suit the `project` command."""
+        counterpart, project = self._rule.counterpart, self._project
+        if not counterpart.startswith(("project", "up")) or not project.name:
+            return ""
+        if self._counterpart:
+            names, words = self._list_names(self._counterpart[2]), self._words
+        elif self._is_parsed:
+            names = self._list_names(self._parsed)
+            words = self._parsed.args if counterpart == "project run" else tuple(names)
+        else:  # with an unknown flag, any word may be a name
+            names = [word for word in self._words if not word.startswith("-")]
+            names = [name for name in names if name in project.defined_services] or names
+            words = tuple(names)
+        if {*names} <= project.defined_services and (names or is_usage):
+            words = () if counterpart == "project history" else words
+            return f"For project {project.name}, run {self._format([*counterpart.split(), *words])}"
+        # On other platforms, `run` takes only the command.
+        if counterpart == "project run" and not is_usage and re.fullmatch(r"[\w-]+", names[0]):
+            words = ("project", "run", "SERVICE", *self._parsed.args)
+            return f"To run a command in a service of project {project.name}, run {self._format(words)}"
+        return ""
+
+    def _format(self, words: Iterable[str]) -> str:
+        """Format a command for the same cluster."""
+        from shoal.cli.framework.suggestions import format_command  # noqa: PLC0415 - lazy import for startup time
+
+        return format_command(self._session, self._root, words)
+
+
+def _advise_full_names(session: Session, names: Sequence[str]) -> str:
+    """Name the services of any project that have one of these short names."""
+    from stack_specs.names import NAMESPACE_LABEL  # noqa: PLC0415 - lazy import for startup time
+
+    specs = [service["Spec"] for service in session.client.list("/services")] if names else []
+    missing = {*names} - {spec["Name"] for spec in specs}
+    matches = sorted(
+        spec["Name"]
+        for spec in specs
+        if spec["Name"].removeprefix(f"{(spec.get('Labels') or {}).get(NAMESPACE_LABEL)}_") in missing
+    )
+    if not matches:
+        return ""
+    return f"Did you mean {' or '.join(matches[:5])}?\nShort names need the project's Compose file"
+
+
+class _ProjectNames:
+    """The names in the working directory's project. Everything is loaded on first use."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+
+    @cached_property
+    def name(self) -> str:
+        return find_project_name(self._session)
+
+    @cached_property
+    def _definition(self) -> Project | None:
+        from shoal.cli.commands.projects.project import try_load_project  # noqa: PLC0415 - lazy import for startup time
+
+        return try_load_project(self._session, Flags({}))
+
+    @property
+    def defined_services(self) -> set[str]:
+        project = self._definition
+        return {*project.model.services, *project.disabled} if project else set()
+
+    @cached_property
+    def _deployed_services(self) -> Mapping[str, Json]:
+        from shoal.deploy.deployed import fetch_deployed_project  # noqa: PLC0415 - lazy import
+
+        return fetch_deployed_project(self._session, self.name).services if self.name else {}
+
+    def is_service_without_image(self, name: str) -> bool:
+        """Return True if the name is a service's, and the node has no image of that name."""
+        is_plain = re.fullmatch(r"\w[\w.-]*", name) is not None
+        return is_plain and not self._has("/images/{}/json", name) and name in self.defined_services
+
+    def is_undeployed(self, name: str) -> bool:
+        if self._exists(Kind.CONTAINER, name):
+            return False
+        return name in self.defined_services and name not in self._deployed_services
+
+    def is_id_prefix(self, kind: Kind, name: str) -> bool:
+        """Return True if the daemon would take a short name, such as `db`, for the start of an ID."""
+        if kind in _VOLUME_KINDS:
+            return False
+        paths = ["/services/{}", *(["/containers/{}/json"] if kind is Kind.CONTAINER else [])]
+        return any(self._get(path.format(name)) for path in paths)
+
+    def expand(self, kind: Kind, names: Iterable[str], object_type: str = "") -> dict[str, str]:
+        """Return the full name for each name that belongs to the project and to nothing else."""
+        full_names = {}
+        for name in dict.fromkeys(names):
+            try:
+                if self._exists(kind, name, object_type) or not self.name:
+                    continue
+                full_name = (
+                    "" if kind in _VOLUME_KINDS or object_type == "volume" else self._expand_service(name)
+                )
+                if not full_name and kind in (*_VOLUME_KINDS, Kind.OBJECT):
+                    full_name = self._expand_volume(name)
+                if full_name and not self._exists_elsewhere(kind, name):
+                    full_names[name] = full_name
+            except DaemonUnavailable:
+                raise
+            except CliError:
+                continue
+        return full_names
+
+    def _expand_service(self, name: str) -> str:
+        if name in self._deployed_services:
+            return f"{self.name}_{name}"
+        match = re.fullmatch(_REPLICA, name)
+        if match is None or match[1] not in self._deployed_services:
+            return ""
+        return f"{self.name}_{match[1]}{match[4] or f'.{match[2] or match[3]}'}"
+
+    def _expand_volume(self, name: str) -> str:
+        """A volume can have any `name:`, and each replica of a stateful service adds its number."""
+        volumes = self._definition.model.volumes if self._definition else {}
+        for key, volume in volumes.items():
+            if re.fullmatch(rf"{re.escape(key)}(\.\d+)?", name):
+                return "" if volume.name == key else volume.name + name.removeprefix(key)
+        full_name = f"{self.name}_{name}"
+        return full_name if self._exists(Kind.VOLUME, full_name) else ""
+
+    def _exists(self, kind: Kind, name: str, object_type: str = "") -> bool:
+        """Return True if the command would find something by this name."""
+        if not re.fullmatch(r"\w[\w.-]*", name):  # no service or volume of a project has such a name
+            return True
+        if kind in _VOLUME_KINDS:
+            records = self._get("/shoal/volumes") or ()
+            return any(record["Name"] == name for record in records) or self._has("/volumes/{}", name)
+        if kind is Kind.OBJECT:
+            from shoal.cli.commands.inspect import OBJECT_KINDS  # noqa: PLC0415 - lazy import for startup time
+
+            paths = [item.path for key, item in OBJECT_KINDS.items() if object_type in ("", key)]
+        else:
+            paths = ["/services/{}", *(["/containers/{}/json"] if kind is Kind.CONTAINER else [])]
+            paths += ["/tasks/{}"] if len(name) >= _MIN_ID_PREFIX else []
+        if any(self._has(path, name) for path in paths):
+            return True
+        match = re.fullmatch(_REPLICA, name)
+        return match is not None and self._has("/services/{}", match[1])
+
+    def _exists_elsewhere(self, kind: Kind, name: str) -> bool:
+        """The rest of `_exists`, which takes longer than reading the Compose file."""
+        from shoal.cli.containers.resolve_target import find_compose_target  # noqa: PLC0415 - lazy import
+        from shoal.client.all_nodes import query_all_nodes  # noqa: PLC0415 - lazy import
+        from shoal.client.connection.client import encode_filters, get_or_none  # noqa: PLC0415 - lazy import
+
+        if kind in (Kind.CONTAINER, Kind.OBJECT):
+            with suppress(ApiError):  # raised for a short name
+                return bool(find_compose_target(self._session.client, name))
+        if kind not in _VOLUME_KINDS:
+            return False
+        # A node that is down is no reason for a warning here.
+        fork = self._session.fork()
+        try:
+            with suppress(ApiError):  # team members cannot list the volumes of nodes
+                for _, response in query_all_nodes(fork, "/volumes", encode_filters({"name": [name]})):
+                    if any(volume["Name"] == name for volume in (response or {}).get("Volumes") or ()):
+                        return True
+        finally:
+            fork.close()
+        if kind is Kind.VOLUME:
+            return False
+        # If the repository fails, a lost volume of this name must not be taken for the project's.
+        query = {"volume": name}
+        return bool(get_or_none(self._session.client, "/shoal/backups", query, not_found_statuses=(403, 404)))
+
+    def _has(self, path: str, name: str) -> bool:
+        found = self._get(path.format(name))
+        if not found:
+            return False
+        is_chance = len(name) < _MIN_ID_PREFIX and str(found.get("ID") or found.get("Id")).removeprefix(
+            "sha256:"
+        ).startswith(name)
+        return not is_chance or (found.get("Spec") or found).get("Name") in (name, f"/{name}")
+
+    def _get(self, path: str) -> Json:
+        from shoal.client.connection.client import get_or_none  # noqa: PLC0415 - lazy import for startup time
+
+        return get_or_none(self._session.client, path, not_found_statuses=_NOT_FOUND_STATUSES)

@@ -1,0 +1,56 @@
+"""Output of `node update --availability drain --dry-run`.
+
+Shows which tasks cannot be rescheduled and which services would be unavailable during maintenance.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from shoal.client.connection.client import Json
+
+MAX_REJECTING_NODES = 3
+"""Maximum number of rejecting nodes listed per task. The closest matches come first."""
+
+
+def format_drain_preview(preview: Json) -> Iterator[str]:
+    """Yield lines with each task's new node or scheduling failures, then each service's availability."""
+    tasks, services = preview["Tasks"], preview["Services"]
+    if not tasks:
+        yield f"{preview['Node']} has no tasks"
+        return
+    yield f"Effect of draining {preview['Node']} ({preview['Order']}):"
+    width = max(len(str(row["Name"])) for row in [*tasks, *services])
+    for task in tasks:
+        yield f"  {task['Name']:<{width}}  {_describe_outcome(task)}"
+        for node in task["Nodes"][:MAX_REJECTING_NODES]:
+            yield from (f"  {'':<{width}}    {text}" for text in node["Refused"])
+    if services:
+        yield "Availability during the drain:"
+    for service in services:
+        yield f"  {service['Name']:<{width}}  {_describe_availability(service)}"
+
+
+def _describe_outcome(task: Json) -> str:
+    """Describe the drain's effect on a task. Unknown outcomes from a newer daemon are shown verbatim."""
+    reason = f": {task['Reason']}" if task["Reason"] else ""
+    match task["Outcome"]:
+        case "moves":
+            return f"rescheduled to {task['Node']}"
+        case "stays":
+            return f"keeps running (no eligible node for a replacement){reason}"
+        case "held":
+            return f"keeps running, {task['Reason']}"
+        case "waits":
+            return f"stopped (replacement stays pending){reason}"
+        case "ends":
+            return "stopped (not replaced)"
+        case other:
+            return f"{other}{reason}"
+
+
+def _describe_availability(service: Json) -> str:
+    """Describe the service's availability while its tasks are rescheduled."""
+    if service["Away"]:
+        return "unavailable"
+    return f"{service['LeastTasks']} of {service['RunningTasks']} tasks ready"

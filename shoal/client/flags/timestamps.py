@@ -1,0 +1,85 @@
+"""Timestamp parsing for --since, --until and --at.
+
+Accepts a date, an ISO timestamp, Unix time or a relative time: `2026-01-02T15:04`, `1735830240`, `10m`, `3d`,
+`yesterday`, `yesterday 14:00`, `2 hours ago`.
+"""
+
+from __future__ import annotations
+
+import re
+from datetime import datetime, timedelta
+
+from shoal.client.errors import CliError
+from shoal.client.flags import values
+from shoal.client.flags.parser import Flags
+
+_UNIX_TIMESTAMP = r"\d+(\.\d+)?"
+_DAYS = re.compile(r"(?:([0-9]{1,4})w)?(?:([0-9]{1,5})d)?(.*)")
+"""Matches weeks and days, which Go durations lack, followed by the remainder."""
+_AGO = re.compile(r"([0-9]{1,5}) ?(second|sec|minute|min|hour|day|week)s? ago")
+_DAY_AND_TIME = re.compile(r"(today|yesterday)(?: +([0-9]{1,2}):([0-9]{2})(?::([0-9]{2}))?)?")
+_NANOSECONDS_PER_DAY = 86_400 * 1_000_000_000
+
+
+def parse_time_range(flags: Flags) -> dict[str, str]:
+    """Return --since and --until, if set, as API query parameters. Raises CliError if invalid."""
+    bounds = {}
+    for name in ("since", "until"):
+        if text := flags.text(name):
+            try:
+                bounds[name] = parse_timestamp(text)
+            except ValueError as error:
+                hint = "expected a value such as 2h, 3d, yesterday or 2026-01-31T15:04"
+                raise CliError(f'invalid value for "{name}": {error}; {hint}') from None
+    return bounds
+
+
+def parse_timestamp(text: str, *, now: datetime | None = None) -> str:
+    """Convert `text` to Unix time for the API. Times without a zone are local, unless `now` has a zone."""
+    now = now or datetime.now()  # noqa: DTZ005 - today's UTC offset may not apply to another day
+    if re.fullmatch(_UNIX_TIMESTAMP, text):
+        return text
+    if match := _DAY_AND_TIME.fullmatch(text):
+        hour, minute, second = (int(part or 0) for part in match.groups()[1:])
+        today = now.replace(hour=hour, minute=minute, second=second, microsecond=0)
+        return str(int((today - timedelta(days=match[1] == "yesterday")).timestamp()))
+    try:
+        ago = _parse_duration(text)
+    except ValueError:
+        # Not a duration; parse it as a date.
+        pass
+    else:
+        return _format_unix_time(int(now.timestamp() * 1_000_000_000) - ago)
+    return _format_unix_time(_parse_iso_timestamp(text, now))
+
+
+def _parse_duration(text: str) -> int:
+    """Parse `10m`, `3d12h` or `2 hours ago` into nanoseconds. Raises ValueError if invalid."""
+    if match := _AGO.fullmatch(text):
+        text = match[1] + match[2][0]
+    days = _DAYS.fullmatch(text)
+    if days is None or not (days[1] or days[2]):
+        return values.parse_duration(text)
+    rest = values.parse_duration(days[3]) if days[3] else 0
+    return (int(days[1] or 0) * 7 + int(days[2] or 0)) * _NANOSECONDS_PER_DAY + rest
+
+
+def _parse_iso_timestamp(text: str, now: datetime) -> int:
+    """Return Unix nanoseconds. The fraction is parsed separately, since datetime only has microseconds."""
+    head, dot, tail = text.partition(".")
+    digits = len(tail) - len(tail.lstrip("0123456789"))
+    if dot and not digits:
+        raise ValueError(
+            f'failed to parse value as time or duration: value must be a timestamp or a duration: "{text}"'
+        )
+    try:
+        parsed = datetime.fromisoformat(head + tail[digits:])
+    except ValueError:
+        raise ValueError(f'failed to parse value as time or duration: "{text}"') from None
+    if parsed.tzinfo is None:
+        parsed = parsed.replace(tzinfo=now.tzinfo)
+    return int(parsed.timestamp()) * 1_000_000_000 + int(f"{tail[:digits][:9]:0<9}")
+
+
+def _format_unix_time(nanoseconds: int) -> str:
+    return f"{nanoseconds // 1_000_000_000}.{nanoseconds % 1_000_000_000:09d}"

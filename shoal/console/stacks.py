@@ -1,0 +1,442 @@
+"""Validation, planning and deployment of uploaded stack files, as by `stack deploy` or `up`.
+
+The frontend uploads the stack file and every file that it references. Nothing is read from the local disk,
+because with `ssh -L` the user's files are on another machine. Variables default to the console process's
+environment.
+"""
+
+import base64
+import errno
+import json
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from pathlib import PurePosixPath
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+from yaml import YAMLError
+
+from shoal.client.context import ClientContext
+from shoal.client.errors import ApiError, CliError
+from shoal.client.images import registry_auth
+from shoal.deploy import apply
+from shoal.deploy.deployed import check_manager, fetch_deployed_project, fetch_project_tasks
+from shoal.deploy.manifest import Manifest, Policies
+from shoal.deploy.pending import RenderedStack
+from shoal.deploy.plan import (
+    AMBIGUOUS_DATA,
+    PRUNE_ALL,
+    REPLICA_OUTAGE,
+    UNREACHABLE_DATA,
+    UNUSED_DATA,
+    Plan,
+    Precondition,
+    Rejection,
+)
+from shoal.deploy.planner.steps import step_to_json
+from shoal.deploy.project import console_deploy, removal
+from shoal.deploy.project.render import COMPOSE_POLICIES
+from shoal.deploy.removal import remove_stack
+from shoal.deploy.render import StackFiles, render_stack
+from shoal.deploy.stack_name import validate_stack_name
+from shoal.deploy.stack_source import InvalidStackError, find_used_variables
+from shoal_common.api.stacks.deployments import DeploymentOptions, DeploymentSource
+from stack_specs.document import ScalarNode, parse
+from stack_specs.drift import FileChange, apply_file_change
+from stack_specs.edit import CannotEdit
+from stack_specs.errors import StackError, format_field_error
+from stack_specs.names import scope_name
+
+BASE_DIRECTORY = "/"
+_STACK_FILE_NAME = "the stack file"
+_RESTORABLE_KINDS, _FILE_KINDS = ("service", "network"), ("secret", "config")
+"""The frontend can undo the removal of services and networks.
+
+It cannot restore secrets or configs, because it never receives their contents.
+"""
+_EXPLICIT_CONFIRMATIONS = (UNREACHABLE_DATA, UNUSED_DATA, REPLICA_OUTAGE, PRUNE_ALL)
+"""Codes that a deploy request must list. The page shows the other consequences next to the Deploy button."""
+Json = dict[str, Any]
+
+
+class UploadedFiles:
+    """Uploaded files, keyed by base name because browsers do not expose directories."""
+
+    def __init__(
+        self, text: str, files: Mapping[str, str], existing: Mapping[str, tuple[str, str]] | None = None
+    ) -> None:
+        """`existing` maps file names to the (kind, name) of the secret or config created from them."""
+        self._text, self._files, self._existing = text.encode(), files, existing or {}
+        self._paths: dict[str, str] = {}
+        self.unchanged: dict[tuple[str, str], str] = {}
+        """Secrets and configs left unchanged because their file was not uploaded, with the file's name."""
+        self.missing: list[str] = []
+        """Referenced files that were not uploaded."""
+
+    def read(self, path: str) -> bytes:
+        """Return the contents of a file that the stack file references.
+
+        Raises OSError, like a filesystem read.
+        """
+        if path == _STACK_FILE_NAME:
+            return self._text
+        name = PurePosixPath(path).name
+        # A file can be referenced repeatedly, but different paths cannot share a base name.
+        if self._paths.setdefault(name, path) != path:
+            raise OSError(
+                errno.EEXIST,
+                f"multiple files are named {name}, and uploaded files must have unique names",
+            )
+        if name not in self._files and name in self._existing:
+            self.unchanged[self._existing[name]] = name
+            return b""
+        if name not in self._files:
+            self.missing.append(name)
+            raise FileNotFoundError(errno.ENOENT, "file not uploaded")
+        return base64.b64decode(self._files[name])
+
+    def omit_unchanged(self, manifest: Manifest) -> Manifest:
+        """Remove the secrets and configs whose files were not uploaded. Services use the existing ones."""
+        objects = replace(
+            manifest.objects,
+            secrets=tuple(
+                item for item in manifest.objects.secrets if ("secret", item.name) not in self.unchanged
+            ),
+            configs=tuple(
+                item for item in manifest.objects.configs if ("config", item.name) not in self.unchanged
+            ),
+        )
+        return replace(manifest, objects=objects)
+
+
+class TrackedVariables(Mapping[str, str]):
+    """Interpolation variables that record lookups. Form values override the console's environment."""
+
+    def __init__(self, environment: Mapping[str, str], overrides: Mapping[str, str]) -> None:
+        self._values = {**environment, **overrides}
+        self.used: dict[str, bool] = {}
+        """Maps each referenced variable to whether it is set.
+
+        The frontend shows an input for each.
+        """
+
+    def __getitem__(self, name: str) -> str:
+        self.used[name] = name in self._values
+        return self._values[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._values)
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+
+class ParsedFile(NamedTuple):
+    """A valid stack or Compose file."""
+
+    service_count: int
+    render: Callable[[], RenderedStack]
+    """Returns the manifest. Needs the daemon."""
+
+
+class StackOperations:
+    """Handlers for the `/api/stacks` endpoints.
+
+    Each call blocks and uses a separate client session, so the server runs it in a thread.
+    """
+
+    def __init__(self, session: ClientContext) -> None:
+        self._session = session
+
+    def validate(self, payload: Json) -> Json:
+        """Validate the file without contacting the daemon.
+
+        The frontend calls this whenever the user pauses typing.
+        """
+        return self._run_file_operation(payload, lambda _, file: {"services": file.service_count})
+
+    def plan(self, payload: Json) -> Json:
+        """Return the deploy steps, required confirmations and precondition, or the reason for a rejection."""
+        return self._run_file_operation(payload, partial(_preview, payload))
+
+    def deploy(self, payload: Json) -> Json:
+        """Deploy the file atomically, and return the service IDs and the revision.
+
+        The payload can have the `precondition` of a plan, the codes of the accepted `confirmations`, and
+        `rollbackOnFailure`.
+        """
+        return self._run_file_operation(payload, partial(_deploy, payload))
+
+    def _run_file_operation(
+        self, payload: Json, operation: Callable[[ClientContext, ParsedFile], Json]
+    ) -> Json:
+        """Parse the file and run `operation` on it. Returns its result or rejection, with warnings."""
+        text, name = str(payload.get("text", "")), str(payload.get("stack", ""))
+        is_project = bool(payload.get("isProject"))
+        existing = map_files_to_existing_objects(text, name, payload.get("present") or {})
+        uploads = UploadedFiles(text, payload.get("files") or {}, existing)
+        # The forked session's environment has the registry credentials, which the file must not read.
+        variables = TrackedVariables(self._session.env, payload.get("variables") or {})
+
+        def parse_and_run(session: ClientContext) -> Json:
+            try:
+                parse_file = _parse_project if is_project else _parse_stack
+                return operation(session, parse_file(session, payload, uploads, variables))
+            except (StackError, InvalidStackError) as failure:
+                error = failure.error if isinstance(failure, InvalidStackError) else failure
+                hint = _choose_hint(error.remedy, uploads.missing)
+                return {
+                    "refusal": {
+                        "line": error.line,
+                        "text": format_field_error(error.path, error.problem, hint),
+                    }
+                }
+
+        result = self._run(payload, parse_and_run)
+        result["warnings"] += [
+            f"{kind} {name} is unchanged: upload {file} to update it"
+            for (kind, name), file in uploads.unchanged.items()
+        ]
+        return {**result, "variables": find_used_variables(text, variables) if is_project else variables.used}
+
+    def apply_edits(self, payload: Json) -> Json:
+        """Write drift (manual changes to the deployed services) back into the file's text.
+
+        The payload's `edits` come from `/shoal/stacks/NAME/file`.
+        """
+        text = str(payload.get("text", ""))
+        for edit in payload["edits"]:
+            try:
+                text = apply_file_change(
+                    text, parse_file_change(edit), is_project=bool(payload.get("isProject"))
+                )
+            except (CannotEdit, YAMLError) as error:
+                key_path, value = ".".join((edit["Service"], *edit["Keys"])), edit["After"]
+                message = f"Cannot update {key_path} automatically: {error}. Set it to {value!r} manually."
+                return {"refusal": {"line": edit["Line"], "text": message}}
+        return {"text": text}
+
+    def remove(self, payload: Json) -> Json:
+        """Remove a stack's services and networks (see `_RESTORABLE_KINDS`).
+
+        If the payload sets `files`, remove the stack's secrets and configs instead. If it sets `whole`,
+        remove the entire stack and the volumes listed in `volumes`.
+        """
+        kinds = _FILE_KINDS if payload.get("files") else _RESTORABLE_KINDS
+
+        def remove_objects(session: ClientContext) -> Json:
+            stack = validate_stack_name(str(payload.get("stack", "")))
+            if payload.get("whole"):
+                return {"removed": _remove_stack_and_volumes(session, stack, payload.get("volumes") or ())}
+            return {"removed": remove_stack(session, stack, kinds) is not False}
+
+        return self._run(payload, remove_objects)
+
+    def _run(self, payload: Json, operation: Callable[[ClientContext], Json]) -> Json:
+        """Run `operation` in a separate session. Returns its result or rejection, with warnings."""
+        session = self._session.fork(build_registry_auth_env(payload))
+        result: Json
+        try:
+            result = operation(session)
+        except CliError as error:
+            code = {"code": error.error_code} if isinstance(error, ApiError) and error.error_code else {}
+            result = {"refusal": {"line": None, "text": error.cause, **code}}
+        finally:
+            session.close()
+        return {"warnings": session.warnings, "variables": {}, **result}
+
+
+def _remove_stack_and_volumes(session: ClientContext, stack: str, names: Sequence[str]) -> bool:
+    """Remove a stack and its data, like `shoal down --volumes`. Returns True on success."""
+    # Team members are not allowed to list node volumes, and send no names.
+    volumes = removal.fetch_project_volumes(session, stack, names) if names else []
+    removal.check_replicas_reachable(session, volumes)
+    # An unreachable node may store one of the volumes.
+    is_missing = session.is_partial and not {*names} <= {volume.name for volume in volumes}
+    project = fetch_deployed_project(session, stack)
+    results = removal.tear_down_project(
+        session, project, fetch_project_tasks(session, project, project.resolve_targets(())), volumes
+    )
+    return False not in results and not is_missing
+
+
+def build_registry_auth_env(payload: Json) -> Mapping[str, str]:
+    """Return the payload's registry credentials as an environment variable for the client."""
+    login = payload.get("login")
+    if not login:
+        return {}
+    server = registry_auth.normalize_server(str(login["registry"]))
+    encoded_credentials = base64.b64encode(f"{login['user']}:{login['password']}".encode()).decode()
+    return {registry_auth.AUTH_CONFIG_ENV: json.dumps({"auths": {server: {"auth": encoded_credentials}}})}
+
+
+# -- stack files ---------------------------------------------------------------------------------------------
+def _apply_payload(policies: Policies, payload: Json) -> Policies:
+    """Add the page's options. It sets `keepNumbers` if a service was scaled since the last deploy."""
+    return replace(policies, prune=bool(payload.get("prune")), keep_replicas=bool(payload.get("keepNumbers")))
+
+
+def _parse_stack(
+    session: ClientContext, payload: Json, uploads: UploadedFiles, variables: TrackedVariables
+) -> ParsedFile:
+    files = StackFiles((_STACK_FILE_NAME,), uploads.read, BASE_DIRECTORY)
+    manifest = render_stack(
+        validate_stack_name(str(payload.get("stack", ""))),
+        files,
+        variables,
+        _apply_payload(Policies(), payload),
+        DeploymentOptions(source=DeploymentSource.CONSOLE),
+    )
+    manifest = uploads.omit_unchanged(manifest)
+    for warning in manifest.objects.warnings:
+        session.warn(warning)
+
+    def render() -> RenderedStack:
+        apply.check_swarm_manager(session)
+        needs_auth = payload.get("registryAuth")
+        return RenderedStack(apply.with_registry_auth(session, manifest) if needs_auth else manifest)
+
+    return ParsedFile(len(manifest.objects.services), render)
+
+
+def _parse_project(
+    session: ClientContext, payload: Json, uploads: UploadedFiles, variables: TrackedVariables
+) -> ParsedFile:
+    text, name = str(payload.get("text", "")), str(payload.get("stack", ""))
+    edited = console_deploy.parse_edited_project(text, name, variables, uploads.read)
+    for warning in edited.project.warnings:
+        session.warn(warning)
+
+    def render() -> RenderedStack:
+        check_manager(session)
+        policies = _apply_payload(COMPOSE_POLICIES, payload)
+        rendered = console_deploy.render_edited_project(session, edited, policies)
+        return rendered._replace(manifest=uploads.omit_unchanged(rendered.manifest))
+
+    return ParsedFile(len(edited), render)
+
+
+def _preview(payload: Json, session: ClientContext, file: ParsedFile) -> Json:
+    rendered = file.render()
+    policies = replace(rendered.manifest.policies, strict=True)
+    pending = apply.plan_deployment(
+        session, rendered._replace(manifest=replace(rendered.manifest, policies=policies))
+    )
+    plan = pending.plan
+    is_deployed = any(step.id for step in plan.steps if step.kind == "service")
+    apply.report_plan_warnings(session, plan)
+    return {
+        "steps": list(map(step_to_json, plan.steps)),
+        "confirmations": [
+            {"code": item.code, "text": item.message, "isRequired": item.code in _EXPLICIT_CONFIRMATIONS}
+            for item in plan.confirmations
+        ],
+        "precondition": msgspec.to_builtins(plan.precondition),
+        "orphans": plan.orphans,
+        "canRollBack": is_deployed and pending.fallback is None,
+        **({"sharedVolumes": list(plan.shared_volumes)} if plan.shared_volumes else {}),
+        **_describe_refusal(plan, payload),
+    }
+
+
+def _deploy(payload: Json, session: ClientContext, file: ParsedFile) -> Json:
+    try:
+        precondition = msgspec.convert(payload.get("precondition"), Precondition | None)
+        accepted = msgspec.convert(payload.get("confirmations") or [], list[str])
+    except msgspec.ValidationError as error:
+        raise CliError(f"invalid precondition or confirmations: {error}") from error
+    rendered = file.render()
+    options = replace(rendered.manifest.options, rollback_on_failure=bool(payload.get("rollbackOnFailure")))
+    pending = apply.plan_deployment(
+        session, rendered._replace(manifest=replace(rendered.manifest, options=options))
+    )
+    apply.report_plan_warnings(session, pending.plan)
+    if refusal := _describe_refusal(pending.plan, payload):
+        return refusal
+    # The managers check this too, but not on clusters that need the client-side fallback.
+    if precondition not in (None, pending.plan.precondition):
+        text = "the stack changed after the preview. No changes were made. Preview the deployment again"
+        return {"refusal": {"line": None, "text": text, "code": "plan_stale"}}
+    for item in pending.plan.confirmations:
+        if item.code not in _EXPLICIT_CONFIRMATIONS:
+            accepted.append(item.code)
+        elif item.code not in accepted:
+            return {"refusal": {"line": None, "text": item.message, "code": "confirmation_required"}}
+    result = apply.apply_deployment(session, pending, accepted, precondition)
+    services = [
+        result.services[service.name] for service in pending.plan.services if service.name in result.services
+    ]
+    return {"services": services, "revision": result.revision, "changed": result.changed}
+
+
+def parse_file_change(edit: Json) -> FileChange:
+    """Convert an edit from the daemon's JSON format."""
+    return FileChange(edit["Service"], tuple(edit["Keys"]), edit["Before"], edit["After"], edit["Declares"])
+
+
+def _choose_hint(default_hint: str, missing: Sequence[str]) -> str:
+    return f"upload {missing[-1]} with the stack file" if missing else default_hint
+
+
+def map_files_to_existing_objects(
+    text: str, stack: str, existing: Mapping[str, Sequence[str]]
+) -> dict[str, tuple[str, str]]:
+    """Map source file names to the (kind, name) of the stack's existing secrets and configs.
+
+    This lets users update a stack without uploading all of its files. `existing` lists object names by kind.
+    """
+    try:
+        file = parse(_STACK_FILE_NAME, text.encode())
+    except StackError:  # reported when the caller parses the file again
+        return {}
+    objects_by_file = {}
+    for kind in _FILE_KINDS:
+        for key in file.key_lines(f"{kind}s"):
+            name_node, source = (
+                file.node_at((f"{kind}s", key, "name")),
+                file.node_at((f"{kind}s", key, "file")),
+            )
+            name = name_node.source_text if isinstance(name_node, ScalarNode) else scope_name(stack, key)
+            if isinstance(source, ScalarNode) and name in existing.get(kind, ()):
+                objects_by_file[PurePosixPath(source.source_text).name] = (kind, name)
+    return objects_by_file
+
+
+# -- error reporting -----------------------------------------------------------------------------------------
+def _describe_refusal(plan: Plan, payload: Json) -> Json:
+    """Return the `refusal` field for a plan that cannot be applied, or {}."""
+    if plan.rejection is not None:
+        return {"refusal": describe_rejection(plan.rejection, str(payload.get("text", "")))}
+    if (data := plan.placement.ambiguous) is not None:
+        return {
+            "refusal": {"line": None, "text": apply.describe_ambiguous_data(data), "code": AMBIGUOUS_DATA}
+        }
+    return {}
+
+
+def describe_rejection(rejection: Rejection, text: str) -> Json:
+    """Return a rejection with its line in `text`. The page offers to create a `missing` object."""
+    refusal = {"line": rejection.line, "text": rejection.reason or rejection.message, "code": rejection.code}
+    if rejection.code != "external_not_found":
+        return refusal
+    kind, name = rejection.details["kind"], rejection.details["name"]
+    return {
+        **refusal,
+        "missing": {"kind": kind, "name": name},
+        "text": f"{kind.capitalize()} {name} does not exist.",
+        **_find_declaration_line(kind, name, text),
+    }
+
+
+def _find_declaration_line(kind: str, name: str, text: str) -> Json:
+    """Return the line number of an external object's declaration, or {} if there is none."""
+    try:
+        file, section = parse(_STACK_FILE_NAME, text.encode()), f"{kind}s"
+    except StackError:  # Compose files allow syntax that stack files do not
+        return {}
+    for key in file.key_lines(section):
+        name_node = file.node_at((section, key, "name"))
+        if name == (name_node.source_text if isinstance(name_node, ScalarNode) else key):
+            return {"line": file.line_of((section, key))}
+    return {}

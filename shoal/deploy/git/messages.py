@@ -1,0 +1,66 @@
+"""The JSON messages between the daemon and the subprocesses that turn a commit into a manifest."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from shoal.deploy.manifest import Manifest
+from shoal.deploy.plan import ResolvedImage
+from shoal_common.api.values import Value
+
+
+class RenderJob(Value, frozen=True, kw_only=True):
+    """Input of `shoal.deploy.git.render`. Has neither an API address nor registry credentials."""
+
+    stack: str
+    commit: str
+    path: str
+    """Empty selects the file that `shoal up` would find in the repository root."""
+    variables: Mapping[str, str] = {}
+    age_key: str = ""
+    prune: bool = False
+    is_project: bool = False
+
+
+class RenderedCommit(Value, frozen=True, kw_only=True):
+    """Output of `shoal.deploy.git.render`."""
+
+    path: str = ""
+    text: str | None = None
+    """Contents of the file, or None if it is missing or unreadable."""
+    variables: Mapping[str, bool] = {}
+    """Maps each variable that the file uses to whether it is set."""
+    refusal: str = ""
+    warnings: tuple[str, ...] = ()
+    content: msgspec.Raw = msgspec.Raw(b"null")
+    """A `Manifest` or a `ParsedProject`. The daemon passes it on without decoding it."""
+
+
+class PrepareJob(Value, frozen=True, kw_only=True):
+    """Input of `shoal.deploy.git.prepare`."""
+
+    job: RenderJob
+    content: msgspec.Raw
+    host: str
+    config_dir: str
+    """Location of the registry credentials."""
+    registry_auth: bool = False
+    is_preview: bool = False
+    is_retry: bool = False
+    """True if the commit has been waiting for an image."""
+
+
+class PreparedCommit(Value, frozen=True, kw_only=True):
+    """Output of `shoal.deploy.git.prepare`."""
+
+    refusal: str = ""
+    is_image_missing: bool = False
+    """True if the refusal lasts only until an image is available."""
+    warnings: tuple[str, ...] = ()
+    manifest: Manifest | None = None
+    digests: Mapping[str, ResolvedImage] = {}
+    requests: tuple[Mapping[str, Any], ...] | None = None
+    """The deploy requests, if the cluster's feature level is too low to apply a manifest."""
+    preview: Mapping[str, Any] = {}
+    """For a preview: the API's `Steps`, `Lines` and `Builds`."""

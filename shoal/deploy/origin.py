@@ -1,0 +1,75 @@
+"""Reads the origin of a deployment on the client: the checkout's commit, and the local user.
+
+The origin is only a label, so nothing here fails. Without Git or a commit, it has only the user.
+"""
+
+from __future__ import annotations
+
+import getpass
+import os
+import re
+import subprocess
+
+from shoal_common.api.stacks.origins import Origin, clean_origin
+
+_GIT_TIMEOUT = 5.0
+_TRUST = ("-c", "safe.directory=*")
+"""Allows another user's checkout, as in a CI container. Only for commands that run nothing that it names."""
+_NO_PROGRAMS = ("-c", "core.fsmonitor=false", "-c", "safe.bareRepository=explicit")
+"""An unpacked archive, or a bare repository inside a clone, brings someone else's configuration."""
+_LFS_SETTING = (
+    r"filter\.lfs\.(clean\ngit-lfs clean -- %f|smudge\ngit-lfs smudge( --skip)? -- %f"
+    r"|process\ngit-lfs filter-process( --skip)?|required\n\w+)"
+)
+
+
+def get_local_user() -> str:
+    """Return the user's name, also under sudo, or "" if the user has none."""
+    try:
+        return os.environ.get("SUDO_USER") or getpass.getuser()
+    except (KeyError, OSError):
+        return ""
+
+
+def read_origin(directory: str) -> Origin:
+    """Run Git in the directory. As in `git describe --dirty`, only changes to tracked files count."""
+    # A repository that tracks nothing here, such as that of a home directory, is not the project's.
+    is_tracked = _run_git(directory, *_TRUST, "ls-tree", "HEAD")
+    log = ("rev-list", "--max-count=1", "--encoding=UTF-8", "--format=%H %s", "HEAD", "--")
+    if not (output := is_tracked and _run_git(directory, *_TRUST, *log)):
+        return clean_origin(Origin(user=get_local_user()))
+    commit, _, subject = output.partition("\n")[2].partition(" ")
+    # `status` runs filters, so Git's check of the owner must apply. Submodules have their own filters.
+    status = ("status", "--porcelain", "--untracked-files=no", "--ignore-submodules=dirty")
+    changes = None if _may_have_own_filters(directory) else _run_git(directory, *status)
+    is_dirty = None if changes is None else bool(changes)
+    return clean_origin(Origin(commit=commit, subject=subject, is_dirty=is_dirty, user=get_local_user()))
+
+
+def _may_have_own_filters(directory: str) -> bool:
+    """Return True unless the repository's configuration names no filter other than that of Git LFS."""
+    if (output := _run_git(directory, "config", "--list", "--show-scope", "--null")) is None:
+        return True
+    fields = output.split("\0")
+    return any(
+        scope not in ("system", "global", "command")
+        and setting.startswith(("filter.", "lfs.extension."))
+        and not re.fullmatch(_LFS_SETTING, setting)
+        for scope, setting in zip(fields[::2], fields[1::2], strict=False)
+    )
+
+
+def _run_git(directory: str, *arguments: str) -> str | None:
+    try:
+        result = subprocess.run(
+            ("git", "-C", directory, "--no-optional-locks", *_NO_PROGRAMS, *arguments),
+            # Allow no protocol, because a partial clone would fetch missing objects.
+            env={**os.environ, "GIT_ALLOW_PROTOCOL": ""},
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            check=True,
+            timeout=_GIT_TIMEOUT,
+        )
+    except (OSError, subprocess.SubprocessError):
+        return None
+    return result.stdout.decode(errors="replace")

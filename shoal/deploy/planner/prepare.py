@@ -1,0 +1,443 @@
+"""Completes a manifest's requests, and validates them with the managers.
+
+Everything that can fail is done before the first write: images are pinned, external objects are looked up,
+and the requests go through a dry run.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from shoal.client.connection.client import Json
+from shoal.client.errors import ApiError
+from shoal.client.images import auto_updates, digests
+from shoal.client.services import extensions, feature_gate
+from shoal.deploy.manifest import Manifest, ResolveImage
+from shoal.deploy.plan import Confirmation, Rejection
+from shoal.deploy.planner.api import PlanError, PlannerApi, is_transient
+from shoal.deploy.planner.existing import ExistingStack
+from shoal.deploy.planner.images import ImageLookups
+from stack_specs.names import STACK_IMAGE_LABEL
+from stack_specs.requests import FileRequest, Request, ServiceRequest, StackRequests, bind_ids, copy_body
+
+MAX_NAMES_PER_REQUEST = 100
+"""Names are passed in the URL, whose length is limited."""
+CHECK_PATH = "/shoal/stacks/check"
+"""Dry-run validation endpoint. Docker and older daemons do not have it."""
+
+
+class PreparedStack(NamedTuple):
+    """Requests that are complete except for the IDs of secrets and configs that do not exist yet."""
+
+    plan: StackRequests
+    """The requests, with service images pinned."""
+    headers: Mapping[str, Mapping[str, str]]
+    """HTTP request headers, by service name."""
+    files: Mapping[str, Mapping[str, Json]]
+    """Existing secrets and configs that the stack creates or uses, by kind and name."""
+    warnings: tuple[str, ...]
+    rotated: frozenset[tuple[str, str]] = frozenset()
+    """(kind, name) of the secrets and configs that get new data."""
+
+    def ids(self, kind: str) -> dict[str, str]:
+        """Return secret or config IDs by name.
+
+        Objects that do not exist yet get the placeholder `new NAME`, which the validation endpoint accepts.
+        """
+        planned = self.plan.secrets if kind == "secret" else self.plan.configs
+        ids = {request.name: f"new {request.name}" for request in planned}
+        for name, file in self.files[kind].items():
+            ids[name] = str(file["ID"])
+        return ids
+
+
+def prepare_stack(
+    api: PlannerApi, manifest: Manifest, existing: ExistingStack, lookups: ImageLookups
+) -> PreparedStack:
+    """Complete the requests. Raises PlanError or MissingReferenceError if an external object is missing."""
+    plan, resolve_image = manifest.objects, manifest.policies.resolve_image
+    _check_external_networks(api, plan.external_networks)
+    files = {
+        "secret": _fetch_existing_files(api, "secret", plan.secrets, _names_in_use(plan, "Secret")),
+        "config": _fetch_existing_files(api, "config", plan.configs, _names_in_use(plan, "Config")),
+    }
+    services, headers, warnings, drafts = [], {}, [], []
+    sticky_labels = set[str]()
+    for request in plan.services:
+        service = existing.services.get(request.name)
+        spec = copy_body(request)
+        auth = manifest.registry_auth.get(request.stack_name)
+        if service is None:
+            # A new service has no digest to preserve.
+            needs_digest = resolve_image != "never"
+        else:
+            needs_digest = _carry_over_deployed_state(spec, request, service, resolve_image)
+        headers[request.name] = extensions.build_deploy_headers(
+            request.extensions, request.stack_name, _labels(spec), (service or {}).get("Shoal")
+        )
+        if auth:
+            headers[request.name]["X-Registry-Auth"] = auth
+        drafts.append(_ServiceDraft(request, spec, service, auth, needs_digest=needs_digest))
+        # An older daemon would silently ignore the sticky label.
+        sticky_labels.update(feature_gate.find_added_sticky_labels(spec, (service or {}).get("Spec")))
+    _apply_default_limits(api, manifest.stack, drafts)
+    lookups.query_registries((draft.image, draft.auth) for draft in drafts if draft.needs_registry_lookup)
+    lookups.query_nodes(draft.image for draft in drafts if draft.needs_digest and draft.is_from_nodes)
+    for draft in drafts:
+        if warning := _pin_image(lookups, draft):
+            warnings.append(warning)
+        services.append(replace(draft.request, body=draft.spec))
+    # One feature check covers all services.
+    feature_gate.check_required_levels(
+        api.feature_level, feature_gate.find_required_levels(headers.values(), sticky_labels)
+    )
+    prepared = PreparedStack(
+        replace(plan, services=tuple(services)),
+        headers,
+        files,
+        tuple(warnings),
+        rotated=frozenset(_find_rotated(api, plan, files)),
+    )
+    bind_plan_ids(prepared)  # raises if a service references a missing secret or config
+    return prepared
+
+
+class _ServiceDraft(NamedTuple):
+    """A service whose image is not pinned yet."""
+
+    request: ServiceRequest
+    spec: dict[str, Any]
+    existing: Json
+    auth: str | None
+    """Registry credentials for the image."""
+    needs_digest: bool
+    """True if the image must be resolved to a new digest."""
+
+    @property
+    def image(self) -> str:
+        return digests.with_default_tag(self.spec["TaskTemplate"]["ContainerSpec"]["Image"])
+
+    @property
+    def is_from_nodes(self) -> bool:
+        source = self.request.extensions.get("image_from") or _labels(self.spec).get("io.shoal.image-from")
+        return digests.is_nodes_only(source)
+
+    @property
+    def needs_registry_lookup(self) -> bool:
+        return self.needs_digest and not self.is_from_nodes
+
+
+def _pin_image(lookups: ImageLookups, draft: _ServiceDraft) -> str | None:
+    """Pin the image to a digest from its registry or from the nodes. Returns a warning if both fail."""
+    was_pinned_from_nodes = digests.was_found_on_nodes(draft.existing)
+    current_task = None
+    # A digest from the nodes may not exist in any registry, so do not reuse it.
+    if draft.existing and not was_pinned_from_nodes:
+        current_task = draft.existing["Spec"]["TaskTemplate"]
+    warning = digests.pin_image(
+        lookups,
+        draft.spec,
+        draft.auth,
+        query_registry=draft.needs_registry_lookup,
+        current_template=current_task,
+    )
+    # An image that previously came from the nodes may be in a registry now, so the registry goes first.
+    should_query_nodes = draft.is_from_nodes or (was_pinned_from_nodes and warning)
+    if draft.needs_digest and should_query_nodes and digests.pin_to_node_image(lookups, draft.spec):
+        return None
+    return warning
+
+
+def _find_rotated(
+    api: PlannerApi, plan: StackRequests, files: Mapping[str, Mapping[str, Json]]
+) -> Iterator[tuple[str, str]]:
+    """Yield (kind, name) for each secret or config with `x-shoal: {rotate: true}` and changed data.
+
+    The API never returns secret data, so changes are detected by whether the managers would reject the
+    update.
+    """
+    for config in plan.configs:
+        existing = files["config"].get(config.name)
+        if config.rotate and existing is not None and existing["Spec"].get("Data") != config.body.get("Data"):
+            yield "config", config.name
+    secrets = [secret for secret in plan.secrets if secret.rotate and secret.name in files["secret"]]
+    if not secrets:
+        return
+    requests = []
+    for secret in secrets:
+        _, request = _build_check_request("secret", secret, files["secret"][secret.name])
+        # Without `Renew`, the managers reject exactly those secrets whose data differs.
+        requests.append({**request, "Renew": False})
+    try:
+        rejections = api.post(CHECK_PATH, requests)
+    except ApiError as error:
+        if is_transient(error):
+            raise
+        return  # Docker or an older daemon
+    for rejection in rejections:
+        yield "secret", secrets[rejection["Request"]].name
+
+
+def bind_plan_ids(prepared: PreparedStack) -> StackRequests:
+    """Return the plan with secret and config IDs, or their placeholders, filled into its services."""
+    secrets, configs = prepared.ids("secret"), prepared.ids("config")
+    services = []
+    for request in prepared.plan.services:
+        services.append(replace(request, body=bind_ids(request, secrets, configs)))
+    return replace(prepared.plan, services=tuple(services))
+
+
+# -- server-side validation ----------------------------------------------------------------------------------
+class DryRun(NamedTuple):
+    """The managers' findings about a deployment."""
+
+    rejection: Rejection | None = None
+    """The first request that would fail."""
+    warnings: Sequence[str] = ()
+    shared_volumes: Sequence[Json] = ()
+    """The findings among the warnings that are about volumes with several writers."""
+    confirmations: Sequence[Confirmation] = ()
+    stop_first_volumes: Mapping[str, str] = {}
+    """By service name, the path of an image's VOLUME that overrides the start-first order."""
+
+
+def dry_run(
+    api: PlannerApi, prepared: PreparedStack, existing: ExistingStack, *, prune: bool, strict: bool = False
+) -> DryRun:
+    """Validate a deployment with the managers.
+
+    With `strict`, a change that permanently stops a service counts as a rejection. Docker and older daemons
+    cannot validate requests, so errors then surface during the deployment.
+    """
+    planned = list(iter_check_requests(prepared, existing, prune=prune))
+    bodies = [request for _, request in planned]
+    try:
+        limit = api.get(CHECK_PATH)["MostBytes"]
+        # Skip validation if the request would exceed the managers' size limit.
+        if len(json.dumps(bodies)) > limit:
+            return DryRun()
+        findings = api.post(CHECK_PATH, bodies, {"warnings": "1"})
+    except ApiError as error:
+        if is_transient(error):
+            raise
+        return DryRun()  # Docker or an older daemon
+
+    rejections, warnings, stop_first_volumes = [], [], {}
+    for finding in findings:
+        if path := finding.get("StopFirstVolume"):
+            stop_first_volumes[bodies[finding["Request"]]["Spec"]["Name"]] = path
+        elif not finding.get("Warning") or (strict and finding.get("Stops")):
+            rejections.append(finding)
+        else:
+            warnings.append(finding["Message"])
+    rejection = None
+    if rejections:
+        action, request = planned[rejections[0]["Request"]]
+        rejection = _build_rejection(rejections[0], action, request, prepared)
+    confirmations = [
+        Confirmation(code=finding["Confirmation"], message=finding["Message"])
+        for finding in findings
+        if finding.get("Confirmation")
+    ]
+    return DryRun(
+        rejection,
+        warnings,
+        [finding for finding in findings if finding.get("SharedVolume")],
+        confirmations,
+        stop_first_volumes,
+    )
+
+
+def _build_rejection(
+    finding: Json, action: str, request: Mapping[str, Any], prepared: PreparedStack
+) -> Rejection:
+    error = ApiError(400, finding["Message"], finding.get("Code", ""), finding.get("Details"))
+    name = request["Spec"]["Name"] if request["Kind"] == "service" else None
+    service = next((service for service in prepared.plan.services if service.name == name), None)
+    return Rejection(
+        code="unschedulable_update" if finding.get("Stops") else error.error_code or "invalid_argument",
+        message=f"failed to {action}: {error.message}",
+        reason=f"failed to {action}: {error.cause}",
+        details=error.details,
+        service="" if service is None else service.stack_name,
+        line=None if service is None else service.line,
+    )
+
+
+def iter_check_requests(
+    prepared: PreparedStack, existing: ExistingStack, *, prune: bool
+) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """Yield (description, request) pairs in deployment order."""
+    plan = bind_plan_ids(prepared)
+    declared = {request.name for request in plan.services}
+    for name, service in existing.services.items():
+        # Removals come first, because they free ports for other services.
+        if prune and name not in declared:
+            yield f"remove service {name}", {"Kind": "gone", "ID": service["ID"]}
+    for network in plan.networks:
+        # Non-overlay networks are local to the engine, so the managers do not validate them.
+        if network.name not in existing.networks and network.body["Driver"] == "overlay":
+            yield _build_check_request("network", network, None)
+    for secret in plan.secrets:
+        yield _build_check_request("secret", secret, prepared.files["secret"].get(secret.name))
+    for config in plan.configs:
+        yield _build_check_request("config", config, prepared.files["config"].get(config.name))
+    for planned in plan.services:
+        action, request = _build_check_request("service", planned, existing.services.get(planned.name))
+        headers = prepared.headers[planned.name]
+        request["Header"] = headers.get(extensions.EXTENSIONS_HEADER, "")
+        request["RegistryAuth"] = headers.get("X-Registry-Auth", "")
+        yield action, request
+
+
+def _build_check_request(kind: str, request: Request, existing: Json) -> tuple[str, dict[str, Any]]:
+    """Return a request's description and its body for the validation endpoint."""
+    if existing is None:
+        return f"create {kind} {request.name}", {
+            "Kind": kind,
+            # Other requests in the same deployment reference the object by this placeholder.
+            "ID": f"new {request.name}",
+            "Spec": request.body,
+        }
+    body: dict[str, Any] = {
+        "Kind": kind,
+        "ID": existing["ID"],
+        "Version": existing["Version"]["Index"],
+        "Spec": request.body,
+    }
+    if isinstance(request, FileRequest) and request.rotate:
+        body["Renew"] = True
+    return f"update {kind} {request.name}", body
+
+
+# -- existing objects ----------------------------------------------------------------------------------------
+def _check_external_networks(api: PlannerApi, names: Iterable[str]) -> None:
+    """Raise PlanError if an external network is missing or is not swarm-scoped."""
+    for name in names:
+        try:
+            network = api.get(f"/networks/{name}")
+        except ApiError as error:
+            if error.status != 404:
+                raise
+            raise PlanError(
+                f'network "{name}" is declared as external, but could not be found. Create it with `shoal '
+                f"network create --driver overlay {name}`",
+                code="external_not_found",
+                kind="network",
+                name=name,
+            ) from error
+        scope = network.get("Scope")
+        # Tasks can run on any node, but a local network exists on only one.
+        if scope != "swarm":
+            raise PlanError(
+                f'network "{name}" is declared as external, but it is not in the right scope: "{scope}" '
+                'instead of "swarm". Remove it and recreate it with `shoal network create --driver overlay '
+                f"--attachable {name}`",
+                code="external_network_not_swarm",
+                name=name,
+            )
+
+
+def _names_in_use(plan: StackRequests, kind: str) -> list[str]:
+    """Return the names of the secrets or configs that the services reference."""
+    names: list[str] = []
+    for request in plan.services:
+        spec: Json = request.body
+        container = (spec.get("TaskTemplate") or {}).get("ContainerSpec") or {}
+        names += [str(reference[f"{kind}Name"]) for reference in container.get(f"{kind}s") or ()]
+    return names
+
+
+def _fetch_existing_files(
+    api: PlannerApi, kind: str, planned: Sequence[Request], in_use: Sequence[str]
+) -> dict[str, Json]:
+    """Fetch the planned or referenced secrets or configs that already exist, by name."""
+    names = list(dict.fromkeys([*(request.name for request in planned), *in_use]))
+    by_name = {}
+    for start in range(0, len(names), MAX_NAMES_PER_REQUEST):
+        batch = names[start : start + MAX_NAMES_PER_REQUEST]
+        for file in api.list(f"/{kind}s", {"name": batch}):
+            by_name[str(file["Spec"]["Name"])] = file
+    # The name filter matches prefixes, so keep only exact matches.
+    return {name: by_name[name] for name in names if name in by_name}
+
+
+def _carry_over_deployed_state(
+    spec: dict[str, Any], request: ServiceRequest, existing: Json, resolve_image: ResolveImage
+) -> bool:
+    """Preserve the deployed port order and image version or digest where the file has not changed them.
+
+    The image may have been chosen by the last deployment or by an automatic update. Returns True if it must
+    be resolved again.
+    """
+    task, current_task = spec["TaskTemplate"], existing["Spec"]["TaskTemplate"]
+    # A different counter would make the managers replace all tasks.
+    task["ForceUpdate"] = current_task.get("ForceUpdate") or 0
+
+    # Docker's managers restart tasks even if only the port order differs.
+    ports = (spec.get("EndpointSpec") or {}).get("Ports") or []
+    current_ports = existing["Spec"].get("EndpointSpec", {}).get("Ports") or []
+    if ports and len(ports) == len(current_ports) and all(port in current_ports for port in ports):
+        spec["EndpointSpec"]["Ports"] = current_ports
+
+    if newer := auto_updates.get_auto_updated_image(request, existing):
+        _keep_image(task, current_task, newer)
+        return False
+    if resolve_image == "always" or (request.always_pull and resolve_image == "changed"):
+        return True
+    if request.image == _labels(existing["Spec"]).get(STACK_IMAGE_LABEL):
+        _keep_image(task, current_task, current_task["ContainerSpec"]["Image"])
+        return False
+    return resolve_image == "changed"
+
+
+def _keep_image(task: dict[str, Any], current_task: Json, image: str) -> None:
+    """Preserve an image together with its resolved platforms.
+
+    Docker's client drops the platforms. The scheduler would then try incompatible nodes, and jobs would rerun
+    because their spec appears to have changed.
+    """
+    task["ContainerSpec"]["Image"] = image
+    if platforms := (current_task.get("Placement") or {}).get("Platforms"):
+        task.setdefault("Placement", {})["Platforms"] = platforms
+
+
+def _apply_default_limits(api: PlannerApi, stack: str, drafts: Sequence[_ServiceDraft]) -> None:
+    """Apply the team's default limits to existing services where the file sets none, as the managers do.
+
+    Otherwise every deployment would appear to remove the limits.
+    """
+    incomplete = [draft for draft in drafts if draft.existing is not None and _omits_existing_limit(draft)]
+    if not incomplete:
+        return
+    try:
+        response = api.get(CHECK_PATH, {"stack": stack})
+    except ApiError as error:
+        if is_transient(error):
+            raise
+        return  # Docker or an older daemon
+    for draft in incomplete:
+        limits = _resource_limits(draft.spec)
+        resources = draft.spec["TaskTemplate"].setdefault("Resources", {})
+        reserved = resources.get("Reservations") or {}
+        for field, default in (response.get("DefaultLimits") or {}).items():
+            limits.setdefault(field, max(default, reserved.get(field) or 0))
+        resources["Limits"] = limits
+
+
+def _omits_existing_limit(draft: _ServiceDraft) -> bool:
+    """Return True if the deployed service has a limit that the file does not set."""
+    return bool(_resource_limits(draft.existing["Spec"]).keys() - _resource_limits(draft.spec).keys())
+
+
+def _resource_limits(spec: Mapping[str, Any]) -> dict[str, int]:
+    limits = (spec["TaskTemplate"].get("Resources") or {}).get("Limits") or {}
+    return {field: limit for field, limit in limits.items() if limit}
+
+
+def _labels(spec: Mapping[str, Any]) -> Mapping[str, str]:
+    return spec.get("Labels") or {}

@@ -1,0 +1,122 @@
+"""Finds every service that a deployment's secrets, configs and files reach. Performs no I/O.
+
+Services share these, so a change can reach one that the manifest does not select. Such a service gets a step
+of its own, and the user must confirm it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence, Set
+
+from msgspec.structs import replace
+
+from shoal.client.connection.client import Json
+from shoal.deploy.manifest import Manifest
+from shoal.deploy.plan import KEEP, OTHER_SERVICES, UPDATE, Confirmation, PlannedService, PlanStep
+from shoal.deploy.planner.steps import get_desired_task_count, list_rotation_changes
+from shoal_common.api.services.replicas import RUN_OF
+from shoal_common.api.stacks.deployments import DeploymentSource
+from shoal_common.api.stacks.project_data import STOPPED_REPLICAS
+from stack_specs.difference import FieldChange
+from stack_specs.requests import ServiceRequest
+
+FILES_CHANGE = FieldChange("Files", "(content)", "(new content)")
+
+
+def add_reached_services(
+    manifest: Manifest,
+    steps: Sequence[PlanStep],
+    deployed: Mapping[str, Json],
+    selected: Collection[str],
+    rotated: Set[tuple[str, str]],
+) -> tuple[list[PlanStep], list[Confirmation]]:
+    """`deployed` has all of the stack's services by name, and `selected` the names that the user chose."""
+    files = {name for tree in manifest.trees for name in tree.services}
+    by_name = {step.name: step for step in steps if step.kind == "service"}
+    others = []
+    for name, service in sorted(deployed.items()):
+        step = by_name.get(name) or PlanStep(kind="service", name=name, action=KEEP, id=service["ID"])
+        if step.action not in (KEEP, UPDATE) or RUN_OF in (service["Spec"].get("Labels") or {}):
+            continue
+        is_described = name in selected and name not in manifest.restarted
+        data = [] if is_described else list_rotation_changes(service["Spec"], rotated)
+        changes = [*data, *[FILES_CHANGE] * (name in files or _has_new_mounts(manifest, name, service))]
+        if not changes:
+            continue
+        if not is_described:
+            is_restarted = (
+                data and not (service.get("Shoal") or {}).get("FilesInPlace") and _is_running(service)
+            )
+            step = replace(
+                step, note="", restart_count=get_desired_task_count(service) if is_restarted else 0
+            )
+        elif step.action == KEEP and not step.note and _is_running(service):
+            step = replace(step, note="no restart")
+        if name not in selected:
+            step = replace(step, note="not selected, but shares the files")
+            others += [name.removeprefix(f"{manifest.stack}_")] * _is_running(service)
+        by_name[name] = replace(step, action=UPDATE, changes=(*step.changes, *changes))
+    if any(step.action != KEEP for step in (*steps, *by_name.values())):
+        for name in manifest.restarted.keys() & deployed.keys():
+            step = by_name.get(name) or PlanStep(
+                kind="service", name=name, action=UPDATE, id=deployed[name]["ID"]
+            )
+            by_name[name] = replace(
+                step, action=UPDATE, note="", restart_count=get_desired_task_count(deployed[name])
+            )
+    result = [by_name.pop(step.name) if step.kind == "service" else step for step in steps]
+    return [*result, *by_name.values()], [*_confirm(others)]
+
+
+def find_stale(
+    manifest: Manifest, services: Sequence[ServiceRequest], deployed: Mapping[str, Json]
+) -> set[str]:
+    """Return the keys of the selected services that get new tasks only because a writable mount changes.
+
+    A migration must run again. And code can be rolled back on failure only if a new process tries it. A Git
+    sync always has that option, so there it is no request for a restart.
+    """
+    changed = {name.removeprefix(f"{manifest.stack}_") for tree in manifest.trees for name in tree.services}
+    is_tried = manifest.options.rollback_on_failure and manifest.options.source is not DeploymentSource.GIT
+    return {
+        request.stack_name
+        for request in services
+        if request.name in deployed and not (deployed[request.name].get("Shoal") or {}).get("Runs")
+        if (request.awaited_by and not changed.isdisjoint((request.stack_name, *request.awaited_by)))
+        or (is_tried and request.stack_name in changed and _is_running(deployed[request.name]))
+    }
+
+
+def describe_restarted(manifest: Manifest, deployed: Mapping[str, Json]) -> Iterator[PlannedService]:
+    for name in manifest.restarted:
+        if name in deployed:
+            iteration = ((deployed[name].get("JobStatus") or {}).get("JobIteration") or {}).get("Index") or 0
+            key = name.removeprefix(f"{manifest.stack}_")
+            yield PlannedService(name=name, key=key, id=deployed[name]["ID"], job_iteration=iteration)
+
+
+def _has_new_mounts(manifest: Manifest, name: str, service: Json) -> bool:
+    old, new = (
+        spec["TaskTemplate"].get("ContainerSpec")
+        for spec in (service["Spec"], manifest.restarted.get(name, service["Spec"]))
+    )
+    return bool(old != new)
+
+
+def _is_running(service: Json) -> bool:
+    """Return False for a service that is stopped or scaled to zero, and for a job that runs only once."""
+    spec = service["Spec"]
+    if (service.get("Shoal") or {}).get("Runs"):
+        return True
+    is_job = any("Job" in mode for mode in spec["Mode"])
+    return (
+        not is_job
+        and STOPPED_REPLICAS not in (spec.get("Labels") or {})
+        and get_desired_task_count(service) > 0
+    )
+
+
+def _confirm(keys: Sequence[str]) -> Iterator[Confirmation]:
+    if keys:
+        message = f"the changed files also reach {', '.join(keys)}, which this command did not select"
+        yield Confirmation(code=OTHER_SERVICES, message=message, names=tuple(keys))

@@ -1,0 +1,103 @@
+"""Builds the request for a one-off copy of a service, for `project run`.
+
+The copy is not part of a revision, so the client plans the service itself and creates the copy directly. It
+gets the same placement as the service, and the same image as its running containers even if the tag has
+moved. It changes nothing that they use: where a local secret, config or file differs, it gets its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime, timedelta
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from shoal.client.connection.client import Json
+from shoal.client.context import ClientContext
+from shoal.client.errors import ApiError, CliError
+from shoal.client.services.extensions import build_deploy_headers
+from shoal.client.util.humanize import utc_now
+from shoal.deploy import fallback
+from shoal.deploy.pending import PendingDeployment
+from shoal.deploy.planner.prepare import bind_plan_ids
+from shoal.deploy.project.files.layout import add_path_digest
+from shoal.deploy.project.files.resolve import Selection, prepare_files
+from shoal.deploy.project.render import COMPOSE_POLICIES, UpOptions, render_project
+from shoal_common.api.services.replicas import RUN_OF
+from stack_specs.compose.project import Project
+from stack_specs.names import NAMESPACE_LABEL
+from stack_specs.requests import ServiceRequest
+
+_MAX_NAME_LENGTH = 64
+_COPY_LIFETIME = timedelta(hours=1)
+"""An unused copy of a secret or config is removed after this time. Its client was killed or detached."""
+
+
+class OneOff(NamedTuple):
+    spec: Json
+    headers: Mapping[str, str]
+    copies: Sequence[str] = ()
+    """API paths of the secrets and configs that exist only for this container."""
+
+
+def plan_one_off(
+    context: ClientContext, project: Project, images: Mapping[str, str], name: str
+) -> PendingDeployment:
+    """Plan the service that is copied. The plan has only the warnings and rejections that affect the copy."""
+    policies = replace(COMPOSE_POLICIES, only=(name,), pulled_images=False, restart_exited=False)
+    files = prepare_files(context, project, Selection((name,), "run"))
+    if obstacle := files.find_obstacle():
+        raise CliError(obstacle)
+    for note in files.iter_notes():
+        context.warn_once(f"! {note}")
+    rendered = render_project(context, project, images, UpOptions(policies), files=files)
+    planned = fallback.plan_on_client(context, rendered.manifest, {})
+    plan = replace(planned.plan, warnings=planned.prepared.warnings)
+    if planned.prepared.plan.services:  # the managers validate the copy when it is created
+        plan = replace(plan, rejection=None)
+    return PendingDeployment(rendered, plan, fallback=planned)
+
+
+def prepare_one_off(
+    context: ClientContext, pending: PendingDeployment, transform: Callable[[ServiceRequest], ServiceRequest]
+) -> OneOff:
+    """Prepare the nodes, and return the request for the copy that `transform` makes."""
+    assert pending.fallback is not None
+    fallback.prepare_nodes(context, pending)
+    prepared = pending.fallback.prepared
+    (request,) = map(transform, bind_plan_ids(prepared).services)
+    container, copies = request.body["TaskTemplate"]["ContainerSpec"], []
+    for kind, files in (("secret", prepared.plan.secrets), ("config", prepared.plan.configs)):
+        own = [
+            file
+            for file in files
+            if (kind, file.name) in prepared.rotated or file.name not in prepared.files[kind]
+        ]
+        if own:
+            _remove_abandoned_copies(context, kind, pending.manifest.stack)
+        for file in own:
+            name = add_path_digest(f"{file.name}-run", f"{request.name}/{file.name}", _MAX_NAME_LENGTH)
+            labels = {**file.body["Labels"], RUN_OF: request.stack_name}
+            created = context.client.post(f"/{kind}s/create", {**file.body, "Name": name, "Labels": labels})
+            copies.append(f"/{kind}s/{created['ID']}")
+            for reference in container[f"{kind.title()}s"]:
+                if reference[f"{kind.title()}Name"] == file.name:
+                    reference.update({f"{kind.title()}Name": name, f"{kind.title()}ID": created["ID"]})
+    headers = build_deploy_headers(request.extensions, request.stack_name, request.body["Labels"], None)
+    auth = pending.manifest.registry_auth[request.stack_name]
+    return OneOff(request.body, {**headers, "X-Registry-Auth": auth}, copies)
+
+
+def remove_copies(context: ClientContext, paths: Iterable[str]) -> None:
+    for path in paths:
+        with suppress(ApiError):  # a container still uses it
+            context.client.delete(path)
+
+
+def _remove_abandoned_copies(context: ClientContext, kind: str, stack: str) -> None:
+    copies = context.client.list(f"/{kind}s", {"label": [RUN_OF, f"{NAMESPACE_LABEL}={stack}"]})
+    cutoff = utc_now() - _COPY_LIFETIME
+    old = (copy for copy in copies if datetime.fromisoformat(copy["CreatedAt"]) < cutoff)
+    remove_copies(context, (f"/{kind}s/{copy['ID']}" for copy in old))

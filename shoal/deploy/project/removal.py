@@ -1,0 +1,466 @@
+"""Cluster-wide removal of a project's services, volumes and images, including images from earlier deploys."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from shlex import quote
+from typing import NamedTuple
+
+from shoal.client.all_nodes import query_all_nodes
+from shoal.client.connection.client import Json, Query, encode_filters, escape_path_segment
+from shoal.client.context import ClientContext
+from shoal.client.errors import ApiError, CliError
+from shoal.client.tasks import NameCache
+from shoal.client.util.parallel import start_parallel
+from shoal.client.waiting import QUICK, Waiter
+from shoal.deploy.deployed import (
+    DeployedProject,
+    ProjectTarget,
+    ProjectTask,
+    fetch_deployed_project,
+    fetch_project_tasks,
+)
+from shoal.deploy.project.files.sources import Checkout, format_project_path
+from shoal.deploy.project.files.state import format_volume_name
+from shoal.deploy.project.lifecycle import plan_stop_order, stop_services, wait_for_tasks_to_exit
+from shoal.deploy.project.mount_sources import collect_mount_sources
+from shoal.deploy.removal import (
+    remove_objects,
+    remove_stack,
+    remove_stack_file,
+    retry_while_in_use,
+)
+from shoal_common.api.images.images import DIRECTORY_IMAGE_LABEL, directory_image_tag
+from shoal_common.api.stacks.project_data import format_tree_claim, is_tree_volume
+from shoal_common.api.states import NODE_LEFT_MESSAGE
+from shoal_common.api.storage.sticky_paths import is_subpath
+from shoal_common.api.storage.system_paths import is_system_path
+from stack_specs.compose.project import Project
+from stack_specs.compose.swarm.mounts import SLOT_TEMPLATE
+from stack_specs.names import NAMESPACE_LABEL
+
+_COMPOSE_PROJECT_LABEL = "com.docker.compose.project"
+_ANONYMOUS_VOLUME_PREFIX = re.compile(r"(?P<service>[^.]+)\.(\d+|[a-z0-9]{25})_")
+"""Matches the prefix of `anonymous_volume_name`: the service name, then a slot number or node ID."""
+_CONTAINER_REMOVAL_TIMEOUT = 15.0
+
+
+class NodeVolume(NamedTuple):
+    """A volume on a specific node."""
+
+    name: str
+    node: str
+    size: int
+    source: str = ""
+    """The project files that it holds, such as ./data."""
+    nested: tuple[str, ...] = ()
+    """The paths inside `source` that services mount separately."""
+
+
+def get_declared_volume_names(project: Project) -> set[str]:
+    """Return the names of the non-external volumes in the Compose files.
+
+    Names are needed because a volume loses its project label when it moves to another node.
+    """
+    named = {volume.name for volume in project.model.volumes.values() if not volume.external}
+    sources = collect_mount_sources(project.model, project.directory)
+    implicit = {source.name for source in sources if not source.is_path and source.can_create}
+    paths = (bind.source.path for bind in Checkout(project).iter_binds() if bind.is_enabled)
+    return named | implicit | {format_volume_name(project.model.name, path) for path in paths}
+
+
+def _find_tree_volumes(project: str, records: Iterable[Json]) -> dict[str, str]:
+    """Map the volumes that were created for the project's files to their paths."""
+    prefix = format_tree_claim(project, "")
+    return {
+        record["Name"]: record["Beside"].removeprefix(prefix)
+        for record in records
+        if record.get("Beside", "").startswith(prefix)
+    }
+
+
+def _describe_source(project: str, name: str, trees: Mapping[str, str]) -> str:
+    if name in trees:
+        return format_project_path(trees[name])
+    return "a bind-mounted directory" if is_tree_volume(name, project) else ""
+
+
+def fetch_project_volumes(session: ClientContext, project: str, names: Collection[str]) -> list[NodeVolume]:
+    """Return the project's volumes on all nodes. `names` lists unlabeled volumes to include."""
+    # Anonymous volumes also lose their label when they are adopted, moved or restored.
+    records = session.client.list("/shoal/volumes")
+    trees = _find_tree_volumes(project, records)
+    names = {
+        *names,
+        *trees,
+        *(record["Name"] for record in records if (record.get("Owner") or {}).get("Project") == project),
+    }
+    names |= _expand_slots(names, [record["Name"] for record in records]) | find_replica_volumes(
+        names, records
+    )
+    node_volumes = []
+    for node, usage in query_all_nodes(session, "/system/df", {"type": "volume"}):
+        # The cluster may have a record of a volume that the engine never created or has lost.
+        missing = names - {volume["Name"] for volume in usage.get("Volumes") or ()}
+        for record in records:
+            if record["Name"] in missing and (record.get("Home") or {}).get("Node") == node:
+                node_volumes.append(NodeVolume(str(record["Name"]), node, 0))
+        for volume in usage.get("Volumes") or ():
+            labels = volume.get("Labels") or {}
+            if volume["Name"] in names or project in (
+                labels.get(NAMESPACE_LABEL),
+                labels.get(_COMPOSE_PROJECT_LABEL),
+            ):
+                size = int((volume.get("UsageData") or {}).get("Size") or 0)
+                source = _describe_source(project, volume["Name"], trees)
+                node_volumes.append(NodeVolume(str(volume["Name"]), node, size, source))
+    return node_volumes
+
+
+def add_nested_paths(volumes: Sequence[NodeVolume], project: Project) -> list[NodeVolume]:
+    """Add the writable paths that each volume holds besides its source, such as ./data/db in that of `.`."""
+    checkout = Checkout(project)
+    roots = {volume.source: checkout.locate(os.path.normpath(volume.source)).real for volume in volumes}
+    nested: dict[str, set[str]] = {source: set() for source in roots}
+    for bind in checkout.iter_binds():
+        holders = [source for source, root in roots.items() if source and is_subpath(bind.source.real, root)]
+        if holders and not bind.read_only:
+            holder = max(holders, key=lambda source: len(roots[source]))
+            nested[holder] |= {bind.source.label} - {holder}
+    return [volume._replace(nested=tuple(sorted(nested[volume.source]))) for volume in volumes]
+
+
+def _expand_slots(names: Iterable[str], candidates: Iterable[str]) -> set[str]:
+    """Return the candidates that match a name with a slot template."""
+    patterns = [
+        re.escape(name).replace(re.escape(SLOT_TEMPLATE), r"\d+") for name in names if SLOT_TEMPLATE in name
+    ]
+    return {name for name in candidates if any(re.fullmatch(pattern, name) for pattern in patterns)}
+
+
+def find_replica_volumes(names: Collection[str], records: Iterable[Json]) -> set[str]:
+    """Return the volumes that replicas of stateful services use in place of the named ones."""
+    return {
+        record["Name"]
+        for record in records
+        if (claim := record.get("Claim")) and record["Name"].removesuffix(f".{claim['Slot']}") in names
+    }
+
+
+def fetch_active_volume_names(
+    session: ClientContext, project: Project, volumes: Sequence[NodeVolume]
+) -> set[str]:
+    """Return the names of the volumes used by services in the active profiles."""
+    existing, names = [volume.name for volume in volumes], get_declared_volume_names(project)
+    owners = {f"{project.model.name}_{service}" for service in project.model.services}
+    records = session.client.list("/shoal/volumes")
+    checkout = Checkout(project)
+    active = [bind.source.real for bind in checkout.iter_binds() if bind.is_enabled]
+    for name, path in _find_tree_volumes(project.model.name, records).items():
+        is_active = any(is_subpath(checkout.locate(path).real, source) for source in active)
+        names = names | {name} if is_active else names - {name}
+    anonymous = filter_anonymous_volumes(existing, records, owners)
+    return names | _expand_slots(names, existing) | find_replica_volumes(names, records) | anonymous
+
+
+def fetch_anonymous_volumes(
+    session: ClientContext, project: str, services: Collection[str]
+) -> list[NodeVolume]:
+    """Return the services' anonymous volumes on all nodes."""
+    owners = {f"{project}_{service}" for service in services}
+    node_volumes = fetch_project_volumes(session, project, ())
+    names = filter_anonymous_volumes(
+        [volume.name for volume in node_volumes], session.client.list("/shoal/volumes"), owners
+    )
+    return [volume for volume in node_volumes if volume.name in names]
+
+
+def filter_anonymous_volumes(
+    names: Iterable[str], records: Sequence[Json], owners: Collection[str]
+) -> set[str]:
+    """Return the subset of `names` that are anonymous volumes of the `owners` services.
+
+    Volumes without a primary node, such as those of global services, have no recorded owner and are matched
+    by name. A named volume can look similar: `db.backups` in the Compose file becomes `shop_db.backups`.
+    """
+    owned = {record["Name"] for record in records if (record.get("Owner") or {}).get("ServiceName") in owners}
+    with_primary = {record["Name"] for record in records if record.get("Home")}
+
+    def looks_anonymous(name: str) -> bool:
+        match = _ANONYMOUS_VOLUME_PREFIX.match(name)
+        return match is not None and match["service"] in owners
+
+    return {name for name in names if name in owned or (name not in with_primary and looks_anonymous(name))}
+
+
+def check_replicas_reachable(session: ClientContext, volumes: Sequence[NodeVolume]) -> None:
+    """Raise CliError if deleting the volumes would leave another replica's data on an unreachable node.
+
+    That replica would later return with the old data, next to empty peers.
+    """
+    if not volumes or not session.is_partial:
+        return
+    nodes, names = {volume.node for volume in volumes}, {volume.name for volume in volumes}
+    records = [record for record in session.client.list("/shoal/volumes") if record.get("Claim")]
+    services = {record["Claim"]["ServiceName"] for record in records if record["Name"] in names}
+    for record in records:
+        name, primary = record["Name"], record.get("Home")
+        if not primary or not record["HasData"] or record["Claim"]["ServiceName"] not in services:
+            continue
+        if primary["Node"] not in nodes:
+            raise CliError(
+                f"cannot delete the volumes: volume {name} is on node {primary['Node']}, which is "
+                "unreachable. No changes were made. Try again when the node is available, or give up that "
+                f"volume with `shoal volume forget {quote(name)}`"
+            )
+
+
+def tear_down_project(
+    session: ClientContext,
+    project: DeployedProject,
+    tasks: Sequence[ProjectTask],
+    volumes: Sequence[NodeVolume],
+    *,
+    timeout: float | None = None,
+    wait_for_images: bool = False,
+) -> list[bool | None]:
+    """Remove a project and the given volumes.
+
+    Returns one result per step: whether it succeeded, or None if there was nothing to remove. The first step
+    removes the stored file and the revisions. With `wait_for_images`, also waits until the project's images
+    are unused. `timeout` limits the wait for tasks to stop.
+    """
+    # Networks, volumes and images cannot be removed until the tasks have stopped.
+    has_uploads = has_uploaded_directories(project)
+    had_file = remove_stack_file(session, project.name)
+    project_with_runs = fetch_deployed_project(session, project.name, with_runs=True)
+    results: list[bool | None] = [had_file or None]
+    if project_with_runs.services:
+        results.append(
+            remove_services(session, project_with_runs, project_with_runs.services, timeout=timeout)
+        )
+    results.append(remove_stack(session, project.name, ("secret", "config", "network")))
+    if volumes or wait_for_images or has_uploads:
+        nodes = {str(task.task["NodeID"]) for task in tasks if task.container}
+        # A stopped container keeps its volumes and image in use until the engine removes it.
+        is_known = wait_for_container_removal(
+            session, project.name, nodes | _fetch_volume_node_ids(session, volumes)
+        )
+        results.append(remove_volumes(session, volumes, wait=not is_known))
+        if has_uploads:
+            remove_uploaded_directories(session, project.name)
+    return results
+
+
+def remove_services(
+    session: ClientContext, project: DeployedProject, names: Collection[str], *, timeout: float | None = None
+) -> bool:
+    """Remove services, dependents first, and wait for their tasks to stop. Return True on success."""
+    all_removed = True
+    for batch in plan_stop_order(project, names):
+        tasks = fetch_project_tasks(session, project, [ProjectTarget(name) for name in batch])
+        # Stop first, because removing a service drops its DNS names immediately. Jobs cannot be stopped.
+        dependents = [name for name in batch if _has_dependencies_and_can_stop(project.services[name])]
+        with suppress(ApiError):  # remove the service even if the update is rejected
+            stop_services(session, project, dependents, timeout=timeout)
+        if remove_objects(session, "service", [project.services[name] for name in batch]):
+            wait_for_tasks_to_exit(session, project, tasks, timeout=timeout)
+        else:
+            all_removed = False
+    return all_removed
+
+
+def remove_service_volumes(
+    session: ClientContext, project: str, services: Iterable[str], volumes: Sequence[NodeVolume]
+) -> None:
+    """Wait for the removed services' containers to be deleted, then remove the volumes. Raises CliError."""
+    if not volumes:
+        return
+    nodes = _fetch_volume_node_ids(session, volumes)
+    is_known = all(wait_for_container_removal(session, project, nodes, service=name) for name in services)
+    if not remove_volumes(session, volumes, wait=not is_known):
+        raise CliError("some volumes could not be removed")
+
+
+def _fetch_volume_node_ids(session: ClientContext, volumes: Sequence[NodeVolume]) -> set[str]:
+    """Return the IDs of the nodes that store the volumes.
+
+    The latest tasks are not enough: a pending task has no node, but its predecessor's container still exists.
+    """
+    names = {volume.node for volume in volumes}
+    return {
+        node["ID"]
+        for node in session.client.list("/nodes")
+        if ((node.get("Description") or {}).get("Hostname") or node["ID"]) in names
+    }
+
+
+def get_mounted_volume_names(project: DeployedProject, services: Iterable[str]) -> set[str]:
+    """Return the names of the volumes mounted in the services' specs."""
+    templates = (project.services[name]["Spec"]["TaskTemplate"] for name in services)
+    mounts = (mount for template in templates for mount in _get_mounts(template) if mount["Type"] == "volume")
+    return {
+        mount["Source"]
+        for mount in mounts
+        if mount.get("Source") and not directory_image_tag(mount["Source"])
+    }
+
+
+def _has_dependencies_and_can_stop(service: Json) -> bool:
+    is_job = service["Spec"]["Mode"].keys() & {"ReplicatedJob", "GlobalJob"}
+    return bool((service.get("Shoal") or {}).get("DependsOn")) and not is_job
+
+
+def wait_for_container_removal(
+    session: ClientContext,
+    project: str,
+    nodes: Collection[str],
+    *,
+    service: str = "",
+    clock: Callable[[], float] = time.monotonic,
+    sleep: Callable[[float], None] = time.sleep,
+) -> bool:
+    """Wait for the nodes to remove the project's containers, which keep volumes and images in use.
+
+    Returns False if a node's containers could not be listed, which is always so for team members. After a
+    timeout, the subsequent removal reports the error. `service` restricts the wait to one service.
+    """
+    label = (
+        f"com.docker.swarm.service.name={project}_{service}" if service else f"{NAMESPACE_LABEL}={project}"
+    )
+    query = {"all": True, **encode_filters({"label": [label]})}
+    ongoing = "The containers are still being removed. Run the same command again to remove the rest."
+    is_known = True
+    with Waiter(
+        session, ongoing, timeout=_CONTAINER_REMOVAL_TIMEOUT, pace=QUICK, clock=clock, sleep=sleep
+    ) as waiter:
+        for node_id in nodes:
+            while not waiter.is_expired:
+                try:
+                    containers = session.client.get(f"/shoal/nodes/{node_id}/containers/json", query)
+                except CliError:
+                    is_known = False
+                    break
+                if not containers:
+                    break
+                waiter.pause()
+    return is_known
+
+
+def remove_volumes(session: ClientContext, volumes: Sequence[NodeVolume], *, wait: bool = False) -> bool:
+    """Remove the volumes, and return True if all were removed. With `wait`, retry those that are in use."""
+    # Volumes are listed by node name, but the API requires the node ID.
+    node_ids: dict[str, list[str]] = {}
+    for node in session.client.list("/nodes"):
+        if (node.get("Status") or {}).get("Message") == NODE_LEFT_MESSAGE:
+            continue  # the host may have rejoined as a new node with the same name
+        name = (node.get("Description") or {}).get("Hostname") or node["ID"]
+        node_ids.setdefault(name, []).append(node["ID"])
+    # Remove primaries first: a volume replica cannot be removed while its primary exists.
+    records = session.client.list("/shoal/volumes")
+    primaries = {(volume["Name"], (volume.get("Home") or {}).get("Node")) for volume in records}
+    all_removed = True
+    for volume in sorted(volumes, key=lambda volume: (volume.name, volume.node) not in primaries):
+        if len(node_ids[volume.node]) > 1:
+            # The node name is ambiguous, so the wrong node's data could be deleted.
+            all_removed = False
+            session.warn(f"Skipped volume {volume.name}: multiple nodes are named {volume.node}")
+            continue
+        session.report_progress(f"Removing volume {volume.name} on {volume.node}")
+        path = f"/shoal/nodes/{node_ids[volume.node][0]}/volumes/{escape_path_segment(volume.name)}"
+        try:
+            retry_while_in_use(
+                partial(session.client.delete, path),
+                is_in_use=lambda error: wait and error.status == 409,
+                timeout=_CONTAINER_REMOVAL_TIMEOUT,
+            )
+        except CliError as error:
+            if isinstance(error, ApiError) and error.status == 404:
+                continue  # the volume existed only as a cluster record
+            all_removed = False
+            session.warn(f"Failed to remove volume {volume.name}: {error.message}")
+    return all_removed
+
+
+# -- images --------------------------------------------------------------------------------------------------
+def remove_built_images(session: ClientContext, project: str) -> None:
+    """Remove the images built for the project from all nodes."""
+    responses: list[tuple[str, Json]] = query_all_nodes(
+        session, "/images/prune", _build_prune_filter(f"{NAMESPACE_LABEL}={project}"), method="POST"
+    )
+    for node, response in responses:
+        for image in response.get("ImagesDeleted") or ():
+            # Entries without `Untagged` are layers.
+            if image.get("Untagged"):
+                session.report_progress(f"Removing image {image['Untagged']} on {node}")
+
+
+def prune_unused_images(session: ClientContext, project: DeployedProject) -> None:
+    """Remove project images that are in no service's current or previous spec.
+
+    The build node keeps images that have not been deployed yet, so only uploaded directories are pruned
+    there.
+    """
+    local_node_id = str(session.swarm_info.get("NodeID"))
+    tasks = fetch_project_tasks(session, project, project.resolve_targets(()))
+    other_node_ids = {str(task.task["NodeID"]) for task in tasks if task.container} - {local_node_id}
+    _prune_images(session, other_node_ids, _build_prune_filter(f"{NAMESPACE_LABEL}={project.name}"))
+    _prune_images(
+        session,
+        {local_node_id, *other_node_ids},
+        _build_prune_filter(f"{DIRECTORY_IMAGE_LABEL}={project.name}"),
+    )
+
+
+def has_uploaded_directories(project: DeployedProject) -> bool:
+    """Return True if any service mounts a directory that was uploaded with the project."""
+    for service in project.services.values():
+        for mount in _get_mounts(service["Spec"]["TaskTemplate"]):
+            if directory_image_tag(str(mount.get("Source"))):
+                return True
+    return False
+
+
+def remove_uploaded_directories(session: ClientContext, project: str) -> None:
+    """Prune the images of the project's uploaded directories. Any node can have a spare copy."""
+    nodes = [node["ID"] for node in session.client.list("/nodes") if node["Status"]["State"] == "ready"]
+    _prune_images(session, nodes, _build_prune_filter(f"{DIRECTORY_IMAGE_LABEL}={project}"))
+
+
+def describe_bind_mounts(session: ClientContext, tasks: Iterable[ProjectTask]) -> list[str]:
+    """Return "PATH on NODE" for each node-specific host directory that the tasks bind-mounted."""
+    names = NameCache(session.client, resolve=True)
+    descriptions = set()
+    for task in tasks:
+        for mount in _get_mounts(task.task["Spec"]):
+            if mount["Type"] == "bind" and not is_system_path(mount["Source"]):
+                descriptions.add(f"{mount['Source']} on {names.get_task_node_name(task.task)}")
+    return sorted(descriptions)
+
+
+def _get_mounts(template: Json) -> Sequence[Json]:
+    return template["ContainerSpec"].get("Mounts") or ()
+
+
+def _prune_images(session: ClientContext, nodes: Collection[str], query: Query) -> None:
+    """Prune images on the nodes in parallel. Errors are ignored, because the next `up` retries."""
+
+    def prune(node_id: str) -> None:
+        with session.open_client() as client, suppress(CliError):
+            client.post(f"/shoal/nodes/{node_id}/images/prune", None, query)
+
+    with start_parallel([*nodes], prune) as wait_for:
+        for node_id in nodes:
+            wait_for(node_id)
+
+
+def _build_prune_filter(label: str) -> Query:
+    """Return a prune filter for unused images with the label. Includes tagged images, which prune skips by
+    default.
+    """
+    return encode_filters({"dangling": ["false"], "label": [label]})

@@ -1,0 +1,58 @@
+"""Text for the revisions that the API returns, including those of older daemons. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from shoal.client.connection.client import Json
+from shoal_common.api.stacks.deployments import RevisionOutcome
+from shoal_common.api.stacks.origins import Origin, describe_commit
+from shoal_common.text.humanize import join_names
+
+
+def format_commit(revision: Json) -> str:
+    """Return text such as "4f2a91c Add search, with uncommitted changes", or "" without a commit."""
+    return describe_commit(
+        Origin(commit=revision["Commit"], subject=revision["CommitSubject"], is_dirty=revision.get("IsDirty"))
+    )
+
+
+def get_outcome(revision: Json) -> str:
+    """Return a `RevisionOutcome`. An older daemon does not report that a service rolled itself back."""
+    if outcome := revision.get("Outcome"):
+        return str(outcome)
+    if revision["State"] == "running":
+        return RevisionOutcome.DEPLOYING
+    if revision["RolledBackBy"] and revision["State"] != "successful":
+        return RevisionOutcome.ROLLED_BACK
+    if revision["State"] == "failed":
+        return RevisionOutcome.FAILED
+    if revision["Source"] == "drift" and not revision["FinishedAt"]:
+        return RevisionOutcome.DRIFT
+    return RevisionOutcome.LIVE if revision["IsCurrent"] else RevisionOutcome.REPLACED
+
+
+def name_revision(revision: Json, commit: str = "") -> str:
+    """Return the subject of a sentence, such as "Revision 8" or "Revision 9, a rollback to 7,"."""
+    name, note = f"Revision {revision['Revision']}", commit and f" ({commit})"
+    restored = revision.get("RolledBackTo")
+    return f"{name}, a rollback to {restored}{note}," if restored else f"{name}{note}"
+
+
+def describe_live(status: Json) -> str:
+    """Return the result of a deployment or rollback."""
+    text = f"{name_revision(status, format_commit(status))} is live"
+    if urls := status.get("URLs"):
+        return f"{text}: {' '.join(urls)}"
+    if ports := [port.removesuffix("/tcp") for port in status.get("Ports") or ()]:
+        return f"{text} on {'port' if len(ports) == 1 else 'ports'} {join_names(ports)}"
+    return text
+
+
+def iter_probation_notes(status: Json) -> Iterator[str]:
+    """Yield what happens if the revision fails its probation, provided that anything is rolled back."""
+    if not (probation := status.get("Probation")):
+        return
+    names = " or ".join(name.removeprefix(f"{status['Stack']}_") for name in probation["Services"])
+    target = f"revision {probation['RollbackTo']}" if probation["RollbackTo"] else "its previous version"
+    yield f"If {names} fails within a minute, Shoal restores {target}."

@@ -1,0 +1,88 @@
+"""The stack source record stored in the swarm: the original file text and the variables that it uses.
+
+It lets users without the files view and edit a running stack, in the console or with `stack config
+--deployed`. Service specs are not enough, because they preserve neither comments nor variables.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+from collections.abc import Iterator, Mapping
+
+from shoal.client.errors import CliError
+from shoal.deploy.manifest import StackFile
+from stack_specs import convert
+from stack_specs.document import decode_source
+from stack_specs.errors import StackError
+from stack_specs.redact import make_secret_predicate
+
+_VARIABLE_PATTERN = re.compile(r"(?<!\$)(?:\$\$)*\$\{?([A-Za-z_][A-Za-z0-9_]*)")
+"""Matches a variable reference in a Compose file. `$$` is an escaped dollar sign."""
+
+
+class InvalidStackError(CliError):
+    """The stack files are invalid. `error` has the location, which the console highlights."""
+
+    def __init__(self, error: StackError) -> None:
+        super().__init__(str(error))
+        self.error = error
+
+
+class RecordingEnvironment(Mapping[str, str]):
+    """Environment that tracks which variables are read, in `accessed`.
+
+    Only these are stored, because the rest of the client's environment is private.
+    """
+
+    def __init__(self, variables: Mapping[str, str]) -> None:
+        self._variables = variables
+        self.accessed: dict[str, str] = {}
+
+    def __getitem__(self, name: str) -> str:
+        value = self.accessed[name] = self._variables[name]
+        return value
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._variables)
+
+    def __len__(self) -> int:
+        return len(self._variables)
+
+
+def build_stack_file(
+    sources: Mapping[str, bytes], working_dir: str, variables: Mapping[str, str], plan: convert.StackRequests
+) -> StackFile:
+    """Build the file to store. Multiple files are merged into one text without interpolation.
+
+    `sources` maps paths to contents, in merge order. A variable whose value appears in a secret is recorded
+    without its value.
+    """
+    # Store a single file verbatim, because merging drops comments.
+    if len(sources) == 1:
+        text = decode_source(*sources.values())
+    else:
+        from stack_specs.loader import load  # noqa: PLC0415 - Compose projects do not need it
+
+        merged = load(
+            list(sources),
+            env={},
+            read=sources.__getitem__,
+            working_dir=working_dir,
+            interpolate_variables=False,
+        )
+        text = convert.render_config(merged, interpolate_variables=False)
+    return StackFile(text=text, variables=redact_variables(variables, plan))
+
+
+def find_used_variables(text: str, variables: Mapping[str, str]) -> dict[str, bool]:
+    """Map each variable referenced in `text` to whether it is set."""
+    return {name: name in variables for name in _VARIABLE_PATTERN.findall(text)}
+
+
+def redact_variables(variables: Mapping[str, str], objects: convert.StackRequests) -> dict[str, str | None]:
+    """Replace the values that look like passwords or appear in a secret with None."""
+    is_secret = make_secret_predicate(
+        base64.b64decode(str(secret.body.get("Data", ""))) for secret in objects.secrets
+    )
+    return {name: None if is_secret(name, value) else value for name, value in variables.items()}

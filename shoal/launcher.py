@@ -1,0 +1,33 @@
+"""Entry points of the installed `shoal` and `shoald` commands.
+
+Some of Shoal's packages have common names. With `PYTHONPATH=.`, a project's `worker.py` or `manager.py` would
+be imported instead of them. This module reorders `sys.path` before it imports the rest.
+"""
+
+import os
+import sys
+
+
+def run_client() -> None:
+    _search_pythonpath_last()
+    from shoal.cli.main import main  # noqa: PLC0415 - needs the reordered path
+
+    main()
+
+
+def run_daemon() -> None:
+    _search_pythonpath_last()
+    from node_agent.main import main  # noqa: PLC0415 - needs the reordered path
+
+    main()
+
+
+def _search_pythonpath_last() -> None:
+    """Prefer Shoal, its dependencies and the standard library to the modules in PYTHONPATH.
+
+    The variable itself is unchanged, because a Compose file may interpolate it.
+    """
+    if pythonpath := os.environ.get("PYTHONPATH"):
+        entries = {os.path.abspath(entry) for entry in pythonpath.split(os.pathsep)}
+        entries.discard(os.path.dirname(os.path.dirname(__file__)))
+        sys.path.sort(key=lambda entry: entry in entries)

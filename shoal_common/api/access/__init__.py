@@ -1,0 +1,1 @@
+"""Types for accounts, teams, the root CA and host access."""

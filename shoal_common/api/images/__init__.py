@@ -1,0 +1,1 @@
+"""Types for the transfer, update and removal of images."""

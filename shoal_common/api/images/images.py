@@ -1,0 +1,113 @@
+"""Node-to-node image transfer protocol, and the image sources that a service can use.
+
+sender -> receiver   ImageOffer, as one line
+receiver -> sender   ImageOfferResponse, as one line
+sender -> receiver   a `docker save` archive, minus the layers that the receiver already has
+"""
+
+import re
+
+import msgspec
+from msgspec import Struct
+
+from shoal_common.api.ids import Id
+
+FROM_REGISTRY, FROM_NODES, FROM_NODES_AUTO = "registry", "nodes", "found"
+"""Values of `Extensions.image_from`. FROM_NODES_AUTO is chosen automatically when no registry has the image,
+and is reevaluated when the image changes.
+"""
+FROM_REGISTRY_OR_NODES = "either"
+"""Value of `AssignedTask.image_from`: pull from the registry, and fall back to other nodes."""
+
+MAX_CONCURRENT_IMAGE_SENDS = 2
+"""Per-node limit. Nodes that have received the image can then act as senders."""
+DIRECTORY_IMAGE_PREFIX = "shoal-folder/"
+"""Name prefix of images that package a single directory for tasks to mount. They are in no registry."""
+DIRECTORY_IMAGE_LABEL = "shoal.folder-of"
+"""Label on directory images. The value is the project name."""
+DIRECTORY_IMAGE_SUBPATH = "files"
+"""Path of the packaged directory within such an image."""
+RESTORED_IMAGE_PREFIX = "localhost/shoal-restored:"
+"""Followed by the original digest of a restored or received image, if this engine gave it another ID."""
+SENDER_BUSY_MESSAGE = "too many concurrent image transfers"
+
+
+# -- protocol messages ---------------------------------------------------------------------------------------
+class ImageOffer(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """Describes an image that the sender has."""
+
+    id: str
+    """The engine's image ID. It differs between image store types for the same image."""
+    layers: tuple[str, ...] = ()
+    """Layer content digests, base layer first."""
+    created: str = ""
+    size: int = 0
+    os: str = ""
+    architecture: str = ""
+
+
+class ImageOfferResponse(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """The receiver's response to an `ImageOffer`."""
+
+    skip_layers: int = msgspec.field(default=0, name="without")
+    """Number of base layers that the receiver already has."""
+
+
+class ImageRequest(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """A node's request for an image, authorized by one of its tasks or by a manager's request."""
+
+    reference: str
+    task_id: Id = ""
+    order: Id = ""
+    avoid: tuple[Id, ...] = ()
+    """Nodes that already failed to send the image."""
+
+
+class ImageSource(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """The node selected to send the image."""
+
+    node_id: Id
+    name: str
+
+
+class ImageProgress(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """A node's progress on an image transfer that a manager requested."""
+
+    status: str = ""
+    current: int = 0
+    total: int = 0
+    error: str = ""
+    done: bool = False
+
+
+# -- image references ----------------------------------------------------------------------------------------
+def strip_digest(reference: str) -> str:
+    """Return the reference without its digest, or an empty string for a bare image ID."""
+    name = reference.partition("@")[0]
+    return "" if name.startswith("sha256:") else name
+
+
+def directory_image_repository(project: str) -> str:
+    return DIRECTORY_IMAGE_PREFIX + re.sub("[^a-z0-9]+", "-", project).strip("-")
+
+
+def directory_image_tag(reference: str) -> str:
+    """Return a directory image's tag, which is a hash of its files; empty for other images."""
+    if not reference.startswith(DIRECTORY_IMAGE_PREFIX):
+        return ""
+    return reference.rpartition(":")[2]
+
+
+def image_digest(reference: str) -> str:
+    """Return the digest that pins the reference, or an empty string if it has none."""
+    if reference.startswith("sha256:"):
+        return reference
+    return reference.partition("@")[2]
+
+
+def split_tag(reference: str) -> tuple[str, str]:
+    """Split a reference into repository and tag. The tag is empty if there is none."""
+    name = strip_digest(reference)
+    repository, colon, tag = name.rpartition(":")
+    # A colon followed by a slash introduces the registry port, not a tag.
+    return (repository, tag) if colon and "/" not in tag else (name, "")

@@ -1,0 +1,1 @@
+"""Types for HTTP ingress, its certificates and its DNS records."""

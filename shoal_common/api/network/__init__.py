@@ -1,0 +1,1 @@
+"""Types for addresses, endpoints and the WireGuard mesh."""

@@ -1,0 +1,1 @@
+"""Types for membership, maintenance, upgrades, recovery and notifications."""

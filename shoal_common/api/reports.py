@@ -1,0 +1,186 @@
+"""Node descriptions and task statuses, as reported by nodes.
+
+Managers store them with the node or task. Fields that are not in Docker's API are marked as Shoal extensions.
+"""
+
+from collections.abc import Mapping
+
+from msgspec import field
+
+from shoal_common.api.ids import Id
+from shoal_common.api.network.port_mismatch import PortMismatch
+from shoal_common.api.network.wireguard import WireGuardStatus
+from shoal_common.api.operations.upgrades import Installation
+from shoal_common.api.specs import DriverConfig, Labels, Platform, PortConfig, Reservations
+from shoal_common.api.states import TaskState
+from shoal_common.api.values import Value
+
+# Node problems are stored as text, and managers of all versions match on these strings. Do not reword them.
+MANAGER_FAILURE_PREFIX = "it cannot run as a manager"
+"""Prefix of the problem reported when only the node's manager component is down."""
+LOST_ADDRESS_PREFIX = "other nodes cannot reach the tasks here: this host no longer has the address "
+"""Prefix of the problem reported when the host no longer has its advertised address."""
+PORT_CONFLICT = "port {port} of service {service} is not served here: {program} has it"
+"""Template of the problem reported when another process is bound to a published port."""
+SSH_SERVER = "the host's SSH server"
+"""The `program` of a conflict with an SSH port, whether or not the server is running."""
+SSH_PROGRAMS = ("sshd", "dropbear")
+SSH_PORT_ADVICE = "Publish a different port. Shoal leaves the SSH port free, so that you can always log in"
+DISK_PROBLEM = "the disk of {path} is "
+"""Prefix template of the problem reported when a disk is full or read-only."""
+LOOP_FAILURE_PREFIX = "the leader's "
+LOOP_FAILURE = LOOP_FAILURE_PREFIX + "{name} fails, so {impact}: {reason}"
+"""Template of the problem reported when a control loop of the leader fails."""
+
+
+class EngineDescription(Value, frozen=True, kw_only=True):
+    engine_version: str = ""
+    labels: Labels = {}
+    plugins: tuple[Mapping[str, str], ...] = ()
+    """Each entry is `{"Type": ..., "Name": ...}`."""
+
+
+class TLSInfo(Value, frozen=True, kw_only=True):
+    trust_root: str = ""
+    cert_issuer_subject: bytes = b""
+    cert_issuer_public_key: bytes = b""
+
+
+class RebootFailure(Value, frozen=True, kw_only=True):
+    order_id: str
+    message: str
+
+
+class NodeDescription(Value, frozen=True, kw_only=True):
+    hostname: str = ""
+    platform: Platform = Platform()
+    resources: Reservations = Reservations()
+    engine: EngineDescription = EngineDescription()
+    tls_info: TLSInfo = field(default=TLSInfo(), name="TLSInfo")
+    subnets: tuple[str, ...] = ()
+    """Shoal extension: CIDRs of the host's addresses and routes. The allocator avoids them for overlays."""
+    ipv6_addresses: tuple[str, ...] = field(default=(), name="IPv6Addresses")
+    """Shoal extension: the host's IPv6 source addresses; see `endpoint.Peer.ipv6`. Not feature gated, like
+    `in_routing_mesh`.
+    """
+    feature_level: int = 1
+    problems: tuple[str, ...] = field(default=(), name="Trouble")
+    """Shoal extension: host problems that affect cluster users. Shown in the node's status message."""
+    in_routing_mesh: bool = field(default=True, name="Linked")
+    """Shoal extension: True if the kernel load-balances connections, so that the node is attached to the
+    routing mesh and supports overlays; see `endpoint.Peer`.
+
+    Not feature gated: every session reports it again, and an older manager merely sees the node reject some
+    tasks.
+    """
+    firewalled: bool = field(default=False, name="Deaf")
+    """Shoal extension: True if the host firewall drops traffic from other nodes to local tasks. Not feature
+    gated, like `in_routing_mesh`.
+    """
+    unreachable: tuple[Id, ...] = ()
+    """Shoal extension: nodes with tasks that this node cannot connect to, according to
+    `worker.data_plane.peer_monitor`. Not feature gated, like `in_routing_mesh`.
+    """
+    path_mtus: Mapping[Id, int] = field(default={}, name="PathMTUs")
+    """Shoal extension: the working path MTU for each node that full-size packets do not reach; see
+    `worker.data_plane.path_mtu`. Not feature gated, like `in_routing_mesh`.
+    """
+    engine_unavailable: bool = field(default=False, name="EngineAway")
+    """Shoal extension: True if the engine is unresponsive. The node gets no new tasks, but running tasks
+    continue. Not feature gated, like `in_routing_mesh`.
+    """
+    host_volumes: Mapping[str, DriverConfig] = {}
+    """Shoal extension: engine volumes backed by the host, such as by a host directory. Not feature gated,
+    like `in_routing_mesh`.
+    """
+    volume_stacks: Mapping[str, str] = {}
+    """Shoal extension: the stacks of engine volumes, by name; see `shoal_common.api.stacks.volume_stacks`.
+    Not feature gated, like `in_routing_mesh`.
+    """
+    wireguard: WireGuardStatus | None = field(default=None, name="Tunnel")
+    """Shoal extension: status of the node's WireGuard device."""
+    boot_id: str = ""
+    """Shoal extension: changes with each boot of the host. Empty if the node cannot take a `RebootOrder`.
+
+    Like the next four fields, it is not feature gated, because every session reports it again.
+    """
+    reboot_required: bool = False
+    reboot_unsupported: str = ""
+    """Why the daemon cannot reboot its host."""
+    reboot_failure: RebootFailure | None = None
+    installation: Installation = Installation()
+
+
+class ContainerStatus(Value, frozen=True, kw_only=True):
+    container_id: str = ""
+    pid: int = 0
+    exit_code: int = 0
+    image_id: str = ""
+    """Not feature gated: if a manager drops it, a rollback warns that it cannot verify the image's tag."""
+
+
+class TaskStatus(Value, frozen=True, kw_only=True):
+    state: TaskState = TaskState.NEW
+    timestamp: int = 0
+    message: str = ""
+    err: str = ""
+    container: ContainerStatus | None = None
+    ports: tuple[PortConfig, ...] = ()
+    """Host-mode ports as published by the engine."""
+    ready: bool = True
+    """Shoal extension: True if the task may receive traffic while it is RUNNING."""
+    rejected: bool = field(default=False, name="Refused")
+    """Shoal extension: True if the task failed because this node lacks a prerequisite, so another node may
+    succeed. Not feature gated: a manager that drops it merely retries the same node for longer.
+    """
+    files_version: int = 0
+    """Shoal extension: the latest `Task.files_version` applied to the container."""
+    files_error: str = ""
+    """Shoal extension: the error from notifying the process of reloaded files."""
+    warning: str = field(default="", name="Notice")
+    """Shoal extension: names a service option that was not applied to the task, and the fix. Older managers
+    drop it.
+    """
+    fence_timeout: int = 0
+    """Shoal extension: time without a leader, in ns, after which the node kills the task; 0 for never (see
+    `shoal_common.api.services.fencing`). Older managers drop it, and every session reports it again.
+    """
+    new_volumes: tuple[str, ...] = ()
+    """Shoal extension: names of the volumes created for this task. Older managers drop them."""
+    port_mismatch: PortMismatch | None = None
+    """Shoal extension: exposed ports on which the running task refuses connections. Not feature gated:
+    older managers drop it, and go by `ready` alone.
+    """
+    open_ports: tuple[int, ...] = ()
+    """Shoal extension: the exposed TCP ports that the task has served. They remain listed after they close.
+
+    Older managers drop them, and every session reports them again.
+    """
+    anonymous_volumes: Mapping[str, str] = {}
+    """Shoal extension: the anonymous volumes of a project's container, by mount target.
+
+    Older managers drop them, so nodes resend them to each new leader.
+    """
+    anonymous_targets: tuple[str, ...] = ()
+    """Shoal extension: the paths of the volumes that the engine created for the container, and removes with
+    it. Informational only, so not feature gated. Older managers drop them.
+    """
+    primary: bool = False
+    """Shoal extension: True if the task passes its service's primary check."""
+    replica: bool = False
+    """Shoal extension: True if the task answers the primary check with "no". Until the check is answered,
+    neither this nor `primary` is set.
+    """
+    primary_error: str = ""
+    """Shoal extension: the reason why the primary check gets no answer."""
+    demoted_at: int = 0
+    """Shoal extension: the node's time at which the task stopped being the primary, in Unix ns."""
+    primary_stale: bool = False
+    """Shoal extension: set by the leader if another task passes the primary check and this task's node has
+    stopped confirming `primary`. The node's next report clears it.
+    """
+
+
+def is_ssh_conflict(port: str, program: str) -> bool:
+    """Return True if stopping `program` to free `port`, such as `22/tcp`, could lock out the user."""
+    return port == "22/tcp" or program == SSH_SERVER or not set(SSH_PROGRAMS).isdisjoint(program.split())

@@ -1,0 +1,1 @@
+"""Types for the options that Shoal adds to services and tasks."""

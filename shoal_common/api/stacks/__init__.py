@@ -1,0 +1,1 @@
+"""Types for stacks, Compose projects and their deployments."""

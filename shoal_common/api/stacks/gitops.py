@@ -1,0 +1,169 @@
+"""GitOps settings and sync state for stacks that are deployed from a Git repository.
+
+These values are part of the stack object, so a commit is stored atomically with the services it changes. If
+two managers fetch different commits, only one deploy succeeds: the other is based on a stale stack version.
+"""
+
+import posixpath
+import re
+from typing import NamedTuple
+from urllib.parse import unquote
+
+import msgspec
+
+from shoal_common.api.ids import Id
+from shoal_common.api.specs import SECOND, Labels
+from shoal_common.api.values import Value
+from shoal_common.text.confusables import find_confusable
+
+MIN_POLL_INTERVAL, DEFAULT_POLL_INTERVAL = 10 * SECOND, 60 * SECOND
+IMAGE_MISSING = "image_missing"
+"""Rejection code of a commit that is retried until its images are available."""
+ROLLED_BACK = "rolled_back"
+"""Rejection code of a commit that renders the same stack as one that a user rolled back."""
+
+
+class Repository(Value, frozen=True, kw_only=True):
+    """Options of `stack deploy --git`."""
+
+    url: str = ""
+    """Git remote URL: `https://HOST/PATH`, `ssh://USER@HOST/PATH` or `USER@HOST:PATH`."""
+    ref: str = ""
+    """Branch or tag; empty for the default branch."""
+    path: str = ""
+    """Path of the stack file within the repository."""
+    every: int = DEFAULT_POLL_INTERVAL
+    """Poll interval in ns; 0 to sync only on request."""
+    credential: str = ""
+    """Name of the secret that holds a deploy key or token."""
+    host_keys: str = ""
+    """known_hosts entries for an SSH remote, supplied by the user who configured it."""
+    age_key: str = ""
+    """Name of the secret that holds the age identity for decrypting files."""
+    webhook: str = ""
+    """Name of the webhook signing secret. If empty, webhooks are rejected."""
+    variables: Labels = {}
+    """Variables to interpolate into the stack file."""
+    prune: bool = False
+    registry_auth: bool = False
+    is_project: bool = False
+    """True if the file is a Compose project rather than a stack file."""
+
+
+class Commit(Value, frozen=True, kw_only=True):
+    id: str = ""
+    at: int = 0
+    """Committer timestamp, as Unix time in seconds."""
+    subject: str = ""
+
+    @property
+    def short_id(self) -> str:
+        return self.id[:7]
+
+
+class GitOpsState(Value, frozen=True, kw_only=True):
+    """A stack's repository and sync status."""
+
+    repository: Repository = Repository()
+    deployed: Commit = msgspec.field(default=Commit(), name="Runs")
+    rejected: Commit = msgspec.field(default=Commit(), name="Refused")
+    """The latest commit, if it could not be deployed. Retried on request, or if an image is missing."""
+    problem: str = ""
+    """Reason the commit was rejected."""
+    rejection_code: str = ""
+    """IMAGE_MISSING, ROLLED_BACK, or empty for any other reason."""
+    fetch_error: str = msgspec.field(default="", name="Away")
+    """Set while the repository cannot be fetched."""
+    warnings: tuple[str, ...] = ()
+    """Warnings about the deployed commit."""
+    paused_by: str = ""
+    administrator: str = ""
+    """The user whose `admin` role the sync depends on. Empty if set up on an administrative address."""
+    sync_request_id: Id = msgspec.field(default="", name="Asked")
+    """ID of the pending manual sync request, if any."""
+    force_sync: bool = msgspec.field(default=False, name="Insists")
+    """True if that request deploys the latest commit even if it was rejected or is older."""
+
+
+# -- stack file locations ------------------------------------------------------------------------------------
+class GitLocation(NamedTuple):
+    """A parsed `URL#REF:PATH`."""
+
+    url: str
+    ref: str
+    path: str
+
+
+class InvalidGitLocation(ValueError):
+    """A Git location is invalid. `part` names the offending component: "url", "ref" or "path"."""
+
+    def __init__(self, part: str, message: str) -> None:
+        super().__init__(message)
+        self.setting = part
+
+
+# Reject a leading dash in the user, host or ref, because git or ssh would parse it as an option.
+_SCP_STYLE_URL = re.compile(r"(?!-)[\w.-]+@(?!-)[\w.-]+:(?!//)[^\s\x00-\x1f]+", re.ASCII)
+_URL = re.compile(r"(?:https?|ssh)://(?!-)[^\s\x00-\x1f]+")
+_REF = re.compile(r"(?![-/.])[^\s\x00-\x1f~^:?*\[\\]+")
+_USER_INFO = re.compile(r"(?:https?|ssh)://([^/]*)@")
+_TOKEN = re.compile(r"(?:gh[pousr]_|github_pat_|glpat-|gldt-)\S{16,}|(?=.*\d)[A-Za-z0-9]{32,}")
+"""Matches an access token passed as the username, which GitHub, Gitea and Azure DevOps allow."""
+
+
+def parse_git_location(text: str) -> GitLocation:
+    """Parse `URL#REF:PATH`. Raises InvalidGitLocation."""
+    url, _, rest = text.partition("#")
+    ref, _, path = rest.partition(":")
+    validate_git_location(GitLocation(url, ref, path))
+    return GitLocation(url, ref, normalize_path(path))
+
+
+def normalize_path(path: str) -> str:
+    """Normalize a path to Git's form, without `./` or repeated slashes."""
+    return path and posixpath.normpath(path)
+
+
+def url_userinfo(url: str) -> str:
+    """Return the percent-decoded userinfo of a URL, or an empty string if it has none."""
+    match = _USER_INFO.match(url)
+    return unquote(match[1]) if match else ""
+
+
+def validate_git_location(location: GitLocation) -> None:
+    """Raise InvalidGitLocation if the location is malformed or unsafe. The message never leaks a password."""
+    if not _URL.fullmatch(location.url) and not _SCP_STYLE_URL.fullmatch(location.url):
+        raise InvalidGitLocation(
+            "url",
+            "invalid repository URL: expected https://HOST/PATH, ssh://USER@HOST/PATH or USER@HOST:PATH",
+        )
+    for part, text in (("url", location.url), ("ref", location.ref)):
+        if confusable := find_confusable(text):
+            message = f"the repository URL contains {confusable}. If you copied it from a web page, retype it"
+            raise InvalidGitLocation(part, message)
+    # The URL is visible to everyone who can view the stack.
+    userinfo = url_userinfo(location.url)
+    if ":" in userinfo or (not is_ssh_url(location.url) and _TOKEN.fullmatch(userinfo)):
+        raise InvalidGitLocation(
+            "url",
+            "the repository URL must not contain a password or token, because it is visible to all users. "
+            "Store the token in a secret and specify it with --git-credential",
+        )
+    if location.ref and (not _REF.fullmatch(location.ref) or ".." in location.ref):
+        raise InvalidGitLocation("ref", f"invalid branch or tag name {location.ref!r}")
+    path = normalize_path(location.path)
+    if path.startswith("/") or ".." in path.split("/"):
+        raise InvalidGitLocation(
+            "path",
+            f"path {location.path!r} is outside the repository. Specify a path relative to the repository "
+            "root",
+        )
+    if path in ("", ".") or not path.isprintable():
+        raise InvalidGitLocation(
+            "path",
+            "missing stack file path. Specify it after the branch, for example #main:shop/stack.yml",
+        )
+
+
+def is_ssh_url(url: str) -> bool:
+    return not url.startswith(("http://", "https://"))

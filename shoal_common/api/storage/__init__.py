@@ -1,0 +1,1 @@
+"""Types for volumes, backups and snapshots."""

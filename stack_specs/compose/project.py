@@ -1,0 +1,64 @@
+"""A loaded Compose project.
+
+project.model.services["web"].ports[0].target
+raise project.locate_error(FieldError(("services", "web", "ports"), "too many ports", "remove some"))
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from stack_specs.compose.model import Model, Service
+from stack_specs.compose.model_codec import encode_struct
+from stack_specs.compose.source_map import SourceMap
+from stack_specs.document import decode_source
+from stack_specs.errors import FieldError, StackError
+
+
+class Project(msgspec.Struct, frozen=True, kw_only=True):
+    """The canonical model of a Compose project, with its source files and load-time metadata."""
+
+    model: Model
+    disabled: dict[str, Service]
+    """Services that were not selected or whose profiles are inactive."""
+    directory: str
+    """Absolute path of the project directory."""
+    sources: dict[str, bytes]
+    """Contents of the Compose files, by file name."""
+    environment: Mapping[str, str]
+    """Variables available for interpolation, from the process environment and `.env`."""
+    warnings: tuple[str, ...]
+    origins: SourceMap
+    is_name_inferred: bool = False
+    """True if the project is named after its directory."""
+    relative_binds: Mapping[str, str] = {}
+    """Resolved bind mount sources that the files specify relative to their directory or to `~`.
+
+    The latter map to their form `~/PATH`, and the others to an empty string.
+    """
+
+    def locate_error(self, error: FieldError) -> StackError:
+        """Convert a FieldError to a StackError with the key's file and line."""
+        return self.origins.locate_error(error)
+
+    def source_text(self) -> str:
+        """Return the concatenated source of the Compose files."""
+        texts = [decode_source(source).strip() for source in self.sources.values()]
+        if len(texts) == 1:
+            return texts[0] + "\n"
+        named = [f"# {name}\n{text}\n" for name, text in zip(self.sources, texts, strict=True)]
+        return "---\n".join(named)
+
+    def to_dict(self, *, in_yaml: bool = False) -> dict[str, Any]:
+        """Encode the model to match Compose's output, including top-level extension fields.
+
+        Compose's JSON output omits AI models and nested extension fields.
+        """
+        model = {"services": {}, **encode_struct(self.model, in_yaml=in_yaml), **self.model.extensions}
+        if in_yaml and self.model.models:
+            model["models"] = {
+                name: encode_struct(definition, in_yaml=True)
+                for name, definition in self.model.models.items()
+            }
+        return model

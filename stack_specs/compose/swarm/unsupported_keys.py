@@ -1,0 +1,122 @@
+"""Compose keys that do not apply to a swarm or are not supported yet.
+
+A key is ignored only if the application works without it. Security-relevant keys are rejected instead: an
+application configured to use a VPN must not run outside it.
+"""
+
+from collections.abc import Iterator, Mapping
+
+from stack_specs.compose.model import Attachment, Model, Network, Service
+from stack_specs.compose.swarm.resources import service_networks
+from stack_specs.compose.swarm.service import is_always_pulled
+from stack_specs.compose.swarm.sidecars import is_shared_namespace
+from stack_specs.errors import FieldError, KeyPath
+from stack_specs.plan_note import PlanNote
+
+_WINDOWS_ONLY = "ignored: applies only to Windows containers"
+IGNORED_KEYS: Mapping[str, str] = {
+    "cpu_count": _WINDOWS_ONLY,
+    "cpu_percent": _WINDOWS_ONLY,
+    "credential_spec": _WINDOWS_ONLY,
+    "isolation": _WINDOWS_ONLY,
+    "mac_address": "ignored: swarm networks assign MAC addresses automatically",
+    "external_links": "ignored: attach both projects to the same external network instead",
+}
+"""Service keys that have no effect, with the reason."""
+REJECTED_KEYS: Mapping[str, tuple[str, str]] = {
+    "provider": (
+        "not supported, because providers run on the client machine",
+        "create the resource with the provider first, and set its address in `environment`",
+    ),
+    "models": (
+        "not supported, because Docker Desktop's model runner is not available on nodes",
+        "run a model server as a service, and set its address in `environment`",
+    ),
+}
+"""Service keys that would be unsafe or break the application if ignored, with the reason and a hint."""
+_UNSHAREABLE_NAMESPACES = ("uts", "cgroup")
+"""Namespaces that tasks cannot share with another container. See `sidecars` for the others."""
+_ATTACHMENT_NOTES: Mapping[str, str] = {
+    "ipv4_address": (
+        "reaches the service from this network, but its container can't bind to this address, and connects "
+        "from another one"
+    ),
+    "ipv6_address": "ignored: use the service name, which routes to all of its tasks",
+    "link_local_ips": "ignored: the swarm assigns task addresses",
+    "mac_address": IGNORED_KEYS["mac_address"],
+    "interface_name": "ignored: the swarm assigns interface names",
+    "priority": "ignored",
+    "gw_priority": "ignored",
+    "driver_opts": "ignored: applies only to single-host networks",
+}
+_LAN_DRIVERS = ("macvlan", "ipvlan")
+_MAX_LISTED_ADDRESSES = 5
+
+
+def service_notes(name: str, service: Service) -> Iterator[PlanNote]:
+    """Yield a note for each ignored service key. Raises FieldError for a rejected key."""
+    path: KeyPath = ("services", name)
+    for key, (problem, hint) in REJECTED_KEYS.items():
+        if getattr(service, key):
+            raise FieldError((*path, key), problem, hint)
+    for key in _UNSHAREABLE_NAMESPACES:
+        _reject_shared_namespace(path, key, getattr(service, key) or "")
+    for key, reason in IGNORED_KEYS.items():
+        if getattr(service, key):
+            yield PlanNote(path=(*path, key), text=reason)
+    if is_always_pulled(service) and service.pull_policy != "always":
+        yield PlanNote(
+            path=(*path, "pull_policy"), text="the interval is ignored: every `up` checks the registry"
+        )
+    for network, attachment in service.networks.items():
+        yield from _attachment_notes((*path, "networks", network), attachment)
+
+
+def _reject_shared_namespace(path: KeyPath, key: str, value: str) -> None:
+    """Raise FieldError if the namespace mode references another container."""
+    if is_shared_namespace(value):
+        raise FieldError(
+            (*path, key), "this namespace cannot be shared with another container", "remove the key"
+        )
+
+
+def _attachment_notes(path: KeyPath, attachment: Attachment | None) -> Iterator[PlanNote]:
+    for key, reason in _ATTACHMENT_NOTES.items():
+        if attachment is not None and getattr(attachment, key):
+            yield PlanNote(path=(*path, key), text=reason)
+
+
+def host_network_notes(model: Model, name: str, service: Service) -> Iterator[PlanNote]:
+    """Yield a note if the service uses the host's network, where static addresses don't exist.
+
+    They are virtual IPs, which are translated in the namespaces of the containers on their network.
+    """
+    if all(network["Target"] != "host" for network in service_networks(model, name, service)):
+        return
+    addresses = model.static_addresses
+    if not addresses:
+        return
+    omitted = len(addresses) - _MAX_LISTED_ADDRESSES
+    listed = ", ".join(f"{address} ({key})" for address, key in addresses[:_MAX_LISTED_ADDRESSES])
+    listed += f" and {omitted} more" if omitted > 0 else ""
+    yield PlanNote(
+        path=("services", name, "network_mode" if service.network_mode else "networks"),
+        text=(
+            f"{name} can't reach an `ipv4_address` from the host's network: {listed}. If it needs such a "
+            "service, publish that service's port on 127.0.0.1 and connect there"
+        ),
+    )
+
+
+def network_notes(key: str, network: Network) -> Iterator[PlanNote]:
+    """Yield a note for each ignored network key. Raises FieldError for macvlan and ipvlan networks."""
+    path: KeyPath = ("networks", key)
+    if network.driver in _LAN_DRIVERS:
+        raise FieldError(
+            (*path, "driver"),
+            f"{network.driver} networks are not supported, because they are tied to a single host's LAN",
+            "use `network_mode: host`, or publish the ports",
+        )
+    # Options of other drivers are passed through.
+    if network.driver_opts and network.driver in ("", "bridge"):
+        yield PlanNote(path=(*path, "driver_opts"), text="ignored: applies only to single-host networks")

@@ -1,0 +1,49 @@
+"""A drain does not look finished while a disruption budget keeps a task running on the node."""
+
+import pytest
+
+from shoal.cli.commands.nodes.node_drain import follow_drain, wait_for_evictions
+from shoal.cli.services.restarts import Affected
+from shoal.client.errors import ApiError, CliError
+from shoal.client.waiting import Waiter
+from testkit.assertions import mentions
+from tests.unit.shoal.cli.commands.volumes.test_volume_move import Here
+
+HELD = [{"Name": "db.1", "Held": True, "Reason": "waiting for db.2"}]
+STOPPING = [{"Name": "db.1", "Held": False, "Reason": "stopping"}]
+
+
+def follow(*answers):
+    session = Here(*answers)
+    wait_for_evictions(session, Waiter(session, sleep=lambda _: None), "n1")
+    return session.said
+
+
+def test_each_reason_is_printed_once_until_the_task_has_stopped():
+    lines = follow(HELD, HELD, STOPPING, [], {"Spec": {"Availability": "drain"}})
+    assert lines == ["db.1: waiting for db.2", "db.1: stopping"]
+
+
+def test_drain_that_is_canceled_while_it_waits_is_an_error():
+    with pytest.raises(CliError):
+        follow(HELD, [], {"Spec": {"Availability": "active"}})
+
+
+def test_daemon_without_budgets_is_not_waited_for():
+    assert follow(ApiError(404, "page not found")) == []
+
+
+@pytest.mark.parametrize("detach", [None, True])
+def test_drain_returns_at_once_and_names_the_tasks_that_still_run(detach):
+    session = Here(HELD + STOPPING)
+    follow_drain(session, "n1", "w1", Affected({}), moves_volumes=False, detach=detach)
+    held, stopping, advice = session.said
+    assert mentions(held, "db.1", "db.2")
+    assert mentions(stopping, "db.1", "stopping")
+    assert "--detach=false w1" in advice
+
+
+def test_drain_without_remaining_tasks_prints_nothing():
+    session = Here([])
+    follow_drain(session, "n1", "w1", Affected({}), moves_volumes=False, detach=None)
+    assert session.said == []

@@ -1,0 +1,42 @@
+"""A prompt describes its consequence once, and a refusal names its cause."""
+
+from io import BytesIO, StringIO
+
+import pytest
+
+from shoal.cli.confirmations import check_plan, confirm_plan
+from shoal.cli.session import Session
+from shoal.client.errors import CliError
+from shoal.deploy.plan import UNUSED_DATA, Confirmation, Plan
+
+MESSAGE = "service db stops using the data in volume data"
+
+
+class Terminal(StringIO):
+    def isatty(self):
+        return True
+
+
+@pytest.fixture(params=[(MESSAGE,), ()], ids=["also a warning", "no warning"])
+def plan(request):
+    confirmation = Confirmation(code=UNUSED_DATA, message=MESSAGE)
+    return Plan(stack="shop", warnings=request.param, confirmations=(confirmation,))
+
+
+def confirm(plan, output, config_dir):
+    session = Session(
+        host=None, tls=None, env={}, config_dir=config_dir, out=output, err=output, stdin=BytesIO(b"y\n")
+    )
+    check_plan(session, plan)
+    return confirm_plan(session, plan, (UNUSED_DATA,))
+
+
+def test_prompt_does_not_repeat_the_warning(tmp_path, plan):
+    output = Terminal()
+    assert confirm(plan, output, tmp_path) == [UNUSED_DATA]
+    assert output.getvalue().count(MESSAGE) == 1
+
+
+def test_refusal_names_the_cause_and_the_fix(tmp_path, plan):
+    with pytest.raises(CliError, match=f"{MESSAGE}; use --yes"):
+        confirm(plan, StringIO(), tmp_path)

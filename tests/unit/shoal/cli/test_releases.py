@@ -1,0 +1,158 @@
+"""`up`, `rollback` and the histories tell releases apart by their commit, against a real manager."""
+
+import json
+import subprocess
+from datetime import UTC, datetime
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from shoal.cli.commands.projects.project_revisions import format_history
+from shoal.cli.formatting.text_width import display_width
+from shoal.client.util.humanize import utc_now
+from shoal.deploy.revisions import get_outcome
+from shoal.deploy.summary import _iter_revisions
+from testkit.api_client import send_request
+from testkit.assertions import mentions
+from testkit.waits import wait_until
+from tests.unit.shoal.cli import test_redeploy
+from tests.unit.shoal.deploy.test_origin import commit
+
+swarm, shoal = test_redeploy.swarm, test_redeploy.shoal
+NAMES = map("notes{}".format, count())
+
+
+@pytest.fixture
+def name(shoal, monkeypatch):
+    name = next(NAMES)
+    monkeypatch.delenv("SUDO_USER", raising=False)
+    monkeypatch.setenv("LOGNAME", "ann")
+    Path(".gitignore").write_text("shoal/")  # the cache
+    return name
+
+
+def write_file(name, image, **fields):
+    timing = {"monitor": "100ms", **fields.pop("update_config", {})}
+    service = {"image": image, "deploy": {"update_config": timing, "rollback_config": {"monitor": "100ms"}}}
+    service |= {"stop_grace_period": "1ms", **fields}
+    Path("compose.yaml").write_text(json.dumps({"name": name, "services": {"web": service}}))
+
+
+def fetch_history(swarm, name):
+    return send_request(swarm.socket, "GET", f"/shoal/stacks/{name}/deployments?changes=1").body
+
+
+def test_up_and_rollback_name_the_commit_and_the_address(shoal, swarm, name, monkeypatch):
+    site = {"x-shoal": {"web": [f"{name}.example.org=80"]}}
+    write_file(name, "web:1", **site)
+    first = commit(".", "Fix login")
+    output = shoal("up -d").splitlines()
+    assert mentions("\n".join(output), "web defaults", "start-first")
+    assert mentions(output[0], name, str(swarm.socket))
+    # Without a certificate authority, the hostname is served over HTTP.
+    assert output[-1] == f"Revision 1 ({first[:7]} Fix login) is live: http://{name}.example.org"
+
+    write_file(name, "web:1", environment={"GREETING": "swordfish"}, **site)
+    second = shoal("up -d")
+    assert mentions(second, "Revision 2", "uncommitted")
+    assert "defaults" not in second
+    monkeypatch.setenv("LOGNAME", "bob")
+    assert (
+        f"Revision 3, a rollback to 1 ({first[:7]} Fix login), is live: http://{name}.example.org"
+        in shoal("rollback").splitlines()
+    )
+
+    rows = fetch_history(swarm, name)
+    assert [(row["Commit"], row["IsDirty"], row["User"], row["Outcome"]) for row in rows] == [
+        (first, False, "bob", "live"),
+        (first, True, "ann", "replaced"),
+        (first, False, "ann", "replaced"),
+    ]
+    assert [get_outcome({**row, "Outcome": ""}) for row in rows] == ["live", "replaced", "replaced"]
+    (summary,) = _iter_revisions(rows, utc_now())
+    assert (summary.state, summary.age.split()[0]) == ("Revision 3, a rollback to 1, is live", "deployed")
+    history = shoal("project history")
+    assert "GREETING changed" in history
+    assert "swordfish" not in history + json.dumps(rows)
+    assert shoal(f"service history --format {{{{.Revision}}}} {name}_web").split() == ["3", "2", "1"]
+
+
+def test_new_commit_without_changes_creates_no_revision_and_runs_no_git(shoal, swarm, name, monkeypatch):
+    write_file(name, "web:1", ports=["8091:80"])
+    commit(".", "Fix login")
+    result = shoal("up -d").splitlines()[-1]
+    assert mentions(result, "Revision 1", "8091")
+    commit(".", "Update the manual")
+    monkeypatch.setattr(subprocess, "Popen", None)
+    for command in ("up -d", "up -d --no-log-prefix"):  # the second is never cached
+        assert shoal(command).splitlines()[-1] == result
+    assert len(fetch_history(swarm, name)) == 1
+
+
+def test_stack_deploy_records_the_commit_of_its_file(shoal, swarm, name):
+    Path("stack.yml").write_text("services: {web: {image: web}}")
+    head = commit(".", "Fix login")
+    shoal(f"stack deploy -c stack.yml {name}")
+    assert [(row["Commit"], row["User"]) for row in fetch_history(swarm, name)] == [(head, "ann")]
+
+
+def test_up_promises_a_rollback_only_if_one_would_happen(shoal, name):
+    rolls_back = {"update_config": {"failure_action": "rollback"}}
+    write_file(name, "web:1", **rolls_back)
+    assert "restores" not in shoal("up -d --rollback-on-failure")  # there is nothing to restore
+    write_file(name, "web:2")
+    assert "restores" not in shoal("up -d")
+    write_file(name, "web:3")
+    assert "restores revision 2" in shoal("up -d --rollback-on-failure")
+    write_file(name, "web:4", **rolls_back)
+    assert "restores its previous version" in shoal("up -d")
+    assert "restores" not in shoal("up -d")
+
+
+def test_earlier_revision_is_live_after_a_service_rolled_itself_back(shoal, swarm, name):
+    for image, code in (("web:1", 0), ("broken", 2)):
+        write_file(name, image, update_config={"failure_action": "rollback"})
+        output = shoal("up -d", code)
+    assert "is live" not in output
+    assert "shoal rollback" not in output
+    wait_until(lambda: fetch_history(swarm, name)[0]["State"] == "failed", what="the revision fails")
+    assert [row["Outcome"] for row in fetch_history(swarm, name)] == ["rolled back", "live"]
+    status = shoal(f"stack status {name}", 2)
+    assert mentions(status, "Live", "revision 1")
+    assert mentions(status, f"{name}_web", "1/1", "rolled back")
+    assert "history" in shoal("down")
+
+
+def test_no_revision_is_live_while_a_failed_one_runs(shoal, swarm, name):
+    for image, code in (("web:1", 0), ("broken", 2)):
+        write_file(name, image)
+        output = shoal("up -d", code)
+    assert "`shoal rollback`" in output
+    wait_until(lambda: fetch_history(swarm, name)[0]["State"] == "failed", what="the revision fails")
+    assert [row["Outcome"] for row in fetch_history(swarm, name)] == ["failed", "replaced"]
+    shoal("down")
+
+
+def test_history_of_an_older_daemon_fits_80_columns_without_losing_text():
+    cause, author = f"web: {'no such image ' * 9}{'x' * 90}", "someone.with.a.long.name@example.org on m1"
+    row = {
+        "Stack": "shop",
+        "Revision": 12,
+        "State": "failed",
+        "Message": cause,
+        "Author": author,
+        "Source": "cli",
+        "Commit": "a" * 40,
+        "CommitSubject": "検索を追加する" * 9,
+        "RolledBackBy": 0,
+        "CreatedAt": "2026-01-01T00:00:00Z",
+        "RolledBackTo": 0,
+        "RollbackCause": None,
+        "Summary": {"Updated": ["shop_web"]},
+    }
+    header, *lines = format_history([row], now=datetime(2026, 1, 3, tzinfo=UTC), width=80)
+    assert max(map(display_width, lines)) <= 80
+    change = "".join(line[header.index("CHANGE") :] for line in lines).replace(" ", "")
+    assert cause.replace(" ", "") in change
+    assert row["CommitSubject"] in change

@@ -1,0 +1,40 @@
+"""The client has one way to wait, and the command table says which commands use it."""
+
+import ast
+
+from shoal.cli.framework.command import Command, Waits
+from testkit.call_graph import MODULES, find_reachable, parse
+from testkit.command_tree import iter_commands
+
+WAITER = ("shoal.client.waiting", "Waiter")
+VERDICTS = {("shoal.deploy.wait", "wait_for_services"), ("shoal.deploy.wait", "wait_for_deployment")}
+NEVER_WAIT = {"project logs"}
+"""It shares its loop with `up --abort-on-container-exit`, but never takes the branch that stops services."""
+
+
+def derive_waits(command: Command) -> Waits | None:
+    reached = find_reachable(command)
+    return Waits.SERVICES if reached & VERDICTS else Waits.OTHER if WAITER in reached else None
+
+
+def test_command_table_says_what_each_command_waits_for():
+    commands = dict(iter_commands())
+    wrong = {
+        path: derived
+        for path, command in commands.items()
+        if (derived := derive_waits(command)) != command.waits and path not in NEVER_WAIT
+    }
+    assert not wrong, "set `waits` of these commands as shown"
+    assert commands["service restore"].waits is Waits.SERVICES
+    assert commands["volume backup"].waits is Waits.OTHER
+
+
+def test_only_the_waiting_module_sleeps():
+    sleeping = {
+        module
+        for module, path in MODULES.items()
+        if "sleep" in path.read_text()
+        for node in ast.walk(parse(module))
+        if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("sleep")
+    }
+    assert sleeping == {WAITER[0]}

@@ -1,0 +1,89 @@
+"""The process that parses a commit is limited, and its output is all that the next process needs."""
+
+import subprocess
+import sys
+from contextlib import closing
+
+import msgspec
+import pytest
+
+from shoal.client.errors import CliError
+from shoal.deploy.git.files import MAX_FILE_SIZE, RepositoryFiles
+from shoal.deploy.git.messages import RenderedCommit, RenderJob
+from shoal.deploy.git.project import ParsedProject, check_submodules, restore_project
+from shoal.deploy.git.render import MAX_MEMORY
+from stack_specs.errors import FieldError
+from testkit.git_server import Repository
+from tests.unit.stack_specs.compose.compose_projects import FOLDER, project
+
+
+def render(repository, commit, **options):
+    job = msgspec.json.encode(RenderJob(stack="shop", commit=commit, path="compose.yaml", **options))
+    command = (sys.executable, "-P", "-m", "shoal.deploy.git.render")
+    done = subprocess.run(command, cwd=repository.tree, input=job, capture_output=True, check=True)
+    return msgspec.json.decode(done.stdout, type=RenderedCommit)
+
+
+def test_parsed_project_still_locates_errors(tmp_path):
+    repository = Repository(tmp_path)
+    text = "services:\n  web:\n    image: nginx:$TAG\n    ports:\n      - 80\n      - 81\n"
+    rendered = render(
+        repository, repository.push("First", compose__yaml=text), is_project=True, variables={"TAG": "2"}
+    )
+    project = restore_project(msgspec.json.decode(rendered.content, type=ParsedProject))
+    assert (rendered.variables, project.model.services["web"].image) == ({"TAG": True}, "nginx:2")
+    assert project.locate_error(FieldError(("services", "web", "ports", 1, "target"), "is wrong")).line == 6
+    assert project.locate_error(FieldError(("services", "web", "user"), "is missing")).line == 2
+
+
+def test_file_that_needs_too_much_memory_is_rejected(tmp_path):
+    repository = Repository(tmp_path)
+    configs = ", ".join(f"c{number}: {{file: large}}" for number in range(128))
+    text = f"services: {{web: {{image: nginx}}}}\nconfigs: {{{configs}}}"
+    rendered = render(
+        repository, repository.push("Large", compose__yaml=text, large="x" * (MAX_MEMORY // 128))
+    )
+    assert f"{MAX_MEMORY >> 20} MiB" in rendered.refusal
+
+
+def test_oversized_file_is_rejected_and_others_can_still_be_read(tmp_path, monkeypatch):
+    repository = Repository(tmp_path)
+    commit = repository.push("Large", large="x" * (MAX_FILE_SIZE + 1), small="x")
+    monkeypatch.chdir(repository.tree)
+    with closing(RepositoryFiles(commit, "")) as files:
+        with pytest.raises(OSError, match="size limit"):
+            files.read("large")
+        assert files.read("small") == b"x"
+
+
+def push_with_submodule(repository, text):
+    (repository.tree / "theme").mkdir()
+    repository.git("update-index", "--add", "--cacheinfo", f"160000,{'1' * 40},theme")
+    return repository.push("First", compose__yaml=text)
+
+
+@pytest.mark.parametrize("is_project", [False, True])
+def test_file_in_a_submodule_is_rejected_by_name(tmp_path, is_project):
+    repository = Repository(tmp_path)
+    commit = push_with_submodule(repository, "services: {web: {image: a, env_file: theme/env}}")
+    assert "submodule theme" in render(repository, commit, is_project=is_project).refusal
+
+
+def test_directories_that_overlap_a_submodule_are_reported():
+    def check(keys):
+        return check_submodules(project(f"services: {{web: {{image: a, {keys}}}}}"), FOLDER, ["theme"])
+
+    for keys in ("volumes: ['./theme/css:/a']", "build: theme", "build: {additional_contexts: {a: ./theme}}"):
+        with pytest.raises(CliError, match="submodule theme"):
+            check(keys)
+    assert len(check("build: ., volumes: ['.:/a']")) == 2
+    assert check("build: app, volumes: ['./themes:/a', '/:/host']") == []
+
+
+@pytest.mark.parametrize("is_project", [True, False])
+def test_context_of_the_directory_is_accepted(tmp_path, is_project):
+    repository = Repository(tmp_path)
+    text = "x-shoal: {context: prod}\nservices: {web: {image: nginx}}"
+    rendered = render(repository, repository.push("Tie", compose__yaml=text), is_project=is_project)
+    assert rendered.content
+    assert not rendered.refusal

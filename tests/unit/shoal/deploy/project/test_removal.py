@@ -1,0 +1,127 @@
+"""`down -v` deletes the data of the node that was named, or none."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from shoal.cli.project.data_loss import confirm_data_loss, describe_volumes
+from shoal.cli.session import Session
+from shoal.client.errors import ApiError, CliError
+from shoal.deploy.project.removal import (
+    NodeVolume,
+    add_nested_paths,
+    filter_anonymous_volumes,
+    remove_service_volumes,
+    remove_volumes,
+)
+from shoal_common.api.states import NODE_LEFT_MESSAGE
+from testkit.assertions import GoldenTable
+from tests.unit.shoal.deploy.project.test_build_flags import project_with
+
+GOLDEN = GoldenTable("cli_messages")
+
+
+class TwoOfOneName:
+    """A swarm in which two nodes have the same host name."""
+
+    client: Any
+
+    def __init__(self) -> None:
+        self.client = self
+        self.removed: list[str] = []
+        self.warnings: list[str] = []
+
+    def list(self, path: str) -> list[dict[str, Any]]:
+        if path == "/shoal/volumes":
+            return [{"Name": "cache", "Home": {"Node": "nas"}}, {"Name": "old", "Home": None}]
+        names = {"n1": "pi", "n2": "pi", "n3": "nas", "n4": "backup"}
+        nodes = [{"ID": node_id, "Description": {"Hostname": name}} for node_id, name in names.items()]
+        return [
+            *nodes,
+            {"ID": "n0", "Description": {"Hostname": "nas"}, "Status": {"Message": NODE_LEFT_MESSAGE}},
+        ]
+
+    def delete(self, path: str) -> None:
+        self.removed.append(path)
+
+    def report_progress(self, line: str) -> None: ...
+
+    def warn(self, text: str) -> None:
+        self.warnings.append(text)
+
+
+def test_a_volume_stays_if_its_node_is_not_certain() -> None:
+    swarm = TwoOfOneName()
+    copies = [NodeVolume("data", "pi", 1), NodeVolume("cache", "nas", 1)]
+    assert not remove_volumes(cast("Session", swarm), copies)
+    assert swarm.removed == ["/shoal/nodes/n3/volumes/cache"], "not that of a node that has left"
+    GOLDEN.check("down: ambiguous node name", swarm.warnings[0])
+
+
+def test_a_volume_goes_before_its_second_copy_which_cannot_go_alone() -> None:
+    swarm = TwoOfOneName()
+    assert remove_volumes(
+        cast("Session", swarm), [NodeVolume("cache", node, 1) for node in ("backup", "nas")]
+    )
+    assert swarm.removed == ["/shoal/nodes/n3/volumes/cache", "/shoal/nodes/n4/volumes/cache"]
+
+
+def test_a_named_volume_is_never_taken_for_an_anonymous_one() -> None:
+    home = {"Node": "w1"}
+    records = [
+        {"Name": "shop_db.1_data", "Home": home, "Owner": {"ServiceName": "shop_db"}},
+        {"Name": "adopted", "Home": home, "Owner": {"ServiceName": "shop_db"}},
+        {"Name": "shop_db2.1_data", "Home": home, "Owner": {"ServiceName": "shop_db2"}},
+        {"Name": "shop_db.backups", "Home": home},
+        {"Name": "shop_db.2024_dumps", "Home": home},
+    ]
+    of_global = f"shop_db.{'n' * 25}_data"
+    names = [*(str(record["Name"]) for record in records), of_global, "shop_db.not_sticky"]
+    assert filter_anonymous_volumes(names, records, {"shop_db"}) == {"shop_db.1_data", "adopted", of_global}
+
+
+def test_volume_in_use_is_retried_if_containers_cannot_be_listed() -> None:
+    class TeamMember(TwoOfOneName):
+        def get(self, *_: object) -> None:
+            raise ApiError(403, "permission denied")
+
+        def delete(self, path: str) -> None:
+            super().delete(path)
+            if len(self.removed) == 1:
+                raise ApiError(409, "volume is in use")
+
+    session = TeamMember()
+    remove_service_volumes(cast("Session", session), "shop", ["web"], [NodeVolume("cache", "nas", 1)])
+    assert (len(session.removed), session.warnings) == (2, [])
+
+
+def test_no_replica_volume_is_deleted_while_another_is_unreachable() -> None:
+    volumes = [NodeVolume("data", "w1", 1), NodeVolume("data.2", "w2", 1)]
+    records = [
+        {"Name": name, "Home": {"Node": node}, "HasData": True, "Claim": {"ServiceName": "db"}}
+        for name, node, *_ in volumes
+    ]
+    session = cast(
+        "Session", SimpleNamespace(is_partial=True, client=SimpleNamespace(list=lambda _: records))
+    )
+    confirm_data_loss(session, volumes, assume_yes=True)
+    with pytest.raises(CliError, match=r"volume forget data\.2"):
+        confirm_data_loss(session, volumes[:1], assume_yes=True)
+
+
+def test_volume_is_described_once_with_its_copies_and_mounted_paths(tmp_path):
+    mounts = "['.:/app', './data/db:/db', './conf:/conf:ro', './logs/web:/logs']"
+    project = project_with(tmp_path, ".", f"  db: {{image: db, volumes: {mounts}}}")
+    volumes = [
+        *(NodeVolume("p_folder-.", node, 1, ".") for node in ("m1", "w1")),
+        NodeVolume("p_folder-logs", "m1", 2, "./logs"),
+        NodeVolume("p_cache", "m1", 3),
+    ]
+    assert describe_volumes(add_nested_paths(volumes, project)) == (
+        "p_folder-. (1B on m1 and 1B on w1, the cluster's only copies of ., including ./data/db), "
+        "p_folder-logs (2B on m1, the cluster's only copy of ./logs, including ./logs/web), "
+        "p_cache (3B on m1)"
+    )

@@ -1,0 +1,28 @@
+"""Optional modules load off the event loop, and a failure says what to do."""
+
+import re
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+from manager.web.certificates import dnspython
+from shoal_common.aio.lazy_import import load_modules
+from shoal_common.api.errors import Unavailable
+from testkit.assertions import raises_code
+
+
+async def test_missing_module_is_reported_and_loads_in_a_thread_once_installed(tmp_path, monkeypatch):
+    with raises_code(Unavailable, "module_unavailable"):
+        await load_modules("installed_later")
+    (tmp_path / "installed_later.py").write_text("import threading\nTHREAD = threading.current_thread()")
+    monkeypatch.syspath_prepend(tmp_path)
+    await load_modules("installed_later")
+    assert sys.modules.pop("installed_later").THREAD is not threading.current_thread()
+
+
+def test_load_dnspython_provides_every_module_that_it_declares():
+    """Needs a new interpreter, because other tests import these modules directly."""
+    declared = re.findall(r"import (dns\.\w+)", Path(dnspython.__file__).read_text())
+    script = f"import asyncio; from {dnspython.__name__} import *; asyncio.run(load_dnspython()); "
+    subprocess.run([sys.executable, "-c", script + ", ".join(declared)], check=True)

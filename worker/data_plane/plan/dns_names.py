@@ -1,0 +1,80 @@
+"""Builds the zone that this node's DNS server serves. No I/O."""
+
+from collections.abc import Iterable, Mapping
+
+from shoal_common.api.ids import Id
+from shoal_common.api.network.endpoint import OverlayNetwork
+from worker.data_plane.plan.node_state import EngineDnsMode, LocalTask, NodeNetworkState
+from worker.data_plane.plan.object_names import GATEWAY_BRIDGE
+from worker.data_plane.plan.service_state import NetworkContents, ServiceState
+from worker.data_plane.plan.zone import DnsClient, EngineResolver, NetworkZone, Zone
+
+
+def build_zone(
+    state: NodeNetworkState, services: ServiceState, *, gateways: Mapping[Id, str], programmed: Iterable[Id]
+) -> Zone:
+    """Build this node's DNS zone.
+
+    `gateways` maps network IDs to bridge addresses; the local gateway bridge is keyed by its name.
+    `programmed` lists the tasks whose namespaces have the VIP rules for `state`.
+    """
+    networks = state.networks
+    zones = {
+        key: _build_network_zone(
+            networks[key], services.get_network(key), gateway, is_synced=key in state.view.networks
+        )
+        for key, gateway in gateways.items()
+        if key in networks
+    }
+    if GATEWAY_BRIDGE in gateways:
+        zones[GATEWAY_BRIDGE] = NetworkZone(
+            network_id=GATEWAY_BRIDGE, name="", gateway=gateways[GATEWAY_BRIDGE]
+        )
+    ready = frozenset(programmed)
+    # A container with several attachments has several entries, and the last entry for an address wins. Sort
+    # the entry with the PID last.
+    tasks = sorted(state.tasks.values(), key=lambda task: task.pid > 0)
+    return Zone(
+        networks=zones,
+        clients=tuple(
+            _build_dns_client(task, state, networks, is_pending=task.task_id not in ready) for task in tasks
+        ),
+    )
+
+
+def _build_dns_client(
+    task: LocalTask, state: NodeNetworkState, networks: Mapping[Id, OverlayNetwork], *, is_pending: bool
+) -> DnsClient:
+    """Describe a task to the DNS server.
+
+    `is_pending` means that the task's VIP rules are not programmed yet, so responses with a VIP must wait.
+    """
+    network_ids = [key for key in task.addresses if key in networks]
+    service = state.view.services.get(task.service_id)
+    resolver = None
+    if task.pid and task.engine_dns_mode is EngineDnsMode.LAST:
+        resolver = EngineResolver(pid=task.pid, namespace=task.namespace)
+    return DnsClient(
+        addresses=tuple(filter(None, (*task.addresses.values(), task.gateway_address))),
+        networks=tuple(network_ids),
+        is_pending=is_pending and bool(network_ids),
+        has_egress=task.uses_gateway or any(not networks[key].internal for key in network_ids),
+        stack="" if service is None else service.stack,
+        # As in Docker, nameservers in the service spec override the engine's.
+        upstreams=task.upstreams or state.dns.nameservers,
+        resolver=resolver,
+    )
+
+
+def _build_network_zone(
+    network: OverlayNetwork, contents: NetworkContents, gateway: str, *, is_synced: bool
+) -> NetworkZone:
+    return NetworkZone(
+        network_id=network.network_id,
+        name=network.name,
+        subnet=network.subnet,
+        gateway=gateway,
+        services=contents.dns_names,
+        is_synced=is_synced,
+        ipv6_subnet=network.ipv6_subnet,
+    )

@@ -1,0 +1,151 @@
+"""Parses `iptables-save` and `iptables-legacy-save` output into a `Firewall`. No I/O."""
+
+import shlex
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from worker.data_plane.plan.packet_filter import (
+    ACCEPT,
+    DROP,
+    GOTO,
+    JUMP,
+    RETURN,
+    Condition,
+    Firewall,
+    FirewallChain,
+    FirewallRule,
+)
+
+_FIELDS = {
+    "-p": "protocol",
+    "-s": "source",
+    "-d": "target",
+    "-i": "enters",
+    "-o": "leaves",
+    "--dport": "port",
+    "--dports": "port",
+    "--ctstate": "state",
+    "--state": "state",
+    "--ctorigdstport": "asked",
+    "--ctdir": "direction",
+    "--dst-type": "target type",
+    "--src-type": "source type",
+}
+_TARGETS = {"ACCEPT": ACCEPT, "DROP": DROP, "REJECT": DROP, "RETURN": RETURN}
+_NON_TERMINATING_TARGETS = frozenset(
+    {"LOG", "NFLOG", "MARK", "CONNMARK", "TRACE", "TCPMSS", "CT", "CHECKSUM", "DSCP", "ULOG", "CLASSIFY"}
+)
+_LOG_TARGETS = frozenset({"LOG", "NFLOG", "ULOG"})
+_SYN_MATCH = ["--tcp-flags", "FIN,SYN,RST,ACK", "SYN"]
+"""The saved form of `--syn`."""
+_IGNORED_OPTIONS = frozenset({"-m", "--comment"})
+_QUOTE_CHARS = frozenset("\"'\\")
+"""Only rules that contain one of these need shlex, which is a hundred times slower than str.split."""
+_HOOKS = {"INPUT": "input", "FORWARD": "forward"}
+
+
+class SavedTable(NamedTuple):
+    """A table in the output of `iptables-save`."""
+
+    name: str
+    policies: dict[str, str]
+    """The policy of each chain; `-` for user-defined chains."""
+    rules: list[str]
+    """Rule lines, each starting with `-A CHAIN`."""
+
+
+def parse_tables(saved: str) -> list[SavedTable]:
+    """Split `iptables-save` output into tables."""
+    tables: list[SavedTable] = []
+    for line in saved.splitlines():
+        if line.startswith("*"):
+            tables.append(SavedTable(line[1:].strip(), {}, []))
+        elif line.startswith(":"):
+            chain, policy, *_ = line[1:].split()
+            tables[-1].policies[chain] = policy
+        elif line.startswith("-A "):
+            tables[-1].rules.append(line)
+    return tables
+
+
+def parse_chain_names(saved: str) -> frozenset[str]:
+    """Return the names of the chains in all tables."""
+    return frozenset(chain for table in parse_tables(saved) for chain in table.policies)
+
+
+def parse_filter_table(saved: str, *, tool: str) -> Firewall:
+    """Parse the `filter` table, the only one intended to drop packets. `tool` names it in messages."""
+    policies: dict[str, str] = {}
+    rules: dict[str, list[FirewallRule]] = {}
+    for table in parse_tables(saved):
+        if table.name == "filter":
+            policies = table.policies
+            rules = {chain: [] for chain in policies}
+            for line in table.rules:
+                rules[line.split(maxsplit=2)[1]].append(parse_rule(line))
+            break
+    chains = {}
+    for name, policy in policies.items():
+        chains[name] = FirewallChain(
+            rules=tuple(rules[name]), hook=_HOOKS.get(name, ""), policy=_TARGETS.get(policy, ACCEPT)
+        )
+    return Firewall(name=tool, chains=chains)
+
+
+def parse_rule(line: str) -> FirewallRule:
+    """Parse one `-A` line."""
+    tokens = line.split() if _QUOTE_CHARS.isdisjoint(line) else shlex.split(line)
+    conditions = tokens[2:]
+    action = chain = ""
+    logs = False
+    for flag, kind in (("-j", JUMP), ("-g", GOTO)):
+        if flag not in conditions:
+            continue
+        position = conditions.index(flag)
+        target = conditions[position + 1]
+        conditions = conditions[:position]
+        logs = target in _LOG_TARGETS
+        if target in _TARGETS:
+            action = _TARGETS[target]
+        elif target not in _NON_TERMINATING_TARGETS:
+            action, chain = kind, target
+    return FirewallRule(
+        text=line, conditions=tuple(_parse_conditions(conditions)), action=action, chain=chain, logs=logs
+    )
+
+
+def _parse_conditions(tokens: list[str]) -> Iterator[Condition]:
+    """Parse the match options that precede a rule's target."""
+    negated, index = False, 0
+    module = ""
+    while index < len(tokens):
+        option = tokens[index]
+        if option == "!":
+            negated, index = True, index + 1
+            continue
+        if tokens[index : index + 3] == _SYN_MATCH:
+            yield Condition(field="state", values=("new",), negated=negated)
+            negated, index = False, index + 3
+            continue
+        value = tokens[index + 1] if index + 1 < len(tokens) else ""
+        takes_value = bool(value) and value != "!" and not value.startswith("-")
+        if option == "-m":
+            module = value
+        elif option not in _IGNORED_OPTIONS:
+            yield _parse_condition(option, value if takes_value else "", module, negated=negated)
+        negated, index = False, index + 1 + takes_value
+
+
+def _parse_condition(option: str, value: str, module: str, *, negated: bool) -> Condition:
+    field = _FIELDS.get(option, option)
+    if option == "--mark" and module == "connmark":
+        field = "mark"
+    values: tuple[str, ...]
+    if field in ("enters", "leaves"):
+        # A trailing `+` is the iptables wildcard for interface names.
+        values = (value[:-1] + "*" if value.endswith("+") else value,)
+    elif field in ("port", "asked"):
+        values = tuple(value.replace(":", "-").split(","))
+    else:
+        values = tuple(value.lower().split(","))
+    return Condition(field=field, values=values, negated=negated)

@@ -1,0 +1,85 @@
+"""Attributes HAProxy's counters and log lines, which only know ports, to services."""
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+
+import msgspec
+from msgspec.structs import replace
+
+from shoal_common.aio.clock import Clock
+from shoal_common.api.ids import Id
+from shoal_common.api.ingress.web import LOG_ALL, LOG_OFF
+from shoal_common.api.network.endpoint import ServiceEndpoint
+from worker.data_plane.web.driver import WebProxy
+from worker.data_plane.web.metrics import RequestTotals, SiteMetrics, summarize_counters
+from worker.data_plane.web.request_log import READ_INTERVAL, RequestSampler
+from worker.interfaces import RequestBatch
+
+
+class RequestMonitor:
+    """The request metrics and the request log of one node."""
+
+    def __init__(self, proxy: WebProxy, clock: Clock) -> None:
+        self._proxy = proxy
+        self._clock = clock
+        self._owners: dict[int, Id] = {}
+        self._last_owners: dict[int, Id] = {}
+        """Also has the ports that were released."""
+        self._verbose = self._muted = frozenset[Id]()
+        self._sampler = RequestSampler()
+        self._lock = asyncio.Lock()
+        """Keeps the readings in order."""
+        self._totals = RequestTotals()
+        with suppress(OSError, msgspec.DecodeError):
+            self._totals = msgspec.msgpack.decode(proxy.totals_path.read_bytes(), type=RequestTotals)
+
+    async def set_services(self, services: Iterable[ServiceEndpoint]) -> None:
+        """Record which service owns each port. Call this before the proxy's routes change."""
+        sites = {service.service_id: service.web for service in services if service.web}
+        owners = {
+            port: service_id for service_id, site in sites.items() for port in site.ports.values() if port
+        }
+        if self._owners and owners != self._owners:
+            await self._update_totals()
+        for port, service_id in owners.items():
+            if self._last_owners.get(port, service_id) != service_id:
+                self._sampler.exclude_earlier_requests(service_id, now=self._clock.wall())
+        self._owners = owners
+        self._last_owners |= owners
+        self._verbose = frozenset(service_id for service_id, site in sites.items() if site.log == LOG_ALL)
+        self._muted = frozenset(service_id for service_id, site in sites.items() if site.log == LOG_OFF)
+
+    async def fetch_metrics(self) -> dict[Id, SiteMetrics]:
+        """Return the metrics of each service that has hostnames."""
+        if self._owners:
+            await self._update_totals()
+        return {
+            service_id: replace(
+                summarize_counters(self._totals.by_service.get(service_id, {})),
+                failing_paths=self._sampler.get_failing_paths(service_id, now=self._clock.wall()),
+                abandoned=self._sampler.abandoned[service_id],
+            )
+            for service_id in self._owners.values()
+        }
+
+    async def _update_totals(self) -> None:
+        async with self._lock:
+            reading = await self._proxy.fetch_counters()
+            if reading is None or reading == self._totals.last:
+                return
+            self._totals = self._totals.add(reading, self._owners)
+            # The file is in memory. Without it, the next daemon starts from HAProxy's own counters.
+            with suppress(OSError):
+                self._proxy.totals_path.touch(mode=0o600)
+                self._proxy.totals_path.write_bytes(msgspec.msgpack.encode(self._totals))
+
+    async def read_requests(self) -> RequestBatch:
+        """Wait for the next lines of the request log."""
+        await self._clock.sleep(READ_INTERVAL)
+        await self._proxy.request_pipe.wait()
+        content, has_overflowed = self._proxy.request_pipe.read()
+        batch = self._sampler.sample(
+            content, self._owners, verbose=self._verbose, muted=self._muted, at=self._clock.monotonic()
+        )
+        return replace(batch, has_overflowed=has_overflowed)

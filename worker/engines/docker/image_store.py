@@ -1,0 +1,232 @@
+"""Node-to-node image transfer using `docker save` and `docker load` archives.
+
+Layers that the receiving engine already has are omitted. An engine reads a layer from the archive only if it
+lacks the same content at the same position in the chain. The containerd image store needs byte-identical
+blobs, so the caller must verify that the image is complete after loading.
+"""
+
+import asyncio
+import io
+import json
+import re
+import tarfile
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, TypeVar
+from urllib.parse import urlencode
+
+from shoal_common.aio.supervise import cancel_and_wait
+from shoal_common.api.images.images import image_digest
+from shoal_common.http.connection import AsyncConnection, PeerDisconnected
+from shoal_common.http.protocol import encode_chunk, encode_head
+from worker.engines.docker.client import EngineClient, quote_path_segment
+from worker.engines.docker.images import inspect_image, parse_progress_error
+from worker.engines.docker.responses import StreamingResponse
+from worker.engines.docker.tar_filter import TarFilter
+from worker.interfaces import EngineError, LocalImage
+
+T = TypeVar("T")
+
+CONTENT_ADDRESSED_API_VERSION = (1, 44)
+"""From this API version (Docker 25), archive layers are named by digest.
+
+With the containerd image store, this is the digest of the compressed blob.
+"""
+_CONTAINERD_SNAPSHOTTER = "io.containerd.snapshotter.v1"
+"""Appears in `DriverStatus` if dockerd uses the containerd image store."""
+_IMAGE_ID = re.compile(r"sha256:[0-9a-f]{64}")
+_MANIFEST = "manifest.json"
+"""Archive entry that lists the image's config and layers."""
+
+
+class DockerImageStore:
+    """Implements `worker.interfaces.ImageStore`."""
+
+    def __init__(self, client: EngineClient) -> None:
+        self._client = client
+        self._layers: dict[str, tuple[str, ...]] = {}
+        """Cache of layer digests by image ID."""
+        self._entries: dict[str, tuple[str, ...]] = {}
+        """Cache of layer entry names by image ID, for archive formats that list them only at the end."""
+
+    async def find(self, reference: str) -> LocalImage | None:
+        """Look up an image by digest, falling back to its name."""
+        digest = image_digest(reference)
+        if digest:
+            image = await self._inspect(digest)
+            if image is not None or digest == reference:
+                return image
+        return await self._inspect(reference)
+
+    async def _inspect(self, reference: str) -> LocalImage | None:
+        """Return the local image, or None if it is missing or incomplete."""
+        details = await inspect_image(self._client, reference)
+        if details is None or not (layers := details["RootFS"].get("Layers")):  # incomplete content
+            return None
+        return LocalImage(
+            id=details["Id"],
+            layers=tuple(layers),
+            created=details.get("Created") or "",
+            size=details.get("Size") or 0,
+            os=details.get("Os") or "",
+            architecture=details.get("Architecture") or "",
+        )
+
+    async def count_shared_layers(self, layers: Sequence[str]) -> int:
+        """Return the length of the longest prefix of `layers` that a local image shares.
+
+        Each image is inspected only once.
+        """
+        images = (await self._client.request_checked("GET", "/images/json", query={"all": "1"})).json()
+        ids = {str(image["Id"]) for image in images}
+        for image_id in ids - self._layers.keys():
+            image = await self._inspect(image_id)
+            if image is not None:
+                self._layers[image_id] = image.layers
+        for image_id in self._layers.keys() - ids:
+            del self._layers[image_id]
+        return max(
+            (count_common_layers(layers, other_layers) for other_layers in self._layers.values()), default=0
+        )
+
+    # -- export ----------------------------------------------------------------------------------------------
+    async def save(self, image: LocalImage, *, skip_layers: int) -> AsyncGenerator[bytes, None]:
+        """Stream the image's archive, omitting the layers that the receiver already has."""
+        entries = await self._get_entry_names(image) if skip_layers else ()
+        # A layer can appear twice in an image. Omit it only if the receiver has every occurrence.
+        omitted = frozenset(entries[:skip_layers]) - frozenset(entries[skip_layers:])
+        tar_filter = TarFilter(lambda name: name not in omitted)
+        async with self._client.stream("GET", f"/images/{image.id}/get") as response:
+            while data := await response.read_chunk():
+                if block := tar_filter.feed(data):
+                    yield block
+
+    async def _get_entry_names(self, image: LocalImage) -> tuple[str, ...]:
+        """Return the archive entry names of the image's layers."""
+        if (await self._client.get_versions()).supports(
+            CONTENT_ADDRESSED_API_VERSION
+        ) and not await self._uses_containerd_store():
+            return tuple(f"blobs/sha256/{layer.removeprefix('sha256:')}" for layer in image.layers)
+        if image.id not in self._entries:
+            # Cache only the latest image; several nodes often request the same one.
+            self._entries = {image.id: await self._read_entry_names(image)}
+        return self._entries[image.id]
+
+    async def _read_entry_names(self, image: LocalImage) -> tuple[str, ...]:
+        """Read the entry names from the manifest, which requires exporting the whole archive."""
+        tar_filter, manifest_tar = TarFilter(lambda name: name == _MANIFEST), bytearray()
+        async with self._client.stream("GET", f"/images/{image.id}/get") as response:
+            while data := await response.read_chunk():
+                manifest_tar += tar_filter.feed(data)
+        with tarfile.open(fileobj=io.BytesIO(manifest_tar)) as archive:
+            manifest = archive.extractfile(_MANIFEST)
+            [entry] = json.load(manifest) if manifest is not None else [{}]
+        return tuple(entry.get("Layers") or ())
+
+    async def _uses_containerd_store(self) -> bool:
+        info = (await self._client.request_checked("GET", "/info")).json()
+        return any(_CONTAINERD_SNAPSHOTTER in pair for pair in info.get("DriverStatus") or ())
+
+    # -- import ----------------------------------------------------------------------------------------------
+    async def load(self, archive: AsyncIterator[bytes]) -> str:
+        """Stream an archive to the engine and return the loaded image's ID."""
+        return await post_archive(self._client, "/images/load", {"quiet": "1"}, archive, self._read_image_id)
+
+    async def import_layer(self, archive: AsyncIterator[bytes], name: str, label: str) -> None:
+        """Create an image from a tar archive of its files. `label` is KEY=VALUE."""
+        query = {"fromSrc": "-", "repo": name, "changes": f"LABEL {label}"}
+        await post_archive(self._client, "/images/create", query, archive, self._read_progress)
+
+    @staticmethod
+    async def _read_progress(response: StreamingResponse) -> str:
+        if response.head.status >= 400:
+            raise (await response.read_all()).error
+        text = ""
+        while line := await response.read_line():
+            failure = parse_progress_error(line)
+            if failure:
+                raise EngineError(failure)
+            text += _parse_stream_text(line)
+        return text
+
+    async def _read_image_id(self, response: StreamingResponse) -> str:
+        text = await self._read_progress(response)
+        image_id = _IMAGE_ID.search(text)
+        if image_id is None:
+            raise EngineError(
+                f"the engine did not report the ID of the loaded image: {text.strip() or 'empty response'}"
+            )
+        return image_id[0]
+
+    async def tag(self, image: LocalImage, name: str) -> None:
+        """Tag an image."""
+        repository, colon, tag = name.rpartition(":")
+        # No tag; any colon is part of the registry's host:port.
+        if not colon or "/" in tag:
+            repository, tag = name, "latest"
+        await self._client.request_checked(
+            "POST", f"/images/{quote_path_segment(image.id)}/tag", query={"repo": repository, "tag": tag}
+        )
+
+
+async def post_archive(
+    client: EngineClient,
+    path: str,
+    query: Mapping[str, str],
+    archive: AsyncIterator[bytes],
+    read: Callable[[StreamingResponse], Awaitable[T]],
+) -> T:
+    """Stream a request body, and read the response with `read`. The server may respond before the end."""
+    versions = await client.get_versions()
+    request = f"POST /v{versions.negotiated_version}{path}?{urlencode(query)} HTTP/1.1"
+    headers = [("Host", "docker"), ("Content-Type", "application/x-tar"), ("Transfer-Encoding", "chunked")]
+    # The client only sends buffered bodies, and an archive may not fit in memory.
+    connection = await client.connect()
+    connection.write(encode_head(request, headers))
+
+    async def receive() -> T:
+        return await read(await client.read_response(connection, method="POST"))
+
+    send_task = asyncio.ensure_future(_send_archive(connection, archive))
+    response_task = asyncio.ensure_future(receive())
+    try:
+        await asyncio.wait([send_task, response_task], return_when=asyncio.FIRST_COMPLETED)
+        # Prefer the sender's error, because the engine's error would only be a consequence of it.
+        if send_task.done():
+            send_task.result()
+        return await response_task
+    finally:
+        connection.abort()
+        await cancel_and_wait(send_task, response_task)
+
+
+async def _send_archive(connection: AsyncConnection, archive: AsyncIterator[bytes]) -> None:
+    """Send the archive with chunked transfer encoding."""
+    async for block in archive:  # if its source disconnects, the request must fail
+        try:
+            await connection.send(encode_chunk(block))
+        except PeerDisconnected:
+            return  # the engine stopped reading; its response has the reason
+    with suppress(PeerDisconnected):
+        connection.write(encode_chunk(b""))
+
+
+def _parse_stream_text(line: bytes) -> str:
+    """Return the `stream` field of a JSON progress message."""
+    try:
+        message: Any = json.loads(line)
+    except ValueError:
+        return ""
+    if not isinstance(message, dict):
+        return ""
+    return str(message.get("stream") or "")
+
+
+def count_common_layers(layers: Sequence[str], other_layers: Sequence[str]) -> int:
+    """Return the length of the common prefix of two layer lists."""
+    count = 0
+    for layer, other_layer in zip(layers, other_layers, strict=False):
+        if layer != other_layer:
+            break
+        count += 1
+    return count

@@ -1,0 +1,104 @@
+"""Image pulls and inspection through the Docker Engine API."""
+
+import asyncio
+import json
+import re
+from collections.abc import Mapping
+from typing import Any
+from urllib.parse import quote
+
+from worker.engines.docker.client import EngineClient
+from worker.engines.docker.responses import EngineApiError
+from worker.engines.image_pulls import ImagePresence
+
+_DIGEST = re.compile(r"@[a-z0-9]+:[0-9a-f]{32,}\Z")
+
+
+class DockerImages:
+    """Implements `worker.engines.image_pulls.ImageSource`."""
+
+    def __init__(self, client: EngineClient) -> None:
+        self._client = client
+
+    async def check_presence(self, image: str) -> ImagePresence:
+        """Check whether the image is present, and whether its registry could have a newer one."""
+        details = await inspect_image(self._client, image)
+        if details is None:
+            return ImagePresence.ABSENT
+        arch = (await self._client.get_versions()).arch
+        if is_pinned_reference(image, details, arch=arch):
+            return ImagePresence.PINNED
+        return ImagePresence.PRESENT
+
+    async def pull(self, image: str, *, registry_auth: str, response_timeout: float | None) -> None:
+        """Pull an image. `response_timeout` applies only until the registry first responds."""
+        headers = [("X-Registry-Auth", registry_auth)] if registry_auth else []
+        query = {"fromImage": image}
+        if not _has_tag_or_digest(image):
+            query["tag"] = "latest"
+        async with (
+            asyncio.timeout(response_timeout) as timeout,
+            self._client.stream("POST", "/images/create", query=query, headers=headers) as response,
+        ):
+            while line := await response.read_line():
+                timeout.reschedule(None)  # the registry responded; the download has no deadline
+                failure = parse_progress_error(line)
+                if failure:
+                    raise EngineApiError(404, failure)
+
+
+# -- image inspection ----------------------------------------------------------------------------------------
+async def inspect_image(
+    client: EngineClient, image: str, *, allow_incomplete: bool = False
+) -> dict[str, Any] | None:
+    """Return the image's inspect response, or None if the image is not present."""
+    try:
+        description: dict[str, Any] = (
+            await client.request_checked("GET", f"/images/{quote(image)}/json")
+        ).json()
+    except EngineApiError as error:
+        if error.status in (400, 404):  # 400: invalid reference, which the pull will report
+            return None
+        raise
+    # The containerd image store still lists images whose content was removed.
+    has_content = (description.get("RootFS") or {}).get("Type")
+    return description if has_content or allow_incomplete else None
+
+
+def parse_progress_error(line: bytes) -> str:
+    """Return the error in a JSON progress message, or an empty string.
+
+    Errors are reported in the stream because status 200 is sent before the outcome is known. Newer engines
+    omit the deprecated `error` field.
+    """
+    try:
+        progress = json.loads(line)
+    except ValueError:
+        return ""
+    if not isinstance(progress, dict):
+        return ""
+    detail = progress.get("errorDetail")
+    message = detail.get("message") if isinstance(detail, dict) else ""
+    fallback = "unknown error" if detail else ""
+    return str(message or progress.get("error") or fallback)
+
+
+def is_pinned_reference(image: str, details: Mapping[str, Any], *, arch: str) -> bool:
+    """Return True if `image` is an ID or digest, so that a pull cannot change the local image.
+
+    A digest can refer to a multi-platform index, so the local image must also match the engine's `arch`.
+    """
+    if _is_id_reference(image, str(details["Id"])):
+        return True
+    return _DIGEST.search(image) is not None and arch in ("", details.get("Architecture"))
+
+
+def _has_tag_or_digest(image: str) -> bool:
+    """Return True if the reference has a tag or digest. Without either, the engine would pull all tags."""
+    return "@" in image or ":" in image.rpartition("/")[2]
+
+
+def _is_id_reference(image: str, image_id: str) -> bool:
+    prefix, full_id = image.removeprefix("sha256:"), image_id.removeprefix("sha256:")
+    # A short name such as `cafe` could match an ID prefix by accident.
+    return len(prefix) >= 6 and full_id.startswith(prefix)
