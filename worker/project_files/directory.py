@@ -18,11 +18,11 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from shoal_common.api.stacks.project_files import (
-    DATABASE_MARKERS,
     HELD,
     Entry,
     get_parent,
     hash_block,
+    is_database_directory,
     read_blocks,
 )
 from shoal_common.system.confined_paths import format_descriptor_path, open_beneath
@@ -86,10 +86,10 @@ class VolumeDirectory:
         return ()
 
     def is_database(self, path: bytes) -> bool:
-        """Return True if the directory has a marker. Unlike the client's scan, this misses LevelDB."""
         with suppress(*_ABSENT), open_beneath(self._root, path) as descriptor:
-            return stat.S_ISDIR(os.fstat(descriptor).st_mode) and any(
-                _stat(descriptor, name) for name in DATABASE_MARKERS
+            return stat.S_ISDIR(os.fstat(descriptor).st_mode) and is_database_directory(
+                lambda name: _stat(descriptor, name),
+                lambda: os.listdir(os.fsencode(format_descriptor_path(descriptor))),
             )
         return False
 

@@ -32,7 +32,7 @@ OWNED, TRACKED, IGNORED, BINARY, HELD = 1, 2, 4, 8, 16
 """Flags of an entry: it belongs to the owner of the checkout; Git tracks it; Git ignores it; it is not text;
 it is a database or unreadable, and must not be copied into an existing volume.
 """
-DATABASE_MARKERS = frozenset(
+_DATABASE_MARKERS = frozenset(
     {
         *(b"PG_VERSION", b"ibdata1", b"aria_log_control", b"mysql.ibd", b"WiredTiger"),
         *(b"appendonly.aof.manifest", b"node.lock", b"schema.DAT", b"influxd.bolt", b"chunks_head"),
@@ -172,6 +172,18 @@ class Comparison(Value, frozen=True, kw_only=True):
     """Why the volume could not be compared."""
     code: str = ""
     can_retry: bool = False
+
+
+def is_database_directory(
+    contains: Callable[[bytes], object], list_names: Callable[[], Iterable[bytes]]
+) -> bool:
+    """Return True if a directory holds a database, given two ways to look at its names.
+
+    Only LevelDB, which has no fixed name that identifies it, requires a listing.
+    """
+    return any(map(contains, _DATABASE_MARKERS)) or (
+        bool(contains(b"CURRENT")) and any(name.startswith(b"MANIFEST-") for name in list_names())
+    )
 
 
 def get_parent(path: bytes) -> bytes:

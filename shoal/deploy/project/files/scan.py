@@ -21,7 +21,6 @@ from shoal.client.util.humanize import format_decimal_size
 from shoal.deploy.project.files.sources import format_project_path
 from shoal_common.api.stacks.project_files import (
     BINARY,
-    DATABASE_MARKERS,
     HELD,
     MAX_TREE_BYTES,
     MAX_TREE_ENTRIES,
@@ -29,6 +28,7 @@ from shoal_common.api.stacks.project_files import (
     Entries,
     Entry,
     hash_block,
+    is_database_directory,
     iter_ancestors,
     read_blocks,
 )
@@ -175,7 +175,7 @@ def _walk(tree: LocalTree, skipped: list[bytes]) -> Iterator[Entry]:
                 if not tree.is_live:
                     raise
                 names, held = [], HELD
-            if tree.is_writable and _is_database_listing(names):
+            if tree.is_writable and is_database_directory(set(names).__contains__, names.copy):
                 names, held = [] if tree.is_live else names, HELD
             if tree.is_writable and path.endswith(b"__pycache__"):
                 names = []  # both sides regenerate these, so they would always conflict
@@ -183,16 +183,6 @@ def _walk(tree: LocalTree, skipped: list[bytes]) -> Iterator[Entry]:
             is_mounted = (is_mounted and path not in tree.hidden) or path in tree.included
             children = (os.path.join(path, name) for name in names)
             pending += ((child, is_mounted, held) for child in children if is_mounted or child in needed)
-
-
-def _is_database_listing(names: Collection[bytes]) -> bool:
-    """Return True if a directory with these names is a database.
-
-    A node checks only the markers (`VolumeDirectory.is_database`). LevelDB has no fixed name that identifies
-    it, so recognizing it takes a listing, which the scan has anyway.
-    """
-    is_leveldb = b"CURRENT" in names and any(name.startswith(b"MANIFEST-") for name in names)
-    return is_leveldb or not DATABASE_MARKERS.isdisjoint(names)
 
 
 def _hash_file(tree: LocalTree, entry: Entry) -> Entry | None:

@@ -96,6 +96,14 @@ def test_databases_are_only_copied_into_a_new_volume(site):
     assert read(site.data) == seed | live | {"zone.db": "2"}
 
 
+def test_the_node_and_the_client_both_recognize_leveldb(site):
+    site.up({"readme": "1", "local/CURRENT": "1", "local/MANIFEST-000002": "1"})
+    before = read(site.data) | {"live/CURRENT": "c", "live/MANIFEST-000004": "c"}
+    write(site.data, before)
+    site.up({"live/notes": "2", "local/notes": "2", "plain/CURRENT": "2"})
+    assert read(site.data) == before | {"plain/CURRENT": "2"}
+
+
 def test_links_and_pipes_from_containers_are_not_followed(site, tmp_path):
     files = {"dir/edited": "1", "dir/deleted": "1", "file": "1", "pipe": "1"}
     site.up(files)
