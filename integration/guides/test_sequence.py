@@ -450,7 +450,7 @@ def test_rollback(site):
 
 def test_upgrade(site):
     """The new version is the installed client with an edited file."""
-    module = next(site.laptop.venv.glob("lib/*/site-packages/cluster/version.py"))
+    module = next(site.laptop.venv.glob("lib/*/site-packages/shoal_common/version.py"))
     with site.losing_no_request(site.place_order):
         with restarting_nothing(site):
             site.follow("upgrade.md", "--dry-run", {"pipx install --force .": f"echo '# New' >>{module}"})
@@ -458,7 +458,7 @@ def test_upgrade(site):
         site.shell("shoal stack rollback shop")
     site.version = "6"
     for name in site.nodes:
-        site.servers[name].run("grep '# New' /opt/shoal/lib/*/site-packages/cluster/version.py")
+        site.servers[name].run("grep '# New' /opt/shoal/lib/*/site-packages/shoal_common/version.py")
 
 
 def test_reboot(site):

@@ -149,7 +149,7 @@ def test_cluster_create_resumes_after_a_failure_and_an_interruption(site):
     assert one.run(f"/opt/shoal/bin/python -c '{build_id[1]}'") == shoal(*build_id, program="python").strip()
     assert one.run("cat /opt/shoal/lib/shoal-build-id") in output
     assert one.run(
-        "ls /opt/shoal/lib/*/site-packages/console/vendor/xterm.mjs /opt/shoal/share/doc/docs/index.md"
+        "ls /opt/shoal/lib/*/site-packages/shoal/console/vendor/xterm.mjs /opt/shoal/share/doc/docs/index.md"
     )
 
 
@@ -231,11 +231,11 @@ def test_node_add_leaves_a_member_of_another_cluster_alone_and_adds_it_as_a_mana
     two.run("systemctl start shoald </dev/null; shoal swarm leave --force")
     # Another build of the same version is replaced.
     two.run(
-        "echo old >/opt/shoal/lib/shoal-build-id; echo '#' >>$(ls /opt/shoal/lib/*/site-packages/cli/version.py)"
+        "echo old >/opt/shoal/lib/shoal-build-id; echo '#' >>$(ls /opt/shoal/lib/*/site-packages/shoal/cli/version.py)"
     )
     add = example("node add", 2, {"root@203.0.113.2": f"{SUDO_USER}@second"})
     assert says(shoal(*add), "ready as a manager")
     assert f"ssh://{SUDO_USER}@second" in shoal("context", "inspect")
     assert "Leader" in shoal("-H", f"ssh://{SUDO_USER}@second", "node", "ls")
-    assert two.run("tail -n 1 /opt/shoal/lib/*/site-packages/cli/version.py") != "#"
+    assert two.run("tail -n 1 /opt/shoal/lib/*/site-packages/shoal/cli/version.py") != "#"
     assert sorted(shoal("node", "ls", "--format", "{{.ManagerStatus}}").split()) == ["Leader", "Reachable"]

@@ -104,7 +104,7 @@ def install(server, venv, build_id, archive):
         sed -i 's|{venv}|/opt/shoal|' /opt/shoal/bin/shoal /opt/shoal/bin/shoald
         echo {build_id} >/opt/shoal/lib/shoal-build-id
         printf '[global]\\nno-index = true\\ncompile = false\\n' >/etc/pip.conf
-        sh /opt/shoal/lib/*/site-packages/client/provision/host_files/packaging/install.sh --units
+        sh /opt/shoal/lib/*/site-packages/shoal/client/provision/host_files/packaging/install.sh --units
         mkdir /etc/shoal
         echo '{{"team-hosts": ["unix:///run/team.sock"]}}' >/etc/shoal/daemon.json
         systemctl start shoald

@@ -229,7 +229,7 @@ def wait_for_balance(site: Site) -> None:
 
 def upgrade(site: Site) -> None:
     """The new version is the client's installation with an edited file."""
-    with next(site.shoal.venv.glob("lib/*/site-packages/cluster/version.py")).open("a") as file:
+    with next(site.shoal.venv.glob("lib/*/site-packages/shoal_common/version.py")).open("a") as file:
         file.write("# Another build.\n")
     tasks, daemons = site.collect(RUNNING), site.collect("systemctl show --value -p MainPID shoald")
     old_builds = site.collect("cat /opt/shoal/lib/shoal-build-id")
