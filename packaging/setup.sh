@@ -46,7 +46,7 @@ if [ ! -f "$stamp" ] || [ "$(cat "$stamp")" != "$wanted" ]; then
     # shellcheck disable=SC2086
     wait $downloads || true
     # For `python -m cli.main`, which a wheel gets from setup.py.
-    cp -r packaging/forwarding/cli "$(.venv/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')"
+    .venv/bin/python -c 'import shutil, site; shutil.copytree("packaging/forwarding/cli", site.getsitepackages()[0] + "/cli")'
     .venv/bin/python -c 'import grpc, msgspec, lmdb, uvloop, pytest, mypy'
     echo "$wanted" > "$stamp"
 fi

@@ -44,7 +44,7 @@ def test_defaults_are_those_of_the_code() -> None:
 
 
 def test_every_figure_is_described_and_no_other() -> None:
-    source = "".join(path.read_text() for path in (ROOT / "node_agent" / "api").glob("*metrics.py"))
+    source = "".join(path.read_text() for path in (ROOT / "node_agent" / "listeners").glob("*metrics.py"))
     exported = set(re.findall(r'"(shoal_\w+)"', source))
     assert named(METRICS_PAGE.split("## RPC transports\n")[0]) == exported
     assert ", ".join(LocalState) in METRICS_PAGE
@@ -53,7 +53,7 @@ def test_every_figure_is_described_and_no_other() -> None:
 def typed(text: str) -> list[list[str]]:
     """Return the arguments of each `shoald` command in inline code or a code block, without comments."""
     spans = re.findall(r"`shoald ([^`\n]+)`", text) + re.findall(
-        r"^(?: {4})*shoald (.+?)(?:  .*| [#>&|].*)?$", text, re.MULTILINE
+        r"^(?: {4})*shoald (?!=)(.+?)(?:  .*| [#>&|].*)?$", text, re.MULTILINE
     )
     # A subcommand that an f-string interpolates cannot be checked from the source text.
     return [span.replace("[", " ").replace("]", " ").split() for span in spans if not span.startswith("{")]

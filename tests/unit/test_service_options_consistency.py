@@ -8,7 +8,7 @@ import base64
 import importlib
 import json
 import re
-from pkgutil import iter_modules
+from pkgutil import walk_packages
 from typing import Any
 
 import msgspec
@@ -440,7 +440,7 @@ def test_every_option_is_held_against_the_others() -> None:
 def test_a_label_of_another_object_is_known_as_such() -> None:
     """People give it to a service, and would be told of labels that only sound alike."""
     modules = [
-        importlib.import_module(f"{api.__name__}.{found.name}") for found in iter_modules(api.__path__)
+        importlib.import_module(found.name) for found in walk_packages(api.__path__, f"{api.__name__}.")
     ]
     names = {value for module in modules for value in vars(module).values() if isinstance(value, str)}
     labels = {name for name in names if re.fullmatch(r"io\.shoal\.[a-z-]+", name)} - {ACME_RETRY_LABEL}

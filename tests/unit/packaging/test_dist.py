@@ -28,7 +28,7 @@ def test_package_data_and_host_files_must_be_in_the_wheel(load):
         "tests/test_a.py",
     ]
     wheel = {"shoal/console/server.py", f"{HOST_FILES_DIR}/docs/a.md"}
-    assert load("dist").find_missing_files(source, wheel) == ["shoal/console/vendor/xterm.mjs", "docs/b.md"]
+    assert load("dist").find_missing_files(source, wheel) == ["docs/b.md", "shoal/console/vendor/xterm.mjs"]
 
 
 def test_the_sbom_includes_javascript_and_code_compiled_into_wheels(load, tmp_path):

@@ -12,7 +12,7 @@ ROOT = Path(__file__).parents[3]
 CONFIG = ROOT / "packaging" / "jslint"
 EXEMPT = (CONFIG / "exempt.txt").read_text().splitlines()[1:]
 IMPORTS = "".join(
-    f'import "{file.removeprefix("console/page")}";\n'
+    f'import "{file.removeprefix("shoal/console/page")}";\n'
     for file in EXEMPT
     if file.startswith("shoal/console/page/")
 )

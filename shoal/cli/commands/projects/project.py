@@ -339,7 +339,7 @@ version = Command(
     ),
 )
 _LIFECYCLE, _IMAGES, _EXEC, _LOGS, _VIEWS = (
-    f"shoal.cli.commands.project_{part}" for part in ("lifecycle", "images", "exec", "logs", "views")
+    f"shoal.cli.commands.projects.project_{part}" for part in ("lifecycle", "images", "exec", "logs", "views")
 )
 group = CommandGroup(
     "project",

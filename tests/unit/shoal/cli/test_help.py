@@ -72,7 +72,7 @@ def test_examples_are_shown_and_parse_as_their_command(path):
 def test_an_integration_test_runs_every_example():
     calls = {
         (path, int(number))
-        for file in (ROOT / "integration").glob("test_*.py")
+        for file in (ROOT / "integration").rglob("test_*.py")
         for path, number in re.findall(r'\bexample\(\s*"([a-z -]+)",\s*(\d)', file.read_text())
     }
     assert calls == {(path, number + 1) for path, lines in EXAMPLES.items() for number in range(len(lines))}

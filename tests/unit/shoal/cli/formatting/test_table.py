@@ -56,7 +56,7 @@ LONG_CELLS = {
 def find_tables() -> Iterator[tuple[str, list[str]]]:
     """Yield the headers of every table that the CLI declares."""
     for package in (shoal.cli.commands, shoal.cli.views):
-        for module in pkgutil.iter_modules(package.__path__, f"{package.__name__}."):
+        for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             for name, value in vars(importlib.import_module(module.name)).items():
                 if isinstance(value, Listing):
                     yield f"{module.name}.{name}", [value.headers[field] for field in value.default_fields]
