@@ -14,7 +14,6 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi.control import admit
-from manager.diagnostics.checks.status import build_cluster_status
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from node_agent.docker_api.resources.stack_check import DeployRequest
 from node_agent.docker_api.resources.stack_deploys import build_deploy_commands
@@ -44,6 +43,7 @@ from shoal_common.api.states import Kind
 from shoal_common.http.protocol import Headers
 from testkit.assertions import GoldenTable, mentions, raises_code
 from testkit.snapshots import apply_changes
+from tests.remedies.admission import status
 from tests.unit.node_agent.docker_api.resources.plan_rig import stack_manifest
 
 GOLDEN = GoldenTable("gitops_messages")
@@ -231,7 +231,7 @@ def test_what_keeps_a_stack_from_following_is_a_problem_of_the_swarm() -> None:
         stack.gitops, rejected=Commit(id="c2" * 20), problem="a broken file", fetch_error="no answer"
     )
     told = replace(FIRST, stacks=FIRST.stacks.set("shop", replace(stack, gitops=following)))
-    found = [one for one in build_cluster_status(told, at=0).problems if one.kind is Kind.STACK]
+    found = [one for one in status(told, at=0).problems if one.kind is Kind.STACK]
     assert [(one.code, one.reason) for one in found] == [
         ("stack_sync_failed", "a broken file"),
         ("stack_repository_unreachable", "no answer"),
