@@ -23,11 +23,9 @@ from contextlib import nullcontext
 from functools import cache
 from pathlib import Path
 
-import shoal.cli
-import shoal.client
-import shoal.deploy
 import shoal_common.template
 import stack_specs
+from shoal import cli, client, deploy
 from shoal.cli.main import main
 from shoal_common.kernel.netns import enter_netns
 from testkit.waits import is_listening, wait_until
@@ -132,7 +130,7 @@ class _Server(socketserver.ForkingMixIn, socketserver.UnixStreamServer):
 
 
 def _serve(address: str, parent_pid: int) -> None:
-    for package in (shoal.cli, shoal.client, shoal.deploy, shoal_common.template, stack_specs):
+    for package in (cli, client, deploy, shoal_common.template, stack_specs):
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             importlib.import_module(module.name)
     gc.freeze()  # a collection in a child would copy the pages of all preloaded objects
