@@ -5,6 +5,7 @@ A canceled `loop.sock_accept` can leak a connection that it has already accepted
 
 import asyncio
 import socket
+from contextlib import suppress
 from typing import Any
 
 
@@ -33,4 +34,5 @@ async def wait_readable(*sockets: socket.socket) -> None:
         await ready.wait()
     finally:
         for sock in sockets:
-            loop.remove_reader(sock)
+            with suppress(ValueError):  # Its owner has removed the reader and closed it.
+                loop.remove_reader(sock)

@@ -96,6 +96,8 @@ class Relay(Generic[Key]):
             if sockets.get(key) is not listener:
                 if key in self._accept_tasks:
                     self._accept_tasks.pop(key).cancel()
+                    # uvloop keeps a socket open while it has a reader.
+                    asyncio.get_running_loop().remove_reader(listener)
                 del self._listeners[key]
                 listener.close()
         self._listeners.update(sockets)

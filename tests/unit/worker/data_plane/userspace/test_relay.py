@@ -5,8 +5,10 @@ chosen before.
 import asyncio
 import socket
 
+import uvloop
+
 from shoal_common.aio.supervise import background
-from worker.data_plane.userspace.relay import Client, Relay, Target
+from worker.data_plane.userspace.relay import Client, Relay, Target, select_ipv4_loopback
 
 
 async def test_those_on_their_way_are_waited_for_and_later_ones_are_not() -> None:
@@ -86,3 +88,19 @@ async def test_one_that_the_event_loop_has_just_accepted_is_on_its_way_too() -> 
             connection, _ = target.accept()  # BlockingIOError if it was not waited for
             connection.close()
             relay.serve({})
+
+
+def test_the_port_of_a_removed_listener_is_free_at_once() -> None:
+    async def move_listener() -> None:
+        relay = Relay(None, select_ipv4_loopback)
+        listener = socket.create_server(("127.0.0.1", 0))
+        listener.setblocking(False)
+        address = listener.getsockname()
+        async with background(relay.run):
+            relay.serve({1: listener})
+            await asyncio.sleep(0.01)
+            relay.serve({})
+            socket.create_server(address).close()
+            await asyncio.sleep(0.01)
+
+    uvloop.run(move_listener())
