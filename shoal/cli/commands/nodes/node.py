@@ -196,7 +196,9 @@ def _update(session: Session, parsed: ParsedArguments) -> None:
         follow_drain = partial(
             node_drain.follow_drain, session, node["ID"], parsed.args[0], affected, **options
         )
-    _submit_spec(session, node, spec)
+    # Attaching to a drain must not conflict with the command that changes it, such as one with --force.
+    if follow_drain is None or set(flags.names()) != {"detach"}:
+        _submit_spec(session, node, spec)
     for warning in _iter_label_warnings(flags.get_list("label-add")):
         session.warn(warning)
     if follow_drain is not None:
