@@ -81,7 +81,10 @@ def test_data_comes_back_from_the_repository_as_files_and_by_commands(
         what="the schedule has saved the volume",
     )
     manager.shoal("service", "update", "--detach", "--backup-schedule", "off", "ledger")
-    run(manager, "echo tuesday > /data/book; echo more > /data/more")
+    wait_until(
+        lambda: run(manager, "echo tuesday > /data/book; echo more > /data/more; echo written"),
+        what="the last scheduled backup no longer pauses the container",
+    )
     assert (
         manager.shoal(
             "volume", "restore", "--backup", backups[-1], "--node", other, "--force", "ledger"
