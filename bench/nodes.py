@@ -285,8 +285,9 @@ class Run:
         leader.kill()
         wait_until(write, what="a write succeeds", every=0.01)
         yield Measurement("nodes.writes_resume", "s", [time.monotonic() - start], target="<= 1")
-        leader.start()
+        leader.start(wait=False)
         _prioritize(leader.pid)
+        leader.wait_ready()
         time.sleep(15)  # a node that failed to reconnect loses its tasks only after a grace period
         yield Measurement("nodes.failover_restarts", "", [len(before - self._list_containers())], target="0")
 
