@@ -42,9 +42,11 @@ class Application(Echo):
     """Responds to /NNN with that status. /slow takes a second, /crash never responds, and /auth checks users.
 
     /hang waits until the proxy closes the connection, and /events pauses between two server-sent events.
+    /cut-length and /cut-chunked send a part of their body, and close the connection when `cuts` is released.
     """
 
     disable_nagle_algorithm = True
+    cuts = threading.Semaphore(0)
 
     def do_GET(self):  # noqa: N802
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
@@ -58,6 +60,15 @@ class Application(Echo):
             self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\ndata: 1\n\n")
             time.sleep(1.1)
             self.wfile.write(b"data: 2\n\n")
+            self.close_connection = True
+        elif self.path.startswith("/cut-"):
+            part = "x" * 0x1000
+            framing = {
+                "/cut-length": f"Content-Length: 100000\r\n\r\n{part}",
+                "/cut-chunked": f"Transfer-Encoding: chunked\r\n\r\n1000\r\n{part}\r\n",
+            }[self.path]
+            self.wfile.write(f"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\n{framing}".encode())
+            self.cuts.acquire(timeout=WAIT_TIMEOUT)
             self.close_connection = True
         elif self.path == "/auth":
             self.check_user(self.headers["X-User"])
@@ -304,6 +315,29 @@ async def test_canceled_http2_stream_is_counted_and_an_event_stream_is_not(host,
         lines = await read_log(monitor, "canceled")
     assert lines["app"] == [f"{host.address} GET tls/hang status=499 cause=canceled"]
     assert (await monitor.fetch_metrics())["app"].abandoned == 1
+
+
+async def test_response_that_is_cut_off_fails_at_the_client(host, proxy):
+    await serve(
+        proxy, tls=["app", "gzip"], app=site(APP, "app"), api=replace(site(API, "gzip"), compress=True)
+    )
+
+    def looks_complete(version, address):
+        flags = ("-sk", "--compressed", "--dump-header", "-", "--connect-to", f"::{host.address}:")
+        command = host.command("curl", *flags, version, f"https://{address}")
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as client:
+            status_line = client.stdout.readline()
+            Application.cuts.release()
+            body = client.stdout.read().partition("\n\n")[2]
+        assert (status_line.split()[1], body.strip("x")) == ("200", "")
+        return client.returncode == 0
+
+    addresses = ("app/cut-length", "app/cut-chunked", "gzip/cut-length", "gzip/cut-chunked")
+    cases = {(version, address) for version in ("--http1.1", "--http2") for address in addresses}
+    if re.search(r"version 2\.", host.run("haproxy", "-v")):
+        # A documented limit: it ends the stream normally, so only a declared length reveals the loss.
+        cases -= {("--http2", address) for address in addresses[1:]}
+    assert [case for case in sorted(cases) if looks_complete(*case)] == []
 
 
 async def test_client_that_half_closes_gets_its_response(host, proxy):
