@@ -53,7 +53,7 @@ class Loader:
         self._directory = directory
         self._layers: dict[str, list[Layer]] = {}
         self.sources: dict[str, bytes] = {}
-        """Content of each file read, by display name."""
+        """Content of each file read, by the path that it was read from."""
         self.relative_binds: dict[str, str] = {}
         self.source_map = SourceMap()
         self.unset = UnsetVariables({})
@@ -79,8 +79,8 @@ class Loader:
         # Many services may extend from the same file.
         if path not in self._layers:
             name = "standard input" if path == "-" else path.removeprefix(f"{self._directory}/")
-            self.sources[name] = read_compose_file(path, name, self._files)
-            self._layers[path] = list(document.parse_layers(name, self.sources[name]))
+            self.sources[path] = read_compose_file(path, name, self._files)
+            self._layers[path] = list(document.parse_layers(name, self.sources[path]))
         return self._layers[path]
 
     @contextmanager

@@ -25,7 +25,7 @@ class Project(msgspec.Struct, frozen=True, kw_only=True):
     directory: str
     """Absolute path of the project directory."""
     sources: dict[str, bytes]
-    """Contents of the Compose files, by file name."""
+    """Contents of the Compose files, by path relative to the project directory."""
     environment: Mapping[str, str]
     """Variables available for interpolation, from the process environment and `.env`."""
     warnings: tuple[str, ...]

@@ -62,7 +62,10 @@ def read_project(options: ProjectOptions, *, files: FileReader, env: Mapping[str
         model=model,
         disabled=disabled,
         directory=project_files.directory.path,
-        sources=loader.sources,
+        sources={
+            _name_source(path, project_files.directory.path, cwd): source
+            for path, source in loader.sources.items()
+        },
         environment=variables,
         warnings=(*project_files.warnings, *loader.unset.format_warnings()),
         origins=loader.source_map,
@@ -71,6 +74,11 @@ def read_project(options: ProjectOptions, *, files: FileReader, env: Mapping[str
             options.name or project_files.env.get("COMPOSE_PROJECT_NAME") or content.get("name")
         ),
     )
+
+
+def _name_source(path: str, directory: str, cwd: str) -> str:
+    """Return a name for a Compose file that depends on neither the working directory nor the checkout."""
+    return "standard input" if path == "-" else posixpath.relpath(posixpath.join(cwd, path), directory)
 
 
 def read_project_name(options: ProjectOptions, *, files: FileReader, env: Mapping[str, str], cwd: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import posixpath
 from collections.abc import Mapping
 
 from stack_specs.compose.files import ProjectOptions
@@ -14,17 +15,21 @@ FOLDER = "/srv/shop"
 class MemoryFiles:
     """Files by their path, relative to the project's folder."""
 
-    def __init__(self, files: Mapping[str, str | bytes]) -> None:
+    def __init__(self, files: Mapping[str, str | bytes], cwd: str = FOLDER) -> None:
+        self._cwd = cwd
         self._files = {f"{FOLDER}/{name}" if name[0] != "/" else name: text for name, text in files.items()}
 
     def read(self, path: str) -> bytes:
-        content = self._files.get(path if path[0] == "/" else f"{FOLDER}/{path}")
+        content = self._files.get(self._resolve(path))
         if content is None:
             raise FileNotFoundError(2, "No such file or directory", path)
         return content if isinstance(content, bytes) else content.encode()
 
     def is_file(self, path: str) -> bool:
-        return (path if path[0] == "/" else f"{FOLDER}/{path}") in self._files
+        return self._resolve(path) in self._files
+
+    def _resolve(self, path: str) -> str:
+        return path if path[0] == "/" else posixpath.normpath(posixpath.join(self._cwd, path))
 
 
 def project(

@@ -150,3 +150,25 @@ def test_a_name_is_inferred_only_from_the_directory() -> None:
 def test_option_directly_under_a_service_points_to_x_shoal(key: str) -> None:
     with pytest.raises((FieldError, StackError), match=f"x-shoal: {{{key}: "):
         project(f"services:\n  web: {{image: x, {key}: true}}")
+
+
+@pytest.mark.parametrize(
+    ("cwd", "prefix"),
+    [("/a/deploy", "./"), ("/a", "deploy/"), ("/b/web", "../deploy/"), ("/", "/b/deploy/")],
+)
+def test_source_text_is_the_same_from_every_directory_and_checkout(cwd: str, prefix: str) -> None:
+    """The cluster stores this text, so any difference would be a new revision."""
+    texts = {
+        "deploy/compose.yaml": "include: [../db.yaml]",
+        "deploy/compose.override.yaml": "services: {web: {image: a}}",
+        "db.yaml": "services: {db: {image: b}}",
+    }
+    checkouts = {f"{root}/{name}": text for root in ("/a", "/b") for name, text in texts.items()}
+
+    def read_text(directory: str, *paths: str) -> str:
+        files = MemoryFiles(checkouts, cwd=directory)
+        return read_project(ProjectOptions(files=paths), files=files, env={}, cwd=directory).source_text()
+
+    expected = read_text("/a/deploy")
+    assert read_text(cwd, f"{prefix}compose.yaml", f"{prefix}compose.override.yaml") == expected
+    assert re.findall("# (.+)", expected) == ["compose.yaml", "compose.override.yaml", "../db.yaml"]
