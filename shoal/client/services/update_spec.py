@@ -313,7 +313,8 @@ def is_credential(reference: Mapping[str, Any]) -> bool:
 def merge_mounts(current: Sequence[Spec], added: Sequence[Spec], removed: Sequence[str]) -> list[Spec]:
     """Apply --mount-add and --mount-rm, matching mounts by target.
 
-    An added mount replaces an existing one. Raises CliError if two added mounts have the same target.
+    Removals apply first, and an added mount replaces an existing one. Raises CliError if two added mounts
+    have the same target.
     """
     by_target: dict[str, Spec] = {}
     for mount in added:
@@ -321,9 +322,11 @@ def merge_mounts(current: Sequence[Spec], added: Sequence[Spec], removed: Sequen
             raise CliError(f"duplicate mount target: {mount['Target']}")
         by_target[mount["Target"]] = mount
     for mount in current:
-        by_target.setdefault(mount["Target"], mount)
-    remaining = [mount for target, mount in by_target.items() if target not in removed]
-    return sorted(remaining, key=lambda mount: (str(mount.get("Source") or ""), str(mount["Target"])))
+        if mount["Target"] not in removed:
+            by_target.setdefault(mount["Target"], mount)
+    return sorted(
+        by_target.values(), key=lambda mount: (str(mount.get("Source") or ""), str(mount["Target"]))
+    )
 
 
 def merge_hosts(current: Sequence[str], added: Sequence[str], removed: Sequence[str]) -> list[str]:
@@ -346,10 +349,10 @@ def merge_hosts(current: Sequence[str], added: Sequence[str], removed: Sequence[
 
 
 def merge_ports(current: Sequence[Spec], added: Sequence[Spec], removed: Sequence[Spec]) -> list[Spec]:
-    """Apply --publish-add and --publish-rm with the Docker CLI's semantics.
+    """Apply --publish-add and --publish-rm. Removals apply first.
 
-    Removals match on target port, protocol and mode, so `--publish-rm 80` refers to the container port. A
-    port that the service already publishes is not added again, even if the same command removes it.
+    They match on target port, protocol and mode, so `--publish-rm 80` refers to the container port. Unlike
+    in the Docker CLI, `--publish-rm 8081:80` leaves 8080:80 alone.
     """
 
     def get_target(port: Spec) -> tuple[Any, ...]:
@@ -362,15 +365,16 @@ def merge_ports(current: Sequence[Spec], added: Sequence[Spec], removed: Sequenc
         published, target, protocol, mode = get_key(port)
         return f"{published}:{target}/{protocol}/{mode}"
 
-    existing_keys = {get_key(port) for port in current}
-    removed_targets = {get_target(port) for port in removed}
-    ports = {get_key(port): port for port in current if get_target(port) not in removed_targets}
+    def matches(port: Spec, removal: Spec) -> bool:
+        # The spec has no number for a port that the managers assigned.
+        numbers = {port.get("PublishedPort"), removal.get("PublishedPort")} - {None, 0}
+        return get_target(port) == get_target(removal) and len(numbers) < 2
+
+    ports = {get_key(port): port for port in current if not any(matches(port, entry) for entry in removed)}
     for port in added:
         key = get_key(port)
-        if key not in existing_keys:
-            ports.setdefault(key, port)
-        elif key in ports and ports[key].get("HostIP") != port.get("HostIP"):
-            ports[key] = port  # HostIP is a Shoal extension, so there is no Docker behavior to match
+        if key not in ports or ports[key].get("HostIP") != port.get("HostIP"):
+            ports[key] = port
     # The Docker CLI sorts ports lexicographically.
     return sorted(ports.values(), key=format_port)
 

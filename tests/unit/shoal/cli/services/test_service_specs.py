@@ -129,6 +129,34 @@ def test_update_posts_what_docker_posts(row: dict[str, Any]) -> None:
     check(row, made)
 
 
+@pytest.mark.parametrize(
+    ("line", "remaining"),
+    [
+        ("--publish-rm 8081:80", [8080]),
+        ("--publish-rm published=8081,target=80", [8080]),
+        ("--publish-rm 8082:80", [8080, 8081]),
+        ("--publish-rm 80", []),
+        ("--publish-rm 80 --publish-add 8080:80", [8080]),
+    ],
+)
+def test_an_update_removes_only_the_ports_that_it_names(line: str, remaining: list[int]) -> None:
+    base = {"EndpointSpec": {"Ports": [{"PublishedPort": port, "TargetPort": 80} for port in (8080, 8081)]}}
+    flags = flags_of(update, [*line.split(), "web"], interspersed=True).flags
+    spec = update_spec.apply_update_flags(base, flags, resolved_ids=KNOWN)
+    assert [port["PublishedPort"] for port in spec["EndpointSpec"]["Ports"]] == remaining
+
+
+def test_an_assigned_port_can_be_removed_by_its_number() -> None:
+    assert (
+        update_spec.merge_ports([{"TargetPort": 80}], [], [{"PublishedPort": 30000, "TargetPort": 80}]) == []
+    )
+
+
+def test_a_mount_that_one_update_removes_and_adds_is_replaced() -> None:
+    old, new = ({"Source": source, "Target": "/data"} for source in ("old", "new"))
+    assert update_spec.merge_mounts([old], [new], ["/data"]) == [new]
+
+
 def test_options_for_no_logging_driver_are_told_to_do_nothing() -> None:
     """As with Docker, which says nothing of it."""
     told = [
