@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+import socket
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -28,7 +29,7 @@ OWN = ("--node-generic-resource", "card=c1")
 
 
 @pytest.fixture(scope="module")
-def manager(archive: Path) -> Iterator[Daemon]:
+def cluster(archive: Path) -> Iterator[Cluster]:
     if reason := engine_skip_reason():
         pytest.skip(reason)
     folder = Path(tempfile.mkdtemp(prefix="shoal-orchestration-"))
@@ -39,8 +40,13 @@ def manager(archive: Path) -> Iterator[Daemon]:
             lambda: len([one for one in first.get("/nodes") if one["Status"]["State"] == "ready"]) == 3,
             what="three nodes are ready",
         )
-        yield first
+        yield running
     shutil.rmtree(folder, ignore_errors=True)
+
+
+@pytest.fixture(scope="module")
+def manager(cluster: Cluster) -> Daemon:
+    return cluster.daemons["m1"]
 
 
 def create(manager: Daemon, name: str, *flags: str, command: tuple[str, ...] = SLEEP) -> None:
@@ -102,6 +108,30 @@ def test_a_port_is_published_on_one_address_whatever_other_clients_do_to_the_ser
     manager.shoal("service", "update", "--detach", "--publish-add", "8480:80", "near")
     wait_until(lambda: "0.0.0.0:8480" in bound(), what="it is open")
     manager.shoal("service", "rm", "near")
+
+
+def test_ports_that_a_running_task_gains_answer_on_other_nodes_and_are_removed_singly(
+    cluster: Cluster, manager: Daemon
+) -> None:
+    server = ("sh", "-c", "echo hello > /tmp/index.html; exec httpd -f -p 80 -h /tmp")
+    create(manager, "late", "--constraint", "node.hostname==w1", command=server)
+    (task,) = manager.wait_running("late", 1)
+    client = cluster.client()  # a node masquerades its own connections, which hides a wrong return path
+
+    def answers(port: int) -> bool:
+        with client.inside(), socket.socket() as connection:
+            connection.settimeout(5)
+            if connection.connect_ex((manager.address, port)):
+                return False
+            connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
+            return b" 200 " in connection.recv(100)
+
+    manager.shoal("service", "update", "-d", "--publish-add", "8481:80", "--publish-add", "8482:80", "late")
+    wait_until(lambda: answers(8481) and answers(8482), what="both ports answer")
+    manager.shoal("service", "update", "-d", "--publish-rm", "8482:80", "late")
+    wait_until(lambda: not answers(8482) and answers(8481), what="only the other port answers")
+    assert [running["ID"] for running in manager.tasks("late")] == [task["ID"]]
+    manager.shoal("service", "rm", "late")
 
 
 def places(manager: Daemon, service: str) -> Counter[str]:

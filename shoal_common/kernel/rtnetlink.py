@@ -541,6 +541,20 @@ class RoutingRule(Value, frozen=True, kw_only=True, order=True):
         )
 
 
+def add_source_rule(address: str, *, table: int, priority: int) -> NetlinkRequest:
+    """Build a request for a rule that routes the packets from an IPv4 address with `table`."""
+    header = _RTMSG.pack(socket.AF_INET, 0, 32, 0, 0, 0, 0, RuleAction.LOOKUP, 0)
+    # FRA_SRC, FRA_PRIORITY and FRA_TABLE.
+    body = header + pack_attribute(2, socket.inet_aton(address)) + pack_u32(6, priority) + pack_u32(15, table)
+    return NetlinkRequest(
+        _NEWRULE,
+        CREATE | EXCLUSIVE,
+        body,
+        description=f"add rule for source {address}",
+        ignored_errnos=(errno.EEXIST,),
+    )
+
+
 def list_routing_rules(
     netlink: Netlink, priorities: Container[int], family: int = socket.AF_INET
 ) -> list[RoutingRule]:

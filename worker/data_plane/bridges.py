@@ -54,6 +54,9 @@ class HostInterfaces(Protocol):
     async def remove_interfaces(self, pid: int, addresses: Collection[str]) -> None:
         """Remove the interfaces with these addresses from the process's namespace. Raises OSError."""
 
+    async def route_replies(self, pid: int, address: str, gateway: str) -> None:
+        """Send the packets from `address` in the process's namespace through `gateway`. Raises OSError."""
+
     async def set_derived_macs(self, pid: int, addresses: Collection[str]) -> None:
         """Set the MAC addresses that other nodes expect on interfaces in the process's namespace.
 
@@ -316,6 +319,18 @@ class BridgeManager:
         The container may have been adopted from Docker Swarm or disconnected by an administrator. Interfaces
         of networks that no longer exist are removed first. Raises EngineError or OSError.
         """
+        container = await self._connect_missing(container, desired)
+        # A task that started without published ports keeps its default route and its connections on the
+        # engine's bridge, where replies would not be routed back to the node that the client connected to.
+        address, gateway = container.addresses.get(GATEWAY_BRIDGE), self.gateways.get(GATEWAY_BRIDGE)
+        has_other_networks = container.addresses.keys() - {network.name for network in desired}
+        if address and gateway and has_other_networks and container.pid:
+            await self._host.route_replies(container.pid, address, gateway)
+        return container
+
+    async def _connect_missing(
+        self, container: ContainerState, desired: Sequence[EngineNetwork]
+    ) -> ContainerState:
         missing = [network for network in desired if network.name not in container.addresses]
         if not missing or not container.pid:
             return container

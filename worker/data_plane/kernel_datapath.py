@@ -28,7 +28,7 @@ from worker.data_plane.datapath import DNS_UNAVAILABLE_PREFIX, ReconcileResult
 from worker.data_plane.dns.client import DnsServerClient
 from worker.data_plane.kernel.change_monitor import ChangeMonitor
 from worker.data_plane.kernel.host_firewall import HostFirewallReport
-from worker.data_plane.kernel.interfaces import remove_interfaces_by_address
+from worker.data_plane.kernel.interfaces import remove_interfaces_by_address, route_replies
 from worker.data_plane.kernel.port_reservations import PortReservations
 from worker.data_plane.kernel.reconcile import NODES_UNKNOWN, KernelReconciler, KernelResult
 from worker.data_plane.plan.desired import EMPTY_KERNEL_PLAN, KernelPlan, build_kernel_plan
@@ -220,6 +220,9 @@ class KernelDatapath:
 
     async def remove_interfaces(self, pid: int, addresses: Collection[str]) -> None:
         await self._run_in_worker(lambda _: remove_interfaces_by_address(pid, addresses))
+
+    async def route_replies(self, pid: int, address: str, gateway: str) -> None:
+        await self._run_in_worker(lambda _: route_replies(pid, address, gateway))
 
     async def set_derived_macs(self, pid: int, addresses: Collection[str]) -> None:
         await self._run_in_worker(lambda kernel: kernel.set_mac_addresses(pid, addresses))

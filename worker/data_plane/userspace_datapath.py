@@ -115,6 +115,9 @@ class UserspaceDatapath:
     async def remove_interfaces(self, pid: int, addresses: Collection[str]) -> None:
         """No-op: only the engine enters task namespaces."""
 
+    async def route_replies(self, pid: int, address: str, gateway: str) -> None:
+        """No-op: the proxy connects to tasks from their own subnet."""
+
     async def set_derived_macs(self, pid: int, addresses: Collection[str]) -> None:
         """No-op: other nodes never address this node's tasks by MAC."""
 

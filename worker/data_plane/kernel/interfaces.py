@@ -16,6 +16,8 @@ from shoal_common.kernel.netlink import Netlink
 from shoal_common.kernel.netns import enter_netns, get_netns_path, read_netns_inode
 from shoal_common.kernel.rtnetlink import (
     Link,
+    add_default_route,
+    add_source_rule,
     delete_link,
     list_ipv4_addresses,
     list_links,
@@ -23,6 +25,8 @@ from shoal_common.kernel.rtnetlink import (
 )
 from worker.data_plane.plan.object_names import derive_mac
 
+_REPLY_TABLE, _REPLY_PRIORITY = 0x53480000, 5348
+"""The routing table and rule priority of `route_replies`, inside a task's namespace."""
 _IPV4_CONF, _IPV6_CONF = Path("/proc/sys/net/ipv4/conf"), Path("/proc/sys/net/ipv6/conf")
 
 
@@ -72,6 +76,18 @@ def disable_route_localnet(pid: int, ips: Collection[str]) -> None:
 def remove_interfaces_by_address(pid: int, ips: Collection[str]) -> None:
     """Delete the interfaces with these IP addresses from the process's namespace. Raises OSError."""
     _for_each_interface(pid, ips, _remove)
+
+
+def route_replies(pid: int, ip: str, gateway: str) -> None:
+    """Send the packets from `ip` through `gateway`, whatever the default route is. Raises OSError."""
+
+    def add_route(netlink: Netlink, link: Link, address: str) -> None:
+        netlink.execute(
+            add_default_route(_REPLY_TABLE, gateway=gateway, device=link.index),
+            add_source_rule(address, table=_REPLY_TABLE, priority=_REPLY_PRIORITY),
+        )
+
+    _for_each_interface(pid, (ip,), add_route)
 
 
 def _for_each_interface(pid: int, ips: Collection[str], action: Callable[[Netlink, Link, str], None]) -> int:

@@ -70,6 +70,9 @@ class FakeDatapath:
     async def remove_interfaces(self, pid: int, addresses: Collection[str]) -> None:
         self.removed |= set(addresses)
 
+    async def route_replies(self, pid: int, address: str, gateway: str) -> None:
+        return
+
     async def set_derived_macs(self, pid: int, addresses: Collection[str]) -> None:
         return
 
