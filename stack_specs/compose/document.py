@@ -26,6 +26,9 @@ class Layer(NamedTuple):
 
     def apply_resets(self, value: Value, path: KeyPath = ()) -> Value:
         """Remove this layer's reset paths from the value built by earlier documents."""
+        if self.removed and isinstance(value, list):
+            # An earlier file may use the list form of a mapping, and merging converts mappings to that form.
+            return [item for item in value if (*path, _get_entry_name(item, path)) not in self.removed]
         if not self.removed or not isinstance(value, dict):
             return value
         return {
@@ -33,6 +36,14 @@ class Layer(NamedTuple):
             for key, child in value.items()
             if (*path, key) not in self.removed
         }
+
+
+def _get_entry_name(item: Value, path: KeyPath) -> str | None:
+    """Return the key that an item such as NAME=VALUE would have if the list at `path` were a mapping."""
+    if not isinstance(item, str):
+        return None
+    name = item.partition("=")[0]
+    return name.partition(":")[0] if path[-1:] == ("extra_hosts",) else name
 
 
 def parse_layers(name: str, source: bytes) -> Iterator[Layer]:

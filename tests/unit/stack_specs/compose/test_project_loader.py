@@ -172,3 +172,23 @@ def test_source_text_is_the_same_from_every_directory_and_checkout(cwd: str, pre
     expected = read_text("/a/deploy")
     assert read_text(cwd, f"{prefix}compose.yaml", f"{prefix}compose.override.yaml") == expected
     assert re.findall("# (.+)", expected) == ["compose.yaml", "compose.override.yaml", "../db.yaml"]
+
+
+@pytest.mark.parametrize("first", ["[ONE=1, 'KEEP:X=k']", "{ONE: 1, 'KEEP:X': k}"])
+@pytest.mark.parametrize("key", ["environment", "labels", "sysctls", "annotations"])
+def test_reset_removes_an_entry_in_any_form_and_from_any_file(key: str, first: str) -> None:
+    texts = (first, "{TWO: 2}", "{ONE: !reset null, TWO: !reset null, KEEP: !reset null}")
+    documents = [f"services: {{web: {{image: a, {key}: {text}}}}}" for text in texts]
+    assert getattr(project("\n---\n".join(documents)).model.services["web"], key) == {"KEEP:X": "k"}
+
+
+def test_reset_removes_an_entry_from_an_inherited_list() -> None:
+    services = project("""
+        services:
+          db: {image: a}
+          base: {image: a, depends_on: [db], extra_hosts: ["old:::1", "kept=10.0.0.1"]}
+          web: {extends: base, depends_on: {db: !reset null}, extra_hosts: {old: !reset null}}
+          same: {image: a, extra_hosts: ["kept=10.0.0.1"]}
+    """).model.services
+    assert not services["web"].depends_on
+    assert services["web"].extra_hosts == services["same"].extra_hosts
