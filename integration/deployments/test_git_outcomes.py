@@ -172,7 +172,7 @@ def test_submodule_is_reported_until_its_files_are_committed(site):
     repository.git("update-index", "--add", "--cacheinfo", f"160000,{'1' * 40},theme")
     site.commit("v1", volumes=mount)
     assert "submodule theme" in site.deploy(1)
-    for source, code in (("theme/version", 1), (".", 0)):
+    for source, code in (("theme/version", 1), (".", 1), ("Dockerfile", 0)):
         (repository.tree / "Dockerfile").write_text(f"FROM shoal-lab\nCOPY {source} /site\n")
         site.commit("v1", image="localhost/site", build=".")
         assert "submodule theme" in site.sync(code)

@@ -1,4 +1,4 @@
-"""Finds and replaces the images that a Dockerfile uses. Pure.
+"""Finds and replaces the images that a Dockerfile uses, and finds the files that it uses. Pure.
 
 An image appears in `FROM`, `COPY --from` and `RUN --mount=from=`. Variables in `FROM` are expanded with the
 arguments that are declared before the first stage.
@@ -6,8 +6,10 @@ arguments that are declared before the first stage.
 
 from __future__ import annotations
 
+import posixpath
 import re
 from collections.abc import Callable, Iterator, Mapping
+from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 _ESCAPE_DIRECTIVE = re.compile(r"(?i)(?:#.*=.*\n)*?#\s*escape\s*=\s*`")
@@ -54,6 +56,32 @@ def replace_images(text: str, build_args: Mapping[str, str | None], find: Callab
         if replacement := find(image):
             text = text[:start] + replacement + text[end:]
     return text
+
+
+def uses_directory(text: str, directory: str) -> bool:
+    """Return True if the Dockerfile may copy or mount any part of a directory of its context."""
+    for source in _iter_context_sources(text):
+        patterns = posixpath.normpath(f"/{_VARIABLE.sub('*', source).lstrip('/')}").split("/")
+        if all(map(fnmatchcase, directory.split("/"), filter(None, patterns))):
+            return True
+    return False
+
+
+def _iter_context_sources(text: str) -> Iterator[str]:
+    """Yield the patterns that `COPY`, `ADD` and the bind mounts of `RUN` read from the context."""
+    for _, line in _iter_instructions(text):
+        if not (match := _INSTRUCTION.match(line)):
+            continue
+        keyword, arguments = match[1].upper(), line[match.start(3) :]
+        if keyword in ("COPY", "ADD") and not _FROM_OPTION.search(match[2]):
+            is_json = re.match(r'\[\s*"', arguments)
+            words = re.findall('"([^"]*)"', arguments) if is_json else arguments.split()
+            yield from (word.strip("\"'") for word in words[:-1])
+        elif keyword == "RUN":
+            for mount in re.findall(r"--mount=(\S+)", re.sub("[\"']", "", match[2])):
+                options = dict(re.findall("([^,=]+)=([^,]*)", mount))
+                if options.get("type", "bind") == "bind" and "from" not in options:
+                    yield options.get("source") or options.get("src") or "."
 
 
 def _iter_instructions(text: str) -> Iterator[tuple[int, str]]:

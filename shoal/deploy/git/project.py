@@ -20,7 +20,8 @@ import msgspec
 from msgspec.structs import replace
 
 from shoal.client.archive.tar import extract_tar
-from shoal.client.builder.context import is_remote_context
+from shoal.client.builder.context import is_remote_context, read_dockerignore
+from shoal.client.builder.dockerfile import uses_directory
 from shoal.client.context import ClientContext
 from shoal.client.errors import ApiError, CliError, DaemonUnavailable
 from shoal.deploy.git.files import CHECKOUT_DIRECTORY, RepositoryFiles
@@ -28,8 +29,10 @@ from shoal.deploy.git.messages import PrepareJob, RenderJob
 from shoal.deploy.manifest import Location
 from shoal.deploy.pending import RenderedStack
 from shoal.deploy.project import build, built_images
+from shoal.deploy.project.build_flags import read_dockerfile
 from shoal.deploy.project.build_tags import Holds, has_build_tag
 from shoal.deploy.project.files.resolve import Selection, prepare_files
+from shoal.deploy.project.files.sources import Checkout
 from shoal.deploy.project.published_images import use_published_images
 from shoal.deploy.project.relative_binds import check_relative_binds
 from shoal.deploy.project.render import COMPOSE_POLICIES, UpOptions, render_project
@@ -196,23 +199,49 @@ def build_commit_project(
 
 
 def check_submodules(project: Project, root: str, submodules: Sequence[str]) -> list[str]:
-    """Reject a mount or build context in a submodule. Return warnings for those that only contain one."""
-    warnings = []
-    for name, service in project.model.services.items():
-        paths = [("volumes", mount.source) for mount in bind_mounts(service)]
-        if service.build is not None:
-            contexts = (service.build.context, *service.build.additional_contexts.values())
-            dockerfile = os.path.join(service.build.context, service.build.dockerfile)
-            paths += [("build", path) for path in (*contexts, dockerfile) if os.path.isabs(path)]
-        for (key, path), submodule in product(paths, submodules):
-            used, missing = os.path.realpath(path), os.path.join(root, submodule)
-            problem = f"Git submodule {submodule} is not fetched"
-            if is_subpath(used, missing):
-                error = FieldError(("services", name, key), problem, "commit its files directly")
-                raise CliError(str(project.locate_error(error)))
-            if is_subpath(missing, used) and is_subpath(used, root):
-                warnings.append(f"{problem}, so its directory is empty in services.{name}.{key}")
+    """Reject a mount or build that would lack a submodule's files. Raises CliError.
+
+    Returns warnings for submodules in a build context that the Dockerfile does not appear to use.
+    """
+    try:
+        warnings = [
+            warning
+            for name, submodule in product(project.model.services, submodules)
+            for warning in _check_submodule(project, name, root, submodule)
+        ]
+    except FieldError as error:
+        raise CliError(str(project.locate_error(error))) from error
     return [*dict.fromkeys(warnings)]
+
+
+def _check_submodule(project: Project, name: str, root: str, submodule: str) -> Iterator[str]:
+    """Yield the warnings for one service and submodule. Raises FieldError."""
+    service, missing = project.model.services[name], os.path.join(root, submodule)
+    problem, remedy = f"Git submodule {submodule} is not fetched", "commit its files directly"
+    paths = [("volumes", mount.source) for mount in bind_mounts(service)]
+    settings = service.build or Build()
+    dockerfile = os.path.join(settings.context, settings.dockerfile)
+    if service.build is not None:
+        sources = (settings.context, *settings.additional_contexts.values(), dockerfile)
+        paths += [("build", path) for path in sources if os.path.isabs(path)]
+    for key, path in paths:
+        used = os.path.realpath(path)
+        if is_subpath(used, missing):
+            raise FieldError(("services", name, key), problem, remedy)
+        if not (is_subpath(missing, used) and is_subpath(used, root)):
+            continue
+        entry, is_context = os.path.relpath(missing, used), (key, path) == ("build", settings.context)
+        if key == "volumes":
+            ignored, where = Checkout(project, root).exclusions, "x-shoal.exclude"
+            entry = os.path.relpath(os.path.join(path, entry), project.directory)
+        else:
+            ignored, where = read_dockerignore(used, dockerfile if is_context else ""), ".dockerignore"
+        if ignored and ignored.is_excluded(entry) and not ignored.may_include_descendants(entry):
+            continue
+        if not is_context or uses_directory(read_dockerfile(settings), entry):
+            hint = f"{remedy}, or add {entry} to {where} if the service does not need it"
+            raise FieldError(("services", name, key), problem, hint)
+        yield f"{problem}, so its directory is empty in services.{name}.{key}"
 
 
 def check_builds(project: Project, root: str) -> None:

@@ -76,8 +76,42 @@ def test_directories_that_overlap_a_submodule_are_reported():
     for keys in ("volumes: ['./theme/css:/a']", "build: theme", "build: {additional_contexts: {a: ./theme}}"):
         with pytest.raises(CliError, match="submodule theme"):
             check(keys)
-    assert len(check("build: ., volumes: ['.:/a']")) == 2
     assert check("build: app, volumes: ['./themes:/a', '/:/host']") == []
+
+
+def test_mount_that_contains_a_submodule_must_exclude_it():
+    text = "services: {web: {image: a, volumes: ['.:/a']}}"
+    with pytest.raises(CliError, match=r"submodule theme.*x-shoal\.exclude"):
+        check_submodules(project(text), FOLDER, ["theme"])
+    assert check_submodules(project(f"{text}\nx-shoal: {{exclude: [theme]}}"), FOLDER, ["theme"]) == []
+
+
+@pytest.mark.parametrize(
+    ("instruction", "is_used"),
+    [
+        ("COPY . .", True),
+        ("copy --chown=1 a ./lib/ /app/", True),
+        ('ADD ["lib/theme/a b", "/a"]', True),
+        ("COPY l*/$NAME /a", True),
+        ("RUN --mount=target=/src make", True),
+        ("COPY lib/other lib", False),
+        ("COPY --from=base . .", False),
+        ("RUN --mount=type=cache,target=/a --mount=src=app,target=/b make", False),
+    ],
+)
+def test_build_that_uses_a_submodule_must_ignore_it(tmp_path, instruction, is_used):
+    def check():
+        text = f"services: {{web: {{build: {tmp_path}}}}}"
+        return check_submodules(project(text), str(tmp_path), ["lib/theme"])
+
+    (tmp_path / "Dockerfile").write_text(f"FROM a\n{instruction}\n")
+    if is_used:
+        with pytest.raises(CliError, match=r"submodule lib/theme.*\.dockerignore"):
+            check()
+    else:
+        assert len(check()) == 1
+    (tmp_path / ".dockerignore").write_text("lib/theme")
+    assert check() == []
 
 
 @pytest.mark.parametrize("is_project", [True, False])
