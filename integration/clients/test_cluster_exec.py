@@ -138,6 +138,10 @@ def test_what_is_not_let_through_says_where_the_container_is(cluster: Cluster, c
     for verb in ("stop", "restart", "rm"):
         with fails_with(f"No such container: {container}", "talk.1", "w1"):
             manager.docker(verb, container)
+    for name in (container, "talk.1"):
+        with fails_with("talk.1"):
+            manager.shoal("rm", "--force", name)
+    manager.shoal("rm", "--force", "talk", "talk.9")
     with pytest.raises(CommandFailed, match="No such container: w1"):
         manager.docker("exec", "w1", "true")
     with pytest.raises(CommandFailed, match=f"No such container: {container}$"):

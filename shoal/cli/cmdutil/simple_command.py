@@ -9,11 +9,23 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from shoal.cli.cmdutil.batch import SkipItem, run_for_each_parallel
-from shoal.cli.containers.resolve_target import resolve_container
+from shoal.cli.containers.resolve_target import is_running_replica, resolve_container
 from shoal.cli.framework.command import Command
 from shoal.cli.session import Session
-from shoal.client.errors import ApiError
+from shoal.client.connection.client import Client
+from shoal.client.errors import ApiError, CliError
 from shoal.client.flags.parser import Flag, ParsedArguments
+
+
+def _reject_task_removal(client: Client, name: str, error: ApiError) -> None:
+    """Raise CliError if a container that the engine did not find exists as a task, so it is not missing."""
+    if error.has_code("container_on_other_node"):
+        raise error
+    if is_running_replica(client, name):
+        raise CliError(
+            f"cannot remove {name}: it is a replica of a service. To end its container, run "
+            f"`shoal kill {name}`. To remove the replica, scale the service down"
+        ) from error
 
 
 def per_name_command(
@@ -54,6 +66,8 @@ def per_name_command(
                     if isinstance(response, dict):
                         session.report_warnings(response)
                 except ApiError as error:
+                    if error.status == 404 and request == "DELETE /containers/{}":
+                        _reject_task_removal(client, name, error)
                     if error.status == 404 and ignore_missing:
                         raise SkipItem from error
                     # The name may refer to a task, such as `web.2`. Removal does not accept tasks.

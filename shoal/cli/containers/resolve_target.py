@@ -70,6 +70,16 @@ def resolve_containers(client: Client, target: str) -> list[str]:
     return [get_task_container_id(task, target) for task in tasks if is_running(task)]
 
 
+def is_running_replica(client: Client, target: str) -> bool:
+    """Return True if `target` is the name of one running replica, such as `web.2` or `shop-web-2`."""
+    try:
+        replica = find_compose_target(client, target) or target
+        service, slot = resolve_service(client, replica)
+        return bool(service and slot and resolve_container(client, replica))
+    except CliError:
+        return False
+
+
 def select_task_container(
     service: str, running: Sequence[Json], *, slot: str, hostname: HostnameLookup
 ) -> str:
