@@ -7,6 +7,7 @@ import pytest
 
 from testkit.assertions import mentions
 from testkit.cluster_rig import Cluster, Daemon
+from testkit.commands import CommandFailed
 from testkit.forked_cli import shoal
 from testkit.waits import wait_until
 
@@ -75,6 +76,16 @@ def test_a_container_that_had_exited_before_the_stop_starts_again(project: Proje
     assert project("logs").count("ran") == 1
     project(*command.split())
     wait_until(lambda: project("logs").count("ran") == 2, what="it has run again")
+
+
+def test_scaling_down_to_a_dead_replica_starts_it_again(project: Project, manager: Daemon) -> None:
+    project("up", "-d", text=f"services: {{web: {QUICK}, scale: 2, network_mode: none}}}}")
+    with pytest.raises(CommandFailed, match="shoal kill docker-web-1"):
+        manager.shoal("rm", "--force", "docker-web-1")
+    manager.shoal("kill", "docker-web-1")
+    manager.wait_running("docker_web", 1)
+    assert project("scale", "web=1").endswith("[0]")
+    assert project("exec", "web", "sh", "-c", "hostname; exit 5") == "docker-web-1\n[5]"
 
 
 def test_another_project_of_the_same_name_is_left_alone(project: Project, tmp_path: Path) -> None:

@@ -242,8 +242,8 @@ def _scale(session: Session, parsed: ParsedArguments) -> None:
         name = project.resolve_target(target).service
         # The new count replaces the saved replica count of a stopped service.
         service = project.services[name]
-        has_exited = lifecycle.is_stopped(service) and filter_services_to_restart(session, project, [name])
-        specs[name] = (lifecycle.build_restarted_spec if has_exited else lifecycle.build_started_spec)(
+        is_down = _stays_down_after_scaling(session, project, name, replicas)
+        specs[name] = (lifecycle.build_restarted_spec if is_down else lifecycle.build_started_spec)(
             service["Spec"]
         )
         set_replicas(specs[name], replicas)
@@ -271,6 +271,17 @@ def _scale(session: Session, parsed: ParsedArguments) -> None:
             continue
         targets[name] = Target.after(service)
     wait_until_running(session, project.name, targets, WaitOptions())
+
+
+def _stays_down_after_scaling(session: Session, project: DeployedProject, name: str, replicas: int) -> bool:
+    """Return True if the replicas that remain have exited, and run again only if they are restarted.
+
+    Scaling down keeps the lowest replicas, which own their data, even if only a higher one is running.
+    """
+    service = project.services[name]
+    if lifecycle.is_stopped(service):
+        return bool(filter_services_to_restart(session, project, [name]))
+    return has_exited(service, fetch_project_tasks(session, project, [ProjectTarget(name)])[:replicas])
 
 
 def parse_scale_argument(argument: str) -> tuple[str, int]:
