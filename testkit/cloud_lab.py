@@ -4,9 +4,11 @@ A server has a public address and one in its zone of 10.0.0.0/16. It reaches the
 only through its default route. The public range is reserved for documentation, and the lab has no route out.
 """
 
+import shutil
 from pathlib import Path
 
 from testkit.commands import run
+from testkit.containerd_rig import find_containerd
 from testkit.laptop import Laptop, install_client
 from testkit.netlab import Lab
 from testkit.ssh_host import SshHost
@@ -97,6 +99,33 @@ class Cloud:
                 timeout=600,
             )
         server.run(f"DEBIAN_FRONTEND=noninteractive dpkg --no-triggers -i /opt/wheels/{package}/*.deb")
+
+    def replace_docker_with_containerd(self, server: SshHost) -> None:
+        """Make a running containerd the server's only engine."""
+        programs = self._downloads / "containerd"
+        programs.mkdir(exist_ok=True)
+        for name in ("containerd", "containerd-shim-runc-v2"):
+            if not (programs / name).exists():
+                shutil.copy(shutil.which(name, path=find_containerd()[0]) or name, programs)
+        server.run("""
+            rm -f $(which -a dockerd docker podman || true)
+            ln -s /opt/wheels/containerd/* /usr/local/bin
+            mkdir -p /var/lib/containerd; mount -t tmpfs none /var/lib/containerd
+            rm -f /etc/containerd/config.toml
+            setsid containerd </dev/null >/var/log/containerd.log 2>&1 &
+            timeout 60 sh -c 'until [ -S /run/containerd/containerd.sock ]; do sleep 0.2; done'
+        """)
+
+    def deny_kernel_networking(self, server: SshHost) -> None:
+        """Run the server's daemon without CAP_NET_ADMIN, so that it uses the userspace proxy."""
+        server.run("""
+            mkdir -p /var/lib/docker; mount -t tmpfs none /var/lib/docker
+            setsid dockerd </dev/null >/var/log/dockerd.log 2>&1 &
+            timeout 60 sh -c 'until docker version; do sleep 1; done'
+            mv /usr/bin/systemctl /usr/bin/systemctl.real
+            printf '#!/bin/sh\\nexec setpriv --bounding-set=-net_admin systemctl.real "$@"\\n' >/usr/bin/systemctl
+            chmod +x /usr/bin/systemctl
+        """)
 
     def destroy_servers(self, *names: str) -> None:
         """Destroy the named servers, or all of them."""
