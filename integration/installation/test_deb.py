@@ -3,17 +3,25 @@
 It is installed for real, with dpkg, on a copy of this machine that exists only in memory.
 """
 
+import os
+import shutil
 import subprocess
+import sys
 import textwrap
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
+from integration.upgrades.test_cluster_restore_from_release import RELEASE_1_1_0
 from shoal_common.version import VERSION
 from testkit.assertions import assert_lines
 from testkit.cluster_rig import REPOSITORY
-from testkit.netlab import lab_skip_reason
+from testkit.commands import CommandFailed, run
+from testkit.images import busybox_archive
+from testkit.netlab import Lab, lab_skip_reason
+from testkit.ssh_host import SshHost
+from testkit.waits import wait_until
 
 BUILD = REPOSITORY / "packaging/deb/build.py"
 
@@ -60,7 +68,7 @@ def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def host(package: Path, tmp_path: Path) -> Callable[[str], list[str]]:
     """Runs a script on a copy of this machine with the package in /mnt, and returns its output."""
 
-    def run(script: str) -> list[str]:
+    def run_script(script: str) -> list[str]:
         install = (
             "install() { dpkg --install --force-depends --no-triggers /mnt/*.deb | sed -n '/^Setting "
             "up/,$p' | tail -n +2; }\n"
@@ -79,7 +87,7 @@ def host(package: Path, tmp_path: Path) -> Callable[[str], list[str]]:
         )
         return subprocess.run(command, capture_output=True, text=True, check=False).stdout.splitlines()
 
-    return run
+    return run_script
 
 
 def test_it_installs_runs_and_goes_without_a_trace(host: Callable[[str], list[str]]) -> None:
@@ -87,6 +95,7 @@ def test_it_installs_runs_and_goes_without_a_trace(host: Callable[[str], list[st
         install
         shoal --version
         cd /tmp && /usr/lib/shoal/bin/python -c 'import node_agent.daemon, cli.main; print(node_agent.__file__[:15])'; cd /
+        for module in shoal cli.main node_agent.main; do /usr/lib/shoal/bin/python -m $module --version; done
         find /usr/lib/shoal -path '*/node_agent/__pycache__/daemon.*' | wc -l
         dpkg --verify shoal
         dpkg --purge shoal >/dev/null
@@ -97,6 +106,7 @@ def test_it_installs_runs_and_goes_without_a_trace(host: Callable[[str], list[st
         ["shoald &"],
         f"Shoal version {VERSION}",
         "/usr/lib/shoal/",
+        *[[VERSION]] * 3,
         "1",
     )
 
@@ -122,3 +132,63 @@ def test_it_takes_over_from_install_sh(host: Callable[[str], list[str]]) -> None
         "shoald.service.dpkg-old",
         "ExecStartPost=-/usr/lib/shoal/bin/shoald docker-socket hold",
     )
+
+
+def build_previous_package(directory: Path) -> Path:
+    source = directory / "source"
+    try:
+        run(("git", "clone", "--shared", "--no-checkout", str(REPOSITORY), str(source)))
+        run(("git", "-C", str(source), "checkout", RELEASE_1_1_0))
+    except CommandFailed:
+        pytest.skip(f"the git history does not include {RELEASE_1_1_0}")
+    build = (sys.executable, str(source / "packaging/deb/build.py"), "--compression", "none", _release())
+    run(build, timeout=900, env={**os.environ, "PYTHONPATH": str(source)})
+    return next(source.glob("dist/*.deb"))
+
+
+_START_DAEMON = """
+    setsid shoald </dev/null >>/var/log/shoald.log 2>&1 & echo $! >/run/unit.pid
+    timeout 120 sh -c 'until shoal ps; do sleep 1; done'
+"""
+_DEPLOY = """
+    shoal swarm init --advertise-addr eth0
+    mkdir -p /srv/app; cd /srv/app; cp /opt/wheels/image.tar .
+    printf 'FROM scratch\\nADD image.tar /\\nCMD ["/bin/httpd", "-f", "-h", "/etc"]\\n' >Dockerfile
+    echo 'services: {web: {build: ., init: true, ports: ["8000:80"]}}' >compose.yaml
+    shoal up -d
+"""
+
+
+@pytest.mark.engine
+@pytest.mark.timeout(1800)
+def test_it_replaces_the_previous_release_and_runs_a_cluster(package: Path, tmp_path: Path) -> None:
+    files, key = tmp_path / "files", tmp_path / "key"
+    files.mkdir()
+    shutil.copy(package, files / "new.deb")
+    shutil.move(build_previous_package(tmp_path), files / "old.deb")
+    busybox_archive(files)
+    run(("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(key)))
+    install = "dpkg --install --force-depends --no-triggers /opt/wheels"
+    with Lab("deb") as lab:
+        visitor = lab.host("visitor", "10.99.0.9/24")
+        server = SshHost(lab.host("one", "10.99.0.1/24"), "one", tmp_path / "one", wheels=files, key=key)
+
+        def wait_for_response() -> None:
+            request = ("curl", "-sSf", "-m", "5", f"{server.address}:8000/passwd")
+            wait_until(lambda: "root" in visitor.run(*request), what="the project responds", every=1)
+
+        try:
+            server.run(f"{install}/old.deb {_START_DAEMON} {_DEPLOY}")
+            containers = server.run("shoal ps -q")
+            server.run(f"{install}/new.deb")
+            # Python would import a leftover directory as a namespace package.
+            present = server.run("find /usr/lib/shoal -name __pycache__ -prune -o -print").splitlines()
+            assert set(present) - set(server.run("dpkg --listfiles shoal").splitlines()) == set()
+            server.run(f"systemctl stop shoald {_START_DAEMON} cd /srv/app; shoal up -d")
+            wait_for_response()
+            assert server.run("shoal ps -q") == containers
+            server.run(f"shoald purge --yes --engine-data {_START_DAEMON} {_DEPLOY}")
+            wait_for_response()
+        finally:
+            print(server.run("cat /var/log/shoald.log || true"))
+            server.power_off()

@@ -13,7 +13,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from shoal.client.provision.wheel import HOST_FILES, HOST_FILES_DIR
 from testkit.assertions import mentions
+from testkit.cluster_rig import REPOSITORY
 from testkit.commands import run
 from testkit.examples import example
 from testkit.images import busybox_archive
@@ -105,6 +107,23 @@ for package in ("shoal", "stack_specs"):
 """
     site.shoal("-c", script, program="python")
     assert says(site.shoal("doctor", status=1), "only on Linux")
+
+
+def test_the_wheel_has_every_file_of_the_six_packages_and_no_other_module(site):
+    def list_tracked(*paths):
+        return run(("git", "-C", str(REPOSITORY), "ls-files", *paths)).splitlines()
+
+    packages = ("manager", "node_agent", "shoal", "shoal_common", "stack_specs", "worker")
+    record = next(site.shoal.venv.glob("lib/*/site-packages/shoal-*.dist-info/RECORD"))
+    paths = (line.partition(",")[0] for line in record.read_text().splitlines())
+    installed = {
+        path for path in paths if not path.startswith(("..", "shoal-")) and "__pycache__" not in path
+    }
+    assert {path for path in installed if path.partition("/")[0] not in packages} == {"cli/main.py"}
+    host_files = (f"{HOST_FILES_DIR}/{path}" for path in list_tracked(*HOST_FILES))
+    assert {*list_tracked(*packages), *host_files} - installed == set()
+    for module in ("cli.main", "shoal"):
+        assert site.shoal("-m", module, "--version", program="python") == site.shoal("--version")
 
 
 def test_a_dry_run_and_a_rejected_host_change_nothing(site):
