@@ -48,11 +48,17 @@ def _convert_network(project: str, network: Network) -> dict[str, Json]:
     }
     if network.enable_ipv6:
         body["EnableIPv6"] = True
-    if driver and network.driver_opts:
-        body["Options"] = dict(network.driver_opts)
+    if options := select_network_options(network):
+        body["Options"] = options
     if network.ipam.config:
         body["IPAM"] = {"Driver": network.ipam.driver, "Config": [*_convert_ipam_pools(network)]}
     return body
+
+
+def select_network_options(network: Network) -> dict[str, Json]:
+    """Return the driver options that apply on a swarm. Of a bridge's options, only encryption does."""
+    is_bridge = network.driver in ("", "bridge")
+    return {key: value for key, value in network.driver_opts.items() if key == "encrypted" or not is_bridge}
 
 
 def _convert_ipam_pools(network: Network) -> Iterator[Json]:

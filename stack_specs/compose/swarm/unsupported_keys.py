@@ -7,7 +7,7 @@ application configured to use a VPN must not run outside it.
 from collections.abc import Iterator, Mapping
 
 from stack_specs.compose.model import Attachment, Model, Network, Service
-from stack_specs.compose.swarm.resources import service_networks
+from stack_specs.compose.swarm.resources import select_network_options, service_networks
 from stack_specs.compose.swarm.service import is_always_pulled
 from stack_specs.compose.swarm.sidecars import is_shared_namespace
 from stack_specs.errors import FieldError, KeyPath
@@ -117,6 +117,7 @@ def network_notes(key: str, network: Network) -> Iterator[PlanNote]:
             f"{network.driver} networks are not supported, because they are tied to a single host's LAN",
             "use `network_mode: host`, or publish the ports",
         )
-    # Options of other drivers are passed through.
-    if network.driver_opts and network.driver in ("", "bridge"):
-        yield PlanNote(path=(*path, "driver_opts"), text="ignored: applies only to single-host networks")
+    applied = select_network_options(network)
+    if len(applied) < len(network.driver_opts):
+        text = "ignored, except for `encrypted`" if applied else "ignored"
+        yield PlanNote(path=(*path, "driver_opts"), text=f"{text}: applies only to single-host networks")

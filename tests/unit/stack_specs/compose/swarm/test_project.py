@@ -327,6 +327,14 @@ def test_ulimit_can_be_zero(limit, soft, hard):
     assert container(converted)["Ulimits"] == [{"Name": "core", "Soft": soft, "Hard": hard}]
 
 
+@pytest.mark.parametrize("driver", ["", "driver: bridge, ", "driver: overlay, "])
+def test_a_network_that_asks_for_encryption_gets_it(driver: str) -> None:
+    network = "{" + driver + "driver_opts: {encrypted: 'true'}}"
+    project = on_swarm(f"services: {{web: {{image: web}}}}\nnetworks: {{default: {network}}}")
+    assert [request.body["Options"] for request in project.requests.networks] == [{"encrypted": "true"}]
+    assert not project.notes
+
+
 def test_host_network_service_is_told_about_unreachable_addresses() -> None:
     text = """
     services:
