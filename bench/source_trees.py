@@ -13,6 +13,7 @@ _PACKAGES_OF_RELEASE = (
     (r"shoal_common\.api\.(access|images|ingress|network|operations|services|stacks|storage)", "cluster.api"),
     (r"shoal_common", "cluster"),
     (r"worker\.data_plane", "data_plane"),
+    (r"worker\.engines", "engine"),
 )
 """The names that the packages which `bench.costs` imports have in release 1.1.0."""
 
