@@ -230,7 +230,9 @@ def test_what_keeps_a_stack_from_following_is_a_problem_of_the_swarm() -> None:
     following = replace(
         stack.gitops, rejected=Commit(id="c2" * 20), problem="a broken file", fetch_error="no answer"
     )
-    told = replace(FIRST, stacks=FIRST.stacks.set("shop", replace(stack, gitops=following)))
+    told = replace(
+        FIRST, cluster=Cluster(id="c"), stacks=FIRST.stacks.set("shop", replace(stack, gitops=following))
+    )
     found = [one for one in status(told, at=0).problems if one.kind is Kind.STACK]
     assert [(one.code, one.reason) for one in found] == [
         ("stack_sync_failed", "a broken file"),
