@@ -65,8 +65,8 @@ def test_every_command_that_we_advise_exists_with_its_flags() -> None:
         *(path.read_text() for path in DOCS.rglob("*.md") if path.parent.name not in ("adr", "design")),
         *(
             path.read_text()
-            for folder in ("shoal_common", "manager", "node_agent", "worker")
-            for path in (ROOT / folder).rglob("*.py")
+            for package in ("shoal_common", "manager", "node_agent", "worker")
+            for path in (ROOT / package).rglob("*.py")
         ),
     ]
     advised = [words for text in said for words in typed(text)]
