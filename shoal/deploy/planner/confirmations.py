@@ -106,6 +106,25 @@ def warn_about_kept_backup_options(manifest: Manifest, existing: ExistingStack) 
             )
 
 
+def warn_about_abandoned_networks(stack: ExistingStack, steps: Sequence[PlanStep]) -> Iterator[str]:
+    """Name the stack's networks that the steps leave without a service. A deployment never removes one."""
+
+    def list_networks(spec: Mapping[str, Json]) -> set[str]:
+        targets = (network["Target"] for network in spec["TaskTemplate"].get("Networks") or ())
+        return {stack.network_names.get(target, target) for target in targets}
+
+    before = {name: list_networks(service["Spec"]) for name, service in stack.services.items()}
+    after = dict(before)
+    for step in steps:
+        if step.kind == "service" and step.action == plan.REMOVE:
+            del after[step.name]
+        elif step.kind == "service" and step.specs is not None:
+            after[step.name] = list_networks(step.specs[1])
+    used = {step.name for step in steps if step.kind == "network"}.union(*after.values())
+    for name in sorted(stack.networks.keys() & set[str]().union(*before.values()) - used):
+        yield f"network {name} is no longer used. Remove it afterward with `shoal network rm {name}`"
+
+
 def _iter_changed_paths(step: PlanStep) -> Iterator[str]:
     """Yield the paths of a step's changes. As in drift, each environment variable has its own path."""
     for change in step.changes:

@@ -103,7 +103,9 @@ def plan_deployment(
             planned = _plan_placed(
                 api, manifest, stored_file, existing, placement, lookups=ImageLookups(api, digests)
             )
-        return planned._replace(plan=_add_reach(manifest, planned, whole_stack.services))
+        plan = _add_reach(manifest, planned, whole_stack.services)
+        abandoned = confirmations.warn_about_abandoned_networks(whole_stack, plan.steps)
+        return planned._replace(plan=replace(plan, warnings=(*plan.warnings, *abandoned)))
     except _Rejected as error:
         return PlannedDeployment(Plan(stack=manifest.stack, rejection=error.rejection))
 

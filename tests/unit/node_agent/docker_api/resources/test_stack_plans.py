@@ -288,6 +288,27 @@ async def test_network_with_a_local_driver_is_rejected(rig_of):
         assert not rig.swarm.commands
 
 
+@pytest.mark.parametrize(
+    ("services", "prune", "is_abandoned"),
+    [
+        ("web: {image: app, networks: [new]}, db: {image: app, networks: [new]}", False, True),
+        ("web: {image: app, networks: [new]}, api: {image: app, networks: [new]}", True, True),
+        ("web: {image: app, networks: [new]}", False, False),  # the orphan still uses it
+        ("web: {image: app, networks: [new]}, api: {image: app, networks: [old]}", True, False),
+    ],
+)
+async def test_deployment_names_the_network_that_it_abandons(rig_of, services, prune, is_abandoned):
+    text = "{services: {%s}, networks: {old: {}, new: {}}}"
+    first = "web: {image: app, networks: [old]}, db: {image: app, networks: [old]}"
+    async with rig_of() as rig:
+        await rig.apply(stack_manifest(text % first))
+        manifest = stack_manifest(text % services, prune=prune)
+        warnings = (await rig.plan(manifest)).warnings
+        assert ["shoal network rm shop_old" in warning for warning in warnings] == [True] * is_abandoned
+        await rig.apply(manifest)
+        assert not (await rig.plan(manifest)).warnings
+
+
 # -- teams ---------------------------------------------------------------------------------------------------
 async def test_member_deploys_only_own_stack(rig_of):
     async with rig_of() as rig:
