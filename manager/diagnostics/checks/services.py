@@ -589,8 +589,10 @@ def _paused_update_problem(snapshot: Snapshot, service: Service) -> Problem:
     """Return the problem for an update that was paused by a failure or by the user."""
     assert service.update_status is not None
     name, is_rollback = service.spec.name, service.update_status.state is UpdateState.ROLLBACK_PAUSED
-    desired = (task for task in snapshot.tasks_of(service.id).values() if task.is_desired)
+    desired = [task for task in snapshot.tasks_of(service.id).values() if task.is_desired]
     tasks = [task for task in desired if not task.state.is_terminal]
+    # A replica whose task has terminated still counts while it waits for its next attempt.
+    total = len(tasks) + len(set(map(slot_of, desired)) - set(map(slot_of, tasks)))
     new_tasks = sum(map(make_up_to_date_predicate(snapshot), tasks))
     failure = _describe_last_failure(snapshot, service, current_template=True)
     reason = "; ".join(filter(None, (_format_update_message(snapshot, service.update_status), failure)))
@@ -608,12 +610,12 @@ def _paused_update_problem(snapshot: Snapshot, service: Service) -> Problem:
     details: dict[str, Any] = {
         "cause": get_update_code(service),
         "updated_tasks": new_tasks,
-        "total_tasks": len(tasks),
+        "total_tasks": total,
         "old_version_running": is_old_version_running,
     }
     has_errors = details["cause"] == UpdateCode.ERROR_RATE_EXCEEDED
     # All tasks are up to date, so resuming just completes the update.
-    if not has_errors and tasks and new_tasks == len(tasks) and all(task.is_ready for task in tasks):
+    if not has_errors and tasks and new_tasks == total and all(task.is_ready for task in tasks):
         kind = "rollback" if is_rollback else "update"
         title = f"The {kind} of {name} is paused, although all tasks are up to date and ready"
         return _make_problem(service, "update-paused", title, reason, remediation=remediation, **details)
@@ -637,7 +639,7 @@ def _paused_update_problem(snapshot: Snapshot, service: Service) -> Problem:
         "update-paused",
         title,
         reason,
-        context=f"{new_tasks} of {len(tasks)} tasks are up to date" if tasks else "no task is running",
+        context=f"{new_tasks} of {total} tasks are up to date" if tasks else "no task is running",
         remediation=remediation,
         **details,
     )

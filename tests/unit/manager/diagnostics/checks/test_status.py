@@ -412,6 +412,20 @@ def test_an_update_that_paused_at_its_end_has_only_to_be_gone_on_with() -> None:
     assert trouble.remediation.action is RemediationAction.CONTINUE_UPDATE
 
 
+@pytest.mark.parametrize("state", [UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED])
+def test_paused_update_counts_a_replica_that_is_between_two_attempts(state):
+    world = World()
+    world.create(web("a", replicas=2))
+    world.settle()
+    service = world.now.services["s1"]
+    paused = UpdateStatus(state=state, message="update paused")
+    world.do(Put(object=replace(service, update_status=paused), base=service.version))
+    world.report(world.running()[0].id, TaskState.REJECTED)
+    (trouble,) = [item for item in troubles(world) if item.code == "update_paused"]
+    assert "all tasks" not in trouble.title
+    assert_problem(trouble, "update_paused", updated_tasks=1, total_tasks=2)
+
+
 def test_paused_update_counts_tasks_of_an_equivalent_template_as_up_to_date():
     world = World()
     world.create(web("a", replicas=2))
