@@ -11,7 +11,7 @@ from testkit.commands import CommandFailed
 from testkit.forked_cli import shoal
 from testkit.waits import wait_until
 
-pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 Project = Callable[..., str]
 ORDERED = """
 x-shoal-lab: &lab {image: shoal-lab, init: true}
@@ -48,6 +48,7 @@ def project(manager: Daemon, tmp_path: Path) -> Iterator[Project]:
     assert not [volume for volume in manager.get("/shoal/volumes") if volume["Name"].startswith("docker_")]
 
 
+@pytest.mark.soak
 def test_a_dependent_reaches_its_database_while_it_shuts_down(project: Project) -> None:
     for number, command in enumerate(("stop", "restart", "down", "up -d --force-recreate"), start=1):
         assert project("up", "-d", text=ORDERED).endswith("[0]")
@@ -59,6 +60,7 @@ def test_a_dependent_reaches_its_database_while_it_shuts_down(project: Project) 
         assert project("exec", "db", "cat", "/data/log").count("url:/row") == number
 
 
+@pytest.mark.soak
 def test_the_task_of_a_removed_service_keeps_its_network_until_it_exits(
     project: Project, manager: Daemon
 ) -> None:
@@ -67,6 +69,7 @@ def test_the_task_of_a_removed_service_keeps_its_network_until_it_exits(
     wait_until(lambda: "url:/row" in project("exec", "db", "cat", "/data/log"), what="the last request")
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("command", ["start", "up -d", "scale once=1"])
 def test_a_container_that_had_exited_before_the_stop_starts_again(project: Project, command: str) -> None:
     text = "services: {once: {image: shoal-lab, command: echo ran}}"
@@ -78,6 +81,7 @@ def test_a_container_that_had_exited_before_the_stop_starts_again(project: Proje
     wait_until(lambda: project("logs").count("ran") == 2, what="it has run again")
 
 
+@pytest.mark.soak
 def test_scaling_down_to_a_dead_replica_starts_it_again(project: Project, manager: Daemon) -> None:
     project("up", "-d", text=f"services: {{web: {QUICK}, scale: 2, network_mode: none}}}}")
     with pytest.raises(CommandFailed, match="shoal kill docker-web-1"):
@@ -88,6 +92,7 @@ def test_scaling_down_to_a_dead_replica_starts_it_again(project: Project, manage
     assert project("exec", "web", "sh", "-c", "hostname; exit 5") == "docker-web-1\n[5]"
 
 
+@pytest.mark.soak
 def test_another_project_of_the_same_name_is_left_alone(project: Project, tmp_path: Path) -> None:
     blog = f"services: {{db: {QUICK}, volumes: ['./site:/site:ro']}}}}"
     site = tmp_path / "blog" / "docker" / "site"
@@ -105,6 +110,20 @@ def test_another_project_of_the_same_name_is_left_alone(project: Project, tmp_pa
     assert project("exec", "db", "cat", "/site") == "second[0]"
 
 
+def test_removing_a_service_again_changes_nothing(project: Project, manager: Daemon) -> None:
+    text = f"services: {{web: {QUICK}}}, db: {QUICK}, networks: [old]}}}}\nnetworks: {{old: {{}}}}"
+    project("up", "-d", text=text)
+    (task,) = manager.wait_running("docker_db", 1)
+    for command in ("down", "down", "down -v -y", "stop", "rm --stop --force"):
+        assert project(*command.split(), "web").endswith("[0]")
+        assert project(*command.split(), "misspelled").endswith("[1]")
+    assert [running["ID"] for running in manager.tasks("docker_db")] == [task["ID"]]
+
+    assert "shoal network rm docker_old" in project("up", "-d", text=text.replace("old", "new"))
+    manager.shoal("network", "rm", "docker_old")
+
+
+@pytest.mark.soak
 def test_the_advice_for_a_shared_volume_works(project: Project, manager: Daemon) -> None:
     text = f"services: {{db: {QUICK}, volumes: ['data:/data']}}}}\nvolumes: {{data: {{}}}}"
     project("up", "-d", text=text)
@@ -126,6 +145,7 @@ def test_the_advice_for_a_shared_volume_works(project: Project, manager: Daemon)
     manager.shoal("volume", "move", "docker_data-2", target)
 
 
+@pytest.mark.soak
 def test_down_forgets_a_volume_that_no_engine_has(
     project: Project, cluster: Cluster, manager: Daemon
 ) -> None:
@@ -140,6 +160,7 @@ def test_down_forgets_a_volume_that_no_engine_has(
     assert "docker_data" not in [volume["Name"] for volume in manager.get("/shoal/volumes")]
 
 
+@pytest.mark.soak
 def test_down_keeps_the_volumes_of_inactive_profiles(project: Project, manager: Daemon) -> None:
     def volumes():
         return {item["Name"] for item in manager.get("/shoal/volumes") if item["Name"].startswith("docker_")}

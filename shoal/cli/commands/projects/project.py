@@ -19,7 +19,7 @@ from shoal.client.errors import CliError
 from shoal.client.flags.parser import LIST, SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.util.cwd import get_working_directory
 from shoal.client.util.files import open_output_file
-from shoal.deploy.deployed import DeployedProject, fetch_deployed_project
+from shoal.deploy.deployed import DeployedProject, ProjectTarget, fetch_deployed_project
 from shoal_common.version import VERSION
 from stack_specs.compose.files import NoProjectFiles, ProjectOptions, chain_env
 from stack_specs.compose.project import Project
@@ -160,6 +160,22 @@ def get_explicit_project_name(session: Session, flags: Flags) -> str:
 def fetch_selected_project(session: Session, flags: Flags) -> DeployedProject:
     """Fetch the deployed state of the project selected by the flags."""
     return fetch_deployed_project(session, resolve_project_name(session, flags))
+
+
+def resolve_removal_targets(
+    session: Session, parsed: ParsedArguments, project: DeployedProject
+) -> list[ProjectTarget]:
+    """Resolve the arguments of a command that stops or removes services, which must be repeatable.
+
+    A service that the files define is skipped if it isn't deployed. Raises CliError for an unknown name.
+    """
+    absent = set(parsed.args) - project.services.keys()
+    local = try_load_project(session, parsed.flags) if absent else None
+    absent &= set() if local is None else {*local.model.services, *local.disabled}
+    for name in sorted(absent):
+        session.warn(f"Service {name} is not deployed")
+    names = [name for name in parsed.args if name not in absent]
+    return [] if absent and not names else project.resolve_targets(names)
 
 
 def confirm_project(session: Session, flags: Flags) -> None:

@@ -13,6 +13,7 @@ from shoal.cli.commands.projects.project import (
     fetch_selected_project,
     get_explicit_project_name,
     load_project,
+    resolve_removal_targets,
     try_load_project,
 )
 from shoal.cli.commands.services.service_scale import set_replicas
@@ -54,13 +55,13 @@ def warn_timeout_ignored(session: Session, flags: Flags) -> None:
         session.warn("--timeout is ignored: each service uses its `stop_grace_period` from the Compose file")
 
 
-def _select_services(project: DeployedProject, names: Sequence[str]) -> dict[str, Json]:
-    """Return the named services. Raises CliError if a name refers to a single container.
+def _select_services(project: DeployedProject, targets: Sequence[ProjectTarget]) -> dict[str, Json]:
+    """Return the targets' services. Raises CliError if a target is a single container.
 
     Only whole services can be stopped, because the orchestrator would immediately replace a single container.
     """
     services = {}
-    for part in project.resolve_targets(names):
+    for part in targets:
         if part.slot:
             raise CliError(
                 f"cannot target container {part.service}-{part.slot} individually: all replicas of a "
@@ -111,7 +112,8 @@ def _stop(session: Session, parsed: ParsedArguments) -> None:
     """Stop services and wait for their containers to exit."""
     confirm_project(session, parsed.flags)
     project = fetch_selected_project(session, parsed.flags)
-    _stop_services(session, project, _select_services(project, parsed.args), parsed.flags.value("timeout"))
+    services = _select_services(project, resolve_removal_targets(session, parsed, project))
+    _stop_services(session, project, services, parsed.flags.value("timeout"))
 
 
 def _stop_services(
@@ -129,7 +131,9 @@ def _stop_services(
 def _start(session: Session, parsed: ParsedArguments) -> None:
     """Start stopped or exited services, dependencies first."""
     local_project, project = _load_local_and_deployed(session, parsed.flags)
-    services = lifecycle.with_dependencies(project, _select_services(project, parsed.args))
+    services = lifecycle.with_dependencies(
+        project, _select_services(project, project.resolve_targets(parsed.args))
+    )
     specs = _fetch_start_specs(session, project, services)
     starting = {name: spec for name, spec in specs.items() if spec != services[name]["Spec"]}
     if not _deploy_file_edits(session, parsed, project, "Starting", starting, local_project=local_project):
@@ -153,7 +157,7 @@ def _restart(session: Session, parsed: ParsedArguments) -> None:
     """Restart services, then the dependents that are configured to restart with them."""
     flags = parsed.flags
     local_project, project = _load_local_and_deployed(session, flags)
-    selected = _select_services(project, parsed.args)
+    selected = _select_services(project, project.resolve_targets(parsed.args))
     warn_timeout_ignored(session, flags)
     _restart_services(session, parsed, project, selected, local_project)
     if flags.is_enabled("no-deps"):
@@ -368,9 +372,10 @@ def _rm(session: Session, parsed: ParsedArguments) -> None:
     flags = parsed.flags
     confirm_project(session, flags)
     project = fetch_selected_project(session, flags)
-    services = _select_services(project, parsed.args)
+    targets = resolve_removal_targets(session, parsed, project)
+    services = _select_services(project, targets)
     if not flags.is_enabled("stop"):
-        latest = fetch_project_tasks(session, project, project.resolve_targets(parsed.args))
+        latest = fetch_project_tasks(session, project, targets)
         services = {
             name: service
             for name, service in services.items()

@@ -18,6 +18,7 @@ from shoal.cli.commands.projects.project import (
     confirm_project,
     load_project,
     resolve_project_name,
+    resolve_removal_targets,
 )
 from shoal.cli.commands.projects.project_lifecycle import (
     TIMEOUT_FLAG,
@@ -395,7 +396,7 @@ def _down_services(session: Session, project: DeployedProject, parsed: ParsedArg
     stay.
     """
     flags = parsed.flags
-    names = dict.fromkeys(part.service for part in project.resolve_targets(parsed.args))
+    names = dict.fromkeys(part.service for part in resolve_removal_targets(session, parsed, project))
     volumes = (
         removal.fetch_anonymous_volumes(session, project.name, names) if flags.is_enabled("volumes") else []
     )
