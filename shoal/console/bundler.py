@@ -133,6 +133,7 @@ def collect_modules(page_dir: Path, entries: tuple[str, ...]) -> tuple[str, ...]
     return tuple(modules)
 
 
+@lru_cache(maxsize=4096)  # resolving paths takes most of the time of bundling
 def _resolve_import(page_dir: Path, module: str, imported: str) -> str:
     """Resolve a relative import such as "../words.js" to a path relative to `page_dir`."""
     root = page_dir.resolve()
