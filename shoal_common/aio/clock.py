@@ -110,7 +110,7 @@ class ManualClock:
     async def advance(self, seconds: float) -> None:
         """Advance virtual time and run the tasks that become due."""
         target_time = self._now + seconds
-        await _run_ready_tasks()
+        await self._run_ready_tasks()
         while True:
             # Rescan after each timer, because the woken task may have scheduled another.
             due = [sleeper for sleeper in self._sleepers if sleeper[0] <= target_time]
@@ -122,17 +122,16 @@ class ManualClock:
             self._set_time(when)
             if not future.done():
                 future.set_result(None)
-            await _run_ready_tasks()
+            await self._run_ready_tasks()
         self._set_time(target_time)
-        await _run_ready_tasks()
+        await self._run_ready_tasks()
 
     def _set_time(self, when: float) -> None:
         self._wall += int((when - self._now) * 1e9)
         self._now = when
 
-
-async def _run_ready_tasks() -> None:
-    """Yield to the event loop so that runnable tasks finish before virtual time advances."""
-    # Each loop iteration can wake further tasks.
-    for _ in range(20):
-        await asyncio.sleep(0)
+    async def _run_ready_tasks(self) -> None:
+        """Yield to the event loop so that runnable tasks finish before virtual time advances."""
+        # Each loop iteration can wake further tasks.
+        for _ in range(20):
+            await asyncio.sleep(0)

@@ -16,7 +16,6 @@ from manager.orchestrator.controller import Orchestrator
 from manager.scheduler.controller import Scheduler
 from manager.scheduler.explain import explain_permanent_rejections
 from manager.store.store import Store
-from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.supervise import background
 from shoal_common.api.changes import Put, Remove, TaskChange
 from shoal_common.api.errors import StaleSnapshot
@@ -38,6 +37,7 @@ from shoal_common.api.specs import (
 )
 from shoal_common.api.states import Availability, Kind, NodeState, TaskState
 from testkit.memory_proposer import MemoryProposer
+from tests.sim.virtual_time import SkippingClock
 
 ALIVE = range(TaskState.ASSIGNED, TaskState.RUNNING + 1)
 
@@ -78,7 +78,7 @@ class Cloud:
     """A leader's loops on their store, and the nodes."""
 
     def __init__(self, *, nodes: int) -> None:
-        self.clock = ManualClock()
+        self.clock = SkippingClock()
         self.store = Store()
         self.proposer = MemoryProposer(self.store, self.clock)
         self.nodes = Nodes(self.store, self.proposer)

@@ -8,6 +8,8 @@ import selectors
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
+from shoal_common.aio.clock import ManualClock
+
 T = TypeVar("T")
 
 
@@ -78,3 +80,14 @@ class LoopClock:
 
     def timeout(self, seconds: float) -> asyncio.Timeout:
         return asyncio.timeout(seconds / self.rate)
+
+
+class SkippingClock(ManualClock):
+    """Goes on to the next timer as soon as no task can run. Not for code that uses threads or sockets."""
+
+    async def _run_ready_tasks(self) -> None:
+        ready = asyncio.get_running_loop()._ready
+        for _ in range(20):
+            if not ready:
+                return
+            await asyncio.sleep(0)

@@ -14,7 +14,6 @@ from manager.diagnostics.notify.delivery import DeliveryError
 from manager.load.utilization_history import CapacityResource, Forecast
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
-from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.supervise import background
 from shoal_common.api.access.teams import Team, Teams
 from shoal_common.api.changes import Put, Remove
@@ -28,6 +27,7 @@ from shoal_common.api.specs import NetworkSpec, SecretSpec, ServiceSpec
 from shoal_common.api.states import Kind, NodeState
 from testkit.memory_proposer import MemoryProposer
 from tests.remedies.admission import status
+from tests.sim.virtual_time import SkippingClock
 from tests.unit.manager.assertions import assert_problem, assert_wording
 from tests.unit.manager.rejecting_proposer import RefusingProposer
 
@@ -38,7 +38,7 @@ def identify(notice):
 
 class Rig:
     def __init__(self) -> None:
-        self.clock, self.store, self._ids = ManualClock(), Store(), map(str, count())
+        self.clock, self.store, self._ids = SkippingClock(), Store(), map(str, count())
         self.proposer = MemoryProposer(self.store, self.clock)
         self.got: list[tuple[str, str]] = []
         self.fails: Exception | None = None
@@ -255,7 +255,8 @@ async def test_of_several_notices_only_the_refused_one_is_dropped() -> None:
         assert_problem(said, "notification_dropped", dropped=1)
 
 
-async def test_a_receiver_that_refuses_everything_gets_some_tries_for_each_message() -> None:
+async def test_a_receiver_that_refuses_everything_gets_some_tries_for_each_message(monkeypatch) -> None:
+    monkeypatch.setattr("manager.diagnostics.notify.controller.POLL_INTERVAL", 30.0)
     rig = Rig()
     await rig.found("secret:ops")
     rig.refuses = {"": DeliveryError("404", is_permanent=True)}

@@ -46,6 +46,7 @@ from shoal_common.api.objects import Certificate, Cluster, Endpoint, Service
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import ServiceSpec
 from testkit.memory_proposer import MemoryProposer
+from tests.sim.virtual_time import SkippingClock
 from tests.unit.manager.rejecting_proposer import RefusingProposer
 
 HOUR = 3600
@@ -204,7 +205,7 @@ class MemoryZone(NamedTuple):
 
 class Rig:
     def __init__(self) -> None:
-        self.clock, self.store, self._ids = ManualClock(), Store(), map(str, count())
+        self.clock, self.store, self._ids = SkippingClock(), Store(), map(str, count())
         self.proposer = MemoryProposer(self.store, self.clock)
         self.ca = MemoryCa(self.store, self.clock)
         self.blocked: dict[str, ValidationBlocked] = {}
