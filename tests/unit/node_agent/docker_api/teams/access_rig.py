@@ -99,7 +99,7 @@ class Tenant(NamedTuple):
 
     @property
     def identifiers(self):
-        return {self.container, *map(self.name, KEYS), *map(self.id, KEYS)}
+        return _list_identifiers(self)
 
     def spec(self, key="app", *, version=2, **container):
         """Return the spec of a service. Only `app` has secrets, configs and a project's files."""
@@ -134,6 +134,11 @@ class Tenant(NamedTuple):
             "Labels": self.labels,
             "Data": base64.b64encode(text.encode()).decode(),
         }
+
+
+@cache
+def _list_identifiers(tenant):
+    return frozenset({tenant.container, *map(tenant.name, KEYS), *map(tenant.id, KEYS)})
 
 
 SERVICES = ("app", "job", "db", "web")

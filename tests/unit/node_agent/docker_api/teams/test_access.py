@@ -6,6 +6,7 @@ request cannot pass as a denied one.
 
 import base64
 import re
+from functools import cache
 from pathlib import Path
 from typing import get_args
 from unittest.mock import MagicMock
@@ -128,9 +129,8 @@ def iter_calls(cases, role):
                     yield case, user, tenant, has_role and is_open
 
 
-def find_leaks(user, request, response):
-    """Return the markers in a response that the user must not see. Errors may repeat the request."""
-    request += str([base64.b64decode(text) for text in re.findall(r'"Header":"([^"]*)"', request)])
+@cache
+def list_forbidden_markers(user):
     values, names = {SECRET_VALUE}, set()
     for tenant in TENANTS:
         if tenant != user.own or user.role is None:
@@ -141,8 +141,13 @@ def find_leaks(user, request, response):
     if user.can_see(SHOP):
         # The spec of a restricted service names the secret that it was given.
         names -= {PREFIXED.name("key"), PREFIXED.id("key")}
-    markers = {*names, *values, *(base64.b64encode(value.encode()).decode() for value in values)}
-    return [marker for marker in markers if marker in response and marker not in request]
+    return {*names, *values, *(base64.b64encode(value.encode()).decode() for value in values)}
+
+
+def find_leaks(user, request, response):
+    """Return the markers in a response that the user must not see. Errors may repeat the request."""
+    request += str([base64.b64decode(text) for text in re.findall(r'"Header":"([^"]*)"', request)])
+    return [marker for marker in list_forbidden_markers(user) if marker in response and marker not in request]
 
 
 def list_changes(before, after):
@@ -166,7 +171,7 @@ def find_faults(user, tenant, verdict, *, is_done, request, response, changes, n
     touched = " ".join((*changes, *node_requests))
     if verdict is False and changes:
         yield f"changed {changes}"
-    for other in TENANTS:
+    for other in TENANTS if touched else ():
         is_open = user.can_see(other) and (other == user.own or (other == tenant and verdict is not False))
         names = (*other.identifiers, f"{other.stack}/")
         if not is_open and (other.stack in changes or any(name in touched for name in names)):
