@@ -5,7 +5,7 @@ there is none.
 from ipaddress import ip_interface, ip_network
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -369,7 +369,6 @@ step = st.one_of(
 )
 
 
-@settings(max_examples=60, deadline=None)
 @given(st.lists(step, max_size=25))
 def test_no_address_port_number_or_subnet_is_ever_given_twice(steps: list[tuple[str, int]]) -> None:
     snapshot = after(cluster(default_addr_pool=("10.0.0.0/25",), subnet_size=29))

@@ -99,7 +99,7 @@ def test_what_an_update_has_begun_elsewhere_is_no_other_place_for_the_task() -> 
     assert outcomes(asked(world)) == {"web.1": (TaskOutcome.MOVES, new.node_id)}
 
 
-@settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     wishes=st.lists(
         st.tuples(

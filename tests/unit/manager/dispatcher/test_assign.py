@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from random import Random
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -410,7 +410,6 @@ def plain(tasks: Mapping[Id, object]) -> dict[Id, AssignedTask]:
 
 
 @given(st.lists(st.integers(0, 2**32), min_size=5, max_size=40), st.integers(1, 4))
-@settings(deadline=None, max_examples=80)
 def test_steps_add_up_to_what_a_complete_set_says(seeds: list[int], every: int) -> None:
     snapshot = apply_changes(
         BASE,

@@ -29,7 +29,7 @@ others = {
     "promote": st.none(),
     "back": st.none(),
 }
-calm = settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+calm = settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 
 
 def steps(kinds):

@@ -174,7 +174,7 @@ def test_a_node_that_dies_while_it_is_drained_is_not_waited_for(world, make_web)
     assert len(world.running()) == 3
 
 
-@settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.integers(1, 9), st.integers(1, 4), st.data())
 def test_rebalancing_ends_even_and_is_never_below_what_is_desired(
     make_world, make_web, replicas, nodes, data

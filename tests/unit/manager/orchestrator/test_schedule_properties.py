@@ -5,7 +5,7 @@ let two runs overlap.
 from datetime import UTC, datetime
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from manager.jobs.cron import parse_schedule_or_never
@@ -121,7 +121,6 @@ class Story:
         )
 
 
-@settings(max_examples=60, deadline=None)
 @given(
     expression=st.sampled_from(EXPRESSIONS),
     overlap=st.sampled_from(("skip", "queue", "replace")),

@@ -1,7 +1,7 @@
 """A stateful replica never has two running tasks, whatever replaces it, and slots are always 1 to N."""
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -290,7 +290,6 @@ EVENTS = st.tuples(
 )
 
 
-@settings(max_examples=40, deadline=None)
 @given(st.lists(EVENTS, min_size=15, max_size=40), st.sampled_from([STATEFUL, ORDERED]), st.booleans())
 def test_no_sequence_of_events_runs_a_replica_twice_or_leaves_one_stopped(events, extensions, has_volume):
     world, service_id = CheckedWorld(), "s0"

@@ -29,7 +29,7 @@ modes = st.one_of(
     st.integers(1, 7).map(lambda count: ServiceMode(replicated=ReplicatedMode(replicas=count))),
     st.just(ServiceMode(global_=GlobalMode())),
 )
-calm = settings(max_examples=50, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+calm = settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 
 
 class Rollout:

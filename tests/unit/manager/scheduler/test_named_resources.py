@@ -2,7 +2,7 @@
 task has ended.
 """
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from manager.scheduler.plan import schedule_tasks
@@ -76,7 +76,6 @@ def test_a_task_gets_names_of_its_own_and_they_are_free_after_its_end() -> None:
     assert snapshot.usage("n0").named == {("gpu", "u0"), ("gpu", "u1")}
 
 
-@settings(max_examples=50, deadline=None)
 @given(
     st.integers(1, 3),
     st.integers(0, 5),

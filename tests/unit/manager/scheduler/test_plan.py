@@ -1,6 +1,6 @@
 """Placing: filters that explain themselves, preferences, even spread, and nothing given twice."""
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from manager.scheduler.feasibility_cache import FeasibilityCache
@@ -197,7 +197,6 @@ machine = st.fixed_dictionaries(
 )
 
 
-@settings(max_examples=80, deadline=None)
 @given(
     st.lists(machine, max_size=8),
     st.lists(st.tuples(case, st.integers(1, 12)), min_size=1, max_size=4),
@@ -244,7 +243,6 @@ def _fits(snapshot: Snapshot, service_id: str, wishes: dict) -> None:
         assert not wishes["max_replicas"] or counts.get(one.id, 0) <= wishes["max_replicas"]
 
 
-@settings(max_examples=40, deadline=None)
 @given(st.integers(1, 9), st.lists(st.integers(1, 15), min_size=1, max_size=5))
 def test_the_spread_of_a_service_differs_by_one_at_most(nodes: int, batches: list[int]) -> None:
     snapshot = after(service(), *(node(f"n{number}") for number in range(nodes)))

@@ -356,7 +356,6 @@ def test_indexes_equal_a_rebuild_from_the_tables(now: Snapshot) -> None:
 
 
 @given(histories)
-@settings(deadline=None, max_examples=60)
 def test_templates_are_kept_exactly_for_those_who_refer_to_them(now: Snapshot) -> None:
     needed = {(task.service_id, task.template_version) for task in now.tasks.values()}
     needed |= {(one.id, one.template_version) for one in now.services.values()}
@@ -371,7 +370,6 @@ def test_templates_are_kept_exactly_for_those_who_refer_to_them(now: Snapshot) -
 
 
 @given(histories)
-@settings(deadline=None, max_examples=60)
 def test_a_snapshot_survives_its_bytes(now: Snapshot) -> None:
     restoration = SnapshotRestorer()
     for frame in encode(now):
@@ -386,7 +384,6 @@ def test_a_snapshot_survives_its_bytes(now: Snapshot) -> None:
 
 
 @given(histories, SEEDS)
-@settings(deadline=None, max_examples=60)
 def test_a_refused_set_leaves_no_trace_but_the_version(now: Snapshot, seed: int) -> None:
     entry = ChangeSet(at=99, changes=(some_change(seed, now), Remove(kind=Kind.SECRET, id="nobody")))
     after, refusal = apply_change_set(now, now.version + 1, entry)

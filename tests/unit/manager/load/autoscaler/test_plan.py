@@ -5,7 +5,7 @@ always the same number.
 from collections.abc import Callable
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from manager.load.autoscaler.plan import RecommendationHistory, ScalingDecision, decide_replicas
@@ -177,7 +177,6 @@ def _wish(least: int, more: int, up: int, down: int) -> Autoscale:
 WISHES = st.builds(_wish, st.integers(1, 5), st.integers(0, 30), st.integers(0, 30), st.integers(0, 60))
 
 
-@settings(max_examples=60, deadline=None)
 @given(wish=WISHES, start=st.integers(1, 50), loads=st.lists(st.floats(0, 10_000), min_size=1, max_size=8))
 def test_whatever_the_load_the_limits_are_kept_and_a_steady_one_settles(
     wish: Autoscale, start: int, loads: list[float]

@@ -2,7 +2,7 @@
 rollback is kept.
 """
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from manager.controlapi.control import admit
@@ -69,7 +69,6 @@ def kept(snapshot: Snapshot) -> None:
 
 
 @given(st.lists(ACTS, max_size=25))
-@settings(max_examples=60, deadline=None)
 def test_following_comes_to_rest_and_what_can_be_gone_back_to_is_kept(
     acts: list[tuple[str, str, bytes]],
 ) -> None:

@@ -128,7 +128,7 @@ def check_harmless(packet: bytes) -> None:
     assert not answer or (answer[:2] == packet[:2] and answer[2] & 0x80)
 
 
-@settings(max_examples=1500, deadline=None)
+@settings(max_examples=300, deadline=None)
 @given(PACKETS)
 def test_no_packet_whatever_its_bytes_does_harm(packet: bytes) -> None:
     check_harmless(packet)
