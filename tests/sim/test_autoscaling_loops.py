@@ -22,6 +22,7 @@ from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import SECOND, ContainerSpec, UpdateConfig, replica_count
 from shoal_common.api.states import NodeState
 from tests.sim.test_orchestration_loops import Cloud, spec_of
+from tests.soak import seeds
 
 WISH = Autoscale(min=2, max=9, cpu=50, up_after=3 * SECOND, down_after=10 * SECOND)
 
@@ -99,7 +100,7 @@ async def test_each_new_leader_begins_its_windows_anew_and_changes_nothing_that_
     assert cloud.store.snapshot is before, "no leader saw the load gone for long enough"
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(4, quick=3))
 async def test_whatever_fails_the_limits_hold_and_calm_weather_settles_it(seed: int) -> None:
     rng = random.Random(seed)
     cloud = await loaded(nodes=4)

@@ -27,6 +27,7 @@ from shoal_common.api.specs import (
 from shoal_common.api.states import Availability, NodeState
 from tests.sim.test_autoscaling_loops import WISH, LoadedCloud
 from tests.sim.test_orchestration_loops import spec_of
+from tests.soak import seeds
 
 ROOM = 3
 """Tasks of a node."""
@@ -122,7 +123,7 @@ async def test_an_update_on_full_nodes_loses_no_place_to_tasks_that_wait() -> No
         assert images(cloud, "s") == {"second"}
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", seeds(10, quick=3))
 async def test_something_always_goes_on(seed: int) -> None:
     rng = random.Random(seed)
     cloud = await crowded(nodes=3)

@@ -15,6 +15,7 @@ from tests.sim.raft_member import SimMember
 from tests.sim.raft_mutants import CORE_MUTANTS, DISK_MUTANTS, replaced
 from tests.sim.raft_world import simulate
 from tests.sim.run import format_replay_hint
+from tests.soak import soak_except
 
 SCRIPTS = Path(__file__).parents[1] / "scripts" / "raft"
 LENGTH = 250.0
@@ -54,9 +55,7 @@ def hunt(make: type[SimMember]) -> None:
         simulate(seed, length=LENGTH, make=make)
 
 
-@pytest.mark.parametrize(
-    "first", [0, 10, *(pytest.param(first, marks=pytest.mark.soak) for first in (20, 30, 40))]
-)
+@pytest.mark.parametrize("first", soak_except(range(0, 50, 10), [0]))
 def test_every_promise_holds_through_ten_storms(first: int) -> None:
     for seed in range(first, first + 10):
         try:

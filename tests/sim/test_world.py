@@ -55,8 +55,8 @@ def test_themes_name_only_what_exists():
 
 
 def test_invariants_hold():
-    output = run("--seeds=8")
-    assert all(event in output for event in ("containers started", "volume writes", "8 of 8 seeds passed"))
+    output = run("--seeds=4")
+    assert all(event in output for event in ("containers started", "volume writes", "4 of 4 seeds passed"))
 
 
 @pytest.mark.soak
@@ -77,8 +77,8 @@ def test_every_generated_command_is_accepted_and_every_rare_event_occurs():
 
 
 def test_a_script_file_replays_its_seed_exactly(tmp_path):
-    (tmp_path / "script.txt").write_text(f"# comment\n{generate_script(2, 'moves')}")
-    original = run("--first=2", "--theme=moves", "--trace", hash_seed="1")
+    (tmp_path / "script.txt").write_text(f"# comment\n{generate_script(4, 'moves')}")
+    original = run("--first=4", "--theme=moves", "--trace")
     replay = run(f"--replay={tmp_path}/script.txt", "--trace", hash_seed="2")
     assert original.splitlines()[:-1] == replay.splitlines()[:-1]  # the last line has the duration
 

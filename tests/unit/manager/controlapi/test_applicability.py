@@ -18,6 +18,7 @@ from shoal_common.api.storage.volumes import VolumeClaim, VolumeOwner
 from testkit.assertions import raises_code
 from testkit.snapshots import apply_changes
 from tests.sim.services import _REFERENCE_STATE, KEYS, add_setting, build_service
+from tests.soak import soak_except
 
 FILTERS = [
     name
@@ -63,7 +64,7 @@ def generate_leftovers(rng):
             yield Volume(id=f"{name}-data.2", has_data=True, claim=VolumeClaim(service_name=name, slot=2))
 
 
-@pytest.mark.parametrize("first_seed", [0, 100])
+@pytest.mark.parametrize("first_seed", soak_except([0, 100], [0]))
 def test_admission_is_the_same_without_filters(first_seed):
     for seed in range(first_seed, first_seed + 100):
         rng = Random(seed)

@@ -9,7 +9,7 @@ from shoal_common.api.commands import UpdateService
 from shoal_common.api.specs import SECOND, ContainerSpec, GlobalMode, RestartPolicy, ServiceMode, UpdateConfig
 from tests.unit.manager.deployments.rig import ONE_SHOT, service, with_rig
 
-SEEDS = [pytest.param(seed, marks=() if 40 <= seed < 60 else pytest.mark.soak) for seed in range(300)]
+SEEDS = [pytest.param(seed, marks=() if 40 <= seed < 50 else pytest.mark.soak) for seed in range(300)]
 NEVER_START = ("missing", "unstartable")
 NEVER_READY = (*NEVER_START, "pulling", "slow", "unready", "unhealthy")
 

@@ -1,6 +1,7 @@
 """A service that rolls back on failure also does so during its probation, unless the fault lies elsewhere."""
 
 from asyncio import sleep
+from itertools import product
 
 import pytest
 from msgspec.structs import replace
@@ -15,11 +16,13 @@ from shoal_common.api.services.progress import ProgressState
 from shoal_common.api.specs import ContainerSpec, Mount, NetworkSpec, Placement, RestartPolicy, UpdateConfig
 from shoal_common.api.states import NodeState, UpdateState
 from testkit.assertions import mentions
+from tests.soak import soak_except
 from tests.unit.manager.deployments.rig import ONE_SHOT, service, with_rig
 
 START_FIRST = UpdateConfig(parallelism=1, order="start-first")
 ROLLS_BACK = replace(START_FIRST, failure_action="rollback")
 ON_N1, ON_N2 = (Placement(constraints=(f"node.hostname == {name}",)) for name in ("n1", "n2"))
+ENTRY_POINTS = ("project", "revision", "drift", "service")
 FAILURES = {
     "crash-7": "keeps crashing",
     "crash-14": "keeps crashing",
@@ -69,7 +72,11 @@ async def release(rig, entry_point, image, *others, **fields):
 
 
 @pytest.mark.parametrize(
-    "case", [(entry, image) for entry in ("project", "revision", "drift", "service") for image in FAILURES]
+    "case",
+    soak_except(
+        [*product(ENTRY_POINTS, FAILURES)],
+        [*product(["project"], FAILURES), *product(ENTRY_POINTS, ["crash-50", "exit-15", "close-55"])],
+    ),
 )
 @with_rig
 async def test_late_failure_is_rolled_back_within_a_minute(rig, case):

@@ -13,6 +13,7 @@ from shoal_common.api.objects import UpdateStatus
 from shoal_common.api.specs import UpdateConfig
 from shoal_common.api.states import TaskState, UpdateState
 from tests.remedies.admission import status
+from tests.soak import soak_except
 from tests.unit.manager.deployments.rig import ONE_SHOT, with_rig
 from tests.unit.manager.deployments.test_late_rollback import release
 
@@ -43,7 +44,7 @@ def test_merged_problem_types_exist():
     assert set(_CONSEQUENCES) <= PROBLEM_CODES.keys()
 
 
-@pytest.mark.parametrize("case", BROKEN)
+@pytest.mark.parametrize("case", soak_except(BROKEN, ["crashes later", "stops being ready", "exits once"]))
 @with_rig
 async def test_failed_revision_is_one_problem_that_a_stack_rollback_resolves(rig, case):
     image, fields = BROKEN[case]

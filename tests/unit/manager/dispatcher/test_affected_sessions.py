@@ -49,6 +49,7 @@ from shoal_common.api.specs import (
     TaskSpec,
 )
 from shoal_common.api.states import Kind, NodeState, Role, TaskState
+from tests.soak import seeds
 from worker.assignments import AssignmentSet
 from worker.assignments import apply_assignments as assigned_after
 from worker.data_plane.plan.node_state import EndpointView, apply_endpoint_update
@@ -316,7 +317,7 @@ def plain(services: Mapping[str, ServiceEndpoint]) -> dict[str, ServiceEndpoint]
     return {one: replace(endpoint, version=0) for one, endpoint in services.items()}
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", seeds(60, quick=20))
 def test_whatever_happens_to_a_session_the_node_has_in_the_end_what_a_complete_set_says(seed: int) -> None:
     rng, snapshot = Random(seed), BEGIN
     sessions = SessionRegistry(snapshot)

@@ -16,6 +16,7 @@ from shoal_common.api.errors import ShoalError
 from shoal_common.api.services.extensions import Extensions, Readiness
 from shoal_common.api.specs import START_FIRST, RestartPolicy, UpdateConfig
 from shoal_common.api.states import TaskState
+from tests.soak import seeds
 from tests.unit.manager.orchestrator.budget_world import BudgetWorld
 from tests.unit.manager.orchestrator.conftest import web
 
@@ -83,7 +84,7 @@ def commit_late(world, rng):
     world._alarms += [(world.time, service_id) for service_id in world.now.services]
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", seeds(10, quick=4))
 def test_budget_holds_and_every_operation_finishes_once_the_faults_end(seed):
     rng = random.Random(seed)
     world = deploy(rng)

@@ -14,6 +14,7 @@ from shoal_common.api.services.hooks import Hook
 from shoal_common.api.specs import Mount, NetworkAttachmentConfig, UpdateConfig
 from shoal_common.api.states import Availability, NodeState, TaskState, UpdateState
 from shoal_common.api.update_codes import get_update_failure
+from tests.soak import seeds
 from tests.unit.manager.assertions import assert_wording
 from tests.unit.manager.orchestrator.canary_helpers import MANUAL, Trial
 
@@ -279,7 +280,7 @@ def test_canaries_start_after_the_steps(world, make_web, database) -> None:
     assert database.begun == ["a migrate", "b migrate"]
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", seeds(40, quick=10))
 def test_two_steps_never_run_at_the_same_time(world, make_web, database, seed) -> None:
     """With any actions of users, nodes, steps and leaders. In the end, the last version runs."""
     rng = Random(seed)

@@ -19,6 +19,7 @@ from manager.raft.write_ahead import WAL_SIZE, WriteAheadFile
 from shoal_common.system.raft_storage import StorageCorrupted
 from testkit.assertions import mentions, raises_code
 from testkit.memory_raft import MemoryStorage
+from tests.soak import seeds
 
 KEY = bytes(range(32))
 
@@ -199,7 +200,7 @@ def act(storage: Storage, seed: int) -> None:
         storage.sync()
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", seeds(6, quick=2))
 def test_whatever_is_written_and_whenever_it_crashes_it_holds_what_a_plain_list_holds(
     tmp_path: Path, seed: int
 ) -> None:

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from shoal_common.api.network.endpoint import Backend, ServiceEndpoint
 from testkit.plane_histories import generate_history
+from tests.soak import seeds
 from worker.data_plane.plan.node_state import EndpointView, LocalTask, NodeNetworkState
 from worker.data_plane.plan.service_changes import diff_services
 from worker.data_plane.plan.state_records import Record, RecordLayout
@@ -77,7 +78,7 @@ def read_like_previous_release(content: bytes) -> dict[str, dict[str, Backend]]:
     }
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3, quick=1))
 def test_patched_file_is_current_for_this_release_and_the_previous_one(tmp_path: Path, seed: int) -> None:
     path, patches = tmp_path / "state", 0
     file = StateFile(path)

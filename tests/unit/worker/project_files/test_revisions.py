@@ -13,6 +13,7 @@ from shoal_common.api.errors import ShoalError
 from shoal_common.api.storage.file_deliveries import VERSION_MISSING, DeliveryRequest
 from stack_specs.errors import FieldError
 from testkit.assertions import mentions, raises_code
+from tests.soak import seeds
 from tests.unit.worker.project_files.rig import Site, git, read, write
 from worker.project_files import merge
 from worker.project_files import volume as volume_module
@@ -279,7 +280,7 @@ def test_one_off_container_gets_copies_of_edits_and_shares_the_data(site):
 
 
 @needs_marks
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(4, quick=2))
 def test_random_edits_rollbacks_moves_and_restores_keep_code_and_data(site, seed):
     rng, restore, saved = random.Random(seed), None, {}
     site.up()

@@ -33,6 +33,7 @@ from shoal_common.api.operations.notifications import (
 )
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import Kind
+from tests.soak import seeds
 from tests.unit.manager.assertions import assert_wording
 from tests.unit.manager.orchestrator.conftest import World, web
 
@@ -240,7 +241,7 @@ def test_an_update_that_is_done_is_told_for_a_while() -> None:
     assert find_completed_updates(world.now, world.at.wall + 2 * RECENT_UPDATE_WINDOW) == {}
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", seeds(8, quick=2))
 def test_no_problem_is_lost_and_none_is_told_twice(seed: int) -> None:
     """Problems come and go at random, leaders change, and receivers are silent for a while."""
     rng = Random(seed)

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from testkit.plane_histories import GATEWAYS, NODE_ID, generate_history
 from testkit.plane_oracle import compute_plan, describe, list_planned_elements
+from tests.soak import seeds
 from worker.data_plane.dns import wire
 from worker.data_plane.dns.resolver import Answer, Resolver
 from worker.data_plane.dns.zone_update import ZoneUpdate, apply_zone_update, diff_zones
@@ -23,9 +24,7 @@ from worker.data_plane.plan.shards import ShardedMap, diff_keys, diff_maps
 from worker.data_plane.plan.tables import render_update
 from worker.data_plane.plan.zone import DnsClient, Zone
 
-SEEDS = pytest.mark.parametrize(
-    "seed", [*range(6), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(6, 60))]
-)
+SEEDS = pytest.mark.parametrize("seed", seeds(60, quick=2))
 STEPS = 40
 RNG = Random(0)
 CLIENT = DnsClient(addresses=("10.1.9.9",), networks=tuple(GATEWAYS), stack="shop")
