@@ -170,8 +170,6 @@ def build_commit_project(
         # Nothing would upload the files later if the commit counted as deployed.
         if transfer.comparison.can_retry and not transfer.source.is_empty:
             raise ApiError(503, f"cannot update {transfer.source.label}: {transfer.comparison.error}")
-    for warning in () if job.is_preview else mounted.iter_warnings():
-        context.warn_once(warning)
     buildable = build.get_buildable_services(project.model).keys()
     project = use_published_images(context, project)
     if pulled := sorted(buildable - build.get_buildable_services(project.model).keys()):
@@ -195,7 +193,10 @@ def build_commit_project(
             # A rejected commit has no warnings, and the missing files may be the cause.
             raise CliError(f"{error.message}\n{'; '.join(warnings)}") from error
     options = UpOptions(policies, source=DeploymentSource.GIT)
-    return render_project(context, project, images, options, read, files=mounted), list(services)
+    rendered = render_project(context, project, images, options, read, files=mounted)
+    for warning in () if job.is_preview else mounted.iter_warnings():
+        context.warn_once(warning)
+    return rendered, list(services)
 
 
 def check_submodules(project: Project, root: str, submodules: Sequence[str]) -> list[str]:

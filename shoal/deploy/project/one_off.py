@@ -50,9 +50,9 @@ def plan_one_off(
     files = prepare_files(context, project, Selection((name,), "run"))
     if obstacle := files.find_obstacle():
         raise CliError(obstacle)
+    rendered = render_project(context, project, images, UpOptions(policies), files=files)
     for note in files.iter_notes():
         context.warn_once(f"! {note}")
-    rendered = render_project(context, project, images, UpOptions(policies), files=files)
     planned = fallback.plan_on_client(context, rendered.manifest, {})
     plan = replace(planned.plan, warnings=planned.prepared.warnings)
     if planned.prepared.plan.services:  # the managers validate the copy when it is created

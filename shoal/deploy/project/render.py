@@ -85,6 +85,7 @@ def render_project(
     is_local = options.source is DeploymentSource.CLI
     only = options.policies.only
     files = files or prepare_files(context, project, Selection(only), root="/" if is_local else "")
+    files.read_image_users(context, images)
     project = apply_up_options(project, options.scale)
     resolved = files.apply(project)
     local_node_id = files.local_node_id

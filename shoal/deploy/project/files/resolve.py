@@ -112,6 +112,7 @@ class ProjectFiles:
         self._images: dict[Bind, Transfer | archives.DirectoryArchive | str] = {}
         self._copies: dict[str, tuple[Transfer, Transfer]] = {}
         """For a one-off container, each volume that differs and the image that covers it."""
+        self._users = {name: service.user for name, service in checkout.project.model.services.items()}
         chosen = {*(checkout.project.model.services if selection.only is None else selection.only)}
         self.rolled_back = {
             key
@@ -311,14 +312,28 @@ class ProjectFiles:
         if stale and not self._cluster.can_upload:
             yield f"local changes to {format_paths(stale)} are not copied until all nodes are upgraded"
         denied: dict[tuple[str, str], str] = {}
+        for bind, entry in self._iter_new_writable():
+            user = self._users[bind.service]
+            denied.setdefault((bind.source.path, user), notes.describe_denied_write(bind, user, entry))
+        yield from filter(None, denied.values())
+
+    def read_image_users(self, context: ClientContext, images: Mapping[str, str]) -> None:
+        """Find out who writes to the new mounts of services without `user`. `images` has the built images.
+
+        The user remains unknown if the connected node does not have the image.
+        """
+        for name in {bind.service for bind, _ in self._iter_new_writable() if not self._users[bind.service]}:
+            if image := images.get(name) or self._checkout.project.model.services[name].image:
+                with suppress(ApiError):  # a missing hint must not fail the deployment
+                    config = context.client.get(f"/images/{image}/json").get("Config") or {}
+                    self._users[name] = config.get("User") or ""
+
+    def _iter_new_writable(self) -> Iterator[tuple[Bind, Entry]]:
         for transfer in self.transfers:
             for bind, path in transfer.mounts.items():
                 is_new = transfer.is_seed or path in transfer.comparison.added
                 if transfer.listing.volume and is_new and not bind.read_only:
-                    user = self._checkout.project.model.services[bind.service].user
-                    note = notes.describe_denied_write(bind, user, transfer.entries.get(path, Entry(path)))
-                    denied.setdefault((bind.source.path, user), note)
-        yield from filter(None, denied.values())
+                    yield bind, transfer.entries.get(path, Entry(path))
 
     def _describe_copies(self) -> Iterator[str]:
         names = (

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from shoal.client.errors import CliError
+from shoal.client.errors import ApiError, CliError
 from shoal.deploy.project.files.resolve import prepare_files
-from shoal.deploy.project.render import convert_with_images
+from shoal.deploy.project.render import UpOptions, convert_with_images, render_project
 from shoal_common.api.stacks.project_files import name_content_image
 from stack_specs.compose.files import ProjectOptions
 from stack_specs.compose.project_loader import read_project
@@ -20,10 +20,14 @@ class Daemon:
 
     def __init__(self, directory):
         self.directory, self.services, self.volumes, self.requests = directory, {}, {}, 0
-        self.can_upload = True
+        self.can_upload, self.image_users = True, {}
 
     def get(self, path, query=None):
         self.requests += 1
+        if path.startswith("/images/"):
+            if (image := path.split("/")[2]) not in self.image_users:
+                raise ApiError(404, "no such image")
+            return {"Config": {"User": self.image_users[image]}}
         volumes = [
             {"Name": name, "HasData": True, "Beside": beside, "Home": {"NodeID": "n2"}}
             for name, beside in self.volumes.items()
@@ -39,7 +43,7 @@ class Daemon:
         """Deploy a service for each mount, and return what each of them gets."""
         services = {f"s{n}": {"image": "a", "volumes": [mount], **keys} for n, mount in enumerate(mounts)}
         text = json.dumps({"services": services, "x-shoal": {"exclude": exclude}}).encode()
-        project = read_project(
+        self.project = project = read_project(
             ProjectOptions(files=("compose.yaml",), name="shop"),
             files=SimpleNamespace(read=lambda _: text, is_file=lambda path: path.endswith("compose.yaml")),
             env={"HOME": str(self.directory.parent), "PWD": str(self.directory)},
@@ -154,3 +158,23 @@ def test_excluded_files_are_not_read_even_if_they_are_a_source(daemon):
     assert [sorted(transfer.entries) for transfer in daemon.files.transfers] == [[b""], [b"", b"f"]]
     with pytest.raises(CliError, match=r"x-shoal\.exclude"):
         daemon.up("./f:/a:ro", exclude="f")
+
+
+@pytest.mark.parametrize(
+    ("keys", "built", "user"),
+    [
+        ({}, {}, "node"),
+        ({"build": "."}, {"s0": "built"}, "4321"),
+        ({"user": "4322"}, {}, "4322"),
+        ({"user": "root"}, {}, ""),
+        ({"image": "plain"}, {}, ""),
+        ({"image": "absent"}, {}, ""),
+    ],
+)
+def test_plan_says_how_to_let_the_services_or_images_user_write_to_a_new_mount(daemon, keys, built, user):
+    daemon.image_users = {"a": "node", "built": "4321", "plain": ""}
+    daemon.up("./web:/a", "./f:/b:ro", **keys)
+    context = SimpleNamespace(client=daemon, env={}, config_dir=daemon.directory)
+    render_project(context, daemon.project, built, UpOptions(), files=daemon.files)
+    commands = [note.partition("--entrypoint ")[2] for note in daemon.files.iter_warnings()]
+    assert commands == ([f"chown s0 -R {user} /a`"] if user else [])
