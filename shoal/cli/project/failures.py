@@ -41,7 +41,7 @@ _STOP_FIRST_HINT = (
     "The new task does not fit beside the old one. To accept downtime instead, set "
     "`deploy: {update_config: {order: stop-first}}`"
 )
-_LOG_TAIL_LINES = 10
+_LOG_TAIL_LINES = 20
 _FAILED_STATES = ("failed", "rejected")
 _MAX_NODE_REASONS = 3
 """Maximum number of per-node reasons in a message."""

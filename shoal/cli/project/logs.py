@@ -5,11 +5,12 @@ As in Compose, each line is prefixed with its container name: `web-1  | GET /`.
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import cycle
+from itertools import cycle, groupby
 from typing import NamedTuple
 
 from shoal.cli.project.streams import merge_streams
@@ -33,6 +34,10 @@ _COLORS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)
 """ANSI color codes, assigned to services round-robin."""
 _LABEL_LIFETIME = 1.0
 """Seconds after which the labels of overlapping tasks are fetched again."""
+_STACK_FRAME = re.compile(rb"\s+(at|from) ")
+"""A line of a stack trace in Node.js, Java, .NET or Ruby, which print the error before the trace."""
+_MAX_STACK_FRAMES = 3
+_MAX_OMITTED_LINES = 300
 
 
 class LogOptions(NamedTuple):
@@ -115,16 +120,25 @@ def _fetch_replaced_task_ids(
 
 
 def print_log_tail(session: Session, task: Json, name: str, count: int) -> None:
-    """Print the last `count` lines of a task's log, prefixed with `name`."""
+    """Print the last `count` lines of a task's log, prefixed with `name`. Stack traces are shortened."""
     has_tty = bool(((task.get("Spec") or {}).get("ContainerSpec") or {}).get("TTY"))
-    query = {"stdout": True, "stderr": True, "tail": count}
+    query = {"stdout": True, "stderr": True, "tail": count + _MAX_OMITTED_LINES}
     with session.client.stream(f"/tasks/{task['ID']}/logs", query) as response:
         if has_tty:
             lines = [(1, line) for line in response.read().splitlines()]
         else:
             lines = [(stream, line) for stream, frame in iter_frames(response) for line in frame.splitlines()]
-        for stream, text in lines:
+        for stream, text in [*_shorten_stack_traces(lines)][-count:]:
             _write_line(session, LogLine(name, "", stream, text + b"\n"), f"{escape_control_chars(name)}  | ")
+
+
+def _shorten_stack_traces(lines: Iterable[tuple[int, bytes]]) -> Iterator[tuple[int, bytes]]:
+    """Keep only the first frames of each trace, so that they do not displace the error message."""
+    for is_trace, group in groupby(lines, key=lambda line: bool(_STACK_FRAME.match(line[1]))):
+        run = [*group]
+        if is_trace and (omitted := len(run) - _MAX_STACK_FRAMES) > 1:
+            run[_MAX_STACK_FRAMES:] = [(run[-1][0], b"    (%d more stack frames)" % omitted)]
+        yield from run
 
 
 def _write_line(session: Session, line: LogLine, prefix: str) -> None:

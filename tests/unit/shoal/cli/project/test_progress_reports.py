@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any
 from unittest.mock import MagicMock
 
 import pytest
 
 from shoal.cli.commands.projects import project_lifecycle
-from shoal.cli.project import failures
+from shoal.cli.project import failures, logs
 from shoal.cli.project.progress import ProjectProgressDisplay
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import Flags, ParsedArguments
@@ -37,6 +38,24 @@ def test_the_reason_is_shown_although_the_node_with_the_logs_is_down(monkeypatch
     with pytest.raises(CliError, match=r"web: failed with exit code 3\n.*shoal up"):
         failures.wait_until_running(session, "shop", {"web": Target("s1")}, WaitOptions())
     session.warn.assert_called_once_with("some lines are missing")
+
+
+@pytest.mark.parametrize(
+    "frame", ["    at load (loader:1:2)", "\tat Main.run(Main.java:3)", "\tfrom app.rb:3"]
+)
+def test_log_of_a_failed_task_shows_the_error_above_a_long_stack_trace(
+    monkeypatch: pytest.MonkeyPatch, frame: str
+) -> None:
+    log = [*["starting"] * 50, "Cannot find module", "Require stack:", *[frame] * 80, *["details"] * 8]
+    session: Any = MagicMock()
+    session.client.get.return_value = {"ID": "t1", "Status": {"ContainerStatus": {"ContainerID": "c1"}}}
+    session.client.stream = lambda _, query: nullcontext(log[-query["tail"] :])
+    monkeypatch.setattr(logs, "iter_frames", lambda lines: [(2, line.encode()) for line in lines])
+    shown = []
+    monkeypatch.setattr(logs, "_write_line", lambda _, line, __: shown.append(line.text.decode().strip()))
+    failures._print_task_log(session, MagicMock(task="t1"), "web")
+    trace = [*[frame.strip()] * 3, "(77 more stack frames)"]
+    assert shown == [*["starting"] * 6, "Cannot find module", "Require stack:", *trace, *["details"] * 8]
 
 
 @pytest.mark.parametrize(("command", "said"), [("restart", "Restarting web"), ("start", "Starting web")])
