@@ -2,9 +2,10 @@
 
 import re
 from collections.abc import Callable, Iterable, Mapping
+from urllib.parse import unquote
 
 _SENSITIVE_NAME = re.compile("pass|secret|token|key|credential", re.IGNORECASE)
-_URL_CREDENTIALS = re.compile(r"://[^/@\s]*:[^/@\s]+@")
+_URL_CREDENTIALS = re.compile(r"://[^/@\s]*:([^/@\s]+)@")
 """Credentials in a URL, such as postgres://shop:swordfish@db."""
 
 
@@ -23,6 +24,17 @@ def is_likely_secret(name: str, value: str) -> bool:
     URL=postgres://shop:swordfish@db
     """
     return bool(_SENSITIVE_NAME.search(name) or _URL_CREDENTIALS.search(value))
+
+
+def find_passwords(environment: Iterable[str]) -> list[str]:
+    """Return the likely passwords in these `NAME=VALUE` entries, longest first."""
+    found: set[str] = set()
+    for name, _, value in (entry.partition("=") for entry in environment):
+        if _SENSITIVE_NAME.search(name) and not name.upper().endswith("_FILE"):
+            found.add(value)
+        for password in _URL_CREDENTIALS.findall(value):
+            found |= {password, unquote(password)}
+    return sorted((word for word in found if len(word) >= _MIN_MASKED_LENGTH), key=lambda w: (-len(w), w))
 
 
 def make_secret_predicate(secrets: Iterable[bytes]) -> SecretPredicate:

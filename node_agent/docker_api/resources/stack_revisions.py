@@ -5,6 +5,7 @@ A revision's content can include passwords, so it is only ever returned as a dif
 
 import asyncio
 import hashlib
+import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -55,10 +56,12 @@ from shoal_common.api.stacks.deployments import DeploymentState, Revision, revis
 from shoal_common.api.stacks.origins import Origin, clean_origin
 from shoal_common.api.values import Value
 from stack_specs.difference import FieldChange, diff_specs, should_restart_tasks
-from stack_specs.redact import SecretPredicate, make_secret_predicate
+from stack_specs.redact import SecretPredicate, find_passwords, make_secret_predicate
 
 Json = dict[str, Any]
 MASK = "(hidden)"
+_FREE_TEXT_PATH = re.compile(r"(\.Args|\.Command|Cmd|\.Test)$|(Labels|\.Options|\.Rules)\.")
+"""Fields that can contain a password. In a name, such as the image `postgres`, a match is a coincidence."""
 
 
 class RollbackBody(Value, frozen=True, kw_only=True):
@@ -386,6 +389,11 @@ def diff_contents(
     """Return the steps that lead from one state of a stack to another, which `revision` may have made."""
     files = () if revision is None else revision.summary.files
     is_secret = make_secret_predicate(secret.spec.data for secret in snapshot.secrets.values())
+    passwords = find_passwords(
+        entry
+        for service in (*old.services.values(), *new.services.values())
+        for entry in service.spec.task_template.container.env
+    )
     steps = [
         _build_step("network", name, "create") for name in sorted(new.networks.keys() - old.networks.keys())
     ]
@@ -400,7 +408,8 @@ def diff_contents(
             steps.append(_build_step("service", name, "create", [image]))
         else:
             fields = diff_specs(normalize_for_diff(before, {}), normalize_for_diff(after, {}))
-            changes = [*(_mask(change, is_secret) for change in fields), *_diff_data_versions(before, after)]
+            changes = [_mask(change, is_secret, passwords) for change in fields]
+            changes += _diff_data_versions(before, after)
             is_restart = should_restart_tasks(fields) or (
                 len(changes) > len(fields) and not after.extensions.files_in_place
             )
@@ -440,11 +449,14 @@ def _diff_data_versions(before: DeployedService, after: DeployedService) -> Iter
             yield FieldChange(name, *versions)
 
 
-def _mask(change: FieldChange, is_secret: SecretPredicate) -> FieldChange:
-    """Mask all environment values, and any other value that looks like a secret."""
+def _mask(change: FieldChange, is_secret: SecretPredicate, passwords: Sequence[str]) -> FieldChange:
+    """Mask all environment values, other values that look like secrets, and `passwords` in free text."""
     label = change.path.partition("Labels.")[2]
     is_environment = "Env" in change.path.replace("[", ".").split(".")
     if not is_environment and not any(is_secret(label, value) for value in (change.before, change.after)):
-        return change
+        if not passwords or not _FREE_TEXT_PATH.search(change.path):
+            return change
+        pattern = re.compile("|".join(map(re.escape, passwords)))
+        return FieldChange(change.path, pattern.sub(MASK, change.before), pattern.sub(MASK, change.after))
     # An absent value stays empty, to show that a variable was added or removed.
     return FieldChange(change.path, change.before and MASK, change.after and MASK)

@@ -178,6 +178,23 @@ def test_diff_masks_environment_values_and_secrets(api):
     assert [word for word in ("-value", "in-url", "in-label", "in-hook", "hunter2") if word in text] == []
 
 
+@pytest.mark.parametrize("variable", ["REDIS_PASSWORD={}", "URL=redis://:{}@db"])
+def test_diff_masks_another_services_password_in_commands_and_labels(api, variable):
+    for password in ("old-word", "postgres"):
+        db = spec("db", f"postgres:{len(password)}-{password[0]}")
+        container = replace(db.task_template.container, args=("--requirepass", password, "--save"))
+        template = replace(db.task_template, container_spec=container)
+        db = replace(db, labels={**LABELS, "login": f"ann:{password}"}, task_template=template)
+        hooks = Extensions(post_start=(Hook(command=("ping", f"-p{password}")),))
+        api.deploy(spec("web", env=(variable.format(password),)), api.put(db, hooks))
+    for command in ("history --revision 4", "rollback --dry-run"):
+        text = api.shoal(f"{command} shop").out
+        for masked in ("--requirepass (hidden) --save", "ann:(hidden)", "-p(hidden)"):
+            assert masked in text
+        assert "old-word" not in text
+        assert text.count("postgres") == 2, "only the images"
+
+
 def test_diff_of_the_oldest_retained_revision_names_its_services(api):
     for number in range(10):
         api.deploy(spec("db", f"app:v{number}"))
