@@ -80,7 +80,8 @@ def test_files_are_shared_and_updated_from_two_checkouts(remote):
 
     bob.shell("app", "printf i3 >/init.sql")
     bob.write({"site/index": "s2", "init.sql": "i4"})
-    assert "shoal up -d --overwrite ./conf/b --overwrite ./init.sql" in bob("up", "--dry-run")
+    command = f"shoal --file {bob.directory}/compose.yaml up -d --overwrite ./conf/b --overwrite ./init.sql"
+    assert command in bob("up", "--dry-run")
     bob("cp", f"{bob.directory}/init.sql", "app:/init.sql")
     assert bob.shell("app", "cat /init.sql") == "i4"
     assert "conflict" not in bob("up", "-d", "--overwrite", "./conf/b")

@@ -37,6 +37,8 @@ class Project(msgspec.Struct, frozen=True, kw_only=True):
 
     The latter map to their form `~/PATH`, and the others to an empty string.
     """
+    selectors: tuple[str, ...] = ()
+    """The command-line arguments, such as `--file`, that another command needs to load the same project."""
 
     def locate_error(self, error: FieldError) -> StackError:
         """Convert a FieldError to a StackError with the key's file and line."""
