@@ -6,7 +6,7 @@ from zlib import crc32
 
 from msgspec.structs import replace
 
-from manager.store.indexes import PortKey
+from manager.store.indexes import PortKey, get_published_ports
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service
@@ -148,6 +148,23 @@ class PortAllocator:
 
 def filter_ingress_ports(ports: Iterable[PortConfig]) -> list[PortConfig]:
     return [port for port in ports if (port.publish_mode or INGRESS) == INGRESS]
+
+
+def get_port_key(port: PortConfig) -> PortKey:
+    return port.protocol or "tcp", port.published_port
+
+
+def is_handed_over(snapshot: Snapshot, service: Service, port: PortConfig) -> bool:
+    """Return True if only other services request a port that is allocated to this one."""
+    key = get_port_key(port)
+    if service.endpoint is None or key not in map(get_port_key, service.endpoint.spec.ports):
+        return False  # a dynamic port stays with its service
+    requesters = {
+        owner_id
+        for owner_id in snapshot.port_owners(INGRESS, key)
+        if key in map(get_port_key, get_published_ports(snapshot.services[owner_id].spec))
+    }
+    return bool(requesters) and service.id not in requesters
 
 
 def _has_allocated_port(service: Service, key: PortKey) -> bool:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from manager.access.teams.git_syncs import explain_revoked_sync
 from manager.controlapi.admission import Admission, admit_update
+from manager.controlapi.handovers import admit_with_handovers, find_handovers
 from manager.controlapi.revisions import (
     Author,
     as_started,
@@ -215,9 +216,11 @@ def _admit_parts(
     changes: list[Change] = []
     warnings: list[str] = []
     written_objects: set[tuple[Kind, Id]] = set()
-    next_snapshot = snapshot
+    next_snapshot, handovers = snapshot, find_handovers(snapshot, parts)
     for part in parts:
-        admission = admit(_release_held_back_files(next_snapshot, part), part)
+        admission = admit_with_handovers(
+            _release_held_back_files(next_snapshot, part), part, handovers, admit
+        )
         warnings += admission.warnings
         if all(_has_no_effect(next_snapshot, change) for change in admission.changes):
             continue

@@ -6,6 +6,7 @@ written, so any manager can serve the check.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -16,6 +17,7 @@ from manager.access.teams.quotas import get_default_limits
 from manager.access.teams.scope import get_user_scope
 from manager.controlapi.control import dry_run_command
 from manager.controlapi.data_risks import find_unused_data, predict_outage
+from manager.controlapi.handovers import Handovers, find_handovers
 from manager.controlapi.service_warnings import is_warning_resolved
 from manager.controlapi.shared_volumes import find_shared_volumes
 from manager.diagnostics.explain_service import explain_unschedulable_update
@@ -110,11 +112,12 @@ class StackCheckHandlers:
         requests = await request.json(list[DeployRequest], max_bytes=MAX_DEPLOY_BYTES)
         wants_warnings = "warnings" in request.query
         snapshot = initial = await self._swarm.read()
+        handovers = await _find_handovers(snapshot, requests)
         findings: list[dict[str, Any]] = []
         for index, deploy_request in enumerate(requests):
             # A rejected request is skipped, and the rest are validated without its effects.
             try:
-                after, warnings = await self._dry_run(snapshot, deploy_request, f"check-{index}")
+                after, warnings = await self._dry_run(snapshot, deploy_request, f"check-{index}", handovers)
             except ShoalError as error:
                 findings.append(
                     {
@@ -151,7 +154,7 @@ class StackCheckHandlers:
         return json_response(findings)
 
     async def _dry_run(
-        self, snapshot: Snapshot, deploy_request: DeployRequest, request_id: Id
+        self, snapshot: Snapshot, deploy_request: DeployRequest, request_id: Id, handovers: Handovers
     ) -> tuple[Snapshot, Sequence[str]]:
         """Apply a request to the snapshot. Returns the new snapshot and warnings, or raises the validation
         error.
@@ -162,7 +165,17 @@ class StackCheckHandlers:
         base_command = build_deploy_command(deploy_request, request_id)
         command = AsUser(person=self._user, command=base_command) if self._user else base_command
         check_command(snapshot, command)
-        return dry_run_command(snapshot, command)
+        return dry_run_command(snapshot, command, handovers)
+
+
+async def _find_handovers(snapshot: Snapshot, requests: Sequence[DeployRequest]) -> Handovers:
+    parts = []
+    for request in requests:
+        if request.kind == "service":
+            with suppress(ShoalError):  # the dry run reports it
+                parts.append(build_deploy_command(request, ""))
+            await asyncio.sleep(0)  # yield to the event loop
+    return find_handovers(snapshot, parts)
 
 
 def _find_risks(
