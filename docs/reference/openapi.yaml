@@ -2385,7 +2385,7 @@ components:
               Size: {type: integer}
               Done: {type: integer}
               Message: {type: string}
-              Omitted: {type: string, description: The damaged files that were skipped.}
+              Omitted: {type: string, description: Skipped damaged files and altered symbolic links.}
               SkippedBackup:
                 type: [object, 'null']
                 description: The volume's newest backup, if the restore selected an older one or none.
@@ -3371,7 +3371,7 @@ components:
       type: object
       allOf: [{$ref: '#/components/schemas/JobStatus'}, {$ref: '#/components/schemas/Progress'}]
       properties:
-        Said: {type: string, description: Standard error of the backup command.}
+        Said: {type: string, description: Standard error of the backup command or a warning about files.}
         Backup: {oneOf: [{$ref: '#/components/schemas/Backup'}, {type: 'null'}]}
     RestoreStatus:
       type: object
@@ -3381,7 +3381,7 @@ components:
         Phase: {$ref: '#/components/schemas/RestorePhase'}
         IsDump: {type: boolean}
         Said: {type: string, description: Standard error of the restore command.}
-        Omitted: {type: string, description: The damaged files that were skipped.}
+        Omitted: {type: string, description: Skipped damaged files and altered symbolic links.}
         Starting:
           type: array
           items: {type: string}

@@ -208,6 +208,9 @@ class Restic:
     async def retry_on_lock(self, store, attempt, on_progress):
         return await attempt()
 
+    async def warn_unsupported_links(self, directory):
+        return ""
+
     async def _store(self, entry, write):
         await self._copier._transfer()
         backup_id = f"{len(self._backups) + 1:08x}"

@@ -53,6 +53,7 @@ _CONFIGURE_REPOSITORY = Remediation(
 )
 _STDERR_TAIL_LINES = 3
 _STDERR_WARNING = "was backed up, but the backup command wrote to stderr"
+_FILES_WARNING = "was backed up with a warning"
 
 
 def check_backups(snapshot: Snapshot, now: int) -> Iterator[Problem]:
@@ -284,9 +285,8 @@ def _check_last_results(volume: Volume, schedule: str | None, now: int) -> Itera
     # stderr.
     if schedule is not None and backup_result is not None and backup_result.stderr:
         stderr_tail = "; ".join(backup_result.stderr.splitlines()[-_STDERR_TAIL_LINES:])
-        yield replace(
-            _make_problem("backup-said", [volume.id], _STDERR_WARNING, stderr_tail, None), is_note=True
-        )
+        summary = _STDERR_WARNING if volume.backup is None or volume.backup.is_dump else _FILES_WARNING
+        yield replace(_make_problem("backup-said", [volume.id], summary, stderr_tail, None), is_note=True)
     # Don't suggest retrying a canceled restore, which would overwrite the data the user chose to keep.
     if restore_result is None or restore_result.error in ("", CANCELED_BY_USER):
         return

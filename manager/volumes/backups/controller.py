@@ -47,7 +47,7 @@ from shoal_common.aio.supervise import wait_all, wait_first
 from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.api.changes import Change
 from shoal_common.api.errors import FailedPrecondition, ShoalError, Unavailable
-from shoal_common.api.features import BACKUP_CODES, SERVICE_RESTORES
+from shoal_common.api.features import BACKUP_CODES, DAMAGED_BACKUPS, SERVICE_RESTORES
 from shoal_common.api.ids import Id, IdGenerator
 from shoal_common.api.objects import Task, Volume
 from shoal_common.api.storage.volume_backups import (
@@ -504,9 +504,11 @@ class BackupController:
                 is_damage = result.code in _DAMAGE_ERRORS
                 raise FailedPrecondition(result.error if is_damage else message, code=result.code)
             raise NodeOperationError(message)
-        await self._jobs.commit(
-            lambda snapshot: restores.record_omitted(snapshot.volumes.get(volume.id), result.omitted)
-        )
+        # Altered links are reported at any feature level, but older managers would drop the field.
+        if self._store.snapshot.feature_level >= DAMAGED_BACKUPS.level:
+            await self._jobs.commit(
+                lambda snapshot: restores.record_omitted(snapshot.volumes.get(volume.id), result.omitted)
+            )
 
     async def _populate(self, volume: Volume) -> None:
         """Replace the volume's files on the target node, or empty the volume for a dump."""

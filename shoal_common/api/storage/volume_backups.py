@@ -166,9 +166,9 @@ class BackupProgress(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=
     code: str = ""
     """The error code. Older nodes do not send one."""
     stderr: str = msgspec.field(default="", name="said")
-    """Set with `ended`: the stderr output of a command that succeeded."""
+    """Set with `ended`: the stderr output of a command that succeeded, or a warning about a file backup."""
     omitted: str = ""
-    """Set with `ended`: a description of the damaged files that the restore has skipped."""
+    """Set with `ended`: a description of what the restore lacks, such as damaged files that it skipped."""
     backup: VolumeBackup | None = None
     """Set with `ended`: the backup that was created or restored."""
 

@@ -80,7 +80,7 @@ _log = logging.getLogger(__name__)
 class _Outcome(NamedTuple):
     backup: VolumeBackup
     stderr: str = ""
-    """The output of the dump or restore command."""
+    """The output of the dump or restore command, or a warning about a backup of files."""
     omitted: str = ""
 
 
@@ -184,9 +184,10 @@ class BackupRequestHandler:
             files = await self._find_volume_files(request)
             await self._clean_up(files)
             try:
-                return _Outcome(await self._back_up_files(request, store, files, on_progress))
+                backup = await self._back_up_files(request, store, files, on_progress)
             finally:
                 await run_shielded(self._clean_up(files))
+            return _Outcome(backup, await self._restic.warn_unsupported_links(files.directory))
 
     async def _back_up_files(
         self,

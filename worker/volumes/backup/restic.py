@@ -59,6 +59,7 @@ from worker.volumes.backup.restic_errors import (
 )
 from worker.volumes.backup.restic_ssh import restic_ssh_options
 from worker.volumes.backup.restic_watchdog import STOP_GRACE_PERIOD, ResticWatchdog, read_io_counters
+from worker.volumes.backup.symlinks import RAW_TARGETS_VERSION, find_altered_links, find_unsupported_links
 from worker.volumes.file_swap import punch_holes
 
 MIN_RESTIC_VERSION = (0, 14)
@@ -125,7 +126,7 @@ class BackupEntry(Struct, frozen=True, kw_only=True):
 class RestoredFiles(NamedTuple):
     path: Path
     omitted: str = ""
-    """Describes the damaged files that were skipped."""
+    """Describes the damaged files that were skipped, and the links that lost their targets."""
 
 
 BackupProgressCallback = Callable[[int, int, str], None]
@@ -243,6 +244,17 @@ class Restic:
                 break
         example = escape_control_chars(unreadable[0].item)[:MAX_ERROR_LENGTH]
         raise EngineError(f"cannot read {len(unreadable)} file(s), including {example}")
+
+    async def warn_unsupported_links(self, directory: Path) -> str:
+        """Return a warning that names the links that a backup of the directory doesn't preserve, or ""."""
+        if await self.check_version() >= RAW_TARGETS_VERSION:
+            return ""
+        if not (names := await find_unsupported_links(directory)):
+            return ""
+        return (
+            f"the backup lacks {_describe_links(directory, names)}. Install restic 0.16 or later on the "
+            "nodes, and back up again"
+        )
 
     async def try_remove(
         self, store: BackupStore, backup_id: str, on_progress: BackupProgressCallback
@@ -372,6 +384,9 @@ class Restic:
         # restic 0.14 fills holes with zeros.
         if not supports_sparse and entry.backup.used < entry.backup.size * _SPARSE_RATIO_THRESHOLD:
             await asyncio.to_thread(punch_holes, target)
+        if links := await find_altered_links(restored.path):
+            losses = (restored.omitted, _describe_links(restored.path, links))
+            restored = restored._replace(omitted=" and ".join(filter(None, losses)))
         return restored
 
     async def _run_restore(
@@ -951,9 +966,19 @@ def _empty_directory(directory: Path) -> None:
             path.unlink()
 
 
-def _describe_files(names: Sequence[str]) -> str:
+def _describe_links(directory: Path, names: Sequence[str]) -> str:
+    """Describe the links that lose their targets, and log all of them."""
+    for name in names:
+        _log.warning("%s: the target of link %r is not preserved", directory, name)
+    return (
+        f"the original target of {_describe_files(names, 'symbolic link')}, because restic before 0.16 "
+        "alters targets that are not valid UTF-8"
+    )
+
+
+def _describe_files(names: Sequence[str], noun: str = "file") -> str:
     printable = (os.fsencode(name).decode("utf-8", "replace") for name in names[:_MAX_NAMED_FILES])
     text = ", ".join(escape_control_chars(name)[:MAX_ERROR_LENGTH] for name in printable)
     if len(names) > _MAX_NAMED_FILES:
         text += f" and {len(names) - _MAX_NAMED_FILES} more, which the node's daemon log lists"
-    return f"{format_count(len(names), 'file')} ({text})"
+    return f"{format_count(len(names), noun)} ({text})"

@@ -83,7 +83,10 @@ def _back_up_volume(session: Session, name: str, flags: Flags) -> None:
     result = _wait_for_job(session, path, response["ID"], format_backup_progress, ongoing)
     if result["Error"]:
         raise CliError(f"failed to back up volume {name}: {escape_control_chars(result['Error'])}")
-    print_hook_stderr(session, "backup-cmd", result)
+    if result["Backup"]["IsDump"]:
+        print_hook_stderr(session, "backup-cmd", result)
+    elif warning := result.get("Said"):
+        session.warn(escape_control_chars(f"WARNING: volume {name}: {warning}"))
     session.print_line(describe_backup(result["Backup"]))
     if suspect_reason := result["Backup"].get("Doubt"):
         raise CliError(

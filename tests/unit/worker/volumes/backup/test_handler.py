@@ -200,6 +200,19 @@ def fill(volume: Path) -> None:
     volume.chmod(0o750)
 
 
+async def test_link_is_preserved_or_named_by_the_backup_and_the_restore(node: Node) -> None:
+    volume, target = node.volume("data"), os.fsdecode(b"caf\xe9")
+    (volume / "folder").mkdir()
+    (volume / "folder" / "latin").symlink_to(target)
+    (volume / target).symlink_to("café")
+    backup, restore = await node.ask(OP_BACKUP), await node.ask(OP_RESTORE)
+    assert (backup.error, restore.error) == ("", "")
+    assert os.readlink(volume / target) == "café"
+    is_altered = os.readlink(volume / "folder" / "latin") != target
+    for warning in (backup.stderr, restore.omitted):
+        assert "1 symbolic link (folder/latin)" in warning if is_altered else not warning
+
+
 async def test_files_come_back_as_they_were_on_any_node(node: Node, tmp_path: Path) -> None:
     volume = node.volume("data")
     fill(volume)

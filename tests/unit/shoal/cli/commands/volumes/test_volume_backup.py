@@ -55,6 +55,11 @@ def test_a_backup_ends_with_its_id_and_what_was_saved() -> None:
     GOLDEN.check("volume backup: progress", typed(here, volume_backup.backup, "data"))
 
 
+def test_warning_about_files_is_not_attributed_to_a_command() -> None:
+    lines = typed(Asked({**SAVED, "Said": "a link is altered"}), volume_backup.backup, "data")
+    assert "WARNING: volume data: a link is altered" in lines
+
+
 def test_a_failed_backup_has_its_reason() -> None:
     with pytest.raises(CliError, match=r"volume data: node w1: wrong password"):
         typed(Asked({**SAVED, "Error": "node w1: wrong password"}), volume_backup.backup, "data")
