@@ -253,6 +253,37 @@ def test_rollback_skips_the_abandoned_commit(repository: Repository, ask: Shoal)
     ask("stack", "rm", "undo")
 
 
+def test_sync_undoes_changes_made_since_the_commit(tmp_path: Path, ask: Shoal) -> None:
+    repository = Repository(tmp_path)
+    timing = "deploy: {update_config: {monitor: 100ms}}"
+    file = (
+        "services: {web: {image: 'localhost/web:%d', "
+        + timing
+        + "}, db: {image: localhost/db, "
+        + timing
+        + "}}"
+    )
+    repository.push("First", stack__yml=file % 1)
+    (tmp_path / "local.yml").write_text(file % 2)
+    with serve_repository(repository):
+        follow = ("stack", "deploy", "--every", "0s", "--git", f"{repository.url}#main:stack.yml", "back")
+        sync = ("stack", "sync", "back")
+        ask(*follow)
+        for change, repair in (
+            (("stack", "deploy", "-c", str(tmp_path / "local.yml"), "back"), sync),
+            (("service", "update", "--detach", "--image", "localhost/web:2", "back_web"), follow),
+            (("service", "rm", "back_web"), sync),
+        ):
+            ask(*change)
+            assert "localhost/web:1" not in ask("service", "ls")
+            ask(*repair)
+            assert "localhost/web:1" in ask("service", "ls"), change
+        history = ask("stack", "history", "--quiet", "back")
+        ask(*follow)
+        assert ask("stack", "history", "--quiet", "back") == history
+    ask("stack", "rm", "back")
+
+
 def test_no_response_contains_a_secret_variable(tmp_path: Path, ask: Shoal) -> None:
     """Neither a deployed commit nor one whose error quotes the value reveals it, on any route for members."""
     repository = Repository(tmp_path)

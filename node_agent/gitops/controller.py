@@ -30,7 +30,6 @@ from node_agent.gitops.plan import (
     explain_abandoned_version,
     explain_total_removal,
     find_omitted_services,
-    has_failure_to_retry,
     hash_manifest,
     is_only_sync_request,
     is_permanent_rejection,
@@ -215,7 +214,7 @@ class GitOpsController:
     async def _deploy_head(
         self, snapshot: Snapshot, stack: Stack, sync: GitOpsState, repo: Checkout, *, force: bool
     ) -> GitOpsState | None:
-        """Deploy the head commit if it is new. Raises RepositoryError.
+        """Deploy the head commit if it is new or `force` is set. Raises RepositoryError.
 
         Returns the sync state for the caller to store, or None if a deployment already stored it.
         """
@@ -224,10 +223,9 @@ class GitOpsController:
         # Any other rejected commit is retried only on a forced sync.
         if head == sync.rejected.id and not (force or is_retry):
             return sync
-        # The branch was reset to the deployed commit, so clear any earlier rejection.
-        if head == sync.deployed.id and not (
-            (force or is_retry) and has_failure_to_retry(snapshot, stack.id)
-        ):
+        # The branch may have been reset to the deployed commit, so clear any earlier rejection. A forced sync
+        # plans even that commit, because the stack may have failed or been changed since.
+        if head == sync.deployed.id and not (force or is_retry):
             return _clear_rejection(sync)
         commit = await repo.fetch(ref)
         # History can be large, so fetch it only if the timestamps suggest a rewind.

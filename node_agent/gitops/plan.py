@@ -6,15 +6,13 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import replace
 
-from manager.deployments.progress import get_service_progress
 from manager.diagnostics.problem import format_name_list
-from manager.store.revisions import find_rollback_cause, has_failed
+from manager.store.revisions import find_rollback_cause
 from manager.store.snapshot import Snapshot
 from shoal.deploy.manifest import Manifest
 from shoal_common.api.errors import OutOfSequence, ShoalError, Unavailable
 from shoal_common.api.features import DEFERRED_COMMITS, DEPLOYMENTS
 from shoal_common.api.objects import Service, Stack
-from shoal_common.api.services.progress import ProgressState
 from shoal_common.api.specs import STACK_LABEL
 from shoal_common.api.stacks.deployments import DeploymentOptions, DeploymentSource
 from shoal_common.api.stacks.gitops import Commit, GitOpsState
@@ -74,16 +72,6 @@ def explain_abandoned_version(snapshot: Snapshot, stack: str, sync: GitOpsState,
                 )
             break
     return ""
-
-
-def has_failure_to_retry(snapshot: Snapshot, stack: str) -> bool:
-    """Return True if the stack's last deployment or one of its services has failed."""
-    revision = snapshot.current_revision(stack)
-    return (revision is not None and has_failed(snapshot, revision)) or any(
-        get_service_progress(snapshot, service.spec.name, service.id, since=snapshot.version).state
-        is ProgressState.FAILED
-        for service in _stack_services(snapshot, stack)
-    )
 
 
 def find_omitted_services(snapshot: Snapshot, manifest: Manifest) -> list[str]:

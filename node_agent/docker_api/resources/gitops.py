@@ -58,7 +58,7 @@ class GitOpsResource:
         return json_response(rows)
 
     async def enable_sync(self, request: ApiRequest) -> ApiResponse:
-        """Sync a stack from a repository, and deploy the latest commit unless it is already deployed."""
+        """Sync a stack from a repository, and deploy the latest commit."""
         repository, snapshot = await decode_body(request, Repository), await self._swarm.read()
         repository = replace(repository, path=normalize_path(repository.path))
         name = request.params["name"]
