@@ -99,8 +99,10 @@ def test_commit_waits_for_its_image_and_stays_rolled_back(site, tmp_path):
     site.sync(0)
     site.wait_for("v2")
 
-    site.commit("v3", "exit 3")
-    assert mentions(site.sync(2), "exit", "3", "rollback")
+    site.commit("v3", "echo syntax error; exit 3")
+    output = site.sync(2)
+    assert mentions(output, "exit", "3", "rollback")
+    assert mentions(output, "web-1", "syntax error")
     site.wait_for("v2")
 
 

@@ -120,13 +120,11 @@ def wait_until_running(
             for name, row in error.services.items()
         }
         if options.revision and (
-            unknown := {
-                name: targets[name]
-                for name, row in error.services.items()
-                if row.is_rolled_back and not row.task_id
-            }
+            unknown := [
+                name for name, row in error.services.items() if row.is_rolled_back and not row.task_id
+            ]
         ):
-            _print_logs_of_failed_tasks(session, project, unknown, options.revision)
+            print_logs_of_failed_tasks(session, project, options.revision, unknown)
         message = _format_failures(reasons, timed_out=error.timed_out)
         if options.stack and (goal := _describe_rollback_goal(session, project, error.services.values())):
             message += f"\nTo {goal}, run `{_format_rollback(session, project)}`"
@@ -134,7 +132,7 @@ def wait_until_running(
     except ConvergenceError as error:
         # The deployment can fail and be rolled back before a poll shows which task caused that.
         if options.revision:
-            _print_logs_of_failed_tasks(session, project, targets, options.revision)
+            print_logs_of_failed_tasks(session, project, options.revision, targets)
         raise ServicesNotRunning(wrap_message(session, error.message), code=error.code) from error
 
 
@@ -169,10 +167,13 @@ def _describe_rollback_goal(session: Session, project: str, failed: Collection[P
     return "undo the rest of the deployment" if rest else ""
 
 
-def _print_logs_of_failed_tasks(
-    session: Session, project: str, targets: Mapping[str, Target], revision: int
+def print_logs_of_failed_tasks(
+    session: Session, project: str, revision: int, names: Collection[str] | None = None
 ) -> None:
-    """Print the last log lines of each service's latest task that has failed since the revision."""
+    """Print the last log lines of each service's latest task that has failed since the revision.
+
+    `names` limits this to some services.
+    """
     with suppress(CliError):  # the outcome is already known, so an error must not replace it
         index = fetch_deployment(session, project, revision).get("Index", 0)
         tasks = session.client.list("/tasks", {"label": [f"{NAMESPACE_LABEL}={project}"]})
@@ -181,9 +182,9 @@ def _print_logs_of_failed_tasks(
             for task in sorted(tasks, key=lambda task: task["CreatedAt"])
             if task["Status"]["State"] == "failed" and task["Version"]["Index"] > index
         }
-        services = fetch_deployed_project(session, project).services
-        for name, target in targets.items():
-            _print_task_log(session, Failure("", failed.get(target.id, "")), name, services.get(name))
+        for name, service in fetch_deployed_project(session, project).services.items():
+            if names is None or name in names:
+                _print_task_log(session, Failure("", failed.get(service["ID"], "")), name, service)
 
 
 def _format_failures(reasons: Mapping[str, str], *, timed_out: bool) -> str:

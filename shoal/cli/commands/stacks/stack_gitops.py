@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from shoal.cli.framework.command import Command, Waits
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json
-from shoal.client.errors import CliError
+from shoal.client.errors import CliError, ConvergenceError
 from shoal.client.flags.parser import DURATION, LIST, SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.util.known_hosts import read_host_keys
 from shoal.client.waiting import Waiter
@@ -159,11 +159,18 @@ def _fetch_stack(session: Session, name: str) -> Json:
 
 
 def _wait_for_rollout(session: Session, stack: str, revision: int) -> None:
-    """Raise ConvergenceError unless the revision succeeds."""
+    """Raise ConvergenceError unless the revision succeeds, after printing the logs of its failed tasks."""
     from shoal.deploy.wait import wait_for_deployment  # noqa: PLC0415 - `stack ls` imports this module
 
-    if revision:
+    if not revision:
+        return
+    try:
         wait_for_deployment(session, stack, revision, until_promotion=True)
+    except ConvergenceError:
+        from shoal.cli.project.failures import print_logs_of_failed_tasks  # noqa: PLC0415 - slow import
+
+        print_logs_of_failed_tasks(session, stack, revision)
+        raise
 
 
 # -- status formatting ---------------------------------------------------------------------------------------
