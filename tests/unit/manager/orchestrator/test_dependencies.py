@@ -267,6 +267,30 @@ def test_a_drained_node_keeps_what_could_not_start_elsewhere(world, make_web) ->
     assert task.node_id not in {task.node_id for task in world.running()}
 
 
+@pytest.mark.parametrize("availability", [Availability.DRAIN, Availability.ACTIVE])
+def test_a_stop_first_task_that_a_drain_kept_stops_before_its_replacement_starts(
+    world, make_web, availability
+) -> None:
+    world.create(make_web(name="db"), "s2")
+    world.create(make_web(), extensions=after("db:service_healthy"))
+    world.settle()
+    (old,), (database,) = world.running(), world.running("s2")
+    assert old.node_id != database.node_id
+    world.report(database.id, TaskState.RUNNING, ready=False)
+    world.change_node(old.node_id, availability=Availability.DRAIN)
+    world.settle()
+    world.change_node(old.node_id, availability=availability)
+    world.settle()
+    world.report(database.id, TaskState.RUNNING, ready=True)
+    world.orchestrate()
+    assert {task.id == old.id: task.desired_state for task in world.tasks()} == {
+        True: TaskState.SHUTDOWN,
+        False: TaskState.READY,
+    }
+    world.settle()
+    assert len(world.running()) == 1
+
+
 def test_a_job_whose_next_run_is_due_later_counts_as_completed(world, make_web) -> None:
     """New settings of a scheduled job count from its next run on."""
     mode = ServiceMode(replicated_job=ReplicatedJobMode(max_concurrent=1, total_completions=1))
