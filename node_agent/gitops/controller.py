@@ -275,7 +275,7 @@ class GitOpsController:
         except ShoalError as error:
             if not is_permanent_rejection(error, stack, self._swarm.local_snapshot()):
                 raise  # the next poll plans again
-            return _mark_rejected(sync, commit, mask(_strip_rpc_prefix(error)))
+            return _mark_rejected(sync, commit, mask(_describe_rejection(error)))
         log.info("stack %s deployed commit %s: %s", stack.id, commit.short_id, commit.subject)
         return None
 
@@ -320,9 +320,11 @@ def _clear_rejection(sync: GitOpsState) -> GitOpsState:
     return replace(sync, rejected=Commit(), problem="", rejection_code="")
 
 
-def _strip_rpc_prefix(error: ShoalError) -> str:
-    """Return the error message without the `rpc error:` prefix added for Docker clients."""
+def _describe_rejection(error: ShoalError) -> str:
+    """Return the error message without the prefix for Docker clients, and with the way to confirm."""
     text = str(error)
-    if not text.startswith("rpc error: "):
-        return text
-    return text.partition(" desc = ")[2]
+    if text.startswith("rpc error: "):
+        text = text.partition(" desc = ")[2]
+    if error.code == "confirmation_required":
+        return f"{text}. A sync cannot confirm this: deploy the commit from a checkout with --yes, then sync"
+    return text

@@ -26,7 +26,7 @@ def check_gitops_stacks(snapshot: Snapshot) -> Iterator[Problem]:
             title = f"{stack.id} failed to deploy commit {rejected.short_id}"
             if is_partial:
                 title = f"{stack.id} only partially deployed commit {rejected.short_id}"
-            fix = "Push a fix, or deploy this commit anyway"
+            fix = "Push a fix, or try this commit again"
             if sync.rejection_code == IMAGE_MISSING:
                 title = f"{stack.id} is waiting for an image of commit {rejected.short_id}"
                 fix = "Push the image, then wait or retry immediately"
