@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from integration.projects import test_project_replicas as replicas
 from testkit.assertions import fails_with
 from testkit.cluster_rig import Cluster
 from testkit.forked_cli import shoal
@@ -91,6 +92,21 @@ def test_names_labels_and_ports_match_compose(cluster, project):
         "my-index"
     ]
     assert worker.docker("exec", "my-index", "cat", "/settings").strip() == "level=1"
+
+
+def test_data_and_hostnames_survive_an_update_and_down(cluster, archive, tmp_path):
+    replicas.import_store_image(cluster, archive)
+    project = replicas.Project(cluster.daemons["m1"], tmp_path / "compose.yaml")
+    try:
+        project.up(replicas.SHOP)
+        project.write_markers()
+        project.up(replicas.SHOP.replace("one", "two"))
+        project("down")
+        project.up(replicas.SHOP)
+        assert project.state() == replicas.MARKED_STATE
+    finally:
+        project("down", "--volumes", "--yes")
+    assert project.manager.get("/shoal/volumes") == []
 
 
 @pytest.mark.soak

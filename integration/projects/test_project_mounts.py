@@ -3,21 +3,23 @@
 import json
 import os
 import shutil
+from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 
 import pytest
 
 from integration.upgrades.test_cluster_upgrade_from import extract_commit
 from integration.week.player import play_week, prepare_cluster
 from integration.week.steps import SHORT_SEED
-from testkit import node_disk
+from testkit import commands, forked_cli, node_disk
 from testkit.api_client import send_request
 from testkit.assertions import fails_with, mentions
 from testkit.cluster_rig import REPOSITORY
 from testkit.commands import run
 from testkit.netlab import run_parallel
 from testkit.podman import podman_skip_reason
-from testkit.remote_checkout import SERVICE, start_remote_cluster
+from testkit.remote_checkout import SERVICE, Checkout, RemoteCluster, start_remote_cluster
 from testkit.restic_repository import make_repository
 from testkit.waits import wait_until
 
@@ -31,11 +33,30 @@ def remote(archive):
         yield started
 
 
+@dataclass(frozen=True)
+class ForkedCheckout(Checkout):
+    """Runs its commands through the fork server, because starting Python costs more than most of them."""
+
+    remote: RemoteCluster
+    home: Path
+
+    def __call__(self, *arguments):
+        command = (*self.remote.connection, "project", "-f", f"{self.directory}/compose.yaml", *arguments)
+        env = {**os.environ, "HOME": str(self.home)}
+        return commands.output(forked_cli.shoal(*command, env=env, namespace=self.remote.client.namespace))
+
+
+def check_out(remote, path):
+    """Like `remote.checkout`, for the current client and the default connection."""
+    checkout = remote.checkout(path)
+    return ForkedCheckout(checkout.directory, checkout.program, remote, remote.home / Path(path).parts[0])
+
+
 def clone(remote, checkout, user):
     """Return another user's copy of a checkout and its surroundings, with new times and another owner."""
     shutil.copytree(checkout.directory.parent, remote.home / user, symlinks=True, copy_function=shutil.copy)
     run(("chown", "-hR", "1234:1234", str(remote.home / user)))
-    return remote.checkout(f"{user}/{checkout.directory.name}")
+    return check_out(remote, f"{user}/{checkout.directory.name}")
 
 
 def upgrade(remote):
@@ -48,7 +69,7 @@ def upgrade(remote):
 
 
 def test_files_are_shared_and_updated_from_two_checkouts(remote):
-    ann = remote.checkout("ann/shop")
+    ann = check_out(remote, "ann/shop")
     ann.write({"conf/a": "a1", "conf/b": "b1", "init.sql": "i1", "site/index": "s1", "../up.ini": "u1"})
     ann.write({"../db/row": "r1", "empty": "", "site/same": "t1"})
     os.chown(ann.directory / "../db", 2000, 2000)
@@ -94,7 +115,7 @@ def test_files_are_shared_and_updated_from_two_checkouts(remote):
 
 
 def test_checkout_changes_only_the_services_and_files_that_it_names(remote):
-    ann, script = remote.checkout("gil/notes"), "sh /app/main.sh && exec sleep 10000"
+    ann, script = check_out(remote, "gil/notes"), "sh /app/main.sh && exec sleep 10000"
     services = {
         "web": {**ON_WORKER, "command": ["sh", "-c", script], "user": "33", "volumes": [".:/app"]},
         "db": {**ON_WORKER, "volumes": ["./key:/key:ro", "./dist:/dist:ro", "./pub:/pub:ro", "./data:/data"]},
@@ -116,7 +137,7 @@ def test_checkout_changes_only_the_services_and_files_that_it_names(remote):
     ann.shell("web", "test ! -e /app/.git; printf w >/app/lib/written")
     containers, probe = ann("ps", "-q"), "cat /app/.env /app/main.sh /app/lib/* /run/secrets/pw"
 
-    bob = remote.checkout("hal/notes")
+    bob = check_out(remote, "hal/notes")
     run(("sh", "-c", f"umask 077 && git clone -q {ann.directory} {bob.directory}"))
     bob.write({".env": "development", "../pw": "live"})
     assert mentions(bob("up", "-d"), "./.env", "--yes")
@@ -149,11 +170,6 @@ def test_checkout_changes_only_the_services_and_files_that_it_names(remote):
     assert ann.shell("db", "cat /dist/a; wc -c </key") == f"e{2**20}"
     assert remote.manager.get("/shoal/stacks/notes/file")["Differences"] == []
     ann("down", "-v", "--yes")
-
-
-def test_commands_of_a_short_week_change_only_what_they_name(remote, tmp_path):
-    prepare_cluster(remote, tmp_path)
-    play_week(remote, SHORT_SEED)
 
 
 @pytest.mark.soak
@@ -233,6 +249,12 @@ def test_team_member_uploads_only_to_their_own_stack(remote, tmp_path):
     with fails_with("restricted"):
         shoal("up", "-d", "--pull", "never", "--yes")
     shoal("down", "-v", "--yes")
+
+
+@pytest.mark.soak
+def test_commands_of_a_short_week_change_only_what_they_name(remote, tmp_path):
+    prepare_cluster(remote, tmp_path)
+    play_week(remote, SHORT_SEED)
 
 
 @pytest.mark.soak

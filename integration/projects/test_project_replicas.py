@@ -52,6 +52,11 @@ def old_cluster(archive, tmp_path):
         yield running
 
 
+def import_store_image(cluster, archive):
+    for daemon in cluster.daemons.values():
+        daemon.import_image("localhost/store", archive, "ENV PATH=/bin", "VOLUME /data")
+
+
 @contextmanager
 def start_cluster(archive, source):
     if reason := engine_skip_reason():
@@ -60,8 +65,7 @@ def start_cluster(archive, source):
     tag = "replicas" if source == REPOSITORY else "old-replicas"
     with Cluster(tag, directory, network="10.77.0", source=source) as cluster:
         cluster.bring_up(managers=1, workers=1, archive=archive).set_heartbeat("20s")
-        for daemon in cluster.daemons.values():
-            daemon.import_image("localhost/store", archive, "ENV PATH=/bin", "VOLUME /data")
+        import_store_image(cluster, archive)
         yield cluster
     shutil.rmtree(directory, ignore_errors=True)
 
@@ -156,15 +160,6 @@ def test_an_upgrade_adopts_the_data_and_hostnames_of_running_containers(old_clus
     check_survival(project, expected)
     project("down", "--volumes", "--yes")
     assert nodes[0].get("/shoal/volumes") == []
-
-
-def test_data_and_hostnames_survive_an_update_and_down(project):
-    project.up(SHOP)
-    project.write_markers()
-    project.up(SHOP.replace("one", "two"))
-    project("down")
-    project.up(SHOP)
-    assert project.state() == MARKED_STATE
 
 
 @pytest.mark.soak

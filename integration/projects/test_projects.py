@@ -124,6 +124,7 @@ def test_host_port_answers_on_every_node_while_its_container_port_changes(
     assert [item for item in traffic.failures if item.at > started] == []
 
 
+@pytest.mark.soak
 def test_an_unchanged_project_skips_the_loader_until_its_image_changes(
     manager: Daemon, shop: Path, shoal: Shoal, tmp_path: Path
 ) -> None:

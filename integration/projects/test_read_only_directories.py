@@ -15,6 +15,7 @@ services:
 """
 
 
+@pytest.mark.soak
 def test_long_target_and_repeated_source_are_updated_and_rolled_back(tmp_path_factory, archive):
     directory = tmp_path_factory.mktemp("shop")
     (directory / "compose.yaml").write_text(SHOP)

@@ -15,7 +15,7 @@ from integration.week.application import SERVICES, Application, with_dependencie
 SEEDS = range(1, 31)
 """The seeds of `make test-apps`."""
 SHORT_SEED = 0
-"""The seed of `make test`. It has only the essential episodes."""
+"""The seed of `make soak`. It has only the essential episodes."""
 DEVELOPERS = ("ann", "bob")
 TEAM = (*DEVELOPERS, "ci")
 
