@@ -51,8 +51,8 @@ def deploy(manager, state, tmp_path):
 @pytest.mark.parametrize(
     ("command", "mode"),
     [
-        (UP, "global"),
         (STACK_DEPLOY, "replicated-job"),
+        soak(UP, "global"),
         soak(UP, "global-job"),
         soak(UP, "replicated-job"),
         soak(STACK_DEPLOY, "global-job"),

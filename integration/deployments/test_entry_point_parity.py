@@ -201,7 +201,7 @@ def entry_points(running):
 @pytest.mark.parametrize(
     ("name", "text", "is_project"),
     [
-        ("shop", SHOP_STACK, False),
+        pytest.param("shop", SHOP_STACK, False, marks=pytest.mark.soak),
         pytest.param("jobs", JOBS_STACK, False, marks=pytest.mark.soak),
         ("pshop", SHOP_PROJECT, True),
         pytest.param("pjobs", JOBS_PROJECT, True, marks=pytest.mark.soak),

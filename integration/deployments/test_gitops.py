@@ -85,7 +85,9 @@ def test_a_stack_follows_its_repository(repository: Repository, ask: Shoal) -> N
 
         second = repository.push("Second", stack__yml=STACK % (2, "key"), key="swordfish")
         wait_until(
-            lambda: second[:7] in ask("stack", "ls"), what="the next good commit runs without being asked for"
+            lambda: second[:7] in ask("stack", "ls"),
+            what="the next good commit runs without being asked for",
+            every=2,
         )
         assert get(ask.socket, "/shoal/status")["Troubles"] == []
         assert len(ask("secret", "versions", "shop_key").splitlines()) == 3, "the secret has new data"
@@ -95,6 +97,7 @@ def test_a_stack_follows_its_repository(repository: Repository, ask: Shoal) -> N
         wait_until(
             lambda: mentions(ask("stack", "ls"), first[:7], "older", second[:7]),
             what="it is older",
+            every=2,
         )
         assert "nginx:2" in ask("service", "ls")
         assert is_deployed(ask("stack", "sync", "shop"), "shop", first, "First")
@@ -119,6 +122,7 @@ def test_a_stack_follows_its_repository(repository: Repository, ask: Shoal) -> N
         wait_until(
             lambda: mentions(ask("stack", "ls"), empty[:7], "shoal stack sync shop"),
             what="it would remove all",
+            every=2,
         )
         assert mentions(ask(*follow, "--every", "0s"), "shoal stack sync shop"), (
             "another option is no wish to lose all"
@@ -232,6 +236,7 @@ def test_a_user_name_and_a_dot_path_work_and_unfollow_leaves_no_password_unnotic
     ask("stack", "rm", "mine")
 
 
+@pytest.mark.soak
 def test_rollback_skips_the_abandoned_commit(repository: Repository, ask: Shoal) -> None:
     timing = "{update_config: {monitor: 100ms}, rollback_config: {monitor: 100ms}}"
     file = "services: {web: {image: 'localhost/web:%d', deploy: " + timing + "}}"

@@ -21,7 +21,8 @@ def fetch(manager, port, path):
     return wait_until(request, what="a response")
 
 
-@pytest.mark.parametrize("restart", ["no", pytest.param("always", marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("restart", ["no", "always"])
 def test_rollback_skips_a_revision_that_crashed_after_its_success(manager, tmp_path, restart):
     def up(version, script):
         command = ["sh", "-c", f"echo {version} >/version; httpd -p 80 -h /; {script}"]

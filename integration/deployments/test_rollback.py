@@ -232,6 +232,7 @@ def test_automatic_rollback_to_a_missing_image_stops_nothing(cluster, manager, s
     assert (shop.get(), shop.task["ID"]) == ("new", task)
 
 
+@pytest.mark.soak
 def test_rollback_runs_the_original_code_of_a_moved_tag(manager, shop):
     for version in ("first", "second"):
         shop.write(
@@ -254,6 +255,7 @@ def test_rollback_runs_the_original_code_of_a_moved_tag(manager, shop):
     assert shop.get() == "second"
 
 
+@pytest.mark.soak
 def test_rollbacks_and_deploys_use_the_current_password(manager, shop):
     def up(version):
         shop.write(

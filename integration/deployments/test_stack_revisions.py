@@ -17,6 +17,7 @@ pytestmark = [pytest.mark.root, pytest.mark.engine]
 STACK = "revisions"
 
 
+@pytest.mark.soak
 def test_history_status_and_rollback(cluster, manager, tmp_path):
     def deploy(version, *names):
         timing = {"monitor": "500ms", "parallelism": 0}

@@ -22,10 +22,10 @@ pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.timeout(2400)]
 
 CONCURRENCY = int(os.environ.get("ROLLOUTS_AT_ONCE", "28"))
 SAMPLE = (
-    ("service_update", "never_ready"),
-    ("compose_up", "never_listens"),
     ("compose_up", "stops_listening"),
-    ("stack_deploy", "failing_migration"),
+    pytest.param("compose_up", "never_listens", marks=pytest.mark.soak),
+    pytest.param("service_update", "never_ready", marks=pytest.mark.soak),
+    pytest.param("stack_deploy", "failing_migration", marks=pytest.mark.soak),
 )
 TABLE = [
     pytest.param(entry, release, marks=[pytest.mark.skip(reason)] if reason else [])
