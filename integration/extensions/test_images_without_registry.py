@@ -135,6 +135,7 @@ def test_an_image_is_given_to_nodes_ahead_of_its_service(cluster: Cluster, manag
     assert {"w1: transfer complete", "w2: transfer complete"} <= {*said.splitlines()}
 
 
+@pytest.mark.soak
 def test_a_swarm_that_shares_looks_for_what_no_registry_knows(manager: Daemon) -> None:
     image = build(manager, BASE, "lab.invalid/found")
     manager.shoal("swarm", "update", "--share-images")

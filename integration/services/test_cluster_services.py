@@ -30,6 +30,7 @@ def create(manager: Daemon, name: str, *flags: str, command: tuple[str, ...] = S
     )
 
 
+@pytest.mark.soak
 def test_who_follows_a_service_hears_every_task_that_starts_later(cluster: Cluster, manager: Daemon) -> None:
     create(manager, "talk", "--replicas", "0")
     other = next(
@@ -85,6 +86,7 @@ def test_an_update_moves_only_what_it_concerns_and_a_rollback_can_be_taken_back(
         assert manager.get("/services/web")["Spec"]["Mode"]["Replicated"]["Replicas"] == replicas
 
 
+@pytest.mark.soak
 def test_a_job_keeps_its_earlier_runs_with_their_logs(manager: Daemon) -> None:
     def complete(runs: int) -> bool:
         ended = [
