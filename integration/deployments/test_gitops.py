@@ -323,3 +323,18 @@ def test_no_response_contains_a_secret_variable(tmp_path: Path, ask: Shoal) -> N
     assert mentions(warning, repository.url, "S")
     assert get(ask.socket, "/shoal/stacks/quiet/file?services=true")["Following"] is None
     ask("stack", "rm", "quiet")
+
+
+def test_a_commit_that_abandons_a_volume_is_confirmed_from_a_checkout(tmp_path: Path, ask: Shoal) -> None:
+    text = "services: {db: {image: nginx, volumes: ['%s:/data']}}\nvolumes: {%s: {x-shoal: {sticky: true}}}"
+    repository = Repository(tmp_path)
+    repository.push("First", stack__yml=text % ("old", "old"))
+    with serve_repository(repository):
+        ask("stack", "deploy", "--git", f"{repository.url}#main:stack.yml", "kept")
+        wait_until(lambda: "1/1" in ask("service", "ls", "-f", "name=kept_db"), what="the volume is used")
+        renamed = repository.push("Renamed", stack__yml=text % ("new", "new"))
+        for _ in range(2):
+            assert mentions(ask("stack", "sync", "kept"), "kept_old", "--yes")
+        ask("stack", "deploy", "--yes", "-c", str(repository.tree / "stack.yml"), "kept")
+        assert is_deployed(ask("stack", "sync", "kept"), "kept", renamed, "Renamed")
+    ask("stack", "rm", "kept")
