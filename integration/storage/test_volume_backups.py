@@ -13,9 +13,10 @@ from pathlib import Path
 import pytest
 
 from testkit.assertions import fails_with, mentions
-from testkit.cluster_rig import Cluster, Daemon
+from testkit.cluster_rig import Daemon
 from testkit.restic_repository import make_repository
 from testkit.waits import wait_until
+from worker.volumes.backup.restic import SHORT_ID_LENGTH
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.usefixtures("tidy")]
 IMAGE = "shoal-lab"
@@ -23,7 +24,7 @@ MOUNT = "type=volume,source=ledger,target=/data,volume-label=io.shoal.sticky=tru
 
 
 @pytest.fixture
-def ledger(manager: Daemon, cluster: Cluster, tmp_path: Path) -> Iterator[str]:
+def ledger(manager: Daemon, tmp_path: Path) -> Iterator[str]:
     """The node of a task with a volume, in a swarm with a repository in a folder of all nodes."""
     (tmp_path / "keys").write_text("RESTIC_PASSWORD=night\n")
     manager.shoal("secret", "create", "backup-keys", str(tmp_path / "keys"))
@@ -41,7 +42,7 @@ def ledger(manager: Daemon, cluster: Cluster, tmp_path: Path) -> Iterator[str]:
         "node.role==worker",
     )
     manager.docker("service", "create", "--name", "ledger", *flags, "--mount", MOUNT, IMAGE, "sleep", "inf")
-    yield home(manager, cluster)
+    yield home(manager)
     manager.remove_services()
     manager.shoal("swarm", "update", "--backup-repository", "", "--backup-keys", "")
     manager.docker("secret", "rm", "backup-keys")
@@ -49,13 +50,9 @@ def ledger(manager: Daemon, cluster: Cluster, tmp_path: Path) -> Iterator[str]:
         manager.remove_volumes("ledger", node=name)
 
 
-def home(manager: Daemon, cluster: Cluster) -> str:
+def home(manager: Daemon) -> str:
     (task,) = manager.wait_running("ledger", 1)
-    return next(
-        name
-        for name, daemon in cluster.daemons.items()
-        if daemon.get("/info")["Swarm"]["NodeID"] == task["NodeID"]
-    )
+    return manager.get(f"/nodes/{task['NodeID']}")["Description"]["Hostname"]
 
 
 def run(manager: Daemon, command: str) -> str:
@@ -64,9 +61,12 @@ def run(manager: Daemon, command: str) -> str:
     return manager.docker("exec", task["Status"]["ContainerStatus"]["ContainerID"], "sh", "-c", command)
 
 
+@pytest.mark.parametrize("repository", ["existing", pytest.param("new", marks=pytest.mark.soak)])
 def test_data_comes_back_from_the_repository_as_files_and_by_commands(
-    manager: Daemon, cluster: Cluster, ledger: str
+    manager: Daemon, ledger: str, tmp_path: Path, repository: str
 ) -> None:
+    if repository == "existing":  # the key of a new one costs half a second for each run of restic
+        make_repository(tmp_path / "repository", "night")
     other = "w2" if ledger == "w1" else "w1"
     run(
         manager,
@@ -91,7 +91,7 @@ def test_data_comes_back_from_the_repository_as_files_and_by_commands(
         ).splitlines()[-1]
         == "ledger"
     )
-    assert home(manager, cluster) == other
+    assert home(manager) == other
     assert run(manager, "cat /data/book; stat -c '%a %u %g' /data/hidden; ls /data").split() == [
         "monday",
         "600",
@@ -118,14 +118,26 @@ def test_data_comes_back_from_the_repository_as_files_and_by_commands(
 
 
 @pytest.mark.usefixtures("ledger")
-def test_original_data_can_be_restored_after_two_restores(manager: Daemon, tmp_path: Path) -> None:
+def test_original_data_can_be_restored_after_restores_to_a_time_and_to_the_last_backup(
+    manager: Daemon, tmp_path: Path
+) -> None:
     make_repository(tmp_path / "repository", "night")
     run(manager, "echo saved > /data/book")
     manager.shoal("volume", "backup", "ledger")
-    for text in ("original", "later"):
-        run(manager, f"echo {text} > /data/book")
-        manager.shoal("volume", "restore", "--force", "ledger")
-    _, later, original = list_backups(manager)
+    at = str(time.time())
+    run(manager, "echo last > /data/book")
+    manager.shoal("volume", "backup", "ledger")
+    run(manager, "echo original > /data/book")
+    with fails_with("no backups", "volume backups --all"):
+        manager.shoal("service", "restore", "--at", "yesterday 14:00", "ledger")
+    with fails_with("--yes"):
+        manager.shoal("service", "restore", "--at", at, "ledger")
+    manager.shoal("service", "restore", "--yes", "--at", at, "ledger")
+    assert run(manager, "cat /data/book; echo later > /data/book") == "saved"
+    manager.shoal("volume", "restore", "--force", "ledger")
+    assert run(manager, "cat /data/book") == "last"
+
+    _, _, later, original = list_backups(manager)
     manager.shoal("volume", "restore", "--force", "--backup", original, "ledger")
     assert run(manager, "cat /data/book") == "original"
     assert later in list_backups(manager)
@@ -134,42 +146,34 @@ def test_original_data_can_be_restored_after_two_restores(manager: Daemon, tmp_p
 
 
 @pytest.mark.usefixtures("ledger")
-def test_service_is_restored_to_a_time_and_back(manager: Daemon, tmp_path: Path) -> None:
-    make_repository(tmp_path / "repository", "night")
-    run(manager, "echo saved > /data/book")
-    manager.shoal("volume", "backup", "ledger")
-    at = str(time.time())
-    run(manager, "echo later > /data/book")
-    manager.shoal("volume", "backup", "ledger")
-    with fails_with("no backups", "volume backups --all"):
-        manager.shoal("service", "restore", "--at", "yesterday 14:00", "ledger")
-    with fails_with("--yes"):
-        manager.shoal("service", "restore", "--at", at, "ledger")
-    manager.shoal("service", "restore", "--yes", "--at", at, "ledger")
-    assert run(manager, "cat /data/book") == "saved"
-    manager.shoal("service", "restore", "--undo", "--yes", "ledger")
-    assert run(manager, "cat /data/book") == "later"
-
-
-@pytest.mark.usefixtures("ledger")
-def test_restore_fails_if_the_service_rejects_the_data(manager: Daemon, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("restore", "undo"),
+    [
+        pytest.param(("service", "restore", "--yes"), ("service", "restore", "--undo"), id="service"),
+        pytest.param(
+            ("volume", "restore", "--force"),
+            ("volume", "restore", "--backup", "former"),
+            id="volume",
+            marks=pytest.mark.soak,
+        ),
+    ],
+)
+def test_restore_fails_if_the_service_rejects_the_data_and_can_be_undone(
+    manager: Daemon, tmp_path: Path, restore: tuple[str, ...], undo: tuple[str, ...]
+) -> None:
     make_repository(tmp_path / "repository", "night")
     script = "sh -c 'test -e /data/bad && exit 3; exec sleep inf'"
     flags = ("--restart-delay", "100ms", "--update-monitor", "2s")
     manager.shoal("service", "update", *flags, "--args", script, "ledger")
     run(manager, "touch /data/bad")
     manager.shoal("volume", "backup", "ledger")
-    run(manager, "rm /data/bad")
-    for restore, undo in (
-        (("service", "restore", "--yes"), ("service", "restore", "--undo")),
-        (("volume", "restore", "--force"), ("volume", "restore", "--backup", "former")),
-    ):
-        with fails_with("ledger", "exit (3)") as failure:
-            manager.shoal(*restore, "ledger")
-        assert failure.value.status == 2
-        assert f"`shoal {' '.join(undo)} ledger`" in failure.value.output
-        manager.shoal(*undo, restore[-1], "ledger")
-        assert run(manager, "ls /data") == ""
+    run(manager, "rm /data/bad; echo later > /data/book")
+    with fails_with("ledger", "exit (3)") as failure:
+        manager.shoal(*restore, "ledger")
+    assert failure.value.status == 2
+    assert f"`shoal {' '.join(undo)} ledger`" in failure.value.output
+    manager.shoal(*undo, restore[-1], "ledger")
+    assert run(manager, "ls /data; cat /data/book").split() == ["book", "later"]
 
 
 def list_backups(manager: Daemon, *flags: str) -> list[str]:
@@ -248,23 +252,16 @@ def test_default_retention_removes_only_the_backups_made_under_it(manager: Daemo
         return result.stdout
 
     def add_backups(tags: list[str], count: int, hour: int = 10) -> set[str]:
-        before = set(list_backups(manager, "--all"))
-        for _ in range(count):
-            restic(
-                "backup",
-                "--tag",
-                ",".join(tags),
-                "--time",
-                f"2020-01-01 {hour}:00:00",
-                str(tmp_path / "keys"),
-            )
-        return set(list_backups(manager, "--all")) - before
+        flags = ("--json", "--quiet", "--tag", ",".join(tags), "--time", f"2020-01-01 {hour}:00:00")
+        outputs = (restic("backup", *flags, str(tmp_path / "keys")) for _ in range(count))
+        return {json.loads(output.splitlines()[-1])["snapshot_id"][:SHORT_ID_LENGTH] for output in outputs}
 
     manager.shoal("volume", "backup", "ledger")
     tags = json.loads(restic("snapshots", "--json"))[0]["tags"]
     of_older_version = add_backups([tag for tag in tags if not tag.startswith("group=")], 2)
     of_other_cluster = add_backups([tag.replace("swarm=", "swarm=other") for tag in tags], 2)
     own = add_backups(tags, 10, hour=12)
+    assert own & set(list_backups(manager))
     manager.shoal("volume", "backup", "ledger")
     wait_until(lambda: own - set(list_backups(manager)), what="the default policy is applied")
     assert of_older_version | of_other_cluster < set(list_backups(manager, "--all"))

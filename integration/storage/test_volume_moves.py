@@ -40,11 +40,7 @@ def counter(manager: Daemon, cluster: Cluster) -> Iterator[Daemon]:
 
 def home(manager: Daemon, cluster: Cluster) -> Daemon:
     (task,) = manager.wait_running("counter", 1)
-    return next(
-        daemon
-        for daemon in cluster.daemons.values()
-        if daemon.get("/info")["Swarm"]["NodeID"] == task["NodeID"]
-    )
+    return cluster.daemons[manager.get(f"/nodes/{task['NodeID']}")["Description"]["Hostname"]]
 
 
 def counted(manager: Daemon) -> list[int]:
