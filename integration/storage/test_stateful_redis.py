@@ -19,6 +19,7 @@ SERVER, CLIENT = shutil.which("redis-check-rdb"), shutil.which("redis-cli")
 pytestmark = [
     pytest.mark.root,
     pytest.mark.engine,
+    pytest.mark.soak,
     pytest.mark.skipif(not (SERVER and CLIENT), reason="needs redis-tools"),
 ]
 IMAGE = "localhost/redis"
