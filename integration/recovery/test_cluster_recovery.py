@@ -30,8 +30,9 @@ from shoal_common.api.specs import SECOND
 from testkit.api_client import send_request
 from testkit.assertions import fails_with, mentions
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon, start_all
-from testkit.commands import CommandFailed, run
+from testkit.commands import CommandFailed, output, run
 from testkit.external_ca import make_ca
+from testkit.forked_daemon import run_forked
 from testkit.host_state import TaskContainer, containers
 from testkit.images import FOREVER
 from testkit.netlab import engine_skip_reason, run_parallel
@@ -174,7 +175,7 @@ def test_a_swarm_that_has_a_leader_is_not_forced_anew(cluster: Cluster, tmp_path
         "127.0.0.1",
     )
     with fails_with("is the leader", "--overrule"):
-        run(cluster.daemons["w1"].host.command(sys.executable, "-m", "node_agent.main", *elsewhere))
+        output(run_forked(elsewhere, namespace=cluster.daemons["w1"].host.namespace))
 
 
 @pytest.mark.soak
@@ -275,6 +276,7 @@ def while_everybody_is_off() -> None:
     time.sleep(MIN_OUTAGE_DURATION / SECOND)
 
 
+@pytest.mark.soak
 def test_a_daemon_that_does_not_run_is_forced_from_its_folder(cluster: Cluster) -> None:
     m1, m2, m3 = three(cluster)
     with fails_with("another shoald", m2.folder / "data"):
