@@ -37,6 +37,17 @@ PATIENCE = 60_000
 expect.set_options(timeout=PATIENCE)
 
 
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Run the modules that need the real swarm last, so that its nodes do not idle during the others."""
+    positions = [index for index, item in enumerate(items) if item.path.parent == Path(__file__).parent]
+    tests = [items[index] for index in positions]
+    with_swarm = {test.path for test in tests if "swarm" in getattr(test, "fixturenames", ())}
+    tests.sort(key=lambda test: test.path in with_swarm)
+    for index, test in zip(positions, tests, strict=True):
+        items[index] = test
+
+
 @pytest.fixture(scope="package")
 def browser() -> Iterator[Browser]:
     """It has an event loop running in this thread, which tests elsewhere want for themselves: so all this

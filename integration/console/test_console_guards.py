@@ -127,6 +127,7 @@ def test_who_is_in_may_open_the_address_again(entered: BrowserContext, served: R
     tab.close()
 
 
+@pytest.mark.soak
 def test_a_console_that_was_started_again_asks_who_it_is(browser: Browser, first: Daemon) -> None:
     tab, port = browser.new_page(), ("--port", str(free_port()))
     with console(first, *port) as served:

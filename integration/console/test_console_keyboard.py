@@ -124,13 +124,12 @@ def test_a_line_that_is_typed_stays_above_what_it_would_do(show: Show) -> None:
 
 
 def test_a_stack_goes_when_its_name_is_typed(show: Show) -> None:
-    page, served = show(shop(now=time.time(), well=True))
+    page, _ = show(shop(now=time.time(), well=True), at="/stacks/shop")
     asked = list[str]()
     page.route(
         "**/api/stacks/remove",
         lambda route: (asked.append(route.request.post_data or ""), route.fulfill(json={"removed": True})),
     )
-    page.goto(served.origin + "/stacks/shop")
     page.get_by_role("button", name="Remove", exact=True).press("Enter")
     page.keyboard.type("sho")
     page.keyboard.press("Enter")
@@ -151,6 +150,7 @@ def test_a_second_enter_cures_nothing_else(show: Show) -> None:
     assert len(changes(served)) == 1
 
 
+@pytest.mark.soak
 def test_a_constraint_is_dropped_only_when_that_was_read(show: Show) -> None:
     page, served = show(shop(now=time.time()))
     anywhere = page.get_by_role("button", name="Allow search.2 to run on any node")
@@ -218,5 +218,7 @@ def test_a_member_of_a_team_is_offered_what_the_role_allows(show: Show) -> None:
             follow(page, address)
             expect(page.get_by_role("heading").first).to_be_visible()
             expect(changing).to_have_count(0)
-    page.goto(f"{served.origin}/managers")
-    expect(page.get_by_role("heading")).to_have_text("Administrator access required")
+    for address in ("/managers", "/settings"):
+        page.goto(served.origin + address)
+        expect(page.get_by_role("heading")).to_have_text("Administrator access required")
+    expect(page.get_by_role("link", name="Settings")).to_have_count(0)

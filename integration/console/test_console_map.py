@@ -199,10 +199,9 @@ def test_a_silent_daemon_does_not_look_healthy(show: Show) -> None:
     "address",
     [
         "/",
-        "/stacks/shop",
         *(
             pytest.param(address, marks=pytest.mark.soak)
-            for address in ("/nodes", "/stacks", "/secrets", "/nodes/w1")
+            for address in ("/nodes", "/stacks", "/stacks/shop", "/secrets", "/nodes/w1")
         ),
     ],
 )
@@ -218,6 +217,7 @@ def test_a_daemon_that_does_not_answer_is_not_taken_for_an_empty_swarm(show: Sho
     expect(page.locator("#touch")).to_have_text("Live from m1")
 
 
+@pytest.mark.soak
 def test_a_wall_that_is_out_of_touch_keeps_its_map_where_it_is(show: Show) -> None:
     page, served = show(shop(now=time.time()))
     page.set_viewport_size({"width": 1920, "height": 1080})

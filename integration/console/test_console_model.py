@@ -1,9 +1,15 @@
 """The page's model: lists and the events after them, in a browser and without a swarm."""
 
+import time
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from playwright.sync_api import Page
+from playwright.sync_api import Browser, Page
+
+from integration.console.conftest import sign_in
+from testkit.fake_api_data import shop
+from testkit.scripted_console import scripted_console
 
 LISTS = {
     "nodes": [{"ID": "n1", "Description": {"Hostname": "m1"}, "ManagerStatus": {"Leader": True}}],
@@ -46,17 +52,31 @@ _FOLLOW = """async ([lists, batches]) => {
 }"""
 
 
+@pytest.fixture(scope="module")
+def empty_page(browser: Browser) -> Iterator[tuple[Page, list[str]]]:
+    """An empty page that may import our modules, and its log."""
+    with scripted_console(shop(now=time.time(), well=True)) as served, browser.new_context() as context:
+        page, log = context.new_page(), list[str]()
+        page.on("console", lambda line: log.append(line.text))
+        page.on("pageerror", lambda error: log.append(str(error)))
+        page.route(
+            "**/empty",
+            lambda route: route.fulfill(
+                body="<!doctype html><link rel=icon href='data:,'>", content_type="text/html"
+            ),
+        )
+        sign_in(page, served.address)
+        page.goto(f"{served.origin}/empty")
+        yield page, log
+
+
 @pytest.fixture
-def tab(page: Page) -> Page:
-    """An empty page that may import our modules, to call what is pure in them."""
-    page.route(
-        "**/empty",
-        lambda route: route.fulfill(
-            body="<!doctype html><link rel=icon href='data:,'>", content_type="text/html"
-        ),
-    )
-    page.goto("/empty")
-    return page
+def tab(empty_page: tuple[Page, list[str]]) -> Iterator[Page]:
+    """The module's page. The test fails on anything in the browser's log."""
+    page, log = empty_page
+    log.clear()
+    yield page
+    assert log == []
 
 
 def event(kind: str, action: str, actor: str, index: int = 8, **told: str) -> dict[str, Any]:

@@ -51,6 +51,7 @@ def page(opened: tuple[Page, list[str]]) -> Iterator[Page]:
     assert said == []
 
 
+@pytest.mark.soak
 def test_a_label_lets_a_task_come_and_a_drain_says_first_what_it_moves(
     page: Page, made_up: FakeSwarmConsole
 ) -> None:

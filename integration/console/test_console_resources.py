@@ -89,7 +89,9 @@ def to(page: Page, name: str) -> None:
     expect(link).to_have_attribute("aria-current", "page")
 
 
-@pytest.mark.parametrize(("kind", "name"), [("Secret", "password"), ("Config", "routes")])
+@pytest.mark.parametrize(
+    ("kind", "name"), [("Secret", "password"), pytest.param("Config", "routes", marks=pytest.mark.soak)]
+)
 def test_a_kept_file_is_made_and_removed_when_nobody_uses_it(
     page: Page, made_up: FakeSwarmConsole, kind: str, name: str
 ) -> None:
@@ -349,6 +351,7 @@ def test_a_replaced_task_stays_with_its_data(page: Page, made_up: FakeSwarmConso
     assert set(made_up.shoal("service", "ps", "--format", "{{.Node}}", "ledger").split()) == {there.strip()}
 
 
+@pytest.mark.soak
 def test_a_services_page_says_when_an_own_certificate_ends(page: Page, made_up: FakeSwarmConsole) -> None:
     made_up.shoal("secret", "create", "shop-cert", "-", stdin=self_signed("pay.example.org", days=40))
     made_up.shoal(

@@ -150,6 +150,7 @@ def test_a_failed_deployment_is_shown_compared_and_rolled_back(tab: Page, fake: 
     expect(oldest).to_contain_text("image: web:4 → web:1")
 
 
+@pytest.mark.soak
 def test_stack_page_summarizes_the_application(tab: Page, fake: FakeSwarmConsole, tmp_path: Path) -> None:
     subject = "Add <b>search</b> <img src=x onerror=alert(1)>"
     file = tmp_path / "stack.yml"
@@ -206,6 +207,7 @@ volumes: {pgdata: {}}
     expect(version.locator(".asked")).to_contain_text("Revision 2 never finished deploying.")
 
 
+@pytest.mark.soak
 def test_manual_change_is_listed_and_is_all_that_a_rollback_undoes(tab: Page, fake: FakeSwarmConsole) -> None:
     for image in ("web:1", "web:2"):
         deploy(fake, "edited", STACK % (image, "token"))
@@ -239,6 +241,7 @@ def test_a_running_deployment_shows_what_it_waits_for(tab: Page, fake: FakeSwarm
     expect(table_rows(tab, "Deployment progress")).to_have_count(0)
 
 
+@pytest.mark.soak
 def test_a_stack_with_only_jobs_is_listed(tab: Page, fake: FakeSwarmConsole) -> None:
     deploy(fake, "jobs", "services: {migrate: {image: migrate, deploy: {mode: replicated-job}}}")
     tab.goto("/stacks?find=jobs")
@@ -252,7 +255,9 @@ def test_a_cluster_without_revisions_shows_only_the_services(show: Show) -> None
     expect(page.get_by_role("heading", name=re.compile("Revision"))).to_have_count(0)
 
 
-@pytest.mark.parametrize(("role", "buttons"), [("view", 0), ("deploy", 2)])
+@pytest.mark.parametrize(
+    ("role", "buttons"), [("view", 0), pytest.param("deploy", 2, marks=pytest.mark.soak)]
+)
 def test_only_the_deploy_role_is_offered_a_rollback(show: Show, role: str, buttons: int) -> None:
     page, served = show(shop(now=time.time(), well=True), at="/stacks")
     team = {"Name": "shop", "Stacks": ["shop"], "Members": {"ann": role}}

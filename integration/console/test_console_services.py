@@ -221,6 +221,7 @@ def test_a_find_goes_back_to_the_first_line(page: Page, first: Daemon, made: lis
     expect(page.locator(".log .bar")).to_contain_text("No matches")
 
 
+@pytest.mark.soak
 def test_the_log_of_a_place_goes_on_with_the_next_task(page: Page, first: Daemon, made: list[str]) -> None:
     create(
         first, "follows", "--restart-delay", "0s", does=("sh", "-c", 'echo "began as $HOSTNAME"; sleep 10000')
@@ -277,6 +278,7 @@ def test_a_service_is_found_by_what_is_known_of_it_and_tells_why_it_waits(
     expect(table_rows(page, "Audit log").first).to_contain_text("service create waits")
 
 
+@pytest.mark.soak
 def test_a_console_that_only_shows_has_no_buttons_that_act(
     browser: Browser, first: Daemon, made: list[str]
 ) -> None:

@@ -2,7 +2,6 @@
 
 import json
 import threading
-import time
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
@@ -10,11 +9,8 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Locator, Page, expect
 
-from integration.console.conftest import Show
-from integration.console.test_console_keyboard import member
 from testkit.api_client import send_request
 from testkit.cluster_rig import Daemon
-from testkit.fake_api_data import shop
 
 
 @pytest.fixture
@@ -70,6 +66,7 @@ def test_acme_errors_appear_beside_their_field(page: Page, manager: Daemon) -> N
     expect(form.get_by_label("Key ID and HMAC key")).to_have_value("")
 
 
+@pytest.mark.soak
 def test_backups_are_enabled_with_a_generated_password_and_disabled(
     page: Page, manager: Daemon, tmp_path: Path
 ) -> None:
@@ -99,6 +96,7 @@ def test_backups_are_enabled_with_a_generated_password_and_disabled(
     assert read_setting(manager, "backup-repository") == ""
 
 
+@pytest.mark.soak
 def test_sso_uses_an_existing_secret(page: Page, manager: Daemon) -> None:
     manager.shoal("secret", "create", "company-key", "-", stdin=b"swordfish")
     page.goto("/settings?tab=sso")
@@ -139,6 +137,7 @@ def webhook(first: Daemon) -> Iterator[tuple[str, list[str]]]:
         thread.join()
 
 
+@pytest.mark.soak
 def test_receivers_are_added_tested_and_removed(
     page: Page, manager: Daemon, webhook: tuple[str, list[str]]
 ) -> None:
@@ -171,11 +170,3 @@ def test_receivers_are_added_tested_and_removed(
     page.get_by_role("button", name="Remove receiver").click()
     expect(rows.filter(has_text=url)).to_have_count(0)
     assert read_setting(manager, "notify") == "secret:notify-url"
-
-
-def test_team_members_have_no_settings_page(show: Show) -> None:
-    tab, served = show(shop(now=time.time()), "/nodes")
-    served.script(lambda daemon: setattr(daemon, "person", member("deploy")))
-    tab.goto(f"{served.origin}/settings")
-    expect(tab.get_by_role("heading")).to_have_text("Administrator access required")
-    expect(tab.get_by_role("link", name="Settings")).to_have_count(0)

@@ -177,6 +177,7 @@ def test_what_could_not_be_removed_is_said_though_the_stack_is_gone(browser: Bro
         page.close()
 
 
+@pytest.mark.soak
 def test_a_plan_that_is_asked_for_right_after_typing_stays(browser: Browser) -> None:
     with scripted_console(shop(now=time.time(), well=True)) as served:
         page, asked = browser.new_page(), list[str]()

@@ -42,6 +42,7 @@ def test_sort_order_follows_the_header_and_survives_updates_and_reloads(show: Sh
     expect(names.first).to_have_text("mail")
 
 
+@pytest.mark.soak
 def test_sorting_by_status_puts_failures_first(show: Show) -> None:
     """An unknown sort key in the URL falls back to the default order."""
     page, _ = show(shop(now=time.time()), at="/services?sort=unknown")

@@ -127,6 +127,7 @@ def test_an_installation_without_the_emulator_names_the_command(
     said.clear()
 
 
+@pytest.mark.soak
 def test_a_console_that_only_shows_names_the_command_too(browser: Browser, first: Daemon, shell: str) -> None:
     with console(first, "--read-only") as served:
         tab = browser.new_page()
