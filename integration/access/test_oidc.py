@@ -32,7 +32,7 @@ async def visit(rig: SignInRig, company: IdentityProvider, name: str, token: str
     return answer.status, answer.body["Person"] if answer.status == 200 else answer.message
 
 
-@pytest.mark.parametrize("in_token", [True, False])
+@pytest.mark.parametrize("in_token", [pytest.param(True, marks=pytest.mark.soak), False])
 async def test_a_member_signs_in_and_keeps_the_account(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, in_token: bool
 ) -> None:

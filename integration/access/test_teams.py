@@ -128,8 +128,11 @@ def test_token_limits_a_client_on_the_administrators_socket(world: World, tmp_pa
     (tmp_path / "config.json").write_text(json.dumps({"cliPluginsExtraDirs": [str(plugins)]}))
 
     def run_as(variable: str, *args: str) -> str:
-        client = (sys.executable, "-m", "shoal.cli.main", "--config", str(tmp_path), "-H", world.manager.url)
-        return run(("env", variable, *client, *args))
+        flags = ("--config", str(tmp_path), "-H", world.manager.url)
+        if args[0] == "buildx":  # a plugin replaces the process, which the fork server cannot follow
+            return run(("env", variable, sys.executable, "-m", "shoal.cli.main", *flags, *args))
+        name, _, value = variable.partition("=")
+        return output(shoal(*flags, *args, env={**os.environ, name: value}))
 
     viewer = f"SHOAL_TOKEN={world.people['eve'].token}"
     assert run_as(viewer, "service", "ls", "--format", "{{.Name}}").split() == ["shop_web"]
@@ -484,13 +487,6 @@ def test_removal_commands_wait_for_a_members_tasks(world: World, tmp_path: Path)
     token = manager.shoal("user", "token", "wes", "--team", "wiki", "--role", "deploy").strip()
     (tmp_path / "config.json").write_text(json.dumps({"HttpHeaders": {"Authorization": f"Bearer {token}"}}))
     member = Person(world.people["ann"].socket, tmp_path, token)
-    shoal = (
-        str(Path(sys.executable).with_name("shoal")),
-        "--config",
-        str(tmp_path),
-        "-H",
-        f"unix://{member.socket}",
-    )
     # The process ignores SIGTERM, so its task outlives the service.
     service = {
         "image": "shoal-lab",
@@ -500,7 +496,7 @@ def test_removal_commands_wait_for_a_members_tasks(world: World, tmp_path: Path)
     }
     file.write_text(json.dumps({"name": "wiki", "services": {"web": service}, "volumes": {"data": {}}}))
 
-    run((*shoal, "up", "-d", "-f", str(file)))
+    member.shoal("up", "-d", "-f", str(file))
     (task,) = manager.tasks("wiki_web")
     member.docker("service", "rm", "wiki_web")
     kill = f"/containers/{task['Status']['ContainerStatus']['ContainerID']}/kill"
@@ -511,8 +507,8 @@ def test_removal_commands_wait_for_a_members_tasks(world: World, tmp_path: Path)
     assert world.people["bob"].ask("POST", kill).status == 404
     assert member.ask("POST", kill).status == 204
 
-    run((*shoal, "up", "-d", "-f", str(file)))
-    run((*shoal, "down", "--volumes", "--yes", "--timeout", "1", "-f", str(file)))
+    member.shoal("up", "-d", "-f", str(file))
+    member.shoal("down", "--volumes", "--yes", "--timeout", "1", "-f", str(file))
     assert "wiki" not in manager.engine("volume", "ls") + manager.engine("ps", "-a")
 
 

@@ -58,7 +58,7 @@ def count_lines(socket, directory, command):
     return json.loads(result.read_text())
 
 
-@pytest.mark.parametrize("kind", COMMANDS)
+@pytest.mark.parametrize("kind", ["compose", pytest.param("stack", marks=pytest.mark.soak)])
 async def test_no_function_of_the_client_is_quadratic(tmp_path, kind):
     counts = {}
     async with run_fake_swarm(tmp_path, ["m1"]) as swarm:

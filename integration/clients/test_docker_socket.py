@@ -86,6 +86,7 @@ def test_clients_find_shoal_and_then_the_engine_as_before(machine: Machine) -> N
     machine.docker("rm", "-f", "old")
 
 
+@pytest.mark.soak
 def test_it_stays_so_whoever_starts_first_until_it_is_given_back_even_without_a_daemon(
     machine: Machine,
 ) -> None:

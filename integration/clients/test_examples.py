@@ -117,6 +117,15 @@ def notes():
         yield Notes(cluster, Path(name) / "home")
 
 
+@pytest.fixture
+def deployed(notes):
+    """Deploy version 2, unless an earlier test has. `make soak` runs only some of the tests."""
+    if not notes.node.get("/services"):
+        notes.edit("v2")
+        notes(example("up", 1))
+        notes.expect_visitors_get("v2")
+
+
 def test_deploy_and_roll_back(notes):
     notes.edit("v1")
     assert mentions(notes(example("up", 2)), "web", "db")
@@ -162,7 +171,10 @@ def test_run_commands(notes):
         assert terminal.until("# ").type("echo $VERSION; exit\n").until("v2").exit_code() == 0
 
 
+@pytest.mark.soak
+@pytest.mark.usefixtures("deployed")
 def test_commands_that_run_until_interrupted(notes):
+    notes.store("monday")
     with notes.start(example("logs", 1)) as terminal:
         assert terminal.until("v2").type("\x03").exit_code() == 0
     for words, port, text in (
@@ -191,6 +203,8 @@ def test_scale_and_restart(notes):
     assert notes.list_tasks("db") != db
 
 
+@pytest.mark.soak
+@pytest.mark.usefixtures("deployed")
 def test_back_up_and_restore(notes):
     bucket = {"s3:https://s3.example.org/backups": notes.home / "repository"}
     make_repository(notes.home / "repository", "night")
