@@ -16,7 +16,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from email.message import Message
-from http.server import BaseHTTPRequestHandler, HTTPServer
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from itertools import groupby
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -489,6 +489,7 @@ def serve_mock(mock: MockProvider, host: Host, certificate: Path) -> Iterator[No
     """Serve on the host's port 443, and write the certificate that clients must trust."""
 
     class Handler(BaseHTTPRequestHandler):
+        protocol_version = "HTTP/1.1"  # keeps connections, as the real APIs do
         disable_nagle_algorithm = True
 
         def answer(self) -> None:
@@ -514,7 +515,7 @@ def serve_mock(mock: MockProvider, host: Host, certificate: Path) -> Iterator[No
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificate)
     with host.inside():
-        server = HTTPServer((host.address, 443), Handler)
+        server = ThreadingHTTPServer((host.address, 443), Handler)
     server.socket = context.wrap_socket(server.socket, server_side=True)
     thread = threading.Thread(target=server.serve_forever, args=(0.05,))
     thread.start()

@@ -77,7 +77,7 @@ def measure_phase(traffic: Traffic, name: str, change: Callable[[], None], *, af
 
 
 class Drill:
-    """A three-manager cluster with an external client, running one service at a time."""
+    """A cluster of managers with an external client, running one service at a time."""
 
     def __init__(
         self,
@@ -85,6 +85,7 @@ class Drill:
         *,
         tag: str = "drain",
         network: str = "10.93.0",
+        nodes: int = NODES,
         replicas: int = 6,
         drain_timeout: str = "5s",
         without: str = "",
@@ -101,6 +102,7 @@ class Drill:
         """
         self.cluster = Cluster(tag, directory, network=network)
         self._directory = directory
+        self._nodes = nodes
         self._replicas = replicas
         self._drain_timeout = drain_timeout
         self._dropped_capability = without
@@ -116,7 +118,11 @@ class Drill:
         try:
             archive = python_archive(self._directory, SERVER)
             self.cluster.bring_up(
-                managers=NODES, workers=0, archive=archive, image=IMAGE, without=self._dropped_capability
+                managers=self._nodes,
+                workers=0,
+                archive=archive,
+                image=IMAGE,
+                without=self._dropped_capability,
             )
             self.client = self.cluster.client()
         except BaseException:
@@ -235,7 +241,8 @@ class Drill:
 
     def drain(self, name: str) -> None:
         self.manager.docker("node", "update", "--availability", "drain", name)
-        self._wait_replaced(lambda task: task["NodeID"] != self.node_id(name))
+        drained = self.node_id(name)
+        self._wait_replaced(lambda task: task["NodeID"] != drained)
 
     def activate(self, name: str) -> None:
         self.manager.docker("node", "update", "--availability", "active", name)
@@ -254,7 +261,7 @@ class Drill:
         leader.kill()
 
     def node_id(self, name: str) -> str:
-        return self.manager.docker("node", "inspect", "--format", "{{.ID}}", name)
+        return str(self.manager.get(f"/nodes/{name}")["ID"])
 
     def _wait_replaced(self, predicate: Callable[[dict[str, object]], bool]) -> None:
         def done() -> bool:
@@ -269,15 +276,12 @@ class Drill:
         """Return True if a task on a live node is still running although its desired state is shutdown or
         remove.
         """
+        dead = {self.node_id(name) for name in self.dead}
         return any(
             task["DesiredState"] in ("shutdown", "remove") and task["Status"]["State"] == "running"
             for task in self.manager.get("/tasks")
-            if task["NodeID"] not in {self._node_ids.get(name) for name in self.dead}
+            if task["NodeID"] not in dead
         )
-
-    @property
-    def _node_ids(self) -> dict[str, str]:
-        return {node["Description"]["Hostname"]: node["ID"] for node in self.manager.get("/nodes")}
 
     def _docker(self, *arguments: str) -> str:
         return self.manager.docker(*arguments)

@@ -54,8 +54,8 @@ def test_tasks_elsewhere_get_the_connections_and_status_names_the_pair(
     wait_until(all_are_served, what="all three tasks answer")
     assert apart() == []
     cluster.lab.cut("w1", "w2")
-    wait_until(lambda: apart() == [{"w1", "w2"}], what="the pair is named")
+    wait_until(lambda: apart() == [{"w1", "w2"}], what="the pair is named", every=1)
     wait_until(all_are_served, what="connections go to the tasks that this node reaches")
     assert all_are_served(), "and stay there"
     cluster.lab.heal()
-    wait_until(lambda: apart() == [], what="the pair is forgotten")
+    wait_until(lambda: apart() == [], what="the pair is forgotten", every=1)

@@ -14,10 +14,11 @@ from pathlib import Path
 import pytest
 
 from testkit.assertions import fails_with, mentions
-from testkit.cluster_rig import REPOSITORY
+from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
+from testkit.commands import run
 from testkit.doctor import MACHINE_DEPENDENT_SUBJECTS
-from testkit.drain_rig import IMAGE, PORT, Drill
-from testkit.netlab import engine_skip_reason
+from testkit.drain_rig import PORT, Drill
+from testkit.netlab import IMAGE, engine_skip_reason
 from testkit.waits import wait_until
 
 pytestmark = [
@@ -26,6 +27,22 @@ pytestmark = [
     pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason()),
 ]
 WHY = "CAP_NET_ADMIN"
+
+
+@pytest.fixture(scope="module")
+def manager(archive: Path) -> Iterator[Daemon]:
+    """The only node of a swarm, with a service that answers at a published port."""
+    folder = Path(tempfile.mkdtemp(prefix="shoal-user-"))
+    with Cluster("userone", folder, network="10.89.1") as cluster:
+        node = cluster.bring_up(managers=1, workers=0, archive=archive, image=IMAGE, without="net_admin")
+        node.set_heartbeat("10s")
+        flags = ("--name", "web", "--detach", "--stop-grace-period", "0s", "--publish", f"{PORT}:80")
+        node.docker("service", "create", *flags, IMAGE, "httpd", "-f", "-h", "/etc")
+        client, url = cluster.client(), f"http://{node.address}:{PORT}/hostname"
+        node.wait_running("web", 1)
+        wait_until(lambda: run(client.command("curl", "-sfm5", url)), what="the published port answers")
+        yield node
+    shutil.rmtree(folder, ignore_errors=True)
 
 
 @pytest.fixture(scope="module")
@@ -46,12 +63,11 @@ def drill() -> Iterator[Drill]:
     shutil.rmtree(folder, ignore_errors=True)
 
 
-def test_it_says_so_in_the_log_in_info_in_node_inspect_and_to_the_doctor(drill: Drill) -> None:
-    manager = drill.manager
+def test_it_says_so_in_the_log_in_info_in_node_inspect_and_to_the_doctor(manager: Daemon) -> None:
     assert mentions(manager.log.read_text(), "data plane", "userspace", WHY, "Published ports")
     warnings = json.loads(manager.docker("info", "--format", "{{json .Warnings}}"))
     assert any(mentions(warning, "userspace", WHY, "Overlay networks") for warning in warnings)
-    assert WHY in manager.docker("node", "inspect", "--format", "{{.Status.Message}}", "m2")
+    assert WHY in manager.docker("node", "inspect", "--format", "{{.Status.Message}}", "m1")
     flags = (
         "-H",
         manager.url,
@@ -138,8 +154,7 @@ def test_a_killed_task_costs_nothing_once_its_end_is_known(drill: Drill) -> None
     assert after.failures == [], str(after)
 
 
-def test_a_service_on_an_overlay_waits_and_says_why(drill: Drill) -> None:
-    manager = drill.manager
+def test_a_service_on_an_overlay_waits_and_says_why(manager: Daemon) -> None:
     manager.docker("network", "create", "-d", "overlay", "--attachable", "front")
     manager.docker(
         "service", "create", "--name", "shop", "--network", "front", "--detach", IMAGE, "sleep", "1000"
@@ -149,7 +164,7 @@ def test_a_service_on_an_overlay_waits_and_says_why(drill: Drill) -> None:
         return mentions(
             manager.docker("service", "ps", "--no-trunc", "--format", "{{.Error}}", "shop"),
             "overlay networks",
-            "3 nodes",
+            "1 node",
         )
 
     wait_until(waits, what="its task says why it waits")
@@ -159,7 +174,15 @@ def test_a_service_on_an_overlay_waits_and_says_why(drill: Drill) -> None:
     manager.docker("service", "rm", "shop")
 
 
-def test_leaving_frees_the_ports_and_leaves_no_process(drill: Drill) -> None:
+def test_leaving_frees_the_ports_and_leaves_no_process(manager: Daemon) -> None:
+    assert f":{PORT} " in manager.host.run("ss", "-Htln")
+    manager.docker("swarm", "leave", "--force")
+    assert f":{PORT} " not in manager.host.run("ss", "-Htln")
+    assert not (manager.folder / "run" / "network" / "balance.sock").exists()
+
+
+@pytest.mark.soak
+def test_a_demoted_manager_that_leaves_frees_them_too(drill: Drill) -> None:
     third = drill.cluster.daemons["m3"]
     drill.manager.docker("node", "demote", "m3")
     wait_until(

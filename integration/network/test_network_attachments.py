@@ -54,7 +54,7 @@ def swarm(archive: Path) -> Iterator[tuple[Daemon, Daemon]]:
 
 def joined(manager: Daemon) -> dict[str, str]:
     """Name -> address, as the network shows them beside the service's tasks."""
-    shown = json.loads(manager.docker("network", "inspect", "front"))[0]["Containers"] or {}
+    shown = manager.get("/networks/front")["Containers"] or {}
     return {
         one["Name"]: one["IPv4Address"].partition("/")[0]
         for one in shown.values()
@@ -136,10 +136,11 @@ def test_what_cannot_be_joined_is_refused_in_dockers_words(swarm: tuple[Daemon, 
         daemon.docker("run", "--rm", "--network", "nowhere", IMAGE, "true")
 
 
-def test_a_running_container_joins_and_leaves(swarm: tuple[Daemon, Daemon]) -> None:
+@pytest.mark.parametrize("times", [2, pytest.param(5, marks=pytest.mark.soak)])
+def test_a_running_container_joins_and_leaves(swarm: tuple[Daemon, Daemon], times: int) -> None:
     manager, worker = swarm
     worker.docker("run", "-d", "--name", "late", IMAGE, "sleep", "1000")
-    for _ in range(5):
+    for _ in range(times):
         worker.docker("network", "connect", "front", "late")
         assert "late" in joined(manager)
         with pytest.raises(CommandFailed, match="endpoint with name late already exists in network front"):
@@ -258,5 +259,5 @@ def _is_known(daemon: Daemon, container: str, name: str) -> bool:
 
 def _free(manager: Daemon) -> str:
     """An address of the network that is probably free."""
-    subnet = json.loads(manager.docker("network", "inspect", "front"))[0]["IPAM"]["Config"][0]["Subnet"]
+    subnet = manager.get("/networks/front")["IPAM"]["Config"][0]["Subnet"]
     return str(subnet.rpartition(".")[0]) + ".99"

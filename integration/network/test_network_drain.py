@@ -17,12 +17,19 @@ pytestmark = [
 ]
 
 
-@pytest.fixture(scope="module")
-def drill() -> Iterator[Drill]:
+@pytest.fixture(params=[2, pytest.param(3, marks=pytest.mark.soak)], ids="{} nodes".format)
+def drill(request: pytest.FixtureRequest) -> Iterator[Drill]:
     folder = Path(tempfile.mkdtemp(prefix="shoal-drain-"))
     with Drill(
-        folder, tag="drainit", network="10.94.0", drain_timeout="1s", replicas=4, pause=0.1
+        folder,
+        tag="drainit",
+        network="10.94.0",
+        nodes=request.param,
+        drain_timeout="1s",
+        replicas=4,
+        pause=0.1,
     ) as running:
+        running.manager.set_heartbeat("10s")
         running.deploy("polite")
         yield running
     shutil.rmtree(folder, ignore_errors=True)

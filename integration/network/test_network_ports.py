@@ -51,30 +51,26 @@ def listen(
     return made
 
 
-@pytest.mark.parametrize(
-    ("address", "port", "kind"),
-    [
+async def test_nobody_else_can_take_a_published_port_until_it_is_given_up(cluster: Rig) -> None:
+    listeners = (
         ("0.0.0.0", 8080, socket.SOCK_STREAM),
         ("127.0.0.1", 8080, socket.SOCK_STREAM),
         ("::", 8080, socket.SOCK_STREAM),
         ("0.0.0.0", 5300, socket.SOCK_DGRAM),
-    ],
-    ids=["tcp", "tcp on 127.0.0.1", "tcp by IPv6", "udp"],
-)
-async def test_nobody_else_can_take_a_published_port_until_it_is_given_up(
-    cluster: Rig, address: str, port: int, kind: socket.SocketKind
-) -> None:
+    )
     one, two = cluster.nodes
     cluster.service("web", network(1), ports=[WEB, UDP])
     await cluster.run("web", two)
-    with pytest.raises(OSError, match="in use") as refused:
-        listen(one.host, address, port, kind)
-    assert refused.value.errno == errno.EADDRINUSE
+    for listener in listeners:
+        with pytest.raises(OSError, match="in use") as refused:
+            listen(one.host, *listener)
+        assert refused.value.errno == errno.EADDRINUSE, listener
     assert ":8080 " in one.host.run("ss", "-ltnH")
 
     cluster.services.clear()
     await cluster.tell()
-    listen(one.host, address, port, kind).close()
+    for listener in listeners:
+        listen(one.host, *listener).close()
 
 
 async def test_a_port_that_is_held_and_has_no_task_refuses_at_once(cluster: Rig) -> None:

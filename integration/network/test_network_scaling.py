@@ -1,4 +1,4 @@
-"""While a service grows to 70 tasks and shrinks again, its VIP and its port reach exactly the ready tasks.
+"""While a service grows and shrinks again, its VIP and its port reach exactly the ready tasks.
 
 The data planes receive deltas. Each task listens from its start until the end of the test, so a task that is not
 ready, or has stopped, notices any connection that it receives. `test_cluster_scaling.py` has real daemons.
@@ -21,7 +21,6 @@ from testkit.spread import assert_even_spread
 from testkit.waits import WAIT_TIMEOUT
 
 __all__ = ["pytestmark"]
-REPLICAS = 70
 CONNECTIONS_PER_STEP = 20
 
 
@@ -59,9 +58,11 @@ class Backends:
                     assert {connect() for _ in range(CONNECTIONS_PER_STEP)} <= self.ready.keys(), what
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in (1, 2))])
+@pytest.mark.parametrize(
+    ("replicas", "seed"), [(20, 0), *(pytest.param(70, seed, marks=pytest.mark.soak) for seed in range(3))]
+)
 async def test_connections_reach_the_ready_tasks_evenly_while_a_service_scales(
-    there: Machines, tmp_path: Path, seed: int
+    there: Machines, tmp_path: Path, replicas: int, seed: int
 ) -> None:
     random, overlay = Random(seed), network(1)
     async with rig(there, tmp_path, hosts=2, containers=False) as cluster:
@@ -83,15 +84,15 @@ async def test_connections_reach_the_ready_tasks_evenly_while_a_service_scales(
 
         with ExitStack() as stack:
             backends = Backends(stack, paths)
-            for size in range(1, REPLICAS + 1):
+            for size in range(1, replicas + 1):
                 task = await cluster.start("web", random.choice(cluster.nodes))  # needs no VIPs of its own
                 backends.listen(task)
                 await cluster.set_ready(task, ready=True)
                 backends.ready[task.id] = task
                 if size == 20:
                     await restart()
-                backends.check(spread=size in (2, 9, REPLICAS))
-            for size in range(REPLICAS - 1, 0, -1):
+                backends.check(spread=size in (2, 9, replicas))
+            for size in range(replicas - 1, 0, -1):
                 task = backends.ready.pop(random.choice(sorted(backends.ready)))
                 await cluster.set_ready(task, ready=False)
                 backends.check(spread=size in (31, 7, 2))
