@@ -113,7 +113,7 @@ async def test_name_servers_are_queried_without_the_provider(directory):
             assert await zone.query_name_servers([SHOP]) == {SHOP: [expected[SHOP]]}
 
 
-@pytest.mark.parametrize("provider", ["powerdns", "rfc2136"])
+@pytest.mark.parametrize("provider", [pytest.param("powerdns", marks=pytest.mark.soak), "rfc2136"])
 async def test_challenge_record_neither_hides_nor_follows_a_wildcard(provider, directory):
     with Lab("dns") as lab:
         host = lab.host("ns", "10.99.0.53/24")

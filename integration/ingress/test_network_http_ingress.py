@@ -33,7 +33,7 @@ def site(name: str, *, sticky: bool = False) -> WebSite:
     return WebSite(routes=(WebRoute(host=name, port=80),), ports={80: INTERNAL}, sticky=sticky)
 
 
-@pytest.fixture(params=[(), (2,)], ids=["", "one in userspace"])
+@pytest.fixture(params=[(), pytest.param((2,), marks=pytest.mark.soak)], ids=["", "one in userspace"])
 async def cluster(there: Machines, tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Rig]:
     async with rig(there, tmp_path, containers=bool(request.param), unlinked=request.param) as running:
         running.answers = WebProxyConfig()

@@ -89,10 +89,21 @@ def rotations(cluster: Cluster) -> int:
     )
 
 
+def assert_encryption_is_announced(cluster: Cluster, manager: Daemon) -> None:
+    (network,) = json.loads(manager.docker("network", "inspect", "safe_vault"))
+    assert network["Options"]["encrypted"] == "true"
+    assert "name=overlay-encryption,driver=userspace" in manager.get("/info")["SecurityOptions"]
+    for node in manager.get("/nodes"):
+        assert {"Type": "OverlayEncryption", "Name": "userspace"} in node["Description"]["Engine"]["Plugins"]
+    for daemon in cluster.daemons.values():
+        assert "encrypted networks: userspace" in daemon.log.read_text(errors="replace")
+
+
 @pytest.mark.usefixtures("stack")
 def test_names_and_connections_work_unread_through_rotations_and_a_killed_daemon(
     cluster: Cluster, manager: Daemon
 ) -> None:
+    assert_encryption_is_announced(cluster, manager)
     node = cluster.daemons["w2"]
     container, pid = client_of(manager, node)
     vip = manager.get("/services/safe_echo")["Endpoint"]["VirtualIPs"][0]["Addr"].split("/")[0]
@@ -134,17 +145,7 @@ def _states(manager: Daemon) -> set[str]:
     return {node["Status"]["State"] for node in manager.get("/nodes")}
 
 
-@pytest.mark.usefixtures("stack")
-def test_the_option_shows_and_the_driver_is_announced(cluster: Cluster, manager: Daemon) -> None:
-    (network,) = json.loads(manager.docker("network", "inspect", "safe_vault"))
-    assert network["Options"]["encrypted"] == "true"
-    assert "name=overlay-encryption,driver=userspace" in manager.get("/info")["SecurityOptions"]
-    for node in manager.get("/nodes"):
-        assert {"Type": "OverlayEncryption", "Name": "userspace"} in node["Description"]["Engine"]["Plugins"]
-    for daemon in cluster.daemons.values():
-        assert "encrypted networks: userspace" in daemon.log.read_text(errors="replace")
-
-
+@pytest.mark.soak
 def test_docker_py_and_the_command_line_ask_for_one_and_a_guest_joins_it(
     cluster: Cluster, manager: Daemon
 ) -> None:

@@ -54,6 +54,7 @@ def counts(node: Node) -> dict[str, int]:
     return dict(node.encryption.counts)
 
 
+@pytest.mark.soak
 async def test_tasks_reach_one_another_and_the_wire_shows_nothing_of_it(cluster: Rig) -> None:
     cluster.containers = True
     net, open_net = network(1, encrypted=True), network(2)
@@ -78,6 +79,7 @@ async def test_tasks_reach_one_another_and_the_wire_shows_nothing_of_it(cluster:
         assert len(tap.datagrams(to=cluster.nodes[1].host.address, port=SEALED_PORT)) > 5
 
 
+@pytest.mark.soak
 async def test_a_rotation_loses_no_packet_however_late_a_node_hears_of_it(cluster: Rig) -> None:
     client, web = await pair(cluster, network(1, encrypted=True))
     kept = (await open_echo_connection(client.inside, cluster.vip("web")))[0]
@@ -116,6 +118,7 @@ def _reached(condition):  # type: ignore[no-untyped-def]
     return holds
 
 
+@pytest.mark.soak
 async def test_connections_outlive_the_daemon_and_the_process_that_seals(cluster: Rig) -> None:
     client, web = await pair(cluster, network(1, encrypted=True))
     kept = (await open_echo_connection(client.inside, web.address(network(1))))[0]
@@ -158,6 +161,7 @@ async def test_a_node_without_keys_says_so_and_sends_nothing(cluster: Rig) -> No
     assert not one.trouble
 
 
+@pytest.mark.soak
 async def test_a_peer_with_other_keys_is_not_spoken_to(cluster: Rig) -> None:
     """A node that was away for two rotations: until it gets the new ones, it and the others only greet one
     another in vain.
@@ -264,19 +268,9 @@ def vxlan(net: OverlayNetwork, *, to: str) -> bytes:
     return struct.pack("!BxxxI", 8, net.vni << 8) + ethernet + head + udp
 
 
-async def test_nothing_is_left_of_an_encrypted_network(cluster: Rig) -> None:
-    net = network(1, encrypted=True)
-    client, web = await pair(cluster, net)
-    one, _ = cluster.nodes
-    assert "sc-" in one.host.run("ip", "-o", "link")
-    for task in (client, web):
-        await cluster.end(task)
-    assert "sc-" not in one.host.run("ip", "-o", "link")
-    with pytest.raises(AssertionError):
-        one.encryption_helper_pid()
-
-
-async def test_a_device_that_somebody_removed_comes_back(cluster: Rig) -> None:
+async def test_a_device_that_somebody_removed_comes_back_and_nothing_is_left_after_the_last_task(
+    cluster: Rig,
+) -> None:
     net = network(1, encrypted=True)
     client, web = await pair(cluster, net)
     kept = (await open_echo_connection(client.inside, web.address(net)))[0]
@@ -288,3 +282,10 @@ async def test_a_device_that_somebody_removed_comes_back(cluster: Rig) -> None:
     await one.plane.repair()
     assert await kept.echoes(MARK)
     kept.close()
+
+    assert "sc-" in one.host.run("ip", "-o", "link")
+    for task in (client, web):
+        await cluster.end(task)
+    assert "sc-" not in one.host.run("ip", "-o", "link")
+    with pytest.raises(AssertionError):
+        one.encryption_helper_pid()

@@ -149,6 +149,7 @@ def test_no_network_meets_an_underlay_that_is_larger_than_any_subnet(archive: Pa
         check_apart(cluster, daemon, ["left", "right", "ingress"])
 
 
+@pytest.mark.soak
 def test_a_full_network_is_foretold_explained_with_its_figures_and_goes_on_once_there_is_room(
     manager: Daemon,
 ) -> None:
@@ -285,6 +286,7 @@ def looked_up(daemon: Daemon, asker: str, name: str, server: str = "", times: in
     return set()
 
 
+@pytest.mark.soak
 def test_docker_restart_of_a_task_brings_another_one_that_is_reached(manager: Daemon, worker: Daemon) -> None:
     skip_without_dockerd()
     manager.docker("network", "create", "-d", "overlay", "back")
@@ -322,6 +324,7 @@ def test_docker_restart_of_a_task_brings_another_one_that_is_reached(manager: Da
     manager.docker("network", "rm", "back")
 
 
+@pytest.mark.soak
 def test_names_and_ports_answer_through_a_kill_9_of_the_daemon(
     manager: Daemon, worker: Daemon, pair: Cluster
 ) -> None:

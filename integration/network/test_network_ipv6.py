@@ -61,6 +61,7 @@ async def reached(client: Host | Task, address: str, port: int = PORT) -> Counte
     return Counter([await fetch_greeting(client.inside, address, port) for _ in range(24)])
 
 
+@pytest.mark.soak
 async def test_services_and_published_ports_lead_to_all_tasks_which_see_their_client(cluster: Rig) -> None:
     one, two, three = cluster.nodes
     cluster.service("client", NET)

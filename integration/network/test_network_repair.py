@@ -340,7 +340,9 @@ def translated(one: Node, two: Node, public: str) -> Iterator[None]:
         two.host.run("ip", "route", "del", public)
 
 
-@pytest.mark.parametrize("encrypted", [False, True], ids=["plain", "encrypted"])
+@pytest.mark.parametrize(
+    "encrypted", [False, pytest.param(True, marks=pytest.mark.soak)], ids=["plain", "encrypted"]
+)
 async def test_a_host_behind_an_address_translator_takes_part(cluster: Rig, *, encrypted: bool) -> None:
     """As in clouds: the others send to a public address, which the host itself does not have."""
     one, two = cluster.nodes
@@ -393,6 +395,7 @@ async def test_flushed_rules_are_back_at_once_and_no_open_connection_is_lost(clu
     await asyncio.to_thread(one.engine.restart)  # Docker's own rules went too
 
 
+@pytest.mark.soak
 async def test_a_task_that_clears_its_own_rules_gets_them_back_and_harms_nobody_else(cluster: Rig) -> None:
     """It has CAP_NET_ADMIN in its namespace, and nothing else."""
     net = network(1)

@@ -18,7 +18,9 @@ pytestmark = [
 
 
 @pytest.mark.parametrize(
-    "net", [network(1, ipv6=True), network(1, encrypted=True)], ids=["ipv6", "encrypted"]
+    "net",
+    [network(1, ipv6=True), pytest.param(network(1, encrypted=True), marks=pytest.mark.soak)],
+    ids=["ipv6", "encrypted"],
 )
 async def test_a_replacement_gets_all_traffic_while_the_old_task_still_runs(there, tmp_path, net):
     async with rig(there, tmp_path, hosts=2, containers=False) as cluster:

@@ -44,6 +44,13 @@ async def cluster(there: Machines, tmp_path: Path) -> AsyncIterator[Rig]:
 
 
 @pytest.fixture
+async def pair(there: Machines, tmp_path: Path) -> AsyncIterator[Rig]:
+    """Two such nodes, for the tests that need no third."""
+    async with rig(there, tmp_path, hosts=2, containers=False, unlinked=(1, 2)) as running:
+        yield running
+
+
+@pytest.fixture
 async def mixed(there: Machines, tmp_path: Path) -> AsyncIterator[Rig]:
     """The first may not, the others may."""
     async with rig(there, tmp_path, containers=False, unlinked=(1,)) as running:
@@ -75,6 +82,7 @@ async def test_every_node_answers_to_all_and_spreads_over_all_ready_tasks(cluste
     assert (await reached(tasks[0], three.host.address)).keys() == everyone, "a task reaches its own service"
 
 
+@pytest.mark.soak
 async def test_bulk_goes_both_ways_and_a_half_closed_connection_is_carried_to_its_end(cluster: Rig) -> None:
     one, _, three = cluster.nodes
     cluster.service("web", ports=[WEB])
@@ -132,6 +140,7 @@ async def _no_connections(counted: "asyncio.Future[int] | object") -> bool:
     return await counted == 0  # type: ignore[misc]
 
 
+@pytest.mark.soak
 async def test_a_task_or_a_node_that_is_gone_costs_no_request_while_another_is_left(cluster: Rig) -> None:
     """Before anybody was told: who does not answer is passed over."""
     cluster.containers = True
@@ -216,12 +225,12 @@ async def test_clients_stay_with_their_task_whichever_node_they_ask(cluster: Rig
 
 
 async def test_traffic_goes_on_through_the_end_of_the_daemon_and_ports_come_back_after_that_of_the_balancer(
-    cluster: Rig,
+    pair: Rig,
 ) -> None:
-    one, two, _ = cluster.nodes
-    cluster.service("web", ports=[WEB])
-    task = await cluster.run("web", two)
-    world = outside(cluster)
+    one, two = pair.nodes
+    pair.service("web", ports=[WEB])
+    task = await pair.run("web", two)
+    world = outside(pair)
     client = await connect(world.inside, one.host.address, PUBLISHED)
     reader, writer = await asyncio.open_connection(sock=client)
     await reader.readline()
@@ -248,33 +257,33 @@ async def _answers(host: Host, address: str) -> bool:
 
 
 async def test_a_port_that_somebody_has_is_said_and_one_that_is_published_no_more_is_free(
-    cluster: Rig,
+    pair: Rig,
 ) -> None:
-    one, two, _ = cluster.nodes
+    one, two = pair.nodes
     with one.host.inside():
         squatter = socket.create_server(("127.0.0.1", PUBLISHED))
-    cluster.service("web", ports=[WEB])
-    task = await cluster.run("web", two)
+    pair.service("web", ports=[WEB])
+    task = await pair.run("web", two)
     program = Path("/proc/self/comm").read_text().strip()
     assert mentions("\n".join(one.trouble), "8080/tcp", "web", program, os.getpid())
     squatter.close()
     await one.plane.repair()  # type: ignore[attr-defined]
     assert len(one.trouble) == 1
-    assert (await reached(outside(cluster), one.host.address)).keys() == {task.id}
-    cluster.service("web")
-    await cluster.tell()
+    assert (await reached(outside(pair), one.host.address)).keys() == {task.id}
+    pair.service("web")
+    await pair.tell()
     with one.host.inside():
         socket.create_server(("0.0.0.0", PUBLISHED)).close()
 
 
-async def test_strangers_can_relay_nothing(cluster: Rig) -> None:
-    one = cluster.nodes[0]
-    cluster.service("web", ports=[WEB])
-    await cluster.run("web", one)
+async def test_strangers_can_relay_nothing(pair: Rig) -> None:
+    one = pair.nodes[0]
+    pair.service("web", ports=[WEB])
+    await pair.run("web", one)
     greeting = b"\r\n\r\n\0\r\nQUIT\n" + struct.pack(
         "!BBH4s4sHH", 0x21, 0x11, 12, bytes([1, 2, 3, 4]), bytes(4), 9, PUBLISHED
     )
-    for host, expected in ((outside(cluster), False), (cluster.nodes[1].host, True)):
+    for host, expected in ((outside(pair), False), (pair.nodes[1].host, True)):
         client = await connect(host.inside, one.host.address, 4789)
         with client:
             loop = asyncio.get_running_loop()
@@ -286,6 +295,7 @@ async def test_strangers_can_relay_nothing(cluster: Rig) -> None:
         assert bool(heard) is expected, host.name
 
 
+@pytest.mark.soak
 async def test_a_task_that_needs_an_overlay_is_refused_with_the_reason(cluster: Rig) -> None:
     cluster.service("shop", network(1))
     with pytest.raises(SandboxError, match=r"shop_net1.*the test wants it so"):

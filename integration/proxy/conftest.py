@@ -170,7 +170,9 @@ def docker(front: Front) -> Docker:
     return Docker(next(cli for cli in CLIS.values() if os.path.exists(cli)), front.socket)
 
 
-@pytest.fixture(scope="session", params=CLIS.values(), ids=CLIS)
+@pytest.fixture(
+    scope="session", params=[CLIS["cli28"], pytest.param(CLIS["cli20"], marks=pytest.mark.soak)], ids=CLIS
+)
 def each(request: pytest.FixtureRequest, front: Front) -> Docker:
     """One CLI after the other, for what the two ages do in ways of their own: streams, builds, prunes."""
     if not os.path.exists(request.param):

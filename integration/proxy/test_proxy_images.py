@@ -49,6 +49,7 @@ def test_an_image_is_built_run_shown_and_removed(each: Docker, tmp_path: Path) -
     assert "Deleted" in each("image", "rm", built)
 
 
+@pytest.mark.soak
 def test_an_image_is_saved_and_loaded(docker: Docker, tmp_path: Path) -> None:
     built = build(docker, tmp_path)
     archive = docker.raw("save", built)
