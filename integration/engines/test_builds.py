@@ -20,6 +20,7 @@ from pathlib import Path
 import pytest
 
 from shoal_common.api.specs import STACK_LABEL
+from testkit import forked_cli
 from testkit.assertions import mentions
 from testkit.certificates import Authority
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
@@ -112,18 +113,17 @@ class Client:
             path.write_text(text)
 
     def run(self, *arguments, via=(), **env):
-        command = (sys.executable, "-m", "shoal.cli.main", "--config", str(self.directory / "config"))
         # This variable also keeps a buildx that is installed on this machine out of the test.
         without_buildx = {} if self.has_buildx else {"DOCKER_AUTH_CONFIG": "{}"}
         cache = {"XDG_CACHE_HOME": str(self.directory / "cache")}
-        return subprocess.run(
-            self.site.laptop.command(*command, *(via or ("-H", self.site.node.url)), *arguments),
+        result = forked_cli.shoal(
+            *("--config", str(self.directory / "config"), *(via or ("-H", self.site.node.url)), *arguments),
             cwd=self.directory / "app",
             env={**os.environ, "PYTHONPATH": str(REPOSITORY), **cache, **without_buildx, **env},
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            check=False,
+            namespace=self.site.laptop.namespace,
+        )
+        return subprocess.CompletedProcess(
+            result.args, result.returncode, result.stdout.decode(), result.stderr.decode()
         )
 
     def __call__(self, *arguments, via=(), **env):
@@ -196,7 +196,7 @@ def sshd(site) -> Iterator[str]:
         terminate_process(server)
 
 
-@pytest.mark.parametrize("transport", ["tls", "ssh"])
+@pytest.mark.parametrize("transport", [_soak("tls"), "ssh"])
 def test_secrets_and_ssh_keys_reach_a_remote_build(shoal, site, sshd, transport):
     files = site.directory
     via = {
