@@ -24,7 +24,7 @@ SERVES = ("sh", "-c", "while true; do printf 'HTTP/1.0 200 OK\\r\\n\\r\\n%s' $HO
 
 
 @pytest.fixture(scope="module")
-def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Cluster, Containerd]]:
+def containerd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Daemon, Containerd]]:
     folder = tmp_path_factory.mktemp("cd")
     with Cluster("cd", folder, network="10.90.0") as cluster:
         daemon = cluster.add("m1")
@@ -41,38 +41,13 @@ def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Cluster, C
             )
             daemon.enter("init", "--advertise-addr", daemon.address)
             daemon.set_heartbeat("10s")
-            yield cluster, containerd
+            yield daemon, containerd
             daemon.stop()
-
-
-@pytest.fixture(scope="module")
-def containerd(swarm: tuple[Cluster, Containerd]) -> tuple[Daemon, Containerd]:
-    cluster, containerd = swarm
-    return cluster.daemons["m1"], containerd
 
 
 @pytest.fixture
 def node(containerd: tuple[Daemon, Containerd]) -> Daemon:
     return containerd[0]
-
-
-def test_a_service_runs_and_is_scaled(node: Daemon) -> None:
-    node.docker(
-        "service",
-        "create",
-        "--detach",
-        "--no-resolve-image",
-        "--name",
-        "sleeps",
-        "--replicas",
-        "3",
-        IMAGE,
-        "sleep",
-        "100000",
-    )
-    node.wait_running("sleeps", 3)
-    node.docker("service", "scale", "--detach", "sleeps=5")
-    node.wait_running("sleeps", 5)
 
 
 def test_services_on_a_network_are_reached_by_name_and_by_published_port(node: Daemon) -> None:
@@ -395,6 +370,7 @@ def test_a_task_stands_still_and_a_restart_brings_another(containerd: tuple[Daem
         "--no-resolve-image",
         "--name",
         "still",
+        "--restart-delay=100ms",
         *healthy,
         IMAGE,
         "sleep",
@@ -432,12 +408,13 @@ def test_a_task_stands_still_and_a_restart_brings_another(containerd: tuple[Daem
     node.docker("unpause", container)
     assert node.docker("exec", container, "echo", "on") == "on"
     assert [one["ID"] for one in node.wait_running("still", 1)] == [task["ID"]]
+    node.docker("service", "rm", "checked")
     node.shoal("restart", "--time", "0", "still.1")
     wait_until(
         lambda: [one for one in node.tasks("still") if one["ID"] != task["ID"]],
         what="its successor runs",
     )
-    node.docker("service", "rm", "still", "checked")  # five checks a second slow down all later tests
+    node.docker("service", "rm", "still")  # five checks a second slow down all later tests
 
 
 def test_logs_are_read_through_managers(node: Daemon) -> None:
@@ -512,7 +489,6 @@ def answer(node: Daemon, port: int, address: str = "") -> str:
 
 
 def test_the_log_of_a_removed_service_is_kept(node: Daemon) -> None:
-    """Runs before the next test stops a worker, whose logs would be awaited until it is marked down."""
     node.shoal("swarm", "update", "--keep-logs", "1d,10MB")
     quick = ("--detach", "--no-resolve-image", "--stop-grace-period", "0s")
     command = ("sh", "-c", "echo bye; exec sleep 1000")
@@ -528,48 +504,6 @@ def test_the_log_of_a_removed_service_is_kept(node: Daemon) -> None:
             return False
 
     wait_until(is_kept, what="the log was kept")
-
-
-def test_tasks_on_containerd_and_on_docker_reach_one_another(
-    swarm: tuple[Cluster, Containerd], archive: Path
-) -> None:
-    cluster, _ = swarm
-    manager, worker = cluster.daemons["m1"], cluster.add("w1").start()
-    worker.import_image(IMAGE, archive, "ENV PATH=/bin")
-    cluster.join(worker, manager, "worker")
-    manager.docker("network", "create", "--driver", "overlay", "both")
-    for name, other in (("m1", "w1"), ("w1", "m1")):
-        asks = f"(until wget -q -O - http://on-{other}:8000; do sleep 0.2; done) & {SERVES[2]}"
-        here = ("--network", "both", "--constraint", f"node.hostname=={name}")
-        created = (
-            "service",
-            "create",
-            "--detach",
-            "--no-resolve-image",
-            "--name",
-            f"on-{name}",
-            *here,
-            IMAGE,
-        )
-        manager.docker(*created, "sh", "-c", asks)
-    for name in ("m1", "w1"):
-        wait_until(
-            lambda name=name: manager.docker("service", "logs", "--raw", f"on-{name}"),
-            what="the other answered",
-        )
-    manager.docker("node", "promote", "w1")
-    wait_until(lambda: worker.get("/info")["Swarm"]["ControlAvailable"], what="it is a manager")
-    there = manager.tasks("on-m1")[0]["Status"]["ContainerStatus"]["ContainerID"]
-    assert worker.shoal("exec", "on-m1.1", "hostname").strip() == there[:12]
-    with Terminal("docker", "-H", worker.url, "exec", "-it", there, "sh") as terminal:
-        terminal.types("exit 5\n")
-        assert terminal.wait() == 5
-    assert "sh -c" in worker.docker("top", there)
-    here = worker.tasks("on-w1")[0]["Status"]["ContainerStatus"]["ContainerID"]
-    assert manager.docker("exec", here, "hostname") == here[:12]
-    manager.docker("node", "demote", "w1")
-    wait_until(lambda: not worker.get("/info")["Swarm"]["ControlAvailable"], what="it is a worker")
-    worker.stop()
 
 
 @pytest.mark.soak

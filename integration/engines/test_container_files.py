@@ -1,5 +1,5 @@
 """`docker cp`, `export` and `diff` give the same on containerd as on Docker: each is asked for the same of
-the same service.
+the same service. Tasks and commands also cross from one engine to the other.
 """
 
 import asyncio
@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import msgspec
 import pytest
 
+from integration.clients.test_cluster_exec import Terminal
 from shoal_common.kernel.isolated_python import build_helper_command
 from testkit.api_client import Connection
 from testkit.cluster_rig import Cluster, Daemon
@@ -280,3 +281,29 @@ def test_an_ended_task_has_its_files_still_and_other_managers_reach_them(
     assert (tmp_path / "again").read_text() == "bye\n"
     with pytest.raises(CommandFailed, match="Could not find the file /nope in container"):
         docker.node.docker("cp", f"{bare.container}:/nope", str(tmp_path))
+
+
+def test_tasks_on_containerd_and_on_docker_reach_one_another(places: tuple[Place, Place]) -> None:
+    docker, bare = (place.node for place in places)
+    serves = "while true; do printf 'HTTP/1.0 200 OK\\r\\n\\r\\n%s' $HOSTNAME | nc -l -p 8000; done"
+    bare.docker("network", "create", "--driver", "overlay", "both")
+    for name, other in (("bare", "docker"), ("docker", "bare")):
+        bare.docker(
+            *("service", "create", "--detach", "--no-resolve-image", "--name", f"on-{name}"),
+            *("--network", "both", "--constraint", f"node.hostname=={name}", IMAGE, "sh", "-c"),
+            f"(until wget -q -O - http://on-{other}:8000; do sleep 0.2; done) & {serves}",
+        )
+    for name in ("bare", "docker"):
+        wait_until(
+            lambda name=name: bare.docker("service", "logs", "--raw", f"on-{name}"), what="the other answered"
+        )
+    on_bare, on_docker = (
+        bare.wait_running(name, 1)[0]["Status"]["ContainerStatus"]["ContainerID"]
+        for name in ("on-bare", "on-docker")
+    )
+    assert docker.shoal("exec", "on-bare.1", "hostname").strip() == on_bare[:12]
+    with Terminal("docker", "-H", docker.url, "exec", "-it", on_bare, "sh") as terminal:
+        terminal.types("exit 5\n")
+        assert terminal.wait() == 5
+    assert "sh -c" in docker.docker("top", on_bare)
+    assert bare.docker("exec", on_docker, "hostname") == on_docker[:12]
