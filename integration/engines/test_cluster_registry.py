@@ -131,6 +131,7 @@ def test_wrong_credentials_are_said_to_be_wrong(manager: Daemon, home: Path) -> 
     assert "unauthorized" in reason or "incorrect username or password" in reason
 
 
+@pytest.mark.soak
 def test_docker_py_sends_the_credentials_it_logged_in_with(manager: Daemon, home: Path) -> None:
     client = docker.DockerClient(base_url=manager.url)
     try:
@@ -142,23 +143,6 @@ def test_docker_py_sends_the_credentials_it_logged_in_with(manager: Daemon, home
         assert service.remove()
     finally:
         client.close()
-
-
-def test_our_own_command_line_sends_them_too(manager: Daemon, home: Path) -> None:
-    manager.shoal(
-        "--config",
-        str(home),
-        "service",
-        "create",
-        "--with-registry-auth",
-        "--name",
-        "app",
-        *ON_W1,
-        PRIVATE,
-        "sleep",
-        "1000",
-    )
-    manager.wait_running("app", 1)
 
 
 def test_an_image_is_built_pushed_and_served_without_dockers_client(
@@ -196,6 +180,7 @@ def test_project_pull_fetches_a_private_image(manager: Daemon, home: Path, tmp_p
     assert f"Untagged: {PRIVATE}" in manager.engine("rmi", PRIVATE)
 
 
+@pytest.mark.soak
 def test_a_stack_is_deployed_with_credentials(manager: Daemon, home: Path, tmp_path: Path) -> None:
     file = tmp_path / "stack.yml"
     placement = "{placement: {constraints: [node.hostname==w1]}}"

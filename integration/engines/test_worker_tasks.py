@@ -229,7 +229,12 @@ def test_ends_are_told_in_dockers_words(rig: DockerdRig, begin: Callable[[], Dae
 
 
 @pytest.mark.parametrize(
-    ("verb", "err"), [("kill", "non-zero exit (137)"), ("rm -f", ""), ("restart -t 0", "")]
+    ("verb", "err"),
+    [
+        ("kill", "non-zero exit (137)"),
+        pytest.param("rm -f", "", marks=pytest.mark.soak),
+        pytest.param("restart -t 0", "", marks=pytest.mark.soak),
+    ],
 )
 def test_what_somebody_does_to_a_container_fails_its_task_and_leaves_nothing_running(
     rig: DockerdRig, begin: Callable[[], Daemon], verb: str, err: str
@@ -244,6 +249,7 @@ def test_what_somebody_does_to_a_container_fails_its_task_and_leaves_nothing_run
     )
 
 
+@pytest.mark.soak
 def test_a_task_started_again_by_somebody_is_stopped_again(
     rig: DockerdRig, begin: Callable[[], Daemon]
 ) -> None:
@@ -257,6 +263,7 @@ def test_a_task_started_again_by_somebody_is_stopped_again(
 
 
 # -- kill -9 -------------------------------------------------------------------------------------------------
+@pytest.mark.soak
 def test_a_killed_daemon_adopts_what_runs_and_tells_what_ended_meanwhile(
     rig: DockerdRig, begin: Callable[[], Daemon]
 ) -> None:
@@ -282,7 +289,13 @@ def test_a_killed_daemon_adopts_what_runs_and_tells_what_ended_meanwhile(
 
 
 @pytest.mark.parametrize(
-    "reached", [TaskState.PREPARING, TaskState.STARTING, TaskState.RUNNING], ids=lambda state: state.api_name
+    "reached",
+    [
+        pytest.param(TaskState.PREPARING, marks=pytest.mark.soak),
+        TaskState.STARTING,
+        pytest.param(TaskState.RUNNING, marks=pytest.mark.soak),
+    ],
+    ids=lambda state: state.api_name,
 )
 def test_a_daemon_killed_in_the_middle_of_starting_goes_on_and_starts_nothing_twice(
     rig: DockerdRig, begin: Callable[[], Daemon], reached: TaskState
@@ -301,6 +314,7 @@ def test_a_daemon_killed_in_the_middle_of_starting_goes_on_and_starts_nothing_tw
     assert len(rig.docker("ps", "-aq").split()) == 4
 
 
+@pytest.mark.soak
 def test_a_lost_journal_costs_no_container(
     rig: DockerdRig, begin: Callable[[], Daemon], folder: Path
 ) -> None:
@@ -316,6 +330,7 @@ def test_a_lost_journal_costs_no_container(
     assert container(rig, "t1", "{{.State.Pid}}") == before
 
 
+@pytest.mark.soak
 def test_tasks_outlive_an_engine_that_is_killed_and_restarted(
     rig: DockerdRig, begin: Callable[[], Daemon]
 ) -> None:
