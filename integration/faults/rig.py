@@ -48,4 +48,4 @@ def running(cluster: Cluster) -> set[TaskContainer]:
 
 
 def local_state(daemon: Daemon) -> str:
-    return daemon.docker("info", "--format", "{{.Swarm.LocalNodeState}}")
+    return str(daemon.get("/info")["Swarm"]["LocalNodeState"])

@@ -17,6 +17,7 @@ from testkit.waits import scale_for_load, wait_until
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.usefixtures("patient")]
 
 
+@pytest.mark.soak
 def test_a_killed_leader_costs_seconds_and_no_acknowledged_write(cluster: Cluster) -> None:
     before = running(cluster)
     leader = cluster.leader()

@@ -39,6 +39,7 @@ def test_drain_empties_a_node_pause_keeps_it_as_it_is_and_labels_make_room(clust
     manager.docker("node", "update", "--label-rm", "disk", "w1")
 
 
+@pytest.mark.soak
 def test_a_worker_leaves_nothing_behind_and_can_be_forgotten(cluster: Cluster) -> None:
     manager, leaver = cluster.daemons["m1"], cluster.daemons["w2"]
     busy(manager, "w2")
@@ -113,6 +114,7 @@ def test_a_manager_leaves_by_force_only_and_the_others_go_on(cluster: Cluster) -
     wait_until(lambda: len(reachable(others[0])) == 3, what="it is a manager again")
 
 
+@pytest.mark.soak
 def test_promotion_and_demotion_change_the_role_and_no_container(cluster: Cluster) -> None:
     manager, worker = cluster.daemons["m1"], cluster.daemons["w1"]
     before = running(cluster)
