@@ -14,6 +14,7 @@ import pytest
 
 from testkit.assertions import fails_with, mentions
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
+from testkit.forked_daemon import run_forked
 from testkit.netlab import Engine, Host, engine_skip_reason
 from testkit.waits import WAIT_TIMEOUT, wait_until
 
@@ -66,6 +67,15 @@ def refused(command: tuple[str, ...], *, env: Mapping[str, str] | None = None) -
         check=False,
         env={"PYTHONPATH": str(REPOSITORY), **(env or os.environ)},
     )
+    return read_refusal(done)
+
+
+def refused_on(machine: Machine, *flags: str) -> str:
+    """Like `refused`, but on the machine and without the cost of a new interpreter."""
+    return read_refusal(run_forked(flags, namespace=machine.host.namespace, timeout=WAIT_TIMEOUT))
+
+
+def read_refusal(done: subprocess.CompletedProcess[bytes]) -> str:
     said = done.stderr.decode().strip().splitlines()
     assert done.returncode == 1, said
     refusal = said[-1]
@@ -138,7 +148,7 @@ def test_without_an_engine_it_says_what_to_install(machine: Machine, tmp_path: P
 def test_an_engine_in_swarm_mode_is_refused_with_the_way_out(machine: Machine, tmp_path: Path) -> None:
     machine.engine.docker("swarm", "init", "--advertise-addr", "127.0.0.1")
     try:
-        said = refused(machine.host.command(*shoald(*places(tmp_path), "--engine", machine.engine_url)))
+        said = refused_on(machine, *places(tmp_path), "--engine", machine.engine_url)
     finally:
         machine.engine.docker("swarm", "leave", "--force")
     assert mentions(said, machine.engine_url, "swarm mode")
@@ -148,16 +158,15 @@ def test_an_engine_in_swarm_mode_is_refused_with_the_way_out(machine: Machine, t
 def test_the_folder_the_engine_and_the_socket_belong_to_one_daemon(
     machine: Machine, lived_in: Daemon, tmp_path: Path
 ) -> None:
-    start = machine.host.command
     folder = lived_in.folder
-    said = refused(start(*shoald(*places(tmp_path), "--data-root", str(folder / "data"))))
+    said = refused_on(machine, *places(tmp_path), "--data-root", str(folder / "data"))
     assert mentions(said, "another shoald", folder / "data", "--data-root")
-    said = refused(start(*shoald(*places(tmp_path), "--engine", machine.engine_url)))
+    said = refused_on(machine, *places(tmp_path), "--engine", machine.engine_url)
     assert mentions(said, lived_in.pid, folder / "data", "--engine")
-    said = refused(start(*shoald(*places(tmp_path), "--engine", lived_in.url)))
+    said = refused_on(machine, *places(tmp_path), "--engine", lived_in.url)
     assert mentions(said, lived_in.socket, "Unset DOCKER_HOST")
     engine = f"unix://{tmp_path}/none.sock"  # one that does not answer yet
-    said = refused(start(*shoald(*places(tmp_path), "-H", lived_in.url, "--engine", engine)))
+    said = refused_on(machine, *places(tmp_path), "-H", lived_in.url, "--engine", engine)
     assert mentions(said, lived_in.socket, "another daemon", "-H")
     assert lived_in.docker("version", "--format", "{{.Server.Version}}") != "", "the first one is unharmed"
 

@@ -10,7 +10,7 @@ import signal
 import socket
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -58,7 +58,7 @@ def two(cluster: Cluster) -> Iterator[Daemon]:
 
 @pytest.fixture
 def founded(one: Daemon) -> Daemon:
-    one.enter("init", "--advertise-addr", one.address)
+    one.enter_by_api("init", AdvertiseAddr=one.address)
     one.set_heartbeat("10s")
     return one
 
@@ -66,13 +66,12 @@ def founded(one: Daemon) -> Daemon:
 def outside(daemon: Daemon) -> None:
     if daemon.process is None or daemon.process.poll() is not None:
         daemon.start()
-    with suppress(CommandFailed):
-        daemon.docker("swarm", "leave", "--force")
+    send_request(daemon, "POST", "/swarm/leave?force=1", timeout=300)  # refused if it has left already
     assert find_leftovers(daemon) == []
 
 
 def swarm_of(daemon: Daemon) -> dict[str, object]:
-    shown: dict[str, object] = json.loads(daemon.docker("info", "--format", "{{json .Swarm}}"))
+    shown: dict[str, object] = daemon.get("/info")["Swarm"]
     return shown
 
 
@@ -161,6 +160,7 @@ def test_a_failed_join_leaves_the_node_outside_and_clean(founded: Daemon, two: D
         )
 
 
+@pytest.mark.soak
 def test_the_last_manager_stays_one(founded: Daemon) -> None:
     with pytest.raises(CommandFailed, match="attempting to demote the last manager of the swarm"):
         founded.docker("node", "demote", "one")
@@ -176,6 +176,7 @@ def test_the_last_manager_stays_one(founded: Daemon) -> None:
 
 
 # -- what keeps a node from its place ------------------------------------------------------------------------
+@pytest.mark.soak
 def test_a_manager_whose_port_is_taken_says_so_and_takes_its_place_once_it_is_free(founded: Daemon) -> None:
     run_forever(founded, "one")
     before = containers([founded])
@@ -385,6 +386,6 @@ def test_a_problem_that_was_fixed_outside_a_swarm_is_not_reported_in_the_next(fo
         founded.docker("swarm", "leave", "--force")
     finally:
         founded.host.run("nft", f"delete table {table}")
-    founded.enter("init", "--advertise-addr", founded.address)
+    founded.enter_by_api("init", AdvertiseAddr=founded.address)
     wait_until(lambda: founded.get("/nodes")[0]["Status"]["State"] == "ready", what="the node is ready")
     assert not blames_firewall()

@@ -139,6 +139,7 @@ def test_join_after_an_upgrade_is_refused_before_anything_is_saved(cluster):
     node.stop()
 
 
+@pytest.mark.soak
 def test_promotion_after_an_upgrade_waits_for_a_restart(cluster):
     manager, worker = cluster.daemons["m1"], cluster.daemons["w1"]
     module = worker.source / "manager/manager.py"
