@@ -161,18 +161,22 @@ def _merge_extras(base: Mapping[str, Any], override: Mapping[str, Any]) -> dict[
     return merged
 
 
-def _merge_by_key(key: Callable[[Any], Any]) -> Callable[[tuple[Any, ...], tuple[Any, ...]], tuple[Any, ...]]:
-    """Return a rule that merges list items by key.
+def _merge_by_key(
+    key: Callable[[Any], Any], variant: Callable[[Any], str] = lambda _: ""
+) -> Callable[[tuple[Any, ...], tuple[Any, ...]], tuple[Any, ...]]:
+    """Return a rule that replaces the base's items with the override's items that have the same key.
 
-    The last item for each key wins, and the result is sorted by key. As in Docker, this also removes
-    duplicates within one file if a later file defines the same service.
+    The result is sorted by key. As in Docker, only the last of one file's duplicates is kept, but items with
+    a different `variant` are not duplicates.
     """
 
     def rule(base: tuple[Any, ...], override: tuple[Any, ...]) -> tuple[Any, ...]:
         if not base:
             return override
-        by_key = {key(item): item for item in (*base, *override)}
-        return tuple(sorted(by_key.values(), key=key))
+        replaced = {key(item) for item in override}
+        kept = [item for item in base if key(item) not in replaced]
+        unique = {(key(item), variant(item)): item for item in (*kept, *override)}
+        return tuple(sorted(unique.values(), key=key))
 
     return rule
 
@@ -185,8 +189,17 @@ def _target_key(mount: Mount) -> str:
     return mount.target
 
 
-def _published_key(port: Port) -> int:
-    return port.published
+def _file_name(reference: FileReference) -> str:
+    return reference.target or reference.source
+
+
+def _port_key(port: Port) -> tuple[int, str, int]:
+    """Identify a port by its published number and protocol, or by its target if the managers assign it."""
+    return port.published, port.protocol.lower() or "tcp", 0 if port.published else port.target
+
+
+def _host_address(port: Port) -> str:
+    return port.address
 
 
 _FIELD_RULES: Mapping[tuple[type, str], Callable[[Any, Any], Any]] = {
@@ -195,9 +208,9 @@ _FIELD_RULES: Mapping[tuple[type, str], Callable[[Any, Any], Any]] = {
     (Service, "environment"): _merge_environment,
     (Service, "logging"): _merge_logging,
     (Service, "networks"): _merge_networks,
-    (Service, "secrets"): _merge_by_key(_source_key),
-    (Service, "configs"): _merge_by_key(_source_key),
-    (Service, "ports"): _merge_by_key(_published_key),
+    (Service, "secrets"): _merge_by_key(_source_key, _file_name),
+    (Service, "configs"): _merge_by_key(_source_key, _file_name),
+    (Service, "ports"): _merge_by_key(_port_key, _host_address),
     (Service, "volumes"): _merge_by_key(_target_key),
     (Service, "extras"): _merge_extras,
     (Deploy, "replicas"): _replace_if_set,

@@ -79,12 +79,30 @@ def test_a_health_check_is_appended_to() -> None:
     assert (check.test, check.retries) == (("CMD", "a", "CMD", "b"), 0)
 
 
-def test_ports_are_sorted_and_a_published_port_replaces_the_one_before() -> None:
-    ports = merged("ports: ['443:443', '80:80']", "ports: ['80:81/udp']").ports
-    assert [(port.published, port.target, port.protocol) for port in ports] == [
-        (80, 81, "udp"),
-        (443, 443, "tcp"),
-    ]
+@pytest.mark.parametrize(
+    ("base", "over", "expected"),
+    [
+        ("'443:443', '80:80'", "'80:81'", "80:81/tcp 443:443/tcp"),
+        ("'80:80'", "{published: 80, target: 81}", "80:81/tcp"),
+        ("'53:53', '53:53/udp'", "'80:80'", "53:53/tcp 53:53/udp 80:80/tcp"),
+        ("'53:53', '53:53/udp'", "'53:54/udp'", "53:53/tcp 53:54/udp"),
+        ("'80', '81'", "'81', '82'", "0:80/tcp 0:81/tcp 0:82/tcp"),
+        ("'10.0.0.1:80:80', '10.0.0.2:80:80'", "", "10.0.0.1:80:80/tcp 10.0.0.2:80:80/tcp"),
+        ("'80:80'", "'127.0.0.1:80:80'", "127.0.0.1:80:80/tcp"),
+    ],
+)
+def test_a_port_replaces_only_the_same_port_of_an_earlier_file(base: str, over: str, expected: str) -> None:
+    ports = merged(f"ports: [{base}]", f"ports: [{over}]").ports
+    assert [
+        f"{port.address}:{port.published}:{port.target}/{port.protocol or 'tcp'}".lstrip(":")
+        for port in ports
+    ] == expected.split()
+
+
+@pytest.mark.parametrize("kind", ["secrets", "configs"])
+def test_merging_keeps_both_targets_of_one_source(kind: str) -> None:
+    service = merged(f"{kind}: [{{source: a, target: x}}, {{source: a, target: z}}]", "hostname: x")
+    assert [reference.target for reference in getattr(service, kind)] == ["x", "z"]
 
 
 def test_a_later_file_with_the_service_is_enough_to_sort() -> None:
