@@ -303,13 +303,14 @@ class ContainerHandlers:
         yield msgspec.json.encode({"StatusCode": exit_code}) + b"\n"
 
     async def stop(self, request: ApiRequest, container: ContainerDetails) -> Response:
-        """Stop the container, with a timeout of `t` seconds. A negative `t` waits indefinitely.
+        """Stop the container, within `t` seconds or its grace period. A negative `t` waits indefinitely.
 
         As in Docker, returns 304 if the container is not running.
         """
         if not container.state.running:
             return ApiResponse(status=304)
-        seconds = request.query.get_int("t", DEFAULT_STOP_TIMEOUT)
+        default = DEFAULT_STOP_TIMEOUT if container.stop_timeout is None else container.stop_timeout
+        seconds = request.query.get_int("t", default)
         grace = seconds if seconds >= 0 else float("inf")
         await self._engine.stop(container.state.id, grace=grace, signal=request.query.get("signal"))
         return no_content()

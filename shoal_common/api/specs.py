@@ -167,6 +167,11 @@ class ContainerSpec(Value, frozen=True, kw_only=True):
         """The effective stop grace period: nanoseconds between the stop signal and SIGKILL."""
         return DEFAULT_STOP_GRACE_PERIOD if self.stop_grace_period is None else self.stop_grace_period
 
+    @property
+    def stop_timeout(self) -> int | None:
+        """The grace period for stops that bypass the worker: seconds, rounded up, or None if it is unset."""
+        return None if self.stop_grace_period is None else -(-self.stop_grace_period // SECOND)
+
 
 _EMPTY_CONTAINER_SPEC = ContainerSpec()
 

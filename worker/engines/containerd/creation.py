@@ -244,6 +244,7 @@ def build_container_metadata(plan: ContainerPlan, config: ImageConfig, image_id:
         tty=plan.spec.tty,
         stdin=plan.spec.open_stdin,
         stop_signal=resolve_stop_signal(plan.spec, config),
+        stop_timeout=plan.spec.stop_timeout,
         health=resolve_health_check(plan.spec, config),
         log_driver=plan.log_driver,
         ports=plan.host_ports,

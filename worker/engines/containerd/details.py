@@ -41,6 +41,8 @@ class ContainerDetails(msgspec.Struct, frozen=True, kw_only=True):
     stdin: bool = False
     """True if clients can attach to stdin."""
     groups: tuple[str, ...] = ()
+    stop_timeout: int | None = None
+    """Grace period in seconds, if the service sets one."""
     log_driver: str = ""
     ports: tuple[PortConfig, ...] = ()
     """Currently bound host ports, including dynamically allocated ones."""
@@ -151,6 +153,7 @@ class DetailsReader:
             tty=metadata.tty,
             stdin=metadata.stdin,
             groups=metadata.groups,
+            stop_timeout=metadata.stop_timeout,
             log_driver="" if metadata.log_driver is None else metadata.log_driver.name,
             # Avoid reading the port files for containers without ports.
             ports=self._networks.ports.list_bindings(container.id) if metadata.ports else (),

@@ -27,6 +27,8 @@ class ContainerMetadata(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     stdin: bool = False
     """True if clients can attach to stdin."""
     stop_signal: str = ""
+    stop_timeout: int | None = None
+    """Grace period in seconds, if the service sets one."""
     health: HealthConfig | None = None
     log_driver: LogDriver | None = None
     ports: tuple[PortConfig, ...] = ()

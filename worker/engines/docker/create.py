@@ -55,6 +55,7 @@ def build_create_body(plan: ContainerPlan, engine: EngineVersions, *, selinux_en
         "OpenStdin": spec.open_stdin or START_ON_ATTACH in spec.labels,
         "StdinOnce": START_ON_ATTACH in spec.labels,
         "StopSignal": spec.stop_signal,
+        "StopTimeout": spec.stop_timeout,
         "Entrypoint": list(spec.command) or None,
         "Cmd": list(spec.args) or None,
         "ExposedPorts": {_port_key(port): {} for port in plan.host_ports},

@@ -4,6 +4,7 @@ too.
 
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -56,12 +57,12 @@ class Tasks:
         return ContainerDetails(state=ContainerState(id=container_id), spec={}, image="db")
 
 
-def request_for(name: str) -> ApiRequest:
+def request_for(name: str, query: str = "stdout=1") -> ApiRequest:
     body = cast("Any", None)
     return ApiRequest(
         method="POST",
         path="",
-        query=Query("stdout=1"),
+        query=Query(query),
         headers=Headers(),
         version=MAX_API_VERSION,
         peer=Peer(),
@@ -108,3 +109,14 @@ async def test_a_log_that_is_not_kept_is_no_empty_one() -> None:
     )
     with raises_code(NotSupported, "logs_not_readable"):
         await ContainerHandlers(nothing, None, ManualClock()).logs(request_for(TASK), one)
+
+
+@pytest.mark.parametrize(
+    ("configured", "query", "grace"), [(None, "", 10), (60, "", 60), (0, "", 0), (60, "t=3", 3)]
+)
+async def test_stop_defaults_to_the_grace_period(configured: int | None, query: str, grace: int) -> None:
+    engine = AsyncMock()
+    state = ContainerState(id=TASK, running=True)
+    container = ContainerDetails(state=state, spec={}, image="db", stop_timeout=configured)
+    await ContainerHandlers(engine, None, ManualClock()).stop(request_for(TASK, query), container)
+    engine.stop.assert_awaited_once_with(TASK, grace=grace, signal="")

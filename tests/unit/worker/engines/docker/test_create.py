@@ -55,6 +55,12 @@ def test_the_engine_never_restarts_a_task() -> None:
     assert host(ContainerSpec(image="app"))["RestartPolicy"] == {"Name": "no"}
 
 
+@pytest.mark.parametrize(("grace", "seconds"), [(None, None), (0, 0), (500_000_000, 1), (60 * 10**9, 60)])
+def test_the_engine_knows_the_grace_period(grace: int | None, seconds: int | None) -> None:
+    spec = ContainerSpec(image="app", stop_grace_period=grace)
+    assert build_create_body(plan(spec), NEW).get("StopTimeout") == seconds
+
+
 def test_the_container_itself() -> None:
     spec = ContainerSpec(
         image="app",
