@@ -104,8 +104,10 @@ def plan_deployment(
                 api, manifest, stored_file, existing, placement, lookups=ImageLookups(api, digests)
             )
         plan = _add_reach(manifest, planned, whole_stack.services)
-        abandoned = confirmations.warn_about_abandoned_networks(whole_stack, plan.steps)
-        return planned._replace(plan=replace(plan, warnings=(*plan.warnings, *abandoned)))
+        warnings = [*plan.warnings, *confirmations.warn_about_abandoned_networks(whole_stack, plan.steps)]
+        if rotated := planned.prepared.rotated:
+            warnings += reach.warn_about_outside_users(manifest.stack, api.list("/services"), rotated)
+        return planned._replace(plan=replace(plan, warnings=tuple(warnings)))
     except _Rejected as error:
         return PlannedDeployment(Plan(stack=manifest.stack, rejection=error.rejection))
 

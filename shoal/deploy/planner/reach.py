@@ -1,12 +1,12 @@
 """Finds every service that a deployment's secrets, configs and files reach. Performs no I/O.
 
 Services share these, so a change can reach one that the manifest does not select. Such a service gets a step
-of its own, and the user must confirm it.
+of its own, and the user must confirm it. A service outside the stack is named in a warning.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence, Set
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
 
 from msgspec.structs import replace
 
@@ -18,6 +18,7 @@ from shoal_common.api.services.replicas import RUN_OF
 from shoal_common.api.stacks.deployments import DeploymentSource
 from shoal_common.api.stacks.project_data import STOPPED_REPLICAS
 from stack_specs.difference import FieldChange
+from stack_specs.names import NAMESPACE_LABEL
 from stack_specs.requests import ServiceRequest
 
 FILES_CHANGE = FieldChange("Files", "(content)", "(new content)")
@@ -66,6 +67,25 @@ def add_reached_services(
             )
     result = [by_name.pop(step.name) if step.kind == "service" else step for step in steps]
     return [*result, *by_name.values()], [*_confirm(others)]
+
+
+def warn_about_outside_users(
+    stack: str, services: Iterable[Json], rotated: Set[tuple[str, str]]
+) -> Iterator[str]:
+    """Name the services outside the stack that get the new data. `services` has all of the cluster's.
+
+    A `name:` has no stack prefix, so two stacks that are deployed from one file share the object.
+    """
+    users: dict[str, list[str]] = {}
+    for spec in (service["Spec"] for service in services):
+        if (spec.get("Labels") or {}).get(NAMESPACE_LABEL) != stack:
+            for change in list_rotation_changes(spec, rotated):
+                users.setdefault(change.path, []).append(spec["Name"])
+    for file, names in sorted(users.items()):
+        yield (
+            f"the new data of {file} also reaches {', '.join(sorted(names))}, outside stack {stack}. If they "
+            "must not share it, give it a different name in each stack"
+        )
 
 
 def find_stale(

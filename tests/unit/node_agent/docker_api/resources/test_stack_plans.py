@@ -101,6 +101,21 @@ async def test_unchanged_manifest_commits_nothing_and_omits_unchanged_files(rig_
         assert {type(part) for part in rig.swarm.commands[-1].parts} == {UpdateService}
 
 
+async def test_plan_names_the_services_of_other_stacks_that_get_new_data(rig_of):
+    def manifest(stack, key=SECRET, conf=b"c"):
+        text = (FILE % 1).replace("{file: ./key}", "{file: ./key, name: shared}")
+        return stack_manifest(text, stack, files={"key": key, "conf": conf}, rotate=True)
+
+    async with rig_of() as rig:
+        for stack in ("prod", "staging"):
+            await rig.apply(manifest(stack))
+        usual = set((await rig.plan(manifest("staging", conf=b"not shared"))).warnings)
+        assert "prod_web" not in str(usual)
+        (warning,) = set((await rig.plan(manifest("staging", key=b"new"))).warnings) - usual
+        assert "secret shared also reaches prod_web," in warning
+        assert "staging_web" not in warning
+
+
 async def test_new_credentials_reach_an_unchanged_service(rig_of):
     async with rig_of() as rig:
         await rig.apply(shop())
