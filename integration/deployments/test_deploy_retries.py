@@ -10,7 +10,7 @@ from testkit.waits import wait_until
 pytestmark = [pytest.mark.root, pytest.mark.engine]
 UP = ("up", "-d", "-p", "retry", "-f")
 STACK_DEPLOY = ("stack", "deploy", "--detach=false", "--resolve-image", "never", "retry", "-c")
-ATTEMPT = "test -e /state/ok || exit 7; echo $$0 >> /state/log"
+ATTEMPT = "test -e /state/ok || { echo unprepared; exit 7; }; echo $$0 >> /state/log"
 
 
 def soak(*values):
@@ -65,8 +65,9 @@ def test_failed_task_runs_again_once(manager, deploy, state, command, mode):
         options = {"healthcheck": {"test": "test -s /state/log", "interval": "1s", "retries": 100}}
     else:
         script, options = ATTEMPT, {}
-    with fails_with("exit", "7"):
+    with fails_with("exit", "7") as failure:
         deploy(command, script, mode, **options)
+    assert "| unprepared" in failure.value.output
     if (command, mode) == (UP, "replicated-job"):
         with fails_with("exit", "7"):
             manager.shoal("service", "run", "retry_app")

@@ -21,7 +21,7 @@ from shoal.cli.prompts import YES
 from shoal.cli.services.convergence import wait_for_convergence
 from shoal.cli.services.stack_rollout import wait_for_stack
 from shoal.cli.session import Session
-from shoal.client.errors import CliError, SilentExit
+from shoal.client.errors import CliError, ConvergenceError, SilentExit
 from shoal.client.flags.parser import COMMA_LIST, SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.util.cwd import get_working_directory
 from shoal.deploy.apply import apply_deployment, check_swarm_manager, plan_deployment, with_registry_auth
@@ -29,8 +29,10 @@ from shoal.deploy.manifest import Policies, ResolveImage
 from shoal.deploy.pending import PendingDeployment, RenderedStack
 from shoal.deploy.plan import REJECTED, REMOVE, REPLICA_OUTAGE, SHARED_VOLUME, UNUSED_DATA, Plan
 from shoal.deploy.planner.steps import format_plan
+from shoal.deploy.progress import Target, WaitOptions
 from shoal.deploy.render import StackFiles, render_stack
 from shoal.deploy.stack_name import validate_stack_name
+from shoal.deploy.wait import ServicesFailed
 from shoal_common.api.stacks.deployments import DeploymentOptions, DeploymentSource
 from stack_specs import convert, loader
 from stack_specs.errors import StackError
@@ -94,8 +96,20 @@ def _deploy(session: Session, parsed: ParsedArguments) -> None:
     result = apply_deployment(session, pending, confirm_plan(session, plan, prompts))
     if flags.value("detach", default=True):
         return
-    wait = partial(wait_for_convergence, session, quiet=flags.is_enabled("quiet"))
-    wait_for_stack(session, pending, result, wait)
+    wait_for_stack(session, pending, result, partial(_wait, session, quiet=flags.is_enabled("quiet")))
+
+
+def _wait(session: Session, targets: Mapping[str, Target], options: WaitOptions, *, quiet: bool) -> None:
+    """Wait for the services. As in `up`, a failure first prints the last log lines of the failed tasks."""
+    try:
+        wait_for_convergence(session, targets, options, quiet=quiet)
+    except ConvergenceError as error:
+        from shoal.cli.project.failures import print_logs_of_failed_tasks  # noqa: PLC0415 - slow import
+
+        is_timeout = isinstance(error.__cause__, ServicesFailed) and error.__cause__.timed_out
+        if options.revision and not is_timeout:
+            print_logs_of_failed_tasks(session, options.stack, options.revision)
+        raise
 
 
 def describe_ignored_flags(flags: Flags) -> str:
