@@ -271,7 +271,8 @@ class BackupRequestHandler:
             stderr = _check_command_result(
                 await self._run_command(
                     self._require_container(request), request.command, on_stdout=write_chunk
-                )
+                ),
+                request.command,
             )
             if not done_bytes:
                 raise EngineError(
@@ -408,7 +409,7 @@ class BackupRequestHandler:
             result = await self._run_command(
                 container_id, request.command, stdin=chunks, on_stdout=_discard_output
             )
-        stderr = _check_command_result(result)
+        stderr = _check_command_result(result, request.command)
         if not has_sent_input:
             raise EngineError(
                 f"restore command exited without reading the dump from stdin{stderr and ': '}{stderr}",
@@ -600,12 +601,15 @@ async def _discard_output(_: bytes) -> None:
     """Discard command output, such as rows returned by queries in a dump."""
 
 
-def _check_command_result(result: ExecResult) -> str:
+def _check_command_result(result: ExecResult, command: tuple[str, ...]) -> str:
     """Return a command's sanitized stderr. If it failed, raise EngineError with the tail of stderr."""
     if result.exit_code:
         text = escape_control_chars(" ".join(result.output.split()))
         if len(text) > _MAX_ERROR_LENGTH:
             text = f"...{text[-_MAX_ERROR_LENGTH:]}"
         code = "command_not_executable" if result.exit_code in (126, 127) else "command_failed"
+        if code == "command_not_executable" and not text:
+            # Docker reports a program that it cannot start on stdout, which is the dump.
+            text = escape_control_chars(f"cannot run the command. Check that the image has {command[0]}")
         raise EngineError(f"exit code {result.exit_code}: {text}".rstrip(": "), code=code)
     return "\n".join(map(escape_control_chars, result.output.splitlines()))[:_MAX_STDERR_LENGTH]

@@ -302,6 +302,11 @@ async def test_a_dump_is_saved_whole_or_not_at_all(node: Node, tmp_path: Path) -
     )
     assert told.error == "exit code 3: no table"
     assert "did not write any data" in (await node.ask(OP_BACKUP, task_id="t1", command=("true",))).error
+    # Docker's exec reports a missing program in this way.
+    missing = await node.ask(
+        OP_BACKUP, task_id="t1", command=("/bin/sh", "-c", "echo no such file; exit 127")
+    )
+    assert "the image has /bin/sh" in missing.error
     assert await node.list() == {}
     saved = await node.ask(OP_BACKUP, task_id="t1", command=("seq", "100000"))
     assert (saved.error, saved.backup.is_dump, saved.backup.size) == ("", True, 588895)
