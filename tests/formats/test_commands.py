@@ -23,6 +23,7 @@ from shoal_common.api.features import (
     DEFERRED_COMMITS,
     DEPLOYMENTS,
     FILE_REVISIONS,
+    FULL_COVERAGE,
     HTTP2_BACKENDS,
     HTTP_REDIRECTS,
     PROBE_HOSTS,
@@ -70,7 +71,9 @@ MEMBERS: dict[str, Feature | None] = {
     "command-41 files": None,  # it is empty unless a revision has files, which needs the newer leader
     "GitOpsState rejection_code": DEFERRED_COMMITS,
     "GitOpsState administrator": SYNC_ADMINISTRATORS,
-    "command-32 skips_damaged": DAMAGED_BACKUPS,
+    **{f"command-{tag} skips_damaged": DAMAGED_BACKUPS for tag in (32, 61, 70)},
+    **dict.fromkeys(("command-60 is_repository_missing", "command-61 covers_all"), FULL_COVERAGE),
+    **dict.fromkeys(("DeploymentOptions origin", "command-41 local_user"), None),  # only shown in the history
     "command-31 trust": BACKUP_MAINTENANCE,
     "WebRoute protocol": HTTP2_BACKENDS,
     "WebRoute to": HTTP_REDIRECTS,
