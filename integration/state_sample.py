@@ -69,6 +69,7 @@ def main() -> None:
         eleventh(first)
         newest(cluster, first, folder)
         add_level_14_objects(first, folder)
+        add_level_15_objects(first, folder)
         first.shoal("cluster", "snapshot", "save", str(target / "snapshot"))
         for daemon in cluster.daemons.values():
             daemon.stop()
@@ -287,6 +288,18 @@ def add_level_14_objects(first: Daemon, directory: Path) -> None:
     files = ("--recovery-file", str(directory / "recovery"), "--credentials", str(directory / "keys"))
     first.shoal("cluster", "backup", "enable", str(directory / "backups"), *files)
     first.shoal("volume", "backup", "--schedule", "0 3 * * *", "--keep", "10 7d", "shop_data")
+
+
+def add_level_15_objects(first: Daemon, directory: Path) -> None:
+    """Add a node's own WireGuard port, and two revisions with a commit and the files of a writable mount."""
+    (directory / "checkout").mkdir()
+    checkout = Repository(directory / "checkout")
+    (checkout.tree / "code").mkdir()
+    text = f"services: {{app: {{image: {IMAGE}, init: true, command: sleep 100000, volumes: [./code:/app]}}}}"
+    for version in ("one", "two"):
+        checkout.push(f"Release {version}", compose__yaml=text, **{"code/main": version})
+        first.shoal("up", "--detach", "-p", "notes", "-f", str(checkout.tree / "compose.yaml"))
+    first.shoal("node", "update", "--wireguard-port", "51821", "w1")
 
 
 def unpack(sample: Path, node: str, into: Path) -> Path:
