@@ -31,7 +31,7 @@ LONGEST = (
     "test_cli_swarm", "test_node_lifecycle", "test_adopt_migration", "test_cluster_orchestration",
     "test_cluster_containerd", "test_worker_tasks", "test_daemon_startup_errors", "test_multi_site",
     "test_builds", "test_network_host", "test_web_proxy", "test_web_requests", "test_doctor", "test_network_drain",
-    "test_engine_containerd", "test_engine_dockerd", "test_project_replicas", "test_entry_point_parity",
+    "test_engine_containerd", "test_engine_dockerd", "test_project_compatibility", "test_entry_point_parity",
     "test_network_attachments",
 )  # fmt: skip
 """Groups of tests that one process runs, the longest first; the others take less than half a minute."""
