@@ -331,7 +331,7 @@ def described(snapshot: Snapshot) -> dict[str, list[object]]:
     for kind in KINDS:
         table = {"": snapshot.cluster} if kind == "cluster" else getattr(snapshot, kind)
         found[kind] = msgspec.json.decode(msgspec.json.encode([table[key] for key in sorted(table)]))
-    for kind in ("stacks", "volumes", "certificates"):
+    for kind in ("stacks", "volumes", "certificates", "revisions", "deployments"):
         if table := getattr(snapshot, kind):  # the first formats have none
             found[kind] = msgspec.json.decode(msgspec.json.encode([table[key] for key in sorted(table)]))
     if snapshot.secret_history:  # of secrets and configs; the first formats have none
