@@ -358,7 +358,12 @@ ls = Command(
     _ls,
     help="List swarm nodes",
     flags=(
-        Flag("filter", FILTER, "Filter nodes (e.g. role=manager)", short="f"),
+        Flag(
+            "filter",
+            FILTER,
+            "Filter nodes (e.g. role=manager, node.label=disk=ssd; label= matches engine labels)",
+            short="f",
+        ),
         make_format_flag("nodesFormat"),
         QUIET,
         USAGE_FLAG,
