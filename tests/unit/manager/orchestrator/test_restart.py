@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from manager.controlapi.service_warnings import warn_ignored_options
 from shoal_common.api.changes import Put
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import SECOND, RestartPolicy
@@ -108,6 +109,26 @@ def test_attempts_within_a_window_start_over_when_it_has_passed(world, make_web)
     fail(world)
     world.settle()
     assert world.running() == []
+
+
+@pytest.mark.parametrize(
+    ("delay", "window", "is_endless"),
+    [(10, 10, True), (10, 30, True), (10, 31, False), (None, 15, True), (None, 16, False), (10, 0, False)],
+)
+def test_a_warning_is_given_exactly_when_the_window_keeps_the_limit_out_of_reach(
+    world, make_web, delay, window, is_endless
+) -> None:
+    policy = RestartPolicy(delay=delay and delay * SECOND, max_attempts=3, window=window * SECOND)
+    spec = make_web(restart_policy=policy)
+    world.create(spec, extensions=Extensions(restart_backoff=0))
+    world.settle()
+    for _ in range(6):
+        fail(world)
+        world.settle()
+        world.wait(delay or 5)
+    assert bool(world.wanted()) == is_endless
+    assert any("restart-max-attempts" in text for text in warn_ignored_options(spec, None)) == is_endless
+    assert not list(warn_ignored_options(spec, None, before=spec))
 
 
 def test_a_lost_node_is_no_failure_and_waits_for_no_delay(world, make_web) -> None:
