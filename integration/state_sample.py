@@ -291,14 +291,16 @@ def add_level_14_objects(first: Daemon, directory: Path) -> None:
 
 
 def add_level_15_objects(first: Daemon, directory: Path) -> None:
-    """Add a node's own WireGuard port, and two revisions with a commit and the files of a writable mount."""
+    """Add a node's own WireGuard port, revisions with the files of a writable mount, and one with an origin."""
     (directory / "checkout").mkdir()
     checkout = Repository(directory / "checkout")
     (checkout.tree / "code").mkdir()
     text = f"services: {{app: {{image: {IMAGE}, init: true, command: sleep 100000, volumes: [./code:/app]}}}}"
-    for version in ("one", "two"):
-        checkout.push(f"Release {version}", compose__yaml=text, **{"code/main": version})
-        first.shoal("up", "--detach", "-p", "notes", "-f", str(checkout.tree / "compose.yaml"))
+    with serve_repository(checkout, host=first.host):
+        for version in ("one", "two"):
+            checkout.push(f"Release {version}", compose__yaml=text, **{"code/main": version})
+            first.shoal("up", "--detach", "-p", "notes", "--git", f"{checkout.url}#main:compose.yaml")
+    first.shoal("up", "--detach", "-p", "draft", "-f", str(checkout.tree / "compose.yaml"))
     first.shoal("node", "update", "--wireguard-port", "51821", "w1")
 
 
