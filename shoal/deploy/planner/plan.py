@@ -88,7 +88,7 @@ def plan_deployment(
         stored_file = fetch_stored_file(api, manifest.stack)
         whole_stack = fetch_stack(api, manifest.stack)
         existing = policies.exclude_untouched(manifest, whole_stack)
-        manifest = policies.keep_empty_arguments(manifest, stored_file, existing)
+        manifest = policies.keep_earlier_forms(manifest, stored_file, existing)
         manifest = publish_host_ports(api, manifest, existing.services)
         requests = manifest.objects.services
         with _rejecting(manifest, code="invalid_manifest"):

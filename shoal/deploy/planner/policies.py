@@ -78,12 +78,13 @@ def get_restart_triggers(request: ServiceRequest) -> list[str]:
 
 
 # -- values from the deployed services -----------------------------------------------------------------------
-def keep_empty_arguments(
+def keep_earlier_forms(
     manifest: Manifest, stored_file: Mapping[str, Json], existing: ExistingStack
 ) -> Manifest:
-    """Keep the deployed form of `command: []` until the file is edited. Shoal 1.0 sends one empty argument.
+    """Keep the deployed form of what Shoal's versions render differently, until the file is edited.
 
-    Otherwise, an unchanged project would restart when a client of another version deploys it.
+    Otherwise, an unchanged project would restart when a client of another version deploys it. Shoal 1.0 sends
+    one empty argument for `command: []`, and Shoal 1.1 omits the variables that have no value.
     """
     if not manifest.file.is_project or manifest.file.text != stored_file.get("Text"):
         return manifest
@@ -92,18 +93,31 @@ def keep_empty_arguments(
         deployed = existing.services.get(request.name)
         if deployed is None:
             return request
-        old, new = (
-            tuple(spec["TaskTemplate"]["ContainerSpec"].get("Args") or ())
-            for spec in (deployed["Spec"], request.body)
-        )
-        if {old, new} != {(), ("",)}:
+        old, new = (spec["TaskTemplate"]["ContainerSpec"] for spec in (deployed["Spec"], request.body))
+        kept = {}
+        if {tuple(old.get("Args") or ()), tuple(new.get("Args") or ())} == {(), ("",)}:
+            kept["Args"] = list(old.get("Args") or ())
+        if request.stack_name not in manifest.policies.recreate and _omits_unset_variables(old, new):
+            kept["Env"] = list(old.get("Env") or ())
+        if not kept:
             return request
         body = copy_body(request)
-        body["TaskTemplate"]["ContainerSpec"]["Args"] = list(old)
+        container = body["TaskTemplate"]["ContainerSpec"]
+        for field, value in kept.items():
+            # Clients omit an empty field, and the digest that reruns a job tells the difference.
+            container.pop(field, None)
+            if value:
+                container[field] = value
         return replace(request, body=body)
 
     services = tuple(map(keep, manifest.objects.services))
     return replace(manifest, objects=replace(manifest.objects, services=services))
+
+
+def _omits_unset_variables(first: Json, second: Json) -> bool:
+    """Return True if one container's environment is the other's without its variables that have no value."""
+    shorter, longer = sorted((sorted(container.get("Env") or ()) for container in (first, second)), key=len)
+    return shorter != longer and shorter == [entry for entry in longer if "=" in entry]
 
 
 def reuse_deployed_image(request: ServiceRequest, deployed: Json) -> ServiceRequest:

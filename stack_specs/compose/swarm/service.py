@@ -149,10 +149,12 @@ def _convert_entrypoint(command: list[str] | None) -> list[Json]:
 
 
 def _convert_environment(variables: Mapping[str, str | None]) -> Iterator[str]:
-    """Yield NAME=value for each set variable, sorted so that reordering does not restart tasks."""
+    """Yield NAME=value for each variable, sorted so that reordering does not restart tasks.
+
+    A variable without a value is a bare NAME, which makes the engine remove the image's value.
+    """
     for name, value in sorted(variables.items()):
-        if value is not None:
-            yield f"{name}={escape_template(value)}"
+        yield name if value is None else f"{name}={escape_template(value)}"
 
 
 def _convert_extra_hosts(entries: list[str]) -> Iterator[str]:

@@ -34,6 +34,35 @@ async def test_empty_argument_of_an_earlier_version_stays_until_the_file_changes
         assert not (await rig.plan(from_old_client)).has_changes
 
 
+async def test_variable_without_a_value_unsets_that_of_the_image(tmp_path):
+    text = "services: {web: {image: 'app:1', environment: [A, B=]}}"
+    async with plan_rig(tmp_path) as rig:
+        # The file stays the same while the shell's value changes.
+        for entry in ("A", "A=shell", "A", "A=", "A"):
+            await rig.apply(with_file(project_manifest(text.replace("[A", f"[{entry}")), text=text))
+            assert rig.service("web").spec.task_template.container.env == (entry, "B=")
+
+
+@pytest.mark.parametrize("variables", ["", "B=1"])
+async def test_unset_variable_that_an_earlier_version_omitted_restarts_nothing(tmp_path, variables):
+    text = f"""services:
+      web:
+        image: app:1
+        environment: [A, {variables}]
+        depends_on: {{job: {{condition: service_completed_successfully}}}}
+      job: {{image: "app:1", environment: [A, {variables}]}}
+    """
+    from_old_client = with_file(project_manifest(text.replace("A, ", "")), text=text)
+    async with plan_rig(tmp_path) as rig:
+        await rig.apply(from_old_client)
+        assert not (await rig.plan(project_manifest(text))).has_changes
+        await rig.apply(project_manifest(text, recreate=("web",)))
+        assert "A" in rig.service("web").spec.task_template.container.env
+        assert not (await rig.plan(from_old_client)).has_changes
+        await rig.apply(project_manifest(f"{text} # edited"))
+        assert "A" in rig.service("job").spec.task_template.container.env
+
+
 async def test_dotted_name_is_gated_and_available_to_team_members(tmp_path):
     async with plan_rig(tmp_path) as rig:
         await rig.apply(project_manifest("services: {search.index: {image: 'app:1'}}"), "ann")
