@@ -104,6 +104,7 @@ PROBLEM_CODES: Mapping[str, str] = {
     "dns-untested": "dns_provider_untested",
     "dns-address": "dns_address_unknown",
     "dns-unmanaged": "dns_records_unmanaged",
+    "dns-unused": "dns_records_unused",
     "dns-ttl": "dns_ttl_long",
     "dns-single-node": "dns_single_node",
     "console-certificate": "console_certificate_missing",

@@ -59,6 +59,17 @@ def check_dns_records(snapshot: Snapshot) -> Iterator[Problem]:
         # An alias of another hostname fails over with it.
         if entry.obstacle is not DnsObstacle.ALIAS or not state.names.keys() >= set(entry.foreign):
             yield from _check_hostname(host, entry)
+    for zone, hostnames in plan.group_hostnames(snapshot).items():
+        if unused := [host.name for host in hostnames if not host.is_served]:
+            yield _make_problem(
+                f"dns-unused {zone}",
+                f"DNS records remain for {format_name_list(unused)}",
+                "no service uses them, but DNS failover keeps them pointed at the ingress nodes",
+                Remediation(
+                    code="delete_dns_records",
+                    text="If you no longer need them, delete the A and AAAA records at the DNS provider",
+                ),
+            )
 
 
 def _check_hostname(host: plan.Hostname, entry: DnsName) -> Iterator[Problem]:

@@ -404,10 +404,11 @@ async def test_records_of_a_removed_service_are_maintained_until_they_are_delete
     await world.lead()
     await world.proposer.propose([Remove(kind=Kind.SERVICE, id="0"), Remove(kind=Kind.NODE, id="n1")])
     await world.lead()
-    assert world.resolve() == {TWO, THREE}
+    assert (world.resolve(), world.list_codes()) == ({TWO, THREE}, ["dns_records_unused"])
     world.records.clear()
     await world.lead()
     assert not world.records
+    assert not world.list_codes()
     assert not get_dns_state(world.now).names
 
 
