@@ -161,6 +161,20 @@ def test_down_forgets_a_volume_that_no_engine_has(
 
 
 @pytest.mark.soak
+def test_down_keeps_a_volume_that_has_become_external(project: Project) -> None:
+    own = f"services: {{db: {QUICK}, volumes: ['data:/data']}}}}\nvolumes: {{data: {{}}}}"
+    external = own.replace("data: {}", "data: {external: true, name: docker_data}")
+    project("up", "-d", text=own)
+    project("exec", "db", "sh", "-c", "echo kept > /data/file")
+    # At first only the file says that it is external, and then only the deployed service.
+    for flags in ((), ("-p", "docker")):
+        assert project(*flags, "down", "-v", "-y", text=external).endswith("[0]")
+        assert project("up", "-d").endswith("[0]")
+        assert project("exec", "db", "cat", "/data/file") == "kept\n[0]"
+    assert project("down", "-v", "-y", text=own).endswith("[0]")
+
+
+@pytest.mark.soak
 def test_down_keeps_the_volumes_of_inactive_profiles(project: Project, manager: Daemon) -> None:
     def volumes():
         return {item["Name"] for item in manager.get("/shoal/volumes") if item["Name"].startswith("docker_")}

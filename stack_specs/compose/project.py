@@ -37,6 +37,8 @@ class Project(msgspec.Struct, frozen=True, kw_only=True):
 
     The latter map to their form `~/PATH`, and the others to an empty string.
     """
+    external_volumes: tuple[str, ...] = ()
+    """The names of all external volumes in the files, including those that no selected service mounts."""
     selectors: tuple[str, ...] = ()
     """The command-line arguments, such as `--file`, that another command needs to load the same project."""
 

@@ -51,6 +51,7 @@ def read_project(options: ProjectOptions, *, files: FileReader, env: Mapping[str
         model = normalize_model(
             model_codec.decode_struct(Model, content), name, loader.budget.meter(variables)
         )
+        external_volumes = tuple(volume.name for volume in model.volumes.values() if volume.external)
         # --profile overrides COMPOSE_PROFILES.
         profiles = options.profiles or variables.get("COMPOSE_PROFILES", "").split(",")
         model, disabled = _select_services(model, options.services, [profile.strip() for profile in profiles])
@@ -70,6 +71,7 @@ def read_project(options: ProjectOptions, *, files: FileReader, env: Mapping[str
         warnings=(*project_files.warnings, *loader.unset.format_warnings()),
         origins=loader.source_map,
         relative_binds=loader.relative_binds,
+        external_volumes=external_volumes,
         is_name_inferred=not (
             options.name or project_files.env.get("COMPOSE_PROJECT_NAME") or content.get("name")
         ),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from shlex import quote
@@ -74,6 +74,15 @@ def get_declared_volume_names(project: Project) -> set[str]:
     return named | implicit | {format_volume_name(project.model.name, path) for path in paths}
 
 
+def _find_external_mounts(project: DeployedProject) -> set[str]:
+    """Return the volumes that were deployed as external, which are mounted without the project's label."""
+    return {
+        mount["Source"]
+        for mount in _iter_volume_mounts(project, project.services)
+        if ((mount.get("VolumeOptions") or {}).get("Labels") or {}).get(NAMESPACE_LABEL) != project.name
+    }
+
+
 def _find_tree_volumes(project: str, records: Iterable[Json]) -> dict[str, str]:
     """Map the volumes that were created for the project's files to their paths."""
     prefix = format_tree_claim(project, "")
@@ -90,8 +99,15 @@ def _describe_source(project: str, name: str, trees: Mapping[str, str]) -> str:
     return "a bind-mounted directory" if is_tree_volume(name, project) else ""
 
 
-def fetch_project_volumes(session: ClientContext, project: str, names: Collection[str]) -> list[NodeVolume]:
-    """Return the project's volumes on all nodes. `names` lists unlabeled volumes to include."""
+def fetch_project_volumes(
+    session: ClientContext, project: str, names: Collection[str], *, external: Collection[str] = ()
+) -> list[NodeVolume]:
+    """Return the project's volumes on all nodes. `names` lists unlabeled volumes to include.
+
+    A volume keeps its label when it becomes external. The result therefore omits those in `external`, and
+    those that were deployed as external unless they are in `names`.
+    """
+    kept = {*external, *_find_external_mounts(fetch_deployed_project(session, project)).difference(names)}
     # Anonymous volumes also lose their label when they are adopted, moved or restored.
     records = session.client.list("/shoal/volumes")
     trees = _find_tree_volumes(project, records)
@@ -119,7 +135,9 @@ def fetch_project_volumes(session: ClientContext, project: str, names: Collectio
                 size = int((volume.get("UsageData") or {}).get("Size") or 0)
                 source = _describe_source(project, volume["Name"], trees)
                 node_volumes.append(NodeVolume(str(volume["Name"]), node, size, source))
-    return node_volumes
+    kept |= _expand_slots(kept, [volume.name for volume in node_volumes])
+    kept |= find_replica_volumes(kept, records)
+    return [volume for volume in node_volumes if volume.name not in kept]
 
 
 def add_nested_paths(volumes: Sequence[NodeVolume], project: Project) -> list[NodeVolume]:
@@ -302,13 +320,14 @@ def _fetch_volume_node_ids(session: ClientContext, volumes: Sequence[NodeVolume]
 
 def get_mounted_volume_names(project: DeployedProject, services: Iterable[str]) -> set[str]:
     """Return the names of the volumes mounted in the services' specs."""
-    templates = (project.services[name]["Spec"]["TaskTemplate"] for name in services)
-    mounts = (mount for template in templates for mount in _get_mounts(template) if mount["Type"] == "volume")
-    return {
-        mount["Source"]
-        for mount in mounts
-        if mount.get("Source") and not directory_image_tag(mount["Source"])
-    }
+    return {mount["Source"] for mount in _iter_volume_mounts(project, services)}
+
+
+def _iter_volume_mounts(project: DeployedProject, services: Iterable[str]) -> Iterator[Json]:
+    for name in services:
+        for mount in _get_mounts(project.services[name]["Spec"]["TaskTemplate"]):
+            if mount["Type"] == "volume" and mount.get("Source") and not directory_image_tag(mount["Source"]):
+                yield mount
 
 
 def _has_dependencies_and_can_stop(service: Json) -> bool:

@@ -360,7 +360,8 @@ def _down(session: Session, parsed: ParsedArguments) -> None:
         declared_volumes = (
             set() if local_project is None else removal.get_declared_volume_names(local_project)
         )
-        volumes = removal.fetch_project_volumes(session, name, declared_volumes)
+        external = () if local_project is None else local_project.external_volumes
+        volumes = removal.fetch_project_volumes(session, name, declared_volumes, external=external)
         if local_project is not None and local_project.disabled:
             active = removal.fetch_active_volume_names(session, local_project, volumes)
             for volume_name in sorted({volume.name for volume in volumes} - active):

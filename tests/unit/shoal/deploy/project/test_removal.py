@@ -10,6 +10,7 @@ import pytest
 from shoal.cli.project.data_loss import confirm_data_loss, describe_volumes
 from shoal.cli.session import Session
 from shoal.client.errors import ApiError, CliError
+from shoal.deploy.project import removal
 from shoal.deploy.project.removal import (
     NodeVolume,
     add_nested_paths,
@@ -18,6 +19,7 @@ from shoal.deploy.project.removal import (
     remove_volumes,
 )
 from shoal_common.api.states import NODE_LEFT_MESSAGE
+from stack_specs.names import NAMESPACE_LABEL
 from testkit.assertions import GoldenTable
 from tests.unit.shoal.deploy.project.test_build_flags import project_with
 
@@ -67,6 +69,41 @@ def test_a_volume_goes_before_its_second_copy_which_cannot_go_alone() -> None:
         cast("Session", swarm), [NodeVolume("cache", node, 1) for node in ("backup", "nas")]
     )
     assert swarm.removed == ["/shoal/nodes/n3/volumes/cache", "/shoal/nodes/n4/volumes/cache"]
+
+
+@pytest.mark.parametrize(
+    ("deployed_as_external", "declared", "external", "deleted"),
+    [
+        ("", [], [], {"data", "data.2", "logs-1"}),
+        ("", [], ["data"], {"logs-1"}),
+        ("", ["data"], ["data"], {"logs-1"}),
+        ("data", [], [], {"logs-1"}),
+        ("logs-{{.Task.Slot}}", [], [], {"data", "data.2"}),
+        ("data", ["data"], [], {"data", "data.2", "logs-1"}),
+    ],
+)
+def test_a_volume_that_has_become_external_is_kept_despite_its_label(
+    monkeypatch, deployed_as_external, declared, external, deleted
+) -> None:
+    own = {"Labels": {NAMESPACE_LABEL: "shop"}}
+    mounts = [
+        {"Type": "volume", "Source": name, "VolumeOptions": {} if name == deployed_as_external else own}
+        for name in ("data", "logs-{{.Task.Slot}}")
+    ]
+    responses = {
+        "/services": [{"Spec": {"Name": "shop_db", "TaskTemplate": {"ContainerSpec": {"Mounts": mounts}}}}],
+        "/shoal/volumes": [{"Name": "data.2", "Claim": {"Slot": 2}}],
+    }
+    session = SimpleNamespace(client=SimpleNamespace(list=lambda path, *_: responses[path]))
+    usage = {"Volumes": [{"Name": name, **own} for name in ("data", "data.2", "logs-1")]}
+    monkeypatch.setattr(removal, "query_all_nodes", lambda *_: [("w1", usage)])
+    volumes = removal.fetch_project_volumes(cast("Session", session), "shop", declared, external=external)
+    assert {volume.name for volume in volumes} == deleted
+
+
+def test_a_volume_is_external_even_if_no_service_mounts_it(tmp_path) -> None:
+    project = project_with(tmp_path, ".", "volumes: {own: {}, data: {external: true, name: p_data}}")
+    assert project.external_volumes == ("p_data",)
 
 
 def test_a_named_volume_is_never_taken_for_an_anonymous_one() -> None:
