@@ -20,7 +20,7 @@ from manager.store.identity import is_on_down_node
 from manager.store.sidecars import can_host_sidecars
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
-from manager.store.volume_data import is_held_only_by_history
+from manager.store.volume_data import is_held_only_by_history, is_unused_missing_path
 from manager.store.volumes import (
     VolumeUsers,
     find_canary_conflict,
@@ -259,6 +259,9 @@ def set_primary_node(snapshot: Snapshot, command: SetVolumePrimary) -> Admission
     if can_record_timestamp:
         volume = replace(volume, primary_set_at=-1)
     after, task_changes = reassign_primary_node(snapshot, replace(volume, project_path=beside), node)
+    if node is None and is_unused_missing_path(snapshot, volume):
+        # No copy is left to report, and no task needs permission to start without it.
+        after = replace(after, stale_copies=volume.stale_copies, missing_since=0)
     warnings = () if node is None else _warn_stale_copy(snapshot, volume, node)
     return admit_update(volume, after, command.request_id, preconditions=task_changes, warnings=warnings)
 

@@ -13,7 +13,7 @@ from manager.store.volumes import (
 )
 from shoal_common.api.ids import Id
 from shoal_common.api.images.images import directory_image_tag
-from shoal_common.api.objects import Template
+from shoal_common.api.objects import Template, Volume
 from shoal_common.api.storage.sticky_paths import is_host_path, is_subpath
 
 
@@ -52,6 +52,11 @@ def is_mounted(snapshot: Snapshot, name: str) -> bool:
         for service in snapshot.services.values()
         if service.hook_run is None
     )
+
+
+def is_unused_missing_path(snapshot: Snapshot, volume: Volume) -> bool:
+    """Return True for a host path that is gone from its node and that no service mounts."""
+    return is_host_path(volume.id) and bool(volume.missing_since) and not is_mounted(snapshot, volume.id)
 
 
 def is_held_only_by_history(snapshot: Snapshot, name: str) -> bool:

@@ -10,6 +10,7 @@ from manager.orchestrator.drift import is_node_down
 from manager.scheduler.volume_affinity import format_primary_node
 from manager.store.disruption import get_main_service
 from manager.store.snapshot import Snapshot
+from manager.store.volume_data import is_unused_missing_path
 from manager.store.volumes import VolumeUsers, has_replica_on, has_stale_copy
 from manager.volumes.moves.plan import explain_blocked_evacuation, list_volumes_to_evacuate
 from shoal_common.api.objects import Node, Volume
@@ -64,14 +65,20 @@ def _check_missing_volumes(snapshot: Snapshot) -> Iterator[Problem]:
         reason = "it was removed from the node outside Shoal"
         if volume.primary_set_at:
             reason += ", or was not there when the node was made its primary"
+        remediation = _suggest_missing_volume_recovery(snapshot, volume)
+        context = "tasks are blocked from starting with an empty volume"
+        if is_unused_missing_path(snapshot, volume):
+            context = "no service mounts it"
+            if remediation.code != "discard_volume":
+                context += f"; if you moved or deleted it, run `shoal volume forget {quote(volume.id)}`"
         yield Problem(
             type_key="missing",
             kind=Kind.VOLUME,
             ids=(volume.id,),
             title=f"{describe_volume(volume.id)} is missing from its primary node {node_name}",
             reason=reason,
-            context="tasks are blocked from starting with an empty volume",
-            remediation=_suggest_missing_volume_recovery(snapshot, volume),
+            context=context,
+            remediation=remediation,
             details={"node": node_name},
         )
 
@@ -133,10 +140,20 @@ def _suggest_missing_volume_recovery(snapshot: Snapshot, volume: Volume) -> Reme
             details={"volume": volume.id, "node": nodes[0].called},
         )
     node_name = format_primary_node(snapshot, volume)
+    text = "Start over with an empty volume"
+    command = f"shoal volume rm --force --node {quote(node_name)} {quote(volume.id)}"
+    # `volume rm` removes only the stale copies of a host path.
+    if is_unused_missing_path(snapshot, volume):
+        text, command = (
+            "If you moved or deleted it, unpin the path",
+            f"shoal volume forget {quote(volume.id)}",
+        )
+    elif is_host_path(volume.id):
+        text, command = f"Put the data back on {node_name}, or create the path there to start over", ""
     return Remediation(
         code="discard_volume",
-        text="Start over with an empty volume",
-        command=f"shoal volume rm --force --node {quote(node_name)} {quote(volume.id)}",
+        text=text,
+        command=command,
         details={"volume": volume.id, "node": node_name},
     )
 

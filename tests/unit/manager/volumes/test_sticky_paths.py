@@ -7,6 +7,7 @@ from manager.controlapi.control import admit
 from manager.dispatcher.assign import allow_mountpoint_creation
 from manager.store.volumes import get_pinned_volumes
 from manager.volumes.listing import list_volumes
+from manager.volumes.monitor import plan_missing_updates
 from manager.volumes.moves import plan
 from manager.volumes.moves.plan import require_move
 from manager.volumes.nested_paths import merge_nested_paths
@@ -81,6 +82,26 @@ def test_without_its_data_a_task_gets_a_new_folder_on_another_node() -> None:
     assert [mount.bind_options for mount in container.mounts] == [BindOptions(create_mountpoint=True)]
     world.wait(60)
     assert [task.node_id != world.home for task in world.running()] == [True]
+
+
+@pytest.mark.parametrize("is_mounted", [False, True])
+def test_missing_path_has_a_remedy_that_works(is_mounted: bool) -> None:
+    world = Moving(app(), extensions=STAYS)
+    spec = world.now.template_of(world.running()[0]).spec
+    if not is_mounted:
+        world.remove()
+        world.settle()
+    world.do(*plan_missing_updates(world.now, world.home, [DATA], [DATA], at=9))
+    (problem,) = status(world.now, at=9).problems
+    assert problem.remediation.command == ("" if is_mounted else f"shoal volume forget {DATA}")
+    assert ("blocked" in problem.context) is is_mounted
+    if is_mounted:
+        world.change_node(world.home, state=NodeState.DOWN)
+    world.do(*admit(world.now, SetVolumePrimary(request_id="r1", name=DATA)).changes)
+    if is_mounted:
+        assert allow_mountpoint_creation(world.now, spec, [DATA]) != spec
+    else:
+        assert not status(world.now, at=9).problems
 
 
 def test_services_without_the_option_use_what_each_node_has() -> None:
