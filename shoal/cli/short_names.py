@@ -10,6 +10,7 @@ Outside a project, a command makes no additional request unless it has failed.
 
 from __future__ import annotations
 
+import posixpath
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -48,6 +49,12 @@ def run_with_short_names(session: Session, root: CommandGroup, call: Invocation,
     resolver = _Resolver(session, root, call.command, call, rule)
     try:
         command, path, parsed = resolver.resolve()
+        if rule.kind in _VOLUME_KINDS and rule.action is not Action.ADVISE:
+            # The daemon would report that such a volume has no backups, or that no task has used it.
+            for name in filter(_is_relative_path, parsed.args[rule.positions]):
+                raise CliError(
+                    f"cannot tell which volume {name} is. Use its full name from `shoal volume ls --long`"
+                )
         command.execute(session, path, parsed)
     except (SilentExit, DaemonUnavailable, ConvergenceError):
         raise
@@ -279,6 +286,10 @@ class _Resolver:
         return format_command(self._session, self._root, words)
 
 
+def _is_relative_path(name: str) -> bool:
+    return name.partition("/")[0] in (".", "..")
+
+
 def _advise_full_names(session: Session, names: Sequence[str]) -> str:
     """Name the services of any project that have one of these short names."""
     from stack_specs.names import NAMESPACE_LABEL  # noqa: PLC0415 - lazy import for startup time
@@ -344,6 +355,10 @@ class _ProjectNames:
         full_names = {}
         for name in dict.fromkeys(names):
             try:
+                if kind in _VOLUME_KINDS and _is_relative_path(name):
+                    if full_name := self._expand_path(name):
+                        full_names[name] = full_name
+                    continue
                 if self._exists(kind, name, object_type) or not self.name:
                     continue
                 full_name = (
@@ -375,6 +390,25 @@ class _ProjectNames:
                 return "" if volume.name == key else volume.name + name.removeprefix(key)
         full_name = f"{self.name}_{name}"
         return full_name if self._exists(Kind.VOLUME, full_name) else ""
+
+    def _expand_path(self, path: str) -> str:
+        """Return the volume that `shoal status` lists under a path of the project, or "" unless it is one."""
+        from shoal.deploy.summary import label_volume  # noqa: PLC0415 - lazy import for startup time
+
+        records = [
+            record
+            for record in (self._get("/shoal/volumes") or () if self.name else ())
+            if _is_relative_path(label := label_volume(self.name, record))
+            and posixpath.normpath(label) == posixpath.normpath(path)
+        ]
+        names = {record["Name"] for record in records}
+        if len(names) > 1:  # the project has been in several directories
+            names &= {
+                mount.get("Source")
+                for service in self._deployed_services.values()
+                for mount in service["Spec"]["TaskTemplate"].get("ContainerSpec", {}).get("Mounts") or ()
+            }
+        return str(names.pop()) if len(names) == 1 else ""
 
     def _exists(self, kind: Kind, name: str, object_type: str = "") -> bool:
         """Return True if the command would find something by this name."""

@@ -130,7 +130,7 @@ def build_summary(
                 requests=format_requests(requests[key]) if key in requests else "",
                 rollout=[] if _is_job(service) else _describe_rollout(service, tasks[key], nodes),
                 volumes=[
-                    VolumeSummary(volume["Name"], _label_volume(stack, volume), _describe_backup(volume, now))
+                    VolumeSummary(volume["Name"], label_volume(stack, volume), _describe_backup(volume, now))
                     for volume in _select_volumes(service, known.get("volumes", ()))
                 ],
             )
@@ -253,7 +253,8 @@ def _select_volumes(service: Json, volumes: Sequence[Json]) -> Iterator[Json]:
             yield volume
 
 
-def _label_volume(stack: str, volume: Json) -> str:
+def label_volume(stack: str, volume: Json) -> str:
+    """Return the name of a volume within its stack, such as `data` or `./data`."""
     # The project's name is followed by a slash for a path on the host, and by a colon for a delivered one.
     claim = volume.get("Beside", "")
     if not claim.startswith((f"{stack}/", format_tree_claim(stack, ""))):

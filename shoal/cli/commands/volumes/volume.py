@@ -300,6 +300,10 @@ def _fetch_volume(session: Session, name: str) -> Any:
     The volume does not have to exist on the local engine.
     """
     status = _fetch_cluster_status(session, name)
+    if is_host_path(name):  # unknown to the engine
+        if status is None:
+            raise ApiError(404, f"get {name}: no such volume")
+        return {"Name": name, "Status": status}
     try:
         volume = session.client.get(f"/volumes/{name}")
     except ApiError as error:

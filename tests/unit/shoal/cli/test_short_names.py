@@ -191,6 +191,33 @@ def test_volume_is_resolved_to_its_name_in_the_file(notes, resolve):
     assert resolve("volume restore --node w1 --backup 1a2b pgdata") == "volume restore pgdata"
 
 
+def test_host_path_can_be_inspected(notes):
+    notes.responses["/shoal/volumes"] = [{"Name": "/srv/notes/db", "Beside": "notes/db"}]
+    for name in ("./db", "/srv/notes/db"):
+        assert notes.run(f"volume inspect -f {{{{.Status.Beside}}}} {name}") == (0, "notes/db\n")
+    code, output = notes.run("volume inspect /srv/other")
+    assert (code, "no such volume" in output) == (1, True)
+
+
+def test_path_is_resolved_to_the_volume_that_status_lists_under_it(notes, resolve):
+    claims = {
+        "/srv/notes/db": "notes/db",
+        "/srv/shop/db": "shop/db",
+        "notes_folder-conf": "notes:conf",
+        "/srv/old/media": "notes/media",
+        "/srv/notes/media": "notes/media",
+    }
+    notes.responses["/shoal/volumes"] = [{"Name": name, "Beside": claim} for name, claim in claims.items()]
+    assert resolve("volume backups ./db") == "volume backups /srv/notes/db"
+    assert resolve("volume move ./db/ w1") == "volume move /srv/notes/db w1"
+    assert resolve("volume restore ./conf") == "volume restore notes_folder-conf"
+    assert resolve("volume forget ./db") == ""
+    assert commands_in(notes.run("volume forget ./db")[1]) == ["shoal volume forget /srv/notes/db"]
+    for path in ("./media", "./other"):
+        code, output = notes.run(f"volume backups {path}")
+        assert (code, commands_in(output)) == (1, ["shoal volume ls --long"])
+
+
 @pytest.mark.parametrize(
     ("line", "target", "response"),
     [
