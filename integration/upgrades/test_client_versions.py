@@ -30,6 +30,7 @@ services:
     image: shoal-lab
     init: true
     command: sh -c 'echo started; exec httpd -f -h /www'
+    environment: [NOT_IN_THE_SHELL]
     ports: ["8000:80"]
     volumes: [./site:/www/site:ro, data:/www/data]
     secrets: [{source: key, target: /www/key}]

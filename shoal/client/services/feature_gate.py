@@ -74,6 +74,7 @@ LABEL_PREFIX = "io.shoal."
 STICKY_LABEL = f"{LABEL_PREFIX}sticky"
 """Label that pins tasks to their volume's node. Older daemons ignore it."""
 DATA_VERSIONS, LOG_SEARCH, VOLUME_HOMES, REQUEST_LOGS, WIREGUARD_PORTS = 3, 5, 6, 14, 15
+UNSET_VARIABLES = 15
 
 
 # -- service and cluster options -----------------------------------------------------------------------------
