@@ -143,6 +143,7 @@ def test_an_application_from_a_private_repository_runs_after_a_form(
     assert "hats" not in first.shoal("secret", "ls"), "nobody needs the password any more"
     swarm.lab.remove("git")
 
+    first.shoal("volume", "create", "--label", "com.docker.stack.namespace=hats", "earlier_orders")
     page.get_by_role("button", name="Remove", exact=True).click()
     asked = page.locator(".asked:visible")
     expect(asked).to_contain_text("Retained for reuse by a new stack with the same name: volume hats_orders")
@@ -151,7 +152,10 @@ def test_an_application_from_a_private_repository_runs_after_a_form(
     page.get_by_label("Type the stack name to confirm").fill("hats")
     page.get_by_role("button", name="Remove hats and its data").click()
     expect(page.get_by_text("No stacks yet")).to_be_visible()
-    assert "hats" not in first.shoal("volume", "ls", "--all-nodes")
+    remaining = first.shoal("volume", "ls", "--all-nodes")
+    assert "hats" not in remaining
+    assert "earlier_orders" in remaining, "the dialog did not list it"
+    first.shoal("volume", "rm", "earlier_orders")
 
 
 @pytest.mark.soak

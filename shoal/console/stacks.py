@@ -248,13 +248,13 @@ class StackOperations:
 
 
 def _remove_stack_and_volumes(session: ClientContext, stack: str, names: Sequence[str]) -> bool:
-    """Remove a stack and its data, like `shoal down --volumes`. Returns True on success."""
+    """Remove a stack and the volumes that the user has confirmed. Returns True on success."""
+    project = fetch_deployed_project(session, stack)
     # Team members are not allowed to list node volumes, and send no names.
-    volumes = removal.fetch_project_volumes(session, stack, names) if names else []
+    volumes = removal.fetch_listed_volumes(session, project, names) if names else []
     removal.check_replicas_reachable(session, volumes)
     # An unreachable node may store one of the volumes.
     is_missing = session.is_partial and not {*names} <= {volume.name for volume in volumes}
-    project = fetch_deployed_project(session, stack)
     results = removal.tear_down_project(
         session, project, fetch_project_tasks(session, project, project.resolve_targets(())), volumes
     )

@@ -182,6 +182,28 @@ def fetch_active_volume_names(
     for name, path in _find_tree_volumes(project.model.name, records).items():
         is_active = any(is_subpath(checkout.locate(path).real, source) for source in active)
         names = names | {name} if is_active else names - {name}
+    return _add_derived_names(names, owners, existing, records)
+
+
+def fetch_listed_volumes(
+    session: ClientContext, project: DeployedProject, names: Collection[str]
+) -> list[NodeVolume]:
+    """Return the named volumes and the services' anonymous ones, but none that an earlier release left."""
+    volumes = fetch_project_volumes(session, project.name, names)
+    owners = {f"{project.name}_{service}" for service in project.services}
+    listed = _add_derived_names(
+        {*names, *get_mounted_volume_names(project, project.services)},
+        owners,
+        [volume.name for volume in volumes],
+        session.client.list("/shoal/volumes"),
+    )
+    return [volume for volume in volumes if volume.name in listed]
+
+
+def _add_derived_names(
+    names: set[str], owners: Collection[str], existing: Sequence[str], records: Sequence[Json]
+) -> set[str]:
+    """Add the volumes that replicas use in place of the named ones, and the anonymous ones of `owners`."""
     anonymous = filter_anonymous_volumes(existing, records, owners)
     return names | _expand_slots(names, existing) | find_replica_volumes(names, records) | anonymous
 

@@ -101,6 +101,21 @@ def test_a_volume_that_has_become_external_is_kept_despite_its_label(
     assert {volume.name for volume in volumes} == deleted
 
 
+def test_a_confirmed_list_does_not_reach_the_volumes_of_earlier_releases(monkeypatch) -> None:
+    records = [
+        {"Name": "data.2", "Claim": {"Slot": 2}},
+        {"Name": "anonymous", "Owner": {"ServiceName": "shop_db"}},
+        {"Name": "of-a-removed-service", "Owner": {"ServiceName": "shop_old", "Project": "shop"}},
+    ]
+    names = ("data", "renamed-data", *(record["Name"] for record in records))
+    usage = {"Volumes": [{"Name": name, "Labels": {NAMESPACE_LABEL: "shop"}} for name in names]}
+    responses = {"/services": [{"Spec": {"Name": "shop_db", "TaskTemplate": {}}}], "/shoal/volumes": records}
+    session = SimpleNamespace(client=SimpleNamespace(list=lambda path, *_: responses[path]))
+    monkeypatch.setattr(removal, "query_all_nodes", lambda *_: [("w1", usage)])
+    volumes = removal.fetch_listed_volumes(session, removal.fetch_deployed_project(session, "shop"), ["data"])
+    assert {volume.name for volume in volumes} == {"data", "data.2", "anonymous"}
+
+
 def test_a_volume_is_external_even_if_no_service_mounts_it(tmp_path) -> None:
     project = project_with(tmp_path, ".", "volumes: {own: {}, data: {external: true, name: p_data}}")
     assert project.external_volumes == ("p_data",)
