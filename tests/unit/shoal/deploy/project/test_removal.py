@@ -109,7 +109,8 @@ def test_a_confirmed_list_does_not_reach_the_volumes_of_earlier_releases(monkeyp
     ]
     names = ("data", "renamed-data", *(record["Name"] for record in records))
     usage = {"Volumes": [{"Name": name, "Labels": {NAMESPACE_LABEL: "shop"}} for name in names]}
-    responses = {"/services": [{"Spec": {"Name": "shop_db", "TaskTemplate": {}}}], "/shoal/volumes": records}
+    service = {"Spec": {"Name": "shop_db", "TaskTemplate": {"ContainerSpec": {}}}}
+    responses = {"/services": [service], "/shoal/volumes": records}
     session = SimpleNamespace(client=SimpleNamespace(list=lambda path, *_: responses[path]))
     monkeypatch.setattr(removal, "query_all_nodes", lambda *_: [("w1", usage)])
     volumes = removal.fetch_listed_volumes(session, removal.fetch_deployed_project(session, "shop"), ["data"])
