@@ -529,7 +529,9 @@ def test_highly_available_database(site):
     assert "Leader" in site.follow("highly-available-database.md", "patronictl list")
     assert find_nodes(site, "postgres_db") == site.nodes
     query_patroni(site, f"create table ticks (number int); {TICK}")
-    site.follow("highly-available-database.md", "--availability drain")
+    # The other databases have no replicas, and would stop with their node.
+    spare = min({*site.nodes} - {*find_nodes(site, "shop_db"), *find_nodes(site, "blog_db")})
+    site.follow("highly-available-database.md", "--availability drain", {"m2": spare})
     wait_until(
         lambda: site.shell("shoal exec postgres_db.1 patronictl list").count("streaming") == 2,
         what="the replica is back",
