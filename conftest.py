@@ -34,12 +34,12 @@ def pytest_configure(config: pytest.Config) -> None:
     """Lower the CPU priority of workers that were started with `nice`.
 
     With autogroups, a nice value applies only within a session, and each test daemon has its own session.
-    At an autogroup nice value of 10, the fast tests would finish long after the integration tests.
+    At an autogroup nice value of 5, the fast tests would finish minutes after the integration tests.
     """
     if hasattr(config, "workerinput") and os.nice(0) > 0:
         with suppress(OSError):  # not every kernel does so
             os.setsid()
-            Path("/proc/self/autogroup").write_text("5")
+            Path("/proc/self/autogroup").write_text("3")
 
 
 @pytest.hookimpl(wrapper=True)
