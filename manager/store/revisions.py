@@ -80,6 +80,14 @@ def find_project(snapshot: Snapshot, service: Service) -> str:
     return stack.id if stack is not None and is_project and snapshot.revisions_of(stack.id) else ""
 
 
+def find_restorable_project(snapshot: Snapshot, service: Service) -> str:
+    """Like `find_project`, but return "" unless a revision before the latest one was successful."""
+    project = find_project(snapshot, service)
+    earlier = snapshot.revisions_of(project)[:-1] if project else ()
+    states = (snapshot.deployments[revision.id].state for revision in earlier)
+    return project if DeploymentState.SUCCESSFUL in states else ""
+
+
 def describe_origin(snapshot: Snapshot, revision: Revision) -> str:
     """Return text such as "Revision 4 by ann: 4f2a91c Add search" for an alert, or "" without an origin."""
     user, commit = revision.origin.user, describe_commit(revision.origin)

@@ -42,7 +42,7 @@ from manager.orchestrator.policies import NONE, get_restart_policy, is_paused, i
 from manager.orchestrator.update import iter_rollback_blockers
 from manager.scheduler.explain import NodeRejection, explain_rejections
 from manager.store.indexes import slot_of
-from manager.store.revisions import find_project, has_failed
+from manager.store.revisions import find_restorable_project, has_failed
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import format_node_name
 from shoal_common.api.constraints import Constraint
@@ -684,7 +684,7 @@ def _pending_promotion_problem(snapshot: Snapshot, service: Service) -> Problem:
     ready = {slot_of(task) for task in canaries if task.is_ready}
     serving = "the old tasks are still serving traffic; " if canaries else ""
     rollback = f"shoal service rollback {name}"
-    if project := find_project(snapshot, service):
+    if project := find_restorable_project(snapshot, service):
         rollback = format_rollback_command(project, is_project=True)
     return _make_problem(
         service,

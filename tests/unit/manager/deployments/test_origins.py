@@ -80,6 +80,20 @@ async def test_service_rollback_is_never_recommended_for_a_project(rig, case):
         assert rig.serving("app") == ["v1"]
 
 
+@pytest.mark.parametrize("case", [("v1", "rollback -p shop"), ("crash", "service rollback shop_app")])
+@with_rig
+async def test_canary_advises_the_projects_rollback_only_if_it_has_a_target(rig, case):
+    first_image, advice = case
+    await rig.deploy(service("app", first_image, replicas=2))
+    await sleep(100)
+    await rig.deploy(service("app", "v2", replicas=2, update_canary="1"))
+    await sleep(100)
+    problems = status(rig.snapshot, at=rig.clock.wall()).problems
+    assert any(advice in problem.context for problem in problems)
+    (app,) = rig.snapshot.services.values()
+    assert advice in app.update_status.message
+
+
 def test_only_members_who_can_deploy_are_told_to_roll_back():
     advice = "to roll back, run `shoal rollback -p shop`"
     assert replace_denied_command(advice, can_deploy=True) == advice
