@@ -46,9 +46,14 @@ def _get_entry_name(item: Value, path: KeyPath) -> str | None:
     return name.partition(":")[0] if path[-1:] == ("extra_hosts",) else name
 
 
-def parse_layers(name: str, source: bytes) -> Iterator[Layer]:
-    """Yield a layer for each document in a file. Raises StackError."""
+def parse_layers(name: str, source: bytes, *, skip_empty: bool = False) -> Iterator[Layer]:
+    """Yield a layer for each document in a file. Raises StackError.
+
+    `skip_empty` is for joined files, where one that starts with `---` leaves an empty document.
+    """
     for root in document.parse_nodes(name, source):
+        if skip_empty and isinstance(root, ScalarNode):
+            continue
         resolved = _ResetTagResolver().resolve(root)
         # Error hints should also mention .env, which stacks do not read.
         decoded = replace(

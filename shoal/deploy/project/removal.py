@@ -25,6 +25,8 @@ from shoal.deploy.deployed import (
     fetch_deployed_project,
     fetch_project_tasks,
 )
+from shoal.deploy.planner.api import HttpApi
+from shoal.deploy.planner.existing import fetch_stored_file
 from shoal.deploy.project.files.sources import Checkout, format_project_path
 from shoal.deploy.project.files.state import format_volume_name
 from shoal.deploy.project.lifecycle import plan_stop_order, stop_services, wait_for_tasks_to_exit
@@ -40,6 +42,7 @@ from shoal_common.api.stacks.project_data import format_tree_claim, is_tree_volu
 from shoal_common.api.states import NODE_LEFT_MESSAGE
 from shoal_common.api.storage.sticky_paths import is_subpath
 from shoal_common.api.storage.system_paths import is_system_path
+from stack_specs.compose.external_volumes import find_external_volumes
 from stack_specs.compose.project import Project
 from stack_specs.compose.swarm.mounts import SLOT_TEMPLATE
 from stack_specs.names import NAMESPACE_LABEL
@@ -74,12 +77,14 @@ def get_declared_volume_names(project: Project) -> set[str]:
     return named | implicit | {format_volume_name(project.model.name, path) for path in paths}
 
 
-def _find_external_mounts(project: DeployedProject) -> set[str]:
-    """Return the volumes that were deployed as external, which are mounted without the project's label."""
-    return {
+def _fetch_external_volume_names(session: ClientContext, name: str) -> set[str]:
+    """Return the volumes that are mounted without the project's label, or are external in its stored file."""
+    project, stored = fetch_deployed_project(session, name), fetch_stored_file(HttpApi(session), name)
+    variables = {key: value for key, value in (stored.get("Variables") or {}).items() if value is not None}
+    return find_external_volumes(stored.get("Text") or "", variables) | {
         mount["Source"]
         for mount in _iter_volume_mounts(project, project.services)
-        if ((mount.get("VolumeOptions") or {}).get("Labels") or {}).get(NAMESPACE_LABEL) != project.name
+        if ((mount.get("VolumeOptions") or {}).get("Labels") or {}).get(NAMESPACE_LABEL) != name
     }
 
 
@@ -100,14 +105,17 @@ def _describe_source(project: str, name: str, trees: Mapping[str, str]) -> str:
 
 
 def fetch_project_volumes(
-    session: ClientContext, project: str, names: Collection[str], *, external: Collection[str] = ()
+    session: ClientContext, project: str, names: Collection[str], *, external: Collection[str] | None = None
 ) -> list[NodeVolume]:
     """Return the project's volumes on all nodes. `names` lists unlabeled volumes to include.
 
-    A volume keeps its label when it becomes external. The result therefore omits those in `external`, and
-    those that were deployed as external unless they are in `names`.
+    A volume keeps its label when it becomes external. The result therefore omits those that were deployed as
+    external. A caller that has read the local files passes their `external` volumes. These files are newer
+    than the deployment, so they decide for both `names` and `external`.
     """
-    kept = {*external, *_find_external_mounts(fetch_deployed_project(session, project)).difference(names)}
+    kept = _fetch_external_volume_names(session, project)
+    if external is not None:
+        kept = kept.difference(names).union(external)
     # Anonymous volumes also lose their label when they are adopted, moved or restored.
     records = session.client.list("/shoal/volumes")
     trees = _find_tree_volumes(project, records)

@@ -6,10 +6,12 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
+from msgspec.structs import replace
 
 from shoal.cli.project.data_loss import confirm_data_loss, describe_volumes
 from shoal.cli.session import Session
 from shoal.client.errors import ApiError, CliError
+from shoal.deploy.deployed import DeployedProject
 from shoal.deploy.project import removal
 from shoal.deploy.project.removal import (
     NodeVolume,
@@ -71,6 +73,11 @@ def test_a_volume_goes_before_its_second_copy_which_cannot_go_alone() -> None:
     assert swarm.removed == ["/shoal/nodes/n3/volumes/cache", "/shoal/nodes/n4/volumes/cache"]
 
 
+def answering(responses: dict[str, Any], stored_file: Any = None) -> Session:
+    client = SimpleNamespace(list=lambda path, *_: responses[path], get=lambda *_, **__: stored_file)
+    return cast("Session", SimpleNamespace(client=client))
+
+
 @pytest.mark.parametrize(
     ("deployed_as_external", "declared", "external", "deleted"),
     [
@@ -94,11 +101,46 @@ def test_a_volume_that_has_become_external_is_kept_despite_its_label(
         "/services": [{"Spec": {"Name": "shop_db", "TaskTemplate": {"ContainerSpec": {"Mounts": mounts}}}}],
         "/shoal/volumes": [{"Name": "data.2", "Claim": {"Slot": 2}}],
     }
-    session = SimpleNamespace(client=SimpleNamespace(list=lambda path, *_: responses[path]))
+    session = answering(responses)
     usage = {"Volumes": [{"Name": name, **own} for name in ("data", "data.2", "logs-1")]}
     monkeypatch.setattr(removal, "query_all_nodes", lambda *_: [("w1", usage)])
-    volumes = removal.fetch_project_volumes(cast("Session", session), "shop", declared, external=external)
+    volumes = removal.fetch_project_volumes(session, "shop", declared, external=external)
     assert {volume.name for volume in volumes} == deleted
+
+
+EXTERNAL = "volumes: {data: {external: true}}"
+
+
+@pytest.mark.parametrize(
+    ("files", "is_kept"),
+    [
+        ([EXTERNAL], True),
+        (["volumes: {old: {external: true, name: data}, other: }"], True),
+        (["volumes: {old: {external: {name: data}}}"], True),
+        (["volumes: {old: {external: '${KEEP}', name: '${UNSET:-da}${END}'}}"], True),
+        (["volumes: {a: {name: '${PASSWORD:?}'}, b: {external: maybe}, data: {external: true}}"], True),
+        (["include: [gone.yaml]\nservices: {db: {env_file: gone}}", EXTERNAL], True),
+        (["---\nvolumes: {old: {name: data}}", "---\nvolumes: {old: {external: true}}"], True),
+        ([EXTERNAL, "volumes: {data: }"], True),
+        ([EXTERNAL, "volumes: {data: {external: false}}"], False),
+        ([EXTERNAL, "volumes: {data: !override {}}"], False),
+        (["volumes: {data: {external: true, name: other}}"], False),
+        (["volumes: {data: }"], False),
+        (["volumes: ["], False),
+    ],
+)
+def test_a_volume_that_is_external_in_the_stored_file_is_kept(monkeypatch, tmp_path, files, is_kept) -> None:
+    sources = {f"{number}.yaml": text.encode() for number, text in enumerate(files)}
+    text = replace(project_with(tmp_path, ".", ""), sources=sources).source_text()
+    stored = {"Text": text, "Variables": {"KEEP": "true", "END": "ta", "PASSWORD": None}}
+    session = answering({"/services": [], "/shoal/volumes": []}, stored)
+    usage = {"Volumes": [{"Name": "data", "Labels": {NAMESPACE_LABEL: "shop"}}]}
+    monkeypatch.setattr(removal, "query_all_nodes", lambda *_: [("w1", usage)])
+    deleted = [] if is_kept else [NodeVolume("data", "w1", 0)]
+    assert removal.fetch_project_volumes(session, "shop", (), external=()) == deleted
+    # The console's list does not override the stored file, but local files that own the volume do.
+    assert removal.fetch_listed_volumes(session, DeployedProject("shop", {}), ["data"]) == deleted
+    assert removal.fetch_project_volumes(session, "shop", ["data"], external=())
 
 
 def test_a_confirmed_list_does_not_reach_the_volumes_of_earlier_releases(monkeypatch) -> None:
@@ -111,7 +153,7 @@ def test_a_confirmed_list_does_not_reach_the_volumes_of_earlier_releases(monkeyp
     usage = {"Volumes": [{"Name": name, "Labels": {NAMESPACE_LABEL: "shop"}} for name in names]}
     service = {"Spec": {"Name": "shop_db", "TaskTemplate": {"ContainerSpec": {}}}}
     responses = {"/services": [service], "/shoal/volumes": records}
-    session = SimpleNamespace(client=SimpleNamespace(list=lambda path, *_: responses[path]))
+    session = answering(responses)
     monkeypatch.setattr(removal, "query_all_nodes", lambda *_: [("w1", usage)])
     volumes = removal.fetch_listed_volumes(session, removal.fetch_deployed_project(session, "shop"), ["data"])
     assert {volume.name for volume in volumes} == {"data", "data.2", "anonymous"}
