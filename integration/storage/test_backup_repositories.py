@@ -31,7 +31,7 @@ CURES = {SSHD: "apt-get install openssh-server", RCLONE: "packaging/engines.sh r
 SETTINGS = """
 AuthorizedKeysFile {folder}/user.pub
 HostKey {folder}/host
-# The default key exchange takes most of the processor time of a connection.
+# The default key exchange takes most of the CPU time of a connection.
 KexAlgorithms curve25519-sha256
 ListenAddress {host}:{port}
 PasswordAuthentication no

@@ -421,9 +421,9 @@ def test_paused_update_counts_a_replica_that_is_between_two_attempts(state):
     paused = UpdateStatus(state=state, message="update paused")
     world.do(Put(object=replace(service, update_status=paused), base=service.version))
     world.report(world.running()[0].id, TaskState.REJECTED)
-    (trouble,) = [item for item in troubles(world) if item.code == "update_paused"]
-    assert "all tasks" not in trouble.title
-    assert_problem(trouble, "update_paused", updated_tasks=1, total_tasks=2)
+    (problem,) = [item for item in troubles(world) if item.code == "update_paused"]
+    assert "all tasks" not in problem.title
+    assert_problem(problem, "update_paused", updated_tasks=1, total_tasks=2)
 
 
 def test_paused_update_counts_tasks_of_an_equivalent_template_as_up_to_date():
