@@ -37,6 +37,7 @@ from worker.interfaces import (
     LocalVolume,
     VolumeUser,
 )
+from worker.project_files.history import History
 from worker.volumes.backup.handler import BackupRequestHandler
 from worker.volumes.backup.restic import Restic
 from worker.volumes.freeze_tracker import FreezeTracker
@@ -52,7 +53,7 @@ class Node:
     def __init__(self) -> None:
         self.volumes = {"data": LocalVolume(name="data", path="/v/data")}
         self.using: list[VolumeUser] = []
-        self.copied = asyncio.Event()
+        self.is_copying, self.copied = asyncio.Event(), asyncio.Event()
         self.did: list[str] = []
         self.why_not = ""
         clock = ManualClock()
@@ -94,9 +95,11 @@ class Node:
         self, _: str, there: ByteStream, tell: Callable[[int, int], None], __: CopyOptions
     ) -> None:
         tell(5, 3)
+        self.is_copying.set()
         await self.copied.wait()
 
     async def receive(self, folder: str, _: ByteStream, __: CopyOptions) -> None:
+        self.is_copying.set()
         try:
             await self.copied.wait()
         except asyncio.CancelledError:
@@ -162,6 +165,18 @@ async def test_a_new_copy_ends_the_one_before_and_an_earlier_leader_is_refused()
             node.copied.set()
             assert await node.ask(OP_FLUSH, OperationResult, term=3, since=1) == OperationResult()
     assert node.did == ["ended /v/data", "distrusts /v/data", "wrote /v/data"]
+
+
+async def test_history_transfer_uses_the_history_directory(tmp_path: Path) -> None:
+    node, data = Node(), tmp_path / "_data"
+    data.mkdir()
+    node.volumes["data"] = LocalVolume(name="data", path=str(data))
+    history = History(str(data)).directory
+    for operation, expected in ((OP_SEND, f"wrote {history}"), (OP_RECEIVE, f"ended {history}")):
+        node.is_copying.clear()
+        async with node.orders.open(VolumeRequest(name="data", operation=operation, is_history=True)):
+            await node.is_copying.wait()
+        assert node.did[-1] == expected
 
 
 async def test_a_copy_that_was_cut_off_never_counts_as_done() -> None:

@@ -1,9 +1,24 @@
-"""Of two nodes whose copy failed, the one that knows the cause is heard."""
+"""A transfer between two nodes includes a project's file history, and reports the root cause of a failure."""
+
+import asyncio
+from contextlib import nullcontext
+from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
-from manager.volumes.moves.transfer import find_root_cause
-from shoal_common.api.storage.volume_transfer import CopyProgress, OperationResult
+from manager.volumes.moves.transfer import VolumeTransferClient, find_root_cause
+from shoal_common.aio.json_lines import encode_json_line
+from shoal_common.api.changes import Put
+from shoal_common.api.features import FILE_REVISIONS
+from shoal_common.api.storage.volume_transfer import (
+    OP_SEND,
+    OP_WATCH_PROGRESS,
+    CopyProgress,
+    OperationResult,
+    VolumeRequest,
+)
+from tests.unit.manager.orchestrator.conftest import World
 
 FULL = 'rsync: [receiver] write failed on "/v/big": No space left on device (28)'
 UNREADABLE = 'rsync: [sender] read errors mapping "/v/big": Input/output error (5)'
@@ -38,3 +53,41 @@ def test_root_cause_is_chosen_by_code(message, code, node):
     assert find_root_cause(("w3", OperationResult(error=message, code=code)), ("w1", source)).startswith(
         f"node {node}: "
     )
+
+
+class Nodes:
+    """Two nodes on which every request succeeds. Records the transfers between them."""
+
+    def __init__(self):
+        self.pairs = []
+
+    def connect_pair(self, pair):
+        self.pairs.append(pair)
+        return nullcontext("")
+
+    async def connect(self, _, stream, *, node_id, transfer):
+        response = CopyProgress(ended=True) if transfer.operation == OP_WATCH_PROGRESS else OperationResult()
+        await stream.send(encode_json_line(response))
+
+    async def raise_on_node_loss(self, _):
+        await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize("copy", [VolumeTransferClient.copy, VolumeTransferClient.copy_snapshot])
+@pytest.mark.parametrize(
+    ("name", "level", "expected"),
+    [
+        ("shop_folder-src", FILE_REVISIONS.level, [True, False]),
+        ("shop_folder-src", FILE_REVISIONS.level - 1, [False]),
+        ("shop_data", FILE_REVISIONS.level, [False]),
+    ],
+)
+async def test_moves_and_replicas_copy_the_history_of_project_files_first(copy, name, level, expected):
+    world, nodes = World(), Nodes()
+    for node in (world.now.nodes["n1"], world.now.nodes["n2"]):
+        description = replace(node.description, feature_level=level)
+        world.do(Put(object=replace(node, description=description), base=node.version))
+    client = VolumeTransferClient(SimpleNamespace(snapshot=world.now), nodes, None, nodes.connect_pair)
+    await copy(client, VolumeRequest(name=name, operation=OP_SEND), "n1", "n2", lambda _: None)
+    assert [pair.source_request.is_history for pair in nodes.pairs] == expected
+    assert [pair.target_request.is_history for pair in nodes.pairs] == expected
