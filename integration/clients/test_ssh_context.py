@@ -79,7 +79,7 @@ def running(site, *args):
             terminate_process(process)
 
 
-@pytest.mark.parametrize("kind", ["forwarding", pytest.param("no_forwarding", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("kind", SERVERS)
 def test_commands_and_streams_share_one_login(site, kind):
     server = site.use(site.serve(*SERVERS[kind]))
     (server.home / ".bashrc").write_text("echo Welcome; printf unfinished\n")

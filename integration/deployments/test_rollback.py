@@ -232,7 +232,6 @@ def test_automatic_rollback_to_a_missing_image_stops_nothing(cluster, manager, s
     assert (shop.get(), shop.task["ID"]) == ("new", task)
 
 
-@pytest.mark.soak
 def test_rollback_runs_the_original_code_of_a_moved_tag(manager, shop):
     for version in ("first", "second"):
         shop.write(

@@ -150,7 +150,6 @@ async def test_clients_follow_the_primary_and_idle_connections_are_reset(
         await assert_reset_while_idle(clients)
 
 
-@pytest.mark.soak
 async def test_the_userspace_proxy_follows_the_primary(there: Machines, tmp_path: Path) -> None:
     async with running(there, tmp_path, unlinked=(1,)) as (cluster, sockets):
         one, two, three = cluster.nodes
@@ -231,7 +230,6 @@ async def test_connections_to_a_lost_task_are_reset_and_all_others_are_kept(
         await assert_alive(clients)
 
 
-@pytest.mark.soak
 async def test_the_userspace_proxy_resets_connections_to_a_lost_task(there: Machines, tmp_path: Path) -> None:
     async with running(there, tmp_path, unlinked=(1, 3)) as (cluster, sockets):
         one, two, three = cluster.nodes

@@ -140,7 +140,6 @@ async def _no_connections(counted: "asyncio.Future[int] | object") -> bool:
     return await counted == 0  # type: ignore[misc]
 
 
-@pytest.mark.soak
 async def test_a_task_or_a_node_that_is_gone_costs_no_request_while_another_is_left(cluster: Rig) -> None:
     """Before anybody was told: who does not answer is passed over."""
     cluster.containers = True

@@ -204,7 +204,6 @@ async def test_tasks_on_the_engines_own_networks_are_left_alone(cluster: Rig) ->
         await one.plane.remove(task.id)
 
 
-@pytest.mark.soak
 async def test_an_underlay_whose_mtu_shrinks_under_running_tasks_still_carries_large_answers(
     cluster: Rig,
 ) -> None:

@@ -33,8 +33,14 @@ def hosts(tmp_path_factory):
         yield first, others, spare
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("case", ["same-host", "late-start", "new-host"])
+@pytest.mark.parametrize(
+    "case",
+    [
+        "same-host",
+        pytest.param("late-start", marks=pytest.mark.soak),
+        pytest.param("new-host", marks=pytest.mark.soak),
+    ],
+)
 def test_former_managers_with_quorum_join_the_restored_swarm(hosts, tmp_path, case):
     first, others, spare = hosts
     snapshot = str(tmp_path / "state.snap")

@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.timeout(2400)]
 CONCURRENCY = int(os.environ.get("ROLLOUTS_AT_ONCE", "28"))
 SAMPLE = (
     ("compose_up", "stops_listening"),
-    pytest.param("compose_up", "never_listens", marks=pytest.mark.soak),
+    ("compose_up", "never_listens"),
     pytest.param("service_update", "never_ready", marks=pytest.mark.soak),
     pytest.param("stack_deploy", "failing_migration", marks=pytest.mark.soak),
 )

@@ -151,10 +151,7 @@ def test_original_data_can_be_restored_after_restores_to_a_time_and_to_the_last_
     [
         pytest.param(("service", "restore", "--yes"), ("service", "restore", "--undo"), id="service"),
         pytest.param(
-            ("volume", "restore", "--force"),
-            ("volume", "restore", "--backup", "former"),
-            id="volume",
-            marks=pytest.mark.soak,
+            ("volume", "restore", "--force"), ("volume", "restore", "--backup", "former"), id="volume"
         ),
     ],
 )
