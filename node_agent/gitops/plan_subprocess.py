@@ -25,7 +25,13 @@ from shoal.deploy.git.messages import PreparedCommit, PrepareJob, RenderedCommit
 from shoal_common.aio.clock import Clock
 from shoal_common.api.errors import Unavailable
 from shoal_common.api.features import DEFERRED_COMMITS
-from shoal_common.api.stacks.gitops import IMAGE_MISSING, Commit, Repository, normalize_path
+from shoal_common.api.stacks.gitops import (
+    IMAGE_MISSING,
+    Commit,
+    Repository,
+    derive_project_name,
+    normalize_path,
+)
 from shoal_common.system.python import build_python_command, build_python_environment
 from shoal_common.text.escape import escape_control_chars
 
@@ -169,6 +175,7 @@ def _build_job(snapshot: Snapshot, stack: str, repository: Repository, commit: C
         age_key=_read_secret(snapshot, repository.age_key, parse_age_key).decode("utf-8", "replace"),
         prune=repository.prune,
         is_project=repository.is_project,
+        is_name_derived=stack == derive_project_name(f"{repository.url}#:{repository.path}"),
     )
 
 

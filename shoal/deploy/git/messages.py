@@ -21,6 +21,8 @@ class RenderJob(Value, frozen=True, kw_only=True):
     age_key: str = ""
     prune: bool = False
     is_project: bool = False
+    is_name_derived: bool = False
+    """True if `stack` is the name that `up --git` chooses without --project-name."""
 
 
 class RenderedCommit(Value, frozen=True, kw_only=True):

@@ -42,7 +42,7 @@ from shoal_common.api.values import Value
 from stack_specs.compose.files import ProjectOptions
 from stack_specs.compose.model import Build, Model, Service
 from stack_specs.compose.project import Project
-from stack_specs.compose.project_loader import read_project
+from stack_specs.compose.project_loader import read_project, read_project_name
 from stack_specs.compose.selecting import build_dependencies
 from stack_specs.compose.source_map import SourceMap
 from stack_specs.compose.swarm.host_paths import bind_mounts
@@ -111,17 +111,36 @@ def parse_commit_project(job: RenderJob, files: RepositoryFiles) -> ParsedProjec
     extract_commit(job.commit, root)
     file = os.path.join(root, job.path)
     directory = os.path.dirname(file)
+    tree, env = _CommitTree(root, files), {"PWD": directory, **job.variables}
     try:
-        project = read_project(
-            ProjectOptions(files=(file,), name=job.stack),
-            files=_CommitTree(root, files),
-            env={"PWD": directory, **job.variables},
-            cwd=directory,
-        )
+        options = ProjectOptions(files=(file,), name=job.stack)
+        project = read_project(options, files=tree, env=env, cwd=directory)
         check_relative_binds(project)
     except StackError as error:
         raise CliError(str(error).replace(f"{root}/", "")) from error
-    return flatten_project(project)
+    warnings = _check_ignored_name(job.stack, file, tree, env) if job.is_name_derived else ()
+    return replace(flatten_project(project), warnings=(*warnings, *project.warnings))
+
+
+def _check_ignored_name(stack: str, file: str, tree: _CommitTree, env: Mapping[str, str]) -> tuple[str, ...]:
+    """Return a warning if `name:` or COMPOSE_PROJECT_NAME gives a checkout of the project another name.
+
+    A sync cannot adopt that name, because the project would lose its volumes.
+    """
+    directory = os.path.dirname(file)
+    try:
+        name = read_project_name(ProjectOptions(files=(file,)), files=tree, env=env, cwd=directory)
+    except StackError:
+        return ()  # a checkout would not have a name either
+    # If nothing sets the name, it is that of the file's directory.
+    if name in (stack, os.path.basename(directory)):
+        return ()
+    warning = (
+        f"the project name {name} in the repository is ignored, so this project is named {stack}. To deploy "
+        f"{name} as a separate project with its own volumes, run `shoal up` with --git and `-p {name}`. To "
+        f"keep this one, change the name in the repository to {stack}"
+    )
+    return (warning,)
 
 
 def flatten_project(project: Project) -> ParsedProject:

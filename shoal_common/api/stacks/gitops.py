@@ -119,6 +119,15 @@ def parse_git_location(text: str) -> GitLocation:
     return GitLocation(url, ref, normalize_path(path))
 
 
+def derive_project_name(address: str) -> str:
+    """Derive a project name from `URL#REF:PATH`: the file's directory name, or else the repository name."""
+    url, _, fragment = address.partition("#")
+    directory = posixpath.dirname(normalize_path(fragment.partition(":")[2]))
+    # Also split on ":", for addresses like `git@git.example.org:shop.git`.
+    repository = re.split("[/:]", url.removesuffix("/").removesuffix(".git"))[-1]
+    return re.sub("[^a-z0-9_-]", "", (posixpath.basename(directory) or repository).lower()).lstrip("_-")
+
+
 def normalize_path(path: str) -> str:
     """Normalize a path to Git's form, without `./` or repeated slashes."""
     return path and posixpath.normpath(path)

@@ -6,8 +6,6 @@ start and then follows their logs. `down` removes the services and their history
 
 from __future__ import annotations
 
-import os
-import re
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import closing
 
@@ -185,6 +183,8 @@ def _build_and_commit(
 
 def _deploy_from_git(session: Session, parsed: ParsedArguments) -> None:
     """Configure the cluster to sync the project from a Git repository."""
+    from shoal_common.api.stacks.gitops import derive_project_name  # noqa: PLC0415 - slow import
+
     flags = parsed.flags
     if parsed.args or flags.has_any(
         "file", "env-file", "profile", "watch", "scale", "primary-node", "overwrite"
@@ -198,15 +198,6 @@ def _deploy_from_git(session: Session, parsed: ParsedArguments) -> None:
     name = flags.text("project-name") or derive_project_name(flags.text("git"))
     _announce(session, name, flags)
     stack_gitops.enable_gitops(session, name, flags, is_project=True)
-
-
-def derive_project_name(address: str) -> str:
-    """Derive a project name from a Git address: the file's directory name, or else the repository name."""
-    url, _, fragment = address.partition("#")
-    directory = os.path.dirname(os.path.normpath(fragment.partition(":")[2]))
-    # Also split on ":", for addresses like `git@git.example.org:shop.git`.
-    name = os.path.basename(directory) or re.split("[/:]", url.removesuffix("/").removesuffix(".git"))[-1]
-    return re.sub("[^a-z0-9_-]", "", name.lower()).lstrip("_-")
 
 
 def _build_up_options(session: Session, project: Project, parsed: ParsedArguments) -> UpOptions:

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from shoal.cli.commands.projects.up import derive_project_name
 from shoal.client.errors import CliError
 from shoal.deploy.git.project import extract_commit, is_within
+from shoal_common.api.stacks.gitops import derive_project_name
 from testkit.assertions import GoldenTable
 from testkit.git_server import Repository
 

@@ -7,13 +7,16 @@ from contextlib import closing
 import msgspec
 import pytest
 
+from node_agent.gitops.plan_subprocess import _build_job
 from shoal.client.errors import CliError
 from shoal.deploy.git.files import MAX_FILE_SIZE, RepositoryFiles
 from shoal.deploy.git.messages import RenderedCommit, RenderJob
 from shoal.deploy.git.project import ParsedProject, check_submodules, restore_project
-from shoal.deploy.git.render import MAX_MEMORY
+from shoal.deploy.git.render import MAX_MEMORY, render_commit
+from shoal_common.api.stacks import gitops
 from stack_specs.errors import FieldError
 from testkit.git_server import Repository
+from tests.unit.manager.orchestrator.conftest import World
 from tests.unit.stack_specs.compose.compose_projects import FOLDER, project
 
 
@@ -34,6 +37,29 @@ def test_parsed_project_still_locates_errors(tmp_path):
     assert (rendered.variables, project.model.services["web"].image) == ({"TAG": True}, "nginx:2")
     assert project.locate_error(FieldError(("services", "web", "ports", 1, "target"), "is wrong")).line == 6
     assert project.locate_error(FieldError(("services", "web", "user"), "is missing")).line == 2
+
+
+@pytest.mark.parametrize(
+    ("name", "dotenv", "url", "is_reported"),
+    [
+        ("name: chat", "", "https://git.example.org/shop.git", True),
+        ("", "COMPOSE_PROJECT_NAME=chat", "https://git.example.org/shop.git", True),
+        ("name: chat", "", "https://git.example.org/ops.git", False),  # deployed with `-p shop`
+        ("name: shop", "", "https://git.example.org/shop.git", False),
+        ("", "", "https://git.example.org/shop.git", False),
+    ],
+)
+def test_ignored_project_name_is_reported(tmp_path, monkeypatch, *, name, dotenv, url, is_reported):
+    repository = Repository(tmp_path)
+    (repository.tree / ".env").write_text(dotenv)
+    commit = repository.push("First", compose__yaml=f"{name}\nservices: {{web: {{image: nginx}}}}")
+    source = gitops.Repository(url=url, path="compose.yaml", is_project=True)
+    job = _build_job(World().now, "shop", source, gitops.Commit(id=commit))
+    monkeypatch.chdir(repository.tree)
+    with closing(RepositoryFiles(commit, "")) as files:
+        rendered = render_commit(job, files)
+    assert msgspec.json.decode(rendered.content, type=ParsedProject).model.name == "shop"
+    assert ["-p chat" in warning for warning in rendered.warnings] == ([True] if is_reported else [])
 
 
 def test_file_that_needs_too_much_memory_is_rejected(tmp_path):
