@@ -107,7 +107,7 @@ def _fetch_replaced_task_ids(
     """Fetch the IDs of tasks that have been replaced.
 
     The swarm retains their logs, which often explain a failure, but --tail should only cover the current
-    containers.
+    containers. In a crash loop, the last task that exited counts as current until its replacement has output.
     """
     services = [project.services[name] for name in names]
     if not services:
@@ -116,7 +116,31 @@ def _fetch_replaced_task_ids(
     # A pending task has no logs yet, so its predecessor still counts as current.
     started = [task for task in tasks if task["Status"]["State"] in ("starting", "running", *TERMINAL_STATES)]
     current = select_current_tasks(started, services, with_predecessors=True)
-    return frozenset(str(task["ID"]) for task in started) - {str(task["ID"]) for task in current}
+    shown = {str(task["ID"]) for task in current}
+    for task in current:
+        if (exited := find_exited_predecessor(task, started)) and not _has_output(session, task):
+            shown.add(exited["ID"])
+    return frozenset(str(task["ID"]) for task in started) - shown
+
+
+def find_exited_predecessor(task: Json, tasks: Iterable[Json]) -> Json | None:
+    """Return the previous task of the slot if it exited by itself, and None if it was stopped."""
+
+    def slot_of(item: Json) -> tuple[str, object]:
+        return item["ServiceID"], item.get("Slot") or item.get("NodeID")
+
+    earlier = (
+        item for item in tasks if slot_of(item) == slot_of(task) and item["CreatedAt"] < task["CreatedAt"]
+    )
+    previous = max(earlier, key=lambda item: str(item["CreatedAt"]), default=None)
+    return previous if previous and previous["Status"]["State"] in ("failed", "complete") else None
+
+
+def _has_output(session: Session, task: Json) -> bool:
+    query = {"stdout": True, "stderr": True, "tail": 1}
+    with suppress(CliError), session.client.stream(f"/tasks/{task['ID']}/logs", query) as response:
+        return bool(response.read1())
+    return False
 
 
 def print_log_tail(session: Session, task: Json, name: str, count: int) -> None:

@@ -11,7 +11,7 @@ from shoal.cli.containers import terminal
 from shoal.cli.containers.resolve_target import inspect_container
 from shoal.cli.framework.command import Command
 from shoal.cli.session import Session
-from shoal.client.connection.client import get_or_none, iter_frames
+from shoal.client.connection.client import Json, get_or_none, iter_frames
 from shoal.client.errors import ApiError, CliError
 from shoal.client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.flags.timestamps import parse_time_range
@@ -59,8 +59,31 @@ def _logs(session: Session, parsed: ParsedArguments) -> None:
         if container["Config"]["Tty"]:
             terminal.copy_output(response, framed=False)
         else:
+            is_empty = True
             for stream, chunk in iter_frames(response):
+                is_empty = False
                 _write_log_chunk(session, stream, chunk)
+            if is_empty and not flags.has_any("since", "until") and flags.text("tail") != "0":
+                _explain_empty_log(session, name, container)
+
+
+def _explain_empty_log(session: Session, name: str, container: Json) -> None:
+    """Point to the previous task's log in a crash loop, where Docker would have reused the container."""
+    from shoal.cli.project.logs import find_exited_predecessor  # noqa: PLC0415 - lazy import for startup time
+
+    labels = container["Config"].get("Labels") or {}
+    if not (service := labels.get("com.docker.swarm.service.name")):
+        return
+    with suppress(CliError):  # only managers list tasks
+        tasks = session.client.list("/tasks", {"service": [service]})
+        task = next((task for task in tasks if task["ID"] == labels.get("com.docker.swarm.task.id")), None)
+        if task and find_exited_predecessor(task, tasks):
+            session.warn(
+                escape_control_chars(
+                    f"{name} has no output yet. To see that of the container it replaced, run `shoal service "
+                    f"logs {service}`"
+                )
+            )
 
 
 def _show_service_logs(session: Session, parsed: ParsedArguments) -> None:
