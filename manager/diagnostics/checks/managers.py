@@ -31,6 +31,11 @@ def _should_be_reachable(node: Node) -> bool:
     )
 
 
+def find_reported_unreachable(snapshot: Snapshot) -> set[Id]:
+    """Return the IDs of the managers that `check_manager_reachability` reports."""
+    return {node_id for problem in check_manager_reachability(snapshot) for node_id in problem.ids}
+
+
 def check_manager_reachability(snapshot: Snapshot) -> Iterator[Problem]:
     for leader in snapshot.nodes.values():
         # Ignore stale reports from a former leader that is down.

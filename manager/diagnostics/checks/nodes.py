@@ -13,7 +13,7 @@ from shlex import quote
 
 from manager.ca.trust import get_issuing_ca
 from manager.diagnostics.admission import can_change_role, can_remove_node
-from manager.diagnostics.checks.managers import UNREACHABLE_MANAGERS_PREFIX
+from manager.diagnostics.checks.managers import UNREACHABLE_MANAGERS_PREFIX, find_reported_unreachable
 from manager.diagnostics.problem import Problem, Remediation, RemediationAction, format_name_list
 from manager.store.indexes import slot_of
 from manager.store.maintenance import is_rebooting, is_upgrading
@@ -358,8 +358,10 @@ def _never_connected_problem(snapshot: Snapshot, nodes: Sequence[Node]) -> Probl
 
 def _has_spare_manager(snapshot: Snapshot) -> bool:
     """Return True if the quorum would survive the loss of one more manager."""
-    managers = _list_managers(snapshot)
-    available = sum(node.status.state is not NodeState.DOWN for node in managers)
+    managers, unreachable = _list_managers(snapshot), find_reported_unreachable(snapshot)
+    available = sum(
+        node.status.state is not NodeState.DOWN and node.id not in unreachable for node in managers
+    )
     return available > len(managers) // 2 + 1
 
 
@@ -538,10 +540,10 @@ def check_manager_count(snapshot: Snapshot) -> Iterator[Problem]:
     """Yield a problem if the cluster has exactly two managers.
 
     Two managers are less available than one, because losing either loses the quorum. A manager that is
-    already down is reported by `check_nodes` instead.
+    already down or unreachable is reported as such instead. If it has never been reached, it has no vote yet.
     """
     managers = sorted(_list_managers(snapshot), key=attrgetter("called"))
-    if len(managers) != 2 or any(map(_is_unexpectedly_down, managers)):
+    if len(managers) != 2 or any(map(_is_unexpectedly_down, managers)) or find_reported_unreachable(snapshot):
         return
     first, second = managers
     yield Problem(
