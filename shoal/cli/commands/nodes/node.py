@@ -185,7 +185,7 @@ def _update(session: Session, parsed: ParsedArguments) -> None:
         if "wireguard-port" in flags:
             levels["--wireguard-port"] = feature_gate.WIREGUARD_PORTS
         feature_gate.check_options_supported(session.client, levels)
-    follow_drain = None
+    follow_drain, stranded = None, ""
     if spec.get("Availability") == "drain" and flags.has_any(
         "availability", "detach", "force", "move-volumes"
     ):
@@ -193,6 +193,10 @@ def _update(session: Session, parsed: ParsedArguments) -> None:
 
         options = {"moves_volumes": moves_volumes, "detach": flags.value("detach")}
         affected = node_drain.check_services(session, node["ID"], **options)
+        # A command that waits reports the actual outcome instead.
+        if not moves_volumes and options["detach"] is not False:
+            query = _build_preview_query(flags)
+            stranded = node_drain.explain_stranded_tasks(session, node["ID"], parsed.args[0], query)
         follow_drain = partial(
             node_drain.follow_drain, session, node["ID"], parsed.args[0], affected, **options
         )
@@ -201,6 +205,8 @@ def _update(session: Session, parsed: ParsedArguments) -> None:
         _submit_spec(session, node, spec)
     for warning in _iter_label_warnings(flags.get_list("label-add")):
         session.warn(warning)
+    if stranded:
+        session.warn(stranded)
     if follow_drain is not None:
         follow_drain()
     session.print_line(parsed.args[0])
@@ -288,9 +294,12 @@ def _show_drain_preview(session: Session, node: Json, flags: Flags) -> None:
             "--dry-run only previews a drain: it requires --availability drain and cannot be combined with "
             "other flags except --order and --force"
         )
-    query = {"order": flags.text("order"), **({"force": "true"} if flags.is_enabled("force") else {})}
-    preview = session.client.get(f"/shoal/nodes/{node['ID']}/drain", query)
+    preview = session.client.get(f"/shoal/nodes/{node['ID']}/drain", _build_preview_query(flags))
     session.print_text(format_page([*format_drain_preview(preview)]))
+
+
+def _build_preview_query(flags: Flags) -> dict[str, str]:
+    return {"order": flags.text("order"), **({"force": "true"} if flags.is_enabled("force") else {})}
 
 
 def _apply_drain_order(labels: Mapping[str, str], order: str, *, is_drained: bool) -> Mapping[str, str]:

@@ -1,11 +1,12 @@
 """What `node update` does after it has requested a drain.
 
 As in Docker, it returns at once by default. A disruption budget can keep tasks running on the node, so it
-then warns that the node must not be shut down yet.
+then warns that the node must not be shut down yet. It also warns about tasks that stop and stay down.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from shlex import quote
 
 from shoal.cli.commands.volumes.volume_move import wait_for_drain_moves
@@ -15,6 +16,10 @@ from shoal.cli.session import Session
 from shoal.client.connection.client import Json
 from shoal.client.errors import ApiError, CliError
 from shoal.client.waiting import Waiter
+from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.humanize import join_names
+
+_MAX_NAMED_TASKS = 5
 
 
 def check_services(
@@ -34,6 +39,24 @@ def check_services(
     # On a node that is already drained, these tasks have been waiting for exactly this move.
     return restarts.check_beforehand(
         session, targets | restarts.fetch_targets(session, users), awaiting_node=users
+    )
+
+
+def explain_stranded_tasks(session: Session, node_id: str, name: str, query: Mapping[str, str]) -> str:
+    """Return a warning about the tasks that no other node can run, or "". Call this before the drain."""
+    try:
+        preview = session.client.get(f"/shoal/nodes/{node_id}/drain", query)
+    except ApiError:
+        return ""  # Docker has no preview, and a failed one must not prevent the drain
+    tasks = [task["Name"] for task in preview["Tasks"] if task["Outcome"] == "waits"]
+    if not tasks:
+        return ""
+    if len(tasks) > _MAX_NAMED_TASKS:
+        tasks[_MAX_NAMED_TASKS - 1 :] = [f"{len(tasks) - _MAX_NAMED_TASKS + 1} more"]
+    return escape_control_chars(
+        f"{join_names(tasks)} will stay down, with no other node to run on. For the cause, run `shoal "
+        "status`. To move tasks with their volumes, run `shoal node update --availability drain "
+        f"--move-volumes {quote(name)}`"
     )
 
 

@@ -2,9 +2,11 @@
 
 import pytest
 
+from shoal.cli.commands.nodes import node
 from shoal.cli.commands.nodes.node_drain import follow_drain, wait_for_evictions
 from shoal.cli.services.restarts import Affected
 from shoal.client.errors import ApiError, CliError
+from shoal.client.flags.parser import TEXT, Flag, parse_args
 from shoal.client.waiting import Waiter
 from testkit.assertions import mentions
 from tests.unit.shoal.cli.commands.volumes.test_volume_move import Here
@@ -47,3 +49,23 @@ def test_drain_without_remaining_tasks_prints_nothing():
     session = Here([])
     follow_drain(session, "n1", "w1", Affected({}), moves_volumes=False, detach=None)
     assert session.said == []
+
+
+def drain(preview):
+    """Run a plain drain, and return its output."""
+    session = Here({"ID": "n1", "Version": {"Index": 1}, "Spec": {"Availability": "active"}}, preview, [])
+    session.post = lambda *_, **__: None
+    node._update(session, parse_args(["--availability", "drain", "w1"], [Flag("availability", TEXT, "")]))
+    return session.said
+
+
+def test_drain_warns_about_the_tasks_that_stay_down():
+    tasks = [{"Name": "db.1", "Outcome": "waits"}, {"Name": "web.1", "Outcome": "moves"}]
+    warning, _ = drain({"Tasks": tasks})
+    assert mentions(warning, "db.1", "--move-volumes w1")
+    assert "web.1" not in warning
+    assert drain({"Tasks": tasks[1:]}) == ["w1"]
+
+
+def test_drain_proceeds_without_a_preview():
+    assert drain(ApiError(404, "page not found")) == ["w1"]
