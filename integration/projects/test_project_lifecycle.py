@@ -171,6 +171,11 @@ def test_down_keeps_a_volume_that_has_become_external(project: Project) -> None:
         assert project(*flags, "down", "-v", "-y", text=external).endswith("[0]")
         assert project("up", "-d").endswith("[0]")
         assert project("exec", "db", "cat", "/data/file") == "kept\n[0]"
+    # The file counts before it is deployed, too.
+    assert project("up", "-d", text=own).endswith("[0]")
+    assert project("-p", "docker", "-f", "compose.yaml", "down", "-v", "-y", text=external).endswith("[0]")
+    assert project("up", "-d").endswith("[0]")
+    assert project("exec", "db", "cat", "/data/file") == "kept\n[0]"
     # Without a service that mounts it, only the stored file says so.
     unmounted = external.replace("'data:/data'", "")
     assert project("up", "-d", "-y", text=unmounted).endswith("[0]")
