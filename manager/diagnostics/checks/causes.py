@@ -41,6 +41,8 @@ _SYMPTOMS = (
 _ROLLED_BACK = "update-failed"
 _CONSEQUENCES = (*_SYMPTOMS, _ROLLED_BACK, "slow", "waiting", "unmet", "no-node", "waits-for")
 """The types of service problems that explain a failed revision."""
+_LEFTOVERS = (_ROLLED_BACK, "http-hangs", "http-errors")
+"""Those that can outlast the revision's successful rollback, because they describe the recent past."""
 _INSPECTIONS = ("view_logs", "restart_service")
 """Remedies that are less use than a rollback once a revision has failed."""
 
@@ -59,6 +61,8 @@ def merge_findings(snapshot: Snapshot, findings: Sequence[Problem], now: int) ->
         indexes = {by_service[service_id] for service_id in service_ids if service_id in by_service}
         if failure.is_note:  # it is over, so it explains no new problem
             indexes = {index for index in indexes if _get_type(problems[index]) == _ROLLED_BACK}
+        elif _has_recovered(snapshot, failure.ids[0]):
+            indexes = {index for index in indexes if _get_type(problems[index]) in _LEFTOVERS}
         failed |= dict.fromkeys(indexes, failure)
         if not indexes:
             problems.append(failure)
@@ -72,6 +76,11 @@ def merge_findings(snapshot: Snapshot, findings: Sequence[Problem], now: int) ->
             problem = add_origin(snapshot, _mark_as_deployment_problem(problem), release)
         problems[index] = _add_discovery_deadlock(snapshot, problem)
     return [_replace_service_rollback(snapshot, problem, suggest_rollback) for problem in problems]
+
+
+def _has_recovered(snapshot: Snapshot, stack: str) -> bool:
+    revision = snapshot.current_revision(stack)
+    return revision is not None and snapshot.deployments[revision.id].state is DeploymentState.SUCCESSFUL
 
 
 def _replace_service_rollback(
