@@ -112,13 +112,21 @@ class _Replica(Struct, frozen=True, gc=False):
 
 
 def get_service_progress(
-    snapshot: Snapshot, name: str, service_id: Id, *, since: int, follow_run: bool = False, slot: int = 0
+    snapshot: Snapshot,
+    name: str,
+    service_id: Id,
+    *,
+    since: int,
+    follow_run: bool = False,
+    slot: int = 0,
+    ignore_pause: bool = False,
 ) -> ServiceProgress:
     """Return a service's progress in the deployment that was committed at Raft index `since`.
 
     Rollbacks and repeated task failures from before that index do not count against the service. With
     `follow_run`, a scheduled or on-demand job is assessed by its latest run, however that was started. With
-    `slot`, only that replica of a replicated service is assessed.
+    `slot`, only that replica of a replicated service is assessed. With `ignore_pause`, a paused update does
+    not count if it has no task left to replace.
     """
     service = snapshot.services.get(service_id)
     if service is None:
@@ -154,7 +162,12 @@ def get_service_progress(
     for volume, _ in iter_tree_mounts(service.spec):
         if is_awaiting_files(snapshot.volumes.get(volume)):
             return replace(progress, message=f"waiting for the new files in volume {volume}")
-    if interrupted := _check_update_status(snapshot, service, progress, since):
+    is_ignored = (
+        ignore_pause
+        and is_paused(service)
+        and not any(task.is_desired for replica in replicas for task in replica.others)
+    )
+    if not is_ignored and (interrupted := _check_update_status(snapshot, service, progress, since)):
         return add_discovery_deadlock(snapshot, interrupted)
     for replica in replicas:
         if failed := _check_replica(snapshot, service, progress, replica, since):

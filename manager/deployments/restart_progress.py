@@ -22,7 +22,9 @@ def get_restart_progress(
     snapshot: Snapshot, service: Service, *, since: int, slot: int = 0
 ) -> ServiceProgress:
     """Like `get_service_progress`, but moves must finish, and only failures after index `since` count."""
-    progress = get_service_progress(snapshot, service.spec.name, service.id, since=since, slot=slot)
+    progress = get_service_progress(
+        snapshot, service.spec.name, service.id, since=since, slot=slot, ignore_pause=True
+    )
     cause = snapshot.tasks.get(progress.task_id)
     if progress.code == ProgressCode.CRASH_LOOP and cause is not None and cause.version <= since:
         # It may have crashed only while a service that it needs was away, so it gets another attempt.

@@ -7,6 +7,7 @@ from manager.deployments.progress import get_service_progress
 from manager.deployments.restart_progress import get_restart_progress
 from shoal_common.api.changes import TaskChange
 from shoal_common.api.services.progress import ProgressCode, ProgressState
+from shoal_common.api.specs import SECOND, UpdateConfig
 from shoal_common.api.states import Availability, TaskState
 from tests.unit.manager.orchestrator.test_rebalance import ORDER, rebalance
 
@@ -94,3 +95,19 @@ def test_earlier_crash_loop_gets_another_attempt(make_world, make_web):
     assert assess(world, since).code == ProgressCode.CRASH_LOOP
     assert assess(world, world.now.version).state is ProgressState.PROGRESSING
     assert assess(world, since, slot=2).state is ProgressState.HEALTHY
+
+
+@pytest.mark.parametrize(("replicas", "expected"), [(1, ProgressState.HEALTHY), (2, ProgressState.FAILED)])
+def test_paused_update_counts_only_while_it_has_tasks_to_replace(make_world, make_web, replicas, expected):
+    world = make_world(nodes=1)
+    config = UpdateConfig(parallelism=1, delay=20 * SECOND, monitor=5 * SECOND)
+    world.create(make_web("a", replicas, update_config=config))
+    world.settle()
+    world.update(make_web("b", replicas, update_config=config))
+    world.wait(1)
+    (task,) = (task for task in world.running() if world.image(task) == "b")
+    report(world, task, TaskState.FAILED, "exit 3")
+    world.wait(30)
+    assert (world.status()[0], len(world.running())) == ("paused", replicas)
+    assert assess(world, world.now.version).state is expected
+    assert get_service_progress(world.now, "web", "s1", since=world.now.version).state is ProgressState.FAILED
