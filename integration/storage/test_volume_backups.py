@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from manager.orchestrator.late_failures import CONFIRMATION_PERIOD
 from testkit.assertions import fails_with, mentions
 from testkit.cluster_rig import Daemon
 from testkit.restic_repository import make_repository
@@ -267,3 +268,45 @@ def test_default_retention_removes_only_the_backups_made_under_it(manager: Daemo
     manager.shoal("volume", "backup", "ledger")
     wait_until(lambda: len(list_backups(manager)) == 1, what="the new policy is applied")
     assert of_other_cluster < set(list_backups(manager, "--all"))
+
+
+@pytest.mark.soak  # the deployment tests cover both rules on virtual time
+@pytest.mark.usefixtures("ledger")
+def test_rejected_restore_fails_neither_the_recent_release_nor_its_undo(
+    manager: Daemon, tmp_path: Path
+) -> None:
+    def release(version: str) -> None:
+        service = {
+            "image": IMAGE,
+            "command": ["sh", "-c", "test -e /data/bad && exit 3; exec sleep inf"],
+            "environment": {"VERSION": version},
+            "stop_grace_period": "0s",
+            "volumes": ["data:/data"],
+            "deploy": {"restart_policy": {"delay": "1s"}, "update_config": {"monitor": "4s"}},
+        }
+        file = tmp_path / "books.yml"
+        file.write_text(json.dumps({"services": {"db": service}, "volumes": {"data": {"name": "ledger"}}}))
+        flags = ("--detach=false", "--rollback-on-failure", "--resolve-image", "never")
+        manager.shoal("stack", "deploy", *flags, "-c", str(file), "books")
+
+    def execute(command: str) -> str:
+        return manager.shoal("exec", "books_db", "sh", "-c", command).strip()
+
+    make_repository(tmp_path / "repository", "night")
+    run(manager, "touch /data/bad")
+    manager.shoal("volume", "backup", "ledger")
+    run(manager, "rm /data/bad")
+    manager.remove_services()
+    try:
+        release("1")
+        release("2")
+        with fails_with("books_db", "exit (3)"):
+            manager.shoal("service", "restore", "--yes", "books_db")
+        time.sleep(CONFIRMATION_PERIOD + 10)  # a late failure would be rolled back by then
+        # This update pauses, because its task rejects the data too.
+        with fails_with("exit (3)"):
+            manager.shoal("service", "update", "--force", "books_db")
+        manager.shoal("service", "restore", "--undo", "--yes", "books_db")
+        assert execute("echo $VERSION; ls /data") == "2"
+    finally:
+        manager.shoal("stack", "rm", "books")

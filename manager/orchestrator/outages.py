@@ -1,10 +1,12 @@
 """Decides whether the outage of another service may explain why a new version fails. Pure.
 
 Few files declare every dependency, so the services of the same stack or network count too. Such a neighbor
-excuses a failure only if it went down after the release began, and the release is an unlikely cause.
+excuses a failure only if it went down after the release began, and the release is an unlikely cause. Data
+that was restored since then is an excuse too, even the failing service's own.
 """
 
 from collections.abc import Collection, Iterator, Sequence
+from functools import cached_property
 from typing import NamedTuple
 
 from manager.orchestrator.dependencies import creation_order, find_all_dependencies
@@ -14,8 +16,9 @@ from manager.store.indexes import Slot, slot_of
 from manager.store.revisions import unpack_content
 from manager.store.snapshot import Snapshot
 from manager.store.unconfirmed_tasks import has_writable_mounts
+from manager.store.volumes import get_pinned_volumes
 from shoal_common.api.ids import Id
-from shoal_common.api.objects import Service, Task
+from shoal_common.api.objects import Service, Task, Volume
 from shoal_common.api.specs import STACK_LABEL, replica_count
 from shoal_common.api.states import Kind, TaskState
 
@@ -39,8 +42,12 @@ class Outages:
         self._by_group: dict[_Group, list[_Outage]] = {}
         self._removed: dict[str, str] = {}
 
+    @cached_property
+    def _restored(self) -> Sequence[Volume]:
+        return [item for item in self._snapshot.volumes.values() if item.restore or item.restore_result]
+
     def find_excuse(self, service: Service, since: int, known: str = "") -> str:
-        """Return the name of a service that is down or was removed, and that `service` may need, or "".
+        """Return the name of a service that `service` may need and that is down, removed or restored, or "".
 
         `since` is the wall-clock time of its release. `known` is an earlier result, which can stay valid
         after the task history has lost the beginning of the outage.
@@ -64,18 +71,33 @@ class Outages:
         stack = service.spec.labels.get(STACK_LABEL, "")
         if stack not in self._removed:
             self._removed[stack] = _find_removed_service(snapshot, stack)
-        return self._removed[stack]
+        return self._removed[stack] or self._find_restored(service, since)
+
+    def _find_restored(self, service: Service, since: int) -> str:
+        """Return the service or possible dependency whose data was restored after `since`, or ""."""
+        snapshot = self._snapshot
+        if not (volumes := {item.id for item in self._restored if _is_restored_since(item, since)}):
+            return ""
+        for other in (service, *self._list_related(service)):
+            tasks = snapshot.tasks_of(other.id).values()
+            is_restored = any(volumes.intersection(get_pinned_volumes(snapshot, task)) for task in tasks)
+            if is_restored and service.spec.name not in find_all_dependencies(snapshot, other):
+                return other.spec.name
+        return ""
 
     def list_nodes(self, service: Service) -> set[Id]:
         """Return the nodes whose loss could turn out to be an excuse, but that are not marked as down."""
         snapshot = self._snapshot
-        members = (other for group in _iter_groups(service) for other in self._list_members(group))
-        others = (
-            *find_all_dependencies(snapshot, service).values(),
-            *(other for other in members if _is_related(snapshot, other, service)),
-        )
+        others = self._list_related(service)
         tasks = (task for other in others for task in snapshot.tasks_of(other.id).values())
         return {task.node_id for task in tasks if _is_serving(snapshot, task)}
+
+    def _list_related(self, service: Service) -> Sequence[Service]:
+        members = (other for group in _iter_groups(service) for other in self._list_members(group))
+        return (
+            *find_all_dependencies(self._snapshot, service).values(),
+            *(other for other in members if _is_related(self._snapshot, other, service)),
+        )
 
     def _list_members(self, group: _Group) -> Collection[Service]:
         kind, key = group
@@ -124,6 +146,11 @@ def _find_removed_service(snapshot: Snapshot, stack: str) -> str:
         return ""
     names = {service.spec.name for service in snapshot.services_of_stack(stack).values()}
     return min(unpack_content(revision).services.keys() - names, default="")
+
+
+def _is_restored_since(volume: Volume, since: int) -> bool:
+    result = volume.restore_result
+    return volume.restore is not None or (result is not None and not result.error and result.at >= since)
 
 
 def _has_data(snapshot: Snapshot, service: Service) -> bool:

@@ -10,12 +10,22 @@ from manager.web.traffic import TrafficHistory
 from node_agent.docker_api.resources.stack_revisions import mark_degraded_services
 from shoal_common.api.commands import CreateNetwork, CreateService, RemoveService
 from shoal_common.api.ingress.web import Web, WebRoute
-from shoal_common.api.objects import NodeStatus
+from shoal_common.api.objects import NodeStatus, Volume
 from shoal_common.api.services.extensions import Dependency
 from shoal_common.api.services.progress import ProgressState
-from shoal_common.api.specs import ContainerSpec, Mount, NetworkSpec, Placement, RestartPolicy, UpdateConfig
-from shoal_common.api.states import NodeState, UpdateState
+from shoal_common.api.specs import (
+    SECOND,
+    ContainerSpec,
+    Mount,
+    NetworkSpec,
+    Placement,
+    RestartPolicy,
+    UpdateConfig,
+)
+from shoal_common.api.states import Availability, NodeState, UpdateState
+from shoal_common.api.storage.volumes import VolumeJobResult
 from testkit.assertions import mentions
+from tests.remedies.admission import status
 from tests.soak import soak_except
 from tests.unit.manager.deployments.rig import ONE_SHOT, service, with_rig
 
@@ -238,6 +248,51 @@ async def test_faulty_release_is_rolled_back_once_its_database_is_back(rig):
     rig.held.clear()
     await sleep(30)
     assert rig.serving("web") == ["v1"]
+
+
+RESTORES = {
+    "own data, monitor period": ("own", 2, "", "v2"),
+    "own data": ("own", 10, "", "v2"),
+    "database": ("data", 10, "", "v2"),
+    "failed": ("own", 10, "no such backup", "v1"),
+    "another application's": ("other", 10, "", "v1"),
+    "before the release": ("own", -50, "", "v1"),
+}
+
+
+@pytest.mark.parametrize("case", RESTORES)
+@with_rig
+async def test_restored_data_is_not_the_fault_of_the_release(rig, case):
+    volume, at, error, expected = RESTORES[case]
+
+    def app(image):
+        mounts = (Mount(type="volume", source="own", target="/data"),)
+        return web(image, container=ContainerSpec(image=image, mounts=mounts), placement=ON_N1)
+
+    await create_ingress(rig)
+    for name, node in (("own", "n1"), ("data", "n2"), ("other", "n2")):
+        await rig.put(Volume(id=name, primary_node=node))
+    await rig.deploy(app("v1"), database())
+    await sleep(100)
+    await rig.deploy(app("v2"), rollback_on_failure=at > 2)
+    result = VolumeJobResult(id="restore", at=rig.clock.wall() + at * SECOND, error=error)
+    await sleep(max(at, 2))
+    await rig.put(rig.snapshot.volumes[volume], restore_result=result)
+    await crash(rig, times=5)
+    await sleep(400)
+    assert (rig.serving("web"), rig.states[1] == "successful") == ([expected], expected == "v2")
+
+
+@with_rig
+async def test_later_outage_is_not_blamed_on_a_revision_that_was_rolled_back(rig):
+    await release(rig, "revision", "crash-7", placement=ON_N1)
+    await sleep(100)
+    node = rig.snapshot.nodes["n1"]
+    await rig.put(node, spec=replace(node.spec, availability=Availability.DRAIN))
+    await sleep(100)
+    problems = status(rig.snapshot, at=rig.clock.wall()).problems
+    revisions = {problem.code: problem.details.get("revision") for problem in problems}
+    assert (revisions["task_pending"], revisions["deployment_failed"]) == (None, 2)
 
 
 NEIGHBORS = {
