@@ -128,6 +128,7 @@ def _build_requests(stack: Stack, name: str, read: _Base64Reader) -> StackReques
         services=services,
         warnings=(
             *ignored_key_warnings(stack),
+            *x_shoal.iter_unknown_key_warnings(stack.extras),
             *x_shoal.iter_unused_option_warnings(stack.extras, stack.services),
         ),
     )

@@ -65,9 +65,22 @@ def check_context_spelling(content: Mapping[str, Value]) -> None:
     options = content.get(KEY)
     if options is not None and not isinstance(options, dict):
         raise FieldError((KEY,), "must be a mapping", remedy)
+    if unknown := _find_unknown_keys(content):
+        raise FieldError((KEY, unknown[0]), "unrecognized key", remedy)
+
+
+def iter_unknown_key_warnings(content: Mapping[str, Value]) -> Iterator[str]:
+    """Yield a warning if the top-level `x-shoal` has unknown keys, such as a misspelled `exclude`."""
+    if unknown := _find_unknown_keys(content):
+        yield (
+            f"ignoring {', '.join(unknown)} in the top-level {KEY}. "
+            f"The valid keys are {', '.join(sorted(TOP_LEVEL_KEYS))}"
+        )
+
+
+def _find_unknown_keys(content: Mapping[str, Value]) -> list[str]:
     # Service options are allowed here, as a YAML anchor.
-    if unknown := as_mapping(options).keys() - TOP_LEVEL_KEYS - KEYS.keys() - RUN_KEYS:
-        raise FieldError((KEY, min(unknown)), "unrecognized key", remedy)
+    return sorted(as_mapping(content.get(KEY)).keys() - TOP_LEVEL_KEYS - KEYS.keys() - RUN_KEYS)
 
 
 def qualify_references(

@@ -68,7 +68,11 @@ def read_project(options: ProjectOptions, *, files: FileReader, env: Mapping[str
             for path, source in loader.sources.items()
         },
         environment=variables,
-        warnings=(*project_files.warnings, *loader.unset.format_warnings()),
+        warnings=(
+            *project_files.warnings,
+            *loader.unset.format_warnings(),
+            *x_shoal.iter_unknown_key_warnings(model.extensions),
+        ),
         origins=loader.source_map,
         relative_binds=loader.relative_binds,
         external_volumes=external_volumes,

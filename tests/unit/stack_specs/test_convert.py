@@ -162,6 +162,11 @@ def test_a_wish_for_the_whole_file_is_told_that_it_is_for_services() -> None:
     assert planned("x-shoal: &all {rebalance: 1}\n" + stack_of("x-shoal: *all")).warnings == ()
 
 
+def test_misspelled_top_level_option_is_named_in_a_warning():
+    (warning,) = planned(stack_of("", "x-shoal: {rotat: true}")).warnings
+    assert "ignoring rotat in" in warning
+
+
 def services(*lines: str) -> str:
     return "services:\n" + "".join(
         f"  {line.partition(' ')[0]}: {{image: i, {line.partition(' ')[2]}}}\n" for line in lines

@@ -192,3 +192,10 @@ def test_reset_removes_an_entry_from_an_inherited_list() -> None:
     """).model.services
     assert not services["web"].depends_on
     assert services["web"].extra_hosts == services["same"].extra_hosts
+
+
+def test_misspelled_top_level_option_is_named_in_a_warning():
+    text = "services: {web: {image: app}}\nx-shoal: {context: prod, exlude: [keys]}"
+    (warning,) = project(text).warnings
+    assert "ignoring exlude in" in warning
+    assert project(text.replace("exlude", "exclude")).warnings == ()
