@@ -19,6 +19,7 @@ from shoal_common.api.storage.volume_backups import BACKUP_OPTIONS
 from shoal_common.api.storage.volume_options import is_local_volume
 from stack_specs.errors import FieldError
 from stack_specs.names import STACK_IMAGE_LABEL, scope_name
+from stack_specs.plan_note import PlanNote
 from stack_specs.requests import ServiceRequest, StackRequests, copy_body
 
 
@@ -85,9 +86,13 @@ def keep_earlier_forms(
 
     Otherwise, an unchanged project would restart when a client of another version deploys it. Shoal 1.0 sends
     one empty argument for `command: []`, and Shoal 1.1 omits the variables that have no value.
+
+    A note names the variables that stay set. They can also come from an edit that was stored by a deployment
+    of other services.
     """
     if not manifest.file.is_project or manifest.file.text != stored_file.get("Text"):
         return manifest
+    notes = list(manifest.notes)
 
     def keep(request: ServiceRequest) -> ServiceRequest:
         deployed = existing.services.get(request.name)
@@ -99,6 +104,12 @@ def keep_earlier_forms(
             kept["Args"] = list(old.get("Args") or ())
         if request.stack_name not in manifest.policies.recreate and _omits_unset_variables(old, new):
             kept["Env"] = list(old.get("Env") or ())
+            if names := sorted({*(new.get("Env") or ())} - {*kept["Env"]}):
+                text = (
+                    f"the image's value of {', '.join(names)}, if any, still applies. To unset it, run "
+                    f"`shoal up --force-recreate {request.stack_name}`"
+                )
+                notes.append(PlanNote(path=("services", request.stack_name, "environment"), text=text))
         if not kept:
             return request
         body = copy_body(request)
@@ -111,7 +122,7 @@ def keep_earlier_forms(
         return replace(request, body=body)
 
     services = tuple(map(keep, manifest.objects.services))
-    return replace(manifest, objects=replace(manifest.objects, services=services))
+    return replace(manifest, objects=replace(manifest.objects, services=services), notes=tuple(notes))
 
 
 def _omits_unset_variables(first: Json, second: Json) -> bool:

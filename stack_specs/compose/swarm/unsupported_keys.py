@@ -70,6 +70,11 @@ def service_notes(name: str, service: Service) -> Iterator[PlanNote]:
         )
     for network, attachment in service.networks.items():
         yield from _attachment_notes((*path, "networks", network), attachment)
+    for key in ("pre_start", "post_start", "pre_stop"):
+        variables = (item for hook in getattr(service, key) for item in hook.environment.items())
+        if names := sorted({variable for variable, value in variables if value is None}):
+            text = f"a hook can't unset {', '.join(names)}. To clear a variable, give it an empty value"
+            yield PlanNote(path=(*path, key), text=text)
 
 
 def _reject_shared_namespace(path: KeyPath, key: str, value: str) -> None:

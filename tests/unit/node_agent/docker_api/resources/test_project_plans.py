@@ -63,6 +63,19 @@ async def test_unset_variable_that_an_earlier_version_omitted_restarts_nothing(t
         assert "A" in rig.service("job").spec.task_template.container.env
 
 
+async def test_unset_variable_that_a_deployment_of_other_services_stored_is_named(tmp_path):
+    text = "services: {web: {image: 'app:1'}, db: {image: 'app:1', environment: [A]}}"
+    async with plan_rig(tmp_path) as rig:
+        await rig.apply(project_manifest(text.replace("[A]", "[]")))
+        await rig.apply(project_manifest(text, only=("web",)))
+        (note,) = (await rig.plan(project_manifest(text))).notes
+        assert "value of A," in note.text
+        assert "--force-recreate db" in note.text
+        await rig.apply(project_manifest(text, recreate=("db",)))
+        assert rig.service("db").spec.task_template.container.env == ("A",)
+        assert not (await rig.plan(project_manifest(text))).notes
+
+
 async def test_dotted_name_is_gated_and_available_to_team_members(tmp_path):
     async with plan_rig(tmp_path) as rig:
         await rig.apply(project_manifest("services: {search.index: {image: 'app:1'}}"), "ann")

@@ -277,6 +277,14 @@ def test_commands_around_a_service_are_its_own() -> None:
     assert web.extensions["pre_stop"] == [{"command": ["leave"]}]
 
 
+@pytest.mark.parametrize("key", ["pre_start", "post_start", "pre_stop"])
+def test_hook_variable_without_a_value_is_named_in_a_note(key):
+    converted = on_swarm(one_service(**{key: [{"command": "true", "environment": ["UNSET", "EMPTY="]}]}))
+    (note,) = [note for note in converted.notes if note.path[-1] == key]
+    assert "UNSET" in note.text
+    assert "EMPTY" not in note.text
+
+
 @pytest.mark.parametrize(
     ("key", "hook"),
     [
