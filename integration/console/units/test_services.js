@@ -44,6 +44,14 @@ export function test_a_service_stands_as_its_tasks_do() {
   equal(stands(2, "serves", "serves", "serves"), ["serves", "Running 3/2"]);
 }
 
+export function test_clean_exit_is_a_failure_if_status_reports_it() {
+  const service = { ID: "web", Spec: { TaskTemplate: { RestartPolicy: { Condition: "none" } } } };
+  const stateWith = (id) =>
+    standingOf(service, [], [{ state: "complete" }], { Troubles: [{ Code: "task_failed", IDs: [id] }] })
+      .state;
+  equal([stateWith("web"), stateWith("other")], ["failed", "done"]);
+}
+
 export function test_a_job_is_done_when_enough_tasks_ended_well() {
   const job = { Spec: { Mode: { ReplicatedJob: { TotalCompletions: 2 } } } };
   equal(standingOf(job, [{ state: "serves" }], [{ state: "complete" }]).text, "Completed 1/2, 1 running");

@@ -70,7 +70,12 @@ export function standingOf(service, tiles, tasks = [], status = undefined) {
   const wanted = mode.Global ? present.length : (mode.Replicated?.Replicas ?? 1);
   const restarts = (service.Spec.TaskTemplate?.RestartPolicy?.Condition ?? "any") === "any";
   const last = tasks.reduce((one, other) => (other.since > one.since ? other : one), tasks[0]);
+  const problems = (status?.Troubles ?? []).filter(({ IDs }) => IDs?.includes(service.ID));
   if (wanted && !restarts && !present.length && last?.state === "complete") {
+    // The managers decide whether exit code 0 is a failure, as it is for a service with a hostname.
+    if (problems.some(({ Code }) => Code === "task_failed")) {
+      return { state: "failed", many: 0, text: "Exited", serve: 0, wanted };
+    }
     return { state: "done", many: 0, text: "Completed", serve: wanted, wanted };
   }
   const others = Object.keys(VERBS)
@@ -78,9 +83,7 @@ export function standingOf(service, tiles, tasks = [], status = undefined) {
     .map((state) => `${of(state)} ${VERBS[state][of(state) === 1 ? 0 : 1]}`);
   const first = !wanted ? (mode.Global ? "No eligible nodes" : "Scaled to 0") : `Running ${serve}/${wanted}`;
   const taskState = stateOf(service, of, serve, wanted);
-  const problem = status?.Troubles?.find(
-    ({ Code, IDs }) => Code in PROBLEM_STATES && IDs.includes(service.ID),
-  );
+  const problem = problems.find(({ Code }) => Code in PROBLEM_STATES);
   const state = taskState === "serves" && problem ? PROBLEM_STATES[problem.Code] : taskState;
   return {
     state,
