@@ -113,9 +113,7 @@ def iter_unused_option_warnings(extras: Mapping[str, Value], services: Iterable[
     unused = options.keys() - TOP_LEVEL_KEYS - used
     ignored = sorted(unused & (OPTION_KEYS | RUN_KEYS))
     if ignored:
-        yield (
-            f"top-level {KEY} only supports rotate. Set {', '.join(ignored)} on individual services instead"
-        )
+        yield f"top-level {KEY} does not apply to services. Set {', '.join(ignored)} on each service instead"
 
 
 def format_x_shoal_hint(key: str) -> str:
