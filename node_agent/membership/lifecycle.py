@@ -167,8 +167,7 @@ class NodeLifecycle:
     async def wait_settled(self) -> None:
         """Wait out the brief period in which the node is pending, or a manager looks like a worker."""
         while self.enrollment is not None and not self.start_error:
-            is_settled = self.is_active and (self.is_manager or self.role is Role.WORKER)
-            if is_settled or self._clock.monotonic() - self._started_at >= SETTLE_PERIOD:
+            if self._has_joined or self._clock.monotonic() - self._started_at >= SETTLE_PERIOD:
                 return
             await self._clock.sleep(_POLL_INTERVAL)
 
@@ -181,17 +180,20 @@ class NodeLifecycle:
     async def wait_active(self, timeout: float = ACTIVATION_TIMEOUT) -> None:
         """Wait until the managers have stored the node's description and, on a manager, for it to start.
 
-        Raises Unavailable on timeout, or if the node is removed from the cluster while waiting.
+        Raises Unavailable if the node has not joined in time, or is removed from the cluster while waiting.
         """
         try:
             async with self._clock.timeout(timeout):
-                while not self._is_registered or (self.role is Role.MANAGER and not self.is_manager):
+                while not (self._has_joined and self.node is not None and self.node.is_registered):
                     if self.enrollment is None:
                         raise Unavailable(
                             "this node was removed from the swarm while joining", code="node_removed"
                         )
                     await self._clock.sleep(_POLL_INTERVAL)
         except TimeoutError:
+            # A slow host sees its stored description late, because the data plane's first pass precedes it.
+            if self._has_joined:
+                return
             reason = self.status_error
             raise Unavailable(
                 f"{STILL_JOINING} ({reason})" if reason else STILL_JOINING, code="join_timeout"
@@ -202,8 +204,9 @@ class NodeLifecycle:
                     await self._clock.sleep(_POLL_INTERVAL)
 
     @property
-    def _is_registered(self) -> bool:
-        return self.is_active and self.node is not None and self.node.is_registered
+    def _has_joined(self) -> bool:
+        """True once the node has a session and, if it is a manager, its manager runs."""
+        return self.is_active and (self.is_manager or self.role is Role.WORKER)
 
     # -- state -----------------------------------------------------------------------------------------------
     @property

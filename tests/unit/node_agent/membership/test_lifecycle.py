@@ -242,6 +242,29 @@ async def test_init_and_join_wait_until_the_description_is_stored(manager: Host,
     await waiting
 
 
+@pytest.mark.parametrize(
+    ("role", "has_session", "has_manager", "has_joined"),
+    [
+        (Role.WORKER, True, False, True),
+        (Role.WORKER, False, False, False),
+        (Role.MANAGER, True, True, True),
+        (Role.MANAGER, True, False, False),
+        (Role.MANAGER, False, True, False),
+    ],
+)
+async def test_a_slow_data_plane_does_not_fail_a_join(tmp_path, role, has_session, has_manager, has_joined):
+    host = Host(tmp_path, role)
+    async with background(host.life.run):
+        await host.clock.advance(0.1)
+        node = host.runs[-1]
+        node.active.set(has_session)
+        node.manager, node.is_registered = (object() if has_manager else None), False
+        waiting = asyncio.ensure_future(host.life.wait_active(timeout=1))
+        await host.clock.advance(2)
+        assert (waiting.exception() is None) is has_joined
+    host.state.close()
+
+
 async def test_a_request_waits_for_a_manager_that_starts_again(manager: Host) -> None:
     """A node whose log was set back joins again within the same daemon, and a promoted one starts there."""
     waiting = asyncio.ensure_future(manager.life.wait_for_manager())
