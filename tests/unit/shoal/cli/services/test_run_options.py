@@ -160,7 +160,11 @@ def test_each_flag_of_run_is_one_of_a_service_or_has_a_word_why_not() -> None:
 @pytest.mark.skipif(shutil.which("docker") is None, reason="there is no docker client")
 def test_the_installed_client_has_no_flag_that_nobody_thought_of() -> None:
     page = subprocess.run(
-        ["docker", "run", "--help"], capture_output=True, text=True, check=True, env={"COLUMNS": "80"}
+        [shutil.which("docker"), "run", "--help"],
+        capture_output=True,
+        text=True,
+        check=True,
+        env={"COLUMNS": "80"},
     ).stdout
     assert set(re.findall(r"^ +(?:-\w, )?--([\w-]+)", page, re.MULTILINE)) - set(KNOWN) == set()
 
