@@ -8,6 +8,7 @@ import pytest
 from shoal.client.connection.contexts import Context, ContextStore
 from testkit.cluster_rig import Daemon
 from testkit.forked_cli import shoal
+from testkit.waits import wait_until
 from tests.remedies.commands import commands_in
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -51,3 +52,35 @@ def test_short_names_work_and_advice_can_be_followed(manager: Daemon, tmp_path: 
         assert run(commands_in(error)[0].removeprefix("shoal ")) == (0, "brief_db\n")
     finally:
         assert run("down")[0] == 0
+
+
+def test_advice_reaches_the_selected_cluster_and_project(manager: Daemon, tmp_path: Path) -> None:
+    """The directory's own file names another project and an unreachable cluster."""
+
+    def run(line: str) -> str:
+        done = shoal(*line.split()[1:], cwd=tmp_path, env={**os.environ, "DOCKER_CONFIG": str(tmp_path)})
+        return (done.stdout + done.stderr).decode()
+
+    contexts = ContextStore(tmp_path)
+    contexts.save(Context("prod", f"unix://{tmp_path}/prod.sock"), {})
+    contexts.save(Context("staging", manager.url), {})
+    (tmp_path / "compose.yaml").write_text(COMPOSE)
+    (tmp_path / "trial.yaml").write_text(COMPOSE + "    environment: [STAGE=trial]\n")
+    selected = "shoal --context staging -f trial.yaml -p trial"
+    try:
+        (up,) = commands_in(run(f"{selected} exec db true"))
+        run(f"{up} -d")
+        assert "STAGE=trial" in run(f"{selected} exec -T db env")
+        run("shoal --context staging service update --detach --constraint-add node.labels.a==b trial_db")
+        (remedy, *_) = wait_until(
+            lambda: [
+                command
+                for command in commands_in(run("shoal --context staging status"))
+                if "--constraint-rm node.labels.a==b" in command
+            ],
+            what="status suggests removing the constraint",
+        )
+        run(remedy)
+        assert "STAGE=trial" in run(f"{selected} exec -T db env")
+    finally:
+        run(f"{selected} down")

@@ -15,7 +15,7 @@ import os
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from typing import TYPE_CHECKING
 
 from shoal.cli import output
@@ -433,17 +433,32 @@ def run(args: Sequence[str]) -> int:
         session.find_project_context = str
     if call.path in (f"{PROGRAM} up", f"{PROGRAM} project up"):  # it names the cluster itself
         session.announce_project_context = lambda: None
+    if call.path != f"{PROGRAM} cluster create":  # its advice is about the new cluster
+        session.retarget = partial(_retarget, session, global_flags)
     # The first argument is not a built-in command.
     if call.command is root and call.args and not call.args[0].startswith("-"):
         _explain_or_run_plugin(session, call.args)
     try:
         _dispatch(session, root, call)
-    except UsageError as error:
-        raise error.with_usage(call.command.format_usage(call.path), call.path) from None
+    except CliError as error:
+        error.message = session.retarget(error.message)
+        if isinstance(error, UsageError):
+            raise error.with_usage(call.command.format_usage(call.path), call.path) from None
+        raise
+    except Interrupted as interrupt:
+        raise Interrupted(session.retarget(str(interrupt))) from None
     finally:
         session.close()
     # Exit nonzero so that scripts do not mistake partial results for complete ones.
     return int(session.is_partial)
+
+
+def _retarget(session: Session, global_flags: Flags, text: str) -> str:
+    if f"{PROGRAM} " not in text:
+        return text
+    from shoal.cli.advice import retarget  # noqa: PLC0415 - lazy import for startup time
+
+    return retarget(text, session, global_flags, session.project_flags)
 
 
 def _dispatch(session: Session, root: RootCommand, call: Invocation) -> None:

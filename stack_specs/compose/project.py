@@ -39,8 +39,6 @@ class Project(msgspec.Struct, frozen=True, kw_only=True):
     """
     external_volumes: tuple[str, ...] = ()
     """The names of all external volumes in the files, including those that no selected service mounts."""
-    selectors: tuple[str, ...] = ()
-    """The command-line arguments, such as `--file`, that another command needs to load the same project."""
 
     def locate_error(self, error: FieldError) -> StackError:
         """Convert a FieldError to a StackError with the key's file and line."""

@@ -120,7 +120,7 @@ def _format_field_count(report: Json, field: str, noun: str) -> str:
 
 def print_report(session: Session, report: Json) -> None:
     width = get_terminal_width() if session.is_terminal else 0
-    session.print_text(format_page([*format_status(report, datetime.now().astimezone(), width)]))
+    session.print_advice(format_page([*format_status(report, datetime.now().astimezone(), width)]))
     session.flush()
 
 
@@ -137,7 +137,7 @@ def print_summary(session: Session, name: str) -> bool:
             responses[subject] = error
     summary = build_summary(name, services, responses, utc_now())
     width = get_terminal_width() if session.is_terminal else 0
-    session.print_text(format_page(["", *format_summary(summary, width)]))
+    session.print_advice(format_page(["", *format_summary(summary, width)]))
     return bool(summary.services)
 
 

@@ -64,7 +64,7 @@ def deploy(
             return pending, None
         is_wanted = should_apply(plan)
         for line in format_project_plan(plan):
-            print_wrapped(session, line, indent=find_text_column(line))
+            print_wrapped(session, session.retarget(line), indent=find_text_column(line))
         check_plan(session, plan)
         if not is_wanted:
             return pending, None

@@ -40,7 +40,7 @@ def watch_deployment(
         on_status=(lambda _: None) if quiet else display.show,
     )
     if not quiet and is_awaiting_promotion(status):
-        session.print_line("Canaries are awaiting promotion with `shoal service promote`.")
+        session.print_advice("Canaries are awaiting promotion with `shoal service promote`.")
     return status
 
 

@@ -145,10 +145,8 @@ def _print_settings(session: Session, status: Json) -> None:
     for name, reason in status["NotCovered"].items():
         print_wrapped(session, f"Not covered: {name} ({reason})")
     if status.get("CanCoverMore"):
-        print_wrapped(
-            session,
-            "To cover all named volumes and project directories, run `shoal cluster backup run --cover-all`.",
-        )
+        command = session.retarget("`shoal cluster backup run --cover-all`")
+        print_wrapped(session, f"To cover all named volumes and project directories, run {command}.")
 
 
 # -- operations ----------------------------------------------------------------------------------------------
@@ -213,7 +211,7 @@ def _show_status(session: Session, parsed: ParsedArguments) -> None:
     if use_json:
         session.print_line(format_compact_json(status))
     elif not status["Enabled"]:
-        session.print_line(
+        session.print_advice(
             "Cluster backups are not enabled. To enable them, run `shoal cluster backup enable REPOSITORY "
             "--credentials FILE --recovery-file FILE`."
         )

@@ -5,6 +5,7 @@ The leader restores the data, so an interrupted command can simply be repeated.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from shlex import quote
 
 import msgspec
@@ -186,26 +187,27 @@ def _print_data_warnings(session: Session, status: Json) -> None:
 
 
 def _print_next_steps(session: Session, status: Json) -> None:
+    for step in _iter_next_steps(status):
+        session.print_line(session.retarget(step))
+
+
+def _iter_next_steps(status: Json) -> Iterator[str]:
     for name in (volume["Name"] for volume in status["Volumes"] if volume["State"] == "no backup"):
         if is_host_path(name):
             # A task is rejected on a node that lacks the path, and may still wait for another one.
-            session.print_line(
+            yield (
                 f"To start the tasks that mount {name}, copy or create that path on a node, and run "
                 f"`shoal volume set-primary --detach {quote(name)} NODE`."
             )
         else:
-            session.print_line(
-                f"To start without the data of {name}, run `shoal volume forget {quote(name)}`."
-            )
+            yield (f"To start without the data of {name}, run `shoal volume forget {quote(name)}`.")
     for name, labels in status.get("NodeLabels", {}).items():
         options = " ".join(f"--label-add {quote(f'{key}={value}')}" for key, value in labels.items())
-        session.print_line(f"To give a node the labels of {name}, run `shoal node update {options} NODE`.")
+        yield f"To give a node the labels of {name}, run `shoal node update {options} NODE`."
     if status["AutoLock"]:
-        session.print_line("Autolock is on. Save the key that `shoal swarm unlock-key` prints.")
-    session.print_line(
-        "Scheduled jobs, Git syncs, image updates, certificate renewals, alerts and backups are paused."
-    )
-    session.print_line("Once the original cluster is shut down, run `shoal cluster activate`.")
+        yield "Autolock is on. Save the key that `shoal swarm unlock-key` prints."
+    yield ("Scheduled jobs, Git syncs, image updates, certificate renewals, alerts and backups are paused.")
+    yield "Once the original cluster is shut down, run `shoal cluster activate`."
 
 
 def _activate(session: Session, parsed: ParsedArguments) -> None:

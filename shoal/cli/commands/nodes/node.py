@@ -295,7 +295,7 @@ def _show_drain_preview(session: Session, node: Json, flags: Flags) -> None:
             "other flags except --order and --force"
         )
     preview = session.client.get(f"/shoal/nodes/{node['ID']}/drain", _build_preview_query(flags))
-    session.print_text(format_page([*format_drain_preview(preview)]))
+    session.print_advice(format_page([*format_drain_preview(preview)]))
 
 
 def _build_preview_query(flags: Flags) -> dict[str, str]:

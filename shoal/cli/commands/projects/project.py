@@ -11,8 +11,6 @@ import os
 from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
-from msgspec.structs import replace
-
 from shoal.cli.formatting.json_format import format_compact_json
 from shoal.cli.framework.command import Command, CommandGroup, LazyCommand
 from shoal.cli.session import Session
@@ -129,9 +127,7 @@ def load_project(session: Session, flags: Flags, services: tuple[str, ...] = ())
     project = _load_project_files(session, flags, services, read_project)
     for warning in project.warnings:
         session.warn(f"WARNING: {warning}")
-    pairs = [(name, value) for name in ("file", "env-file", "profile") for value in flags.get_list(name)]
-    pairs += [(name, flags.text(name)) for name in ("project-directory", "project-name") if flags.text(name)]
-    return replace(project, selectors=tuple(word for name, value in pairs for word in (f"--{name}", value)))
+    return project
 
 
 def resolve_project_name(session: Session, flags: Flags) -> str:

@@ -29,7 +29,7 @@ def _watch(session: Session, parsed: ParsedArguments) -> None:
     try:
         watcher.run(Event())
     except KeyboardInterrupt:
-        session.print_line("Services are still running. Stop them with `shoal down`")
+        session.print_advice("Services are still running. Stop them with `shoal down`")
 
 
 watch = Command(

@@ -309,7 +309,7 @@ def _show_logs(
     except KeyboardInterrupt:
         if session.is_terminal:
             session.print_line()  # move past the echoed ^C
-        session.print_line("The services are still running. To stop them, run `shoal down`")
+        session.print_advice("The services are still running. To stop them, run `shoal down`")
         return
     if exit_code:
         raise SilentExit(exit_code)

@@ -57,7 +57,7 @@ def _restore(session: Session, parsed: ParsedArguments) -> None:
     service_id = Waiter(session).get(f"/services/{escape_path_segment(name)}")["ID"]
     affected = Affected(fetch_targets(session, {service_id, *job["OtherServices"]}))
     wait_for_restart(session, affected, f"the data of {name} was restored", undo=undo)
-    print_wrapped(session, undo)
+    print_wrapped(session, session.retarget(undo))
     print_result(session, name, f"Restored the data of service {name}.")
 
 

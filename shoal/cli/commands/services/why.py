@@ -52,7 +52,7 @@ def _print_explanations(
         if use_json:
             session.print_line(format_compact_json(explanation))
         else:
-            session.print_text(
+            session.print_advice(
                 format_page([*format_lines(explanation, max_node_lines=parsed.flags.value("nodes", 10))])
             )
     if errors:

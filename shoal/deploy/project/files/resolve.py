@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 import posixpath
 import re
-import shlex
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, cached_property
@@ -237,7 +236,7 @@ class ProjectFiles:
                 problem = notes.describe_conflicts({transfer: comparison.blocked})
                 if {*comparison.blocked} <= {*comparison.protected}:
                     problem = f"{notes.describe_protected([transfer])}. To replace it, use --yes"
-                return self._add_selectors(f"{problem}. No changes were made")
+                return f"{problem}. No changes were made"
         return ""
 
     def omit_protected(self, requests: StackRequests) -> StackRequests:
@@ -298,13 +297,6 @@ class ProjectFiles:
 
     def iter_warnings(self) -> Iterator[str]:
         """Describe where containers will not see the local files, or cannot use them."""
-        return map(self._add_selectors, self._iter_warnings())
-
-    def _add_selectors(self, text: str) -> str:
-        """Make suggested commands load this project. Without `-f`, they might deploy a development file."""
-        return text.replace("`shoal ", f"`{shlex.join(('shoal', *self._checkout.project.selectors))} ")
-
-    def _iter_warnings(self) -> Iterator[str]:
         if self._selection.purpose != "run":
             yield from notes.describe_omissions(self.transfers)
         yield from self._layout.notes
@@ -575,7 +567,7 @@ class ProjectFiles:
                 name = transfer.listing.volume
                 _seed(context, project, transfer, seeds.get(name) or _select_node(context, manifest, name))
             if conflicts := [path for path in transfer.comparison.conflicts if path not in planned.conflicts]:
-                context.warn_once(self._add_selectors(f"! {notes.describe_conflicts({transfer: conflicts})}"))
+                context.warn_once(f"! {notes.describe_conflicts({transfer: conflicts})}")
         if obstacle := self.find_obstacle():
             raise CliError(obstacle)
         return self.list_updates()

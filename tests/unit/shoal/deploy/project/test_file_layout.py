@@ -1,17 +1,13 @@
 """Two mounts share files exactly if their sources do, and existing data stays mounted."""
 
 import json
-import shlex
 import shutil
 import subprocess
 from types import SimpleNamespace
 
 import pytest
 
-from shoal.cli.commands.projects.project import load_project
-from shoal.cli.main import parse_project_flags
 from shoal.client.errors import ApiError, CliError
-from shoal.client.flags.parser import Flags
 from shoal.deploy.project.files.resolve import prepare_files
 from shoal.deploy.project.render import UpOptions, convert_with_images, render_project
 from shoal_common.api.stacks.project_files import name_content_image
@@ -182,21 +178,3 @@ def test_plan_says_how_to_let_the_services_or_images_user_write_to_a_new_mount(d
     render_project(context, daemon.project, built, UpOptions(), files=daemon.files)
     commands = [note.partition("--entrypoint ")[2] for note in daemon.files.iter_warnings()]
     assert commands == ([f"chown s0 -R {user} /a`"] if user else [])
-
-
-def test_suggested_command_selects_the_same_project(daemon, monkeypatch):
-    monkeypatch.chdir(daemon.directory)
-    (daemon.directory / "vars").touch()
-    (daemon.directory / "my prod.yaml").write_text(
-        "services: {a: {image: a, user: ann, volumes: [./web:/a]}}"
-    )
-    session = SimpleNamespace(
-        client=daemon, endpoint=SimpleNamespace(address="ssh://node"), env={}, piped_files={}
-    )
-    flags = {"file": ["my prod.yaml"], "env-file": ["vars"], "profile": ["x"]}
-    flags |= {"project-directory": ".", "project-name": "shop"}
-    (note,) = prepare_files(session, load_project(session, Flags(flags))).iter_warnings()
-    assert parse_project_flags(shlex.split(note.split("`")[1])[1:]).args[:7] == (
-        *("project", "--file=my prod.yaml", "--env-file=vars", "--profile=x"),
-        *("--project-directory=.", "--project-name=shop", "run"),
-    )

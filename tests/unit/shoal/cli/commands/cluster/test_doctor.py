@@ -52,5 +52,5 @@ def test_a_host_without_a_daemon_is_no_patient(tmp_path: Path) -> None:
 def test_over_ssh_it_names_the_checks_of_the_servers(tmp_path: Path, capsys) -> None:
     assert run_and_report(["--config", str(tmp_path), "-H", "ssh://ada@localhost:2222", "doctor"]) == 1
     error = capsys.readouterr().err
-    assert "`shoal status`" in error
+    assert f"`shoal --config {tmp_path} --host ssh://ada@localhost:2222 status`" in error
     assert "`ssh -t -p 2222 ada@localhost sudo shoald doctor`" in error

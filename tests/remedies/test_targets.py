@@ -1,0 +1,92 @@
+"""A suggested command acts on the cluster and the project of the command that printed it."""
+
+import ast
+import shlex
+
+import pytest
+
+from shoal.cli import main as cli
+from shoal.cli.advice import retarget
+from shoal.cli.commands.projects.project import PROJECT_FLAGS
+from shoal.cli.framework.command import Command, resolve_command
+from shoal.client.flags.parser import Flags
+from tests.remedies.commands import ROOT, parse, recommended_in_source
+
+STAGING = {"context": "staging"}
+SELECTORS = {
+    flag.name: ["a b", "c"] if flag.kind.repeatable else "a b" for flag in PROJECT_FLAGS if not flag.hidden
+}
+
+
+def rewrite(text, global_flags, command_flags):
+    flags = Flags(global_flags)
+    session = cli.create_session(flags)
+    session.project_flags = Flags(command_flags)
+    return retarget(text, session, flags, session.project_flags)
+
+
+def test_every_recommended_command_keeps_the_cluster_and_the_project():
+    root, unchanged = cli.RootCommand(), set()
+    for location, original in recommended_in_source():
+        if not original.startswith("shoal ") or original.split()[1] not in cli.COMMANDS:
+            continue
+        before, command = parse(original), rewrite(f"`{original}`", STAGING, SELECTORS).strip("`")
+        if command == original:
+            unchanged.add(" ".join(original.split()[1 : max(2, min(3, len(before.path.split())))]))
+            continue
+        global_flags, words = cli._parse_global_flags(root, shlex.split(command)[1:])
+        assert global_flags.text("context") == "staging", location
+        target = resolve_command(root, "shoal", words).command
+        takes_files = isinstance(target, Command) and {*SELECTORS} <= {flag.name for flag in target.flags}
+        if takes_files and not {"project-name", "git"} & {*before.flags}:
+            assert {*parse(command).flags} == {*before.flags, *SELECTORS}, location
+        else:
+            assert parse(command) == before, location
+    # With the context, `swarm leave` would remove its manager instead of the host that the message names.
+    assert {name for name in unchanged if not name.startswith("context")} == {
+        *("cluster create", "commit", "doctor", "volume create"),
+        *("swarm", "swarm adopt", "swarm init", "swarm join", "swarm leave", "swarm unlock"),
+    }
+
+
+@pytest.mark.parametrize(
+    ("global_flags", "command_flags", "expected"),
+    [
+        ({"debug": True}, {"detach": True}, ""),
+        ({"host": "unix:///run/shoal/shoal.sock"}, {}, ""),
+        ({"host": "tcp://b:2376", "tlsverify": True}, {}, "--host tcp://b:2376 --tlsverify "),
+        ({}, {"project-name": "a;b"}, "--project-name 'a;b' "),
+        ({}, {"project-name": "shop", "git": "URL"}, ""),
+        ({}, {"file": ["tied.yaml"]}, "--context staging --file tied.yaml "),
+        ({}, {"compose-file": ["tied.yaml"], "env-file": ["vars"]}, "--context staging "),
+        ({}, {"file": ["broken.yaml"]}, "--file broken.yaml "),
+    ],
+)
+@pytest.mark.parametrize("message", ["Run `shoal {}down`", "Stop it: shoal {}down", "Run:\n  shoal {}down"])
+def test_flags_are_repeated_once(tmp_path, monkeypatch, *, global_flags, command_flags, expected, message):
+    monkeypatch.chdir(tmp_path)
+    for name in ("SHOAL_HOST", "SHOAL_CONTEXT"):
+        monkeypatch.delenv(name, raising=False)
+    (tmp_path / "tied.yaml").write_text("x-shoal: {context: staging}\n")
+    (tmp_path / "broken.yaml").write_text("x-shoal: {context: [\n")
+    for given in ("", expected):
+        assert rewrite(message.format(given), global_flags, command_flags) == message.format(expected)
+
+
+def test_command_that_the_user_typed_is_quoted_unchanged():
+    message = "shoal: unknown command: shoal service foo"
+    assert rewrite(message, STAGING, {}) == message
+
+
+def test_no_suggestion_is_printed_as_data():
+    paths = {location.partition(":")[0] for location, _ in recommended_in_source()}
+    printers = ("print_line", "print_text", "print_wrapped", "report_progress")
+    calls = [
+        ast.unparse(node)
+        for path in paths
+        if path.startswith("shoal/") and path.endswith(".py")
+        for node in ast.walk(ast.parse((ROOT / path).read_text()))
+        if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(printers)
+    ]
+    assert calls
+    assert [call for call in calls if rewrite(call, STAGING, {}) != call] == []
