@@ -104,6 +104,13 @@ def test_job_is_not_completed_by_its_previous_run(tab: Page, fake: FakeSwarmCons
     expect(tab.locator(".stands .warning")).to_contain_text("Completed 0/1")
 
 
+def test_web_service_that_has_exited_is_not_shown_as_completed(tab: Page, fake: FakeSwarmConsole) -> None:
+    flags = ("-d", "--no-resolve-image", "--restart-condition", "none", "--web", "site.example=80")
+    fake.shoal("service", "create", *flags, "--name", "site", "oneshot:1")
+    tab.goto("/services/site")
+    expect(tab.locator(".stands .danger")).to_have_text("Exited")
+
+
 def test_a_failed_deployment_is_shown_compared_and_rolled_back(tab: Page, fake: FakeSwarmConsole) -> None:
     deploy(fake, "shop", STACK % ("web:1", "first-token"))
     tab.goto("/stacks/shop?tab=revisions")

@@ -200,7 +200,7 @@ function showService(place, { ID: id, Spec: { Name: name } }, { model, api, live
     facts.renew(service, tiles);
     const all = [...own.values()];
     const ended = all.filter((task) => task.state in ENDED).sort((one, other) => other.since - one.since);
-    const standing = standingOf(service, tiles, all);
+    const standing = standingOf(service, tiles, all, problems.status.now);
     const goes = updateOf(service, tiles, facts.known.fresh, now.heard);
     const stack = service.Spec.Labels?.[STACK];
     const { state, serve, wanted, text } = standing;

@@ -53,5 +53,5 @@ export function createProblemsView({ api, model, id }, onChange) {
     renew(label, own.length, () => own.length > 0 && badge("danger", count(own.length, "problem")));
     onChange();
   });
-  return { element: root, badge: label, exist: () => !root.hidden || hasErrors, leave: status.end };
+  return { element: root, badge: label, status, exist: () => !root.hidden || hasErrors, leave: status.end };
 }
