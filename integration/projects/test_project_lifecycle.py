@@ -35,12 +35,12 @@ QUICK = "{image: shoal-lab, stop_grace_period: 0s, command: sleep 1000"
 def project(manager: Daemon, tmp_path: Path) -> Iterator[Project]:
     """Run `shoal project` in the directory `docker`, and return its output. `text`: a new Compose file."""
 
-    def run(*words: str, text: str = "", parent: str = "blog") -> str:
+    def run(*words: str, text: str = "", parent: str = "blog", stdin: str = "") -> str:
         directory = tmp_path / parent / "docker"
         directory.mkdir(parents=True, exist_ok=True)
         if text:
             (directory / "compose.yaml").write_text(text)
-        done = shoal("-H", manager.url, "project", *words, cwd=directory)
+        done = shoal("-H", manager.url, "project", *words, cwd=directory, stdin=stdin.encode())
         return f"{(done.stdout + done.stderr).decode()}[{done.returncode}]"
 
     yield run
@@ -158,6 +158,20 @@ def test_down_forgets_a_volume_that_no_engine_has(
     node.engine("volume", "rm", "docker_data")
     assert project("down", "--volumes").endswith("[0]")
     assert "docker_data" not in [volume["Name"] for volume in manager.get("/shoal/volumes")]
+
+
+def test_down_keeps_the_external_volume_of_an_invalid_or_piped_file(project: Project) -> None:
+    own = f"services: {{db: {QUICK}, volumes: ['data:/data']}}}}\nvolumes: {{data: {{}}}}"
+    external = own.replace("data: {}", "data: {external: true, name: docker_data}")
+    down = ("-p", "docker", "-f", "-", "down", "-v", "-y")
+    project("up", "-d", text=own)
+    project("exec", "db", "sh", "-c", "echo kept > /data/file")
+    for invalid in (external.replace("shoal-lab", "'${UNSET:?}'"), external + "\n["):
+        assert project(*down, stdin=invalid).endswith("[1]")
+    assert project(*down, stdin=external).endswith("[0]")
+    project("up", "-d")
+    assert project("exec", "db", "cat", "/data/file") == "kept\n[0]"
+    assert project(*down, stdin=own.replace("shoal-lab", "'${UNSET:?}'")).endswith("[0]")
 
 
 @pytest.mark.soak

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Any, TypeVar
 
 from shoal.cli.formatting.json_format import format_compact_json
@@ -31,7 +32,7 @@ from stack_specs.compose.project_loader import (
 )
 from stack_specs.errors import StackError
 from stack_specs.render import dump_yaml
-from stack_specs.yaml_scalars import Value
+from stack_specs.yaml_scalars import Value, as_mapping
 
 PROJECT_FLAGS = (
     Flag("env-file", LIST, "Environment files to use instead of .env", complete="file"),
@@ -198,6 +199,24 @@ def try_load_project(session: Session, flags: Flags) -> Project | None:
         return _load_project_files(session, flags, (), read_project)
     except CliError:
         return None
+
+
+def load_external_volumes(session: Session, flags: Flags) -> tuple[str, ...]:
+    """Return the files' external volumes. Raises CliError if the files may have some, but are invalid.
+
+    Other invalid files are accepted, because a cleanup job often lacks the deployment's variables.
+    """
+    try:
+        return _load_project_files(session, flags, (), read_project).external_volumes
+    except CliError as error:
+        with suppress(CliError):
+            volumes = as_mapping(_load_project_files(session, flags, (), read_merged_files).get("volumes"))
+            if not any(as_mapping(options).get("external") for options in volumes.values()):
+                return ()
+        raise CliError(
+            f"{error.message}\nNothing was removed, because the file may declare external volumes. Fix the "
+            "error, or omit --file"
+        ) from error
 
 
 # -- `project config` ----------------------------------------------------------------------------------------

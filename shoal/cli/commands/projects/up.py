@@ -14,10 +14,10 @@ from msgspec.structs import replace
 from shoal.cli.commands.projects.project import (
     PROJECT_FLAGS,
     confirm_project,
+    load_external_volumes,
     load_project,
     resolve_project_name,
     resolve_removal_targets,
-    try_load_project,
 )
 from shoal.cli.commands.projects.project_lifecycle import (
     TIMEOUT_FLAG,
@@ -352,9 +352,10 @@ def _down(session: Session, parsed: ParsedArguments) -> None:
         declared_volumes = (
             set() if local_project is None else removal.get_declared_volume_names(local_project)
         )
+        external = () if local_project is None else local_project.external_volumes
         # With --project-name, a file that the user names can only protect volumes.
-        files = local_project or (try_load_project(session, flags) if "file" in flags else None)
-        external = () if files is None else files.external_volumes
+        if local_project is None and "file" in flags:
+            external = load_external_volumes(session, flags)
         volumes = removal.fetch_project_volumes(session, name, declared_volumes, external=external)
         if local_project is not None and local_project.disabled:
             active = removal.fetch_active_volume_names(session, local_project, volumes)
