@@ -11,7 +11,8 @@ import shlex
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
-from shoal.client.context import ClientContext
+from shoal.cli.project_directory import has_other_tie
+from shoal.cli.session import Session
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import Flags
 from shoal_common.text.escape import escape_control_chars
@@ -19,20 +20,21 @@ from shoal_common.text.escape import escape_control_chars
 _SUGGESTION = re.compile(r"(?m)(?:`|^ +|(?<!unknown command): |&& )shoal (?=([a-z][^`\n]*))")
 """The start of a command in backticks, on its own line or after a colon, unless it has global flags."""
 _ELSEWHERE = re.compile(
-    r"(cluster create|commit|context|doctor|swarm (adopt|init|join|leave|unlock)|volume create)(?![\w-])"
+    r"(cluster create|commit|context|doctor|swarm (adopt|init|join|leave|unlock))(?![\w-])"
 )
 """Commands that the user runs on a host that the message names, or that need no cluster."""
 _FOR_SELECTED_PROJECT = re.compile(r"(up|down|rollback|project (?!ls))\b(?!(.* )?(-p|--git)\b)")
 _FILE_FLAGS = ("file", "env-file", "project-directory")
 
 
-def retarget(text: str, client: ClientContext, global_flags: Flags, command_flags: Flags) -> str:
+def retarget(text: str, session: Session, global_flags: Flags) -> str:
     """Add the flags that selected the cluster and the project to each command in a message."""
+    command_flags = session.project_flags
 
     def add_flags(match: re.Match[str]) -> str:
         if _ELSEWHERE.match(match[1]):
             return match[0]
-        words = _select_cluster(client, global_flags, command_flags)
+        words = _select_cluster(session, global_flags)
         # The flags of `stack deploy` and `up --git` select no local project.
         if _FOR_SELECTED_PROJECT.match(match[1]) and not command_flags.has_any("compose-file", "git"):
             words += _repeat(command_flags, (*_FILE_FLAGS, "profile", "project-name"))
@@ -41,15 +43,14 @@ def retarget(text: str, client: ClientContext, global_flags: Flags, command_flag
     return _SUGGESTION.sub(add_flags, text)
 
 
-def _select_cluster(client: ClientContext, global_flags: Flags, command_flags: Flags) -> list[str]:
+def _select_cluster(session: Session, global_flags: Flags) -> list[str]:
     # A host runs one daemon, so the path of its socket doesn't tell clusters apart.
     if global_flags.text("host").startswith(("unix://", "/")):
         return []
     words = _repeat(global_flags, sorted({*global_flags.names()} - {"debug"}))
-    # Other files can name another context than the directory's.
-    if command_flags.has_any(*_FILE_FLAGS, "compose-file"):
+    if session.project_flags.has_any(*_FILE_FLAGS, "compose-file") and not session.has_explicit_daemon:
         with suppress(CliError):  # the message may be about these files
-            words += ("--context", client.project_context) if client.project_context else ()
+            words += ("--context", session.context or "default") if has_other_tie(session) else ()
     return words
 
 

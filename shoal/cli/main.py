@@ -458,7 +458,7 @@ def _retarget(session: Session, global_flags: Flags, text: str) -> str:
         return text
     from shoal.cli.advice import retarget  # noqa: PLC0415 - lazy import for startup time
 
-    return retarget(text, session, global_flags, session.project_flags)
+    return retarget(text, session, global_flags)
 
 
 def _dispatch(session: Session, root: RootCommand, call: Invocation) -> None:

@@ -81,6 +81,14 @@ def find_tie(session: Session) -> Tie:
     return tie
 
 
+def has_other_tie(session: Session) -> bool:
+    """Return True if the directory's own files might not select the context that the command's files did."""
+    try:
+        return _read_tie(session, Flags({})).context != session.project_context
+    except CliError:
+        return True
+
+
 def check_stack_context(session: Session, paths: Sequence[str]) -> None:
     """Raise CliError if stack files name another context than the one in use, as a piped file can."""
     if session.has_explicit_daemon:

@@ -18,11 +18,19 @@ SELECTORS = {
 }
 
 
+@pytest.fixture(autouse=True)
+def _isolate(tmp_path, monkeypatch):
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    for name in ("SHOAL_HOST", "SHOAL_CONTEXT"):
+        monkeypatch.delenv(name, raising=False)
+
+
 def rewrite(text, global_flags, command_flags):
     flags = Flags(global_flags)
     session = cli.create_session(flags)
     session.project_flags = Flags(command_flags)
-    return retarget(text, session, flags, session.project_flags)
+    return retarget(text, session, flags)
 
 
 def test_every_recommended_command_keeps_the_cluster_and_the_project():
@@ -44,7 +52,7 @@ def test_every_recommended_command_keeps_the_cluster_and_the_project():
             assert parse(command) == before, location
     # With the context, `swarm leave` would remove its manager instead of the host that the message names.
     assert {name for name in unchanged if not name.startswith("context")} == {
-        *("cluster create", "commit", "doctor", "volume create"),
+        *("cluster create", "commit", "doctor"),
         *("swarm", "swarm adopt", "swarm init", "swarm join", "swarm leave", "swarm unlock"),
     }
 
@@ -63,14 +71,27 @@ def test_every_recommended_command_keeps_the_cluster_and_the_project():
     ],
 )
 @pytest.mark.parametrize("message", ["Run `shoal {}down`", "Stop it: shoal {}down", "Run:\n  shoal {}down"])
-def test_flags_are_repeated_once(tmp_path, monkeypatch, *, global_flags, command_flags, expected, message):
-    monkeypatch.chdir(tmp_path)
-    for name in ("SHOAL_HOST", "SHOAL_CONTEXT"):
-        monkeypatch.delenv(name, raising=False)
+def test_flags_are_repeated_once(tmp_path, global_flags, command_flags, expected, message):
     (tmp_path / "tied.yaml").write_text("x-shoal: {context: staging}\n")
     (tmp_path / "broken.yaml").write_text("x-shoal: {context: [\n")
     for given in ("", expected):
         assert rewrite(message.format(given), global_flags, command_flags) == message.format(expected)
+
+
+@pytest.mark.parametrize(
+    ("own", "expected"),
+    [
+        ("name: shop", ""),
+        ("x-shoal: {context: prod}", "--context default "),
+        ("x-shoal: {context: [", "--context default "),
+    ],
+)
+def test_file_without_a_context_bypasses_that_of_the_directory(tmp_path, own, expected):
+    (tmp_path / "compose.yaml").write_text(own)
+    (tmp_path / "plain.yaml").write_text("name: shop")
+    assert (
+        rewrite("`shoal rollback -p a`", {}, {"file": ["plain.yaml"]}) == f"`shoal {expected}rollback -p a`"
+    )
 
 
 def test_command_that_the_user_typed_is_quoted_unchanged():
