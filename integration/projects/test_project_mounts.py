@@ -101,8 +101,11 @@ def test_files_are_shared_and_updated_from_two_checkouts(remote):
 
     bob.shell("app", "printf i3 >/init.sql")
     bob.write({"site/index": "s2", "init.sql": "i4"})
-    command = f"shoal --file {bob.directory}/compose.yaml up -d --overwrite ./conf/b --overwrite ./init.sql"
-    assert command in bob("up", "--dry-run")
+    command = bob("up", "--dry-run").split("`")[1]
+    assert command.startswith(f"shoal --host {bob.program[bob.program.index('-H') + 1]} --tlscacert ")
+    assert command.endswith(
+        f"--tlsverify --file {bob.directory}/compose.yaml up -d --overwrite ./conf/b --overwrite ./init.sql"
+    )
     bob("cp", f"{bob.directory}/init.sql", "app:/init.sql")
     assert bob.shell("app", "cat /init.sql") == "i4"
     assert "conflict" not in bob("up", "-d", "--overwrite", "./conf/b")
