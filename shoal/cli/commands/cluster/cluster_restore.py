@@ -200,13 +200,13 @@ def _iter_next_steps(status: Json) -> Iterator[str]:
                 f"`shoal volume set-primary --detach {quote(name)} NODE`."
             )
         else:
-            yield (f"To start without the data of {name}, run `shoal volume forget {quote(name)}`.")
+            yield f"To start without the data of {name}, run `shoal volume forget {quote(name)}`."
     for name, labels in status.get("NodeLabels", {}).items():
         options = " ".join(f"--label-add {quote(f'{key}={value}')}" for key, value in labels.items())
         yield f"To give a node the labels of {name}, run `shoal node update {options} NODE`."
     if status["AutoLock"]:
         yield "Autolock is on. Save the key that `shoal swarm unlock-key` prints."
-    yield ("Scheduled jobs, Git syncs, image updates, certificate renewals, alerts and backups are paused.")
+    yield "Scheduled jobs, Git syncs, image updates, certificate renewals, alerts and backups are paused."
     yield "Once the original cluster is shut down, run `shoal cluster activate`."
 
 
