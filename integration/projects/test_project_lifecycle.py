@@ -168,6 +168,7 @@ def test_down_keeps_the_external_volume_of_an_invalid_or_piped_file(project: Pro
     project("exec", "db", "sh", "-c", "echo kept > /data/file")
     for invalid in (external.replace("shoal-lab", "'${UNSET:?}'"), external + "\n["):
         assert project(*down, stdin=invalid).endswith("[1]")
+        assert project(*down[:-2], stdin=invalid).endswith("[0]")  # without -v, as the error advises
     assert project(*down, stdin=external).endswith("[0]")
     project("up", "-d")
     assert project("exec", "db", "cat", "/data/file") == "kept\n[0]"

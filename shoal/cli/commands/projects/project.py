@@ -215,7 +215,7 @@ def load_external_volumes(session: Session, flags: Flags) -> tuple[str, ...]:
                 return ()
         raise CliError(
             f"{error.message}\nNothing was removed, because the file may declare external volumes. Fix the "
-            "error, or omit --file"
+            "error, or omit --volumes to keep all data"
         ) from error
 
 
