@@ -42,6 +42,17 @@ def pytest_configure(config: pytest.Config) -> None:
             Path("/proc/self/autogroup").write_text("3")
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Skip a test whose markers ask for more than this machine can do, before its fixtures start."""
+    needs_engine = item.get_closest_marker("engine")
+    if needs_engine or item.get_closest_marker("root"):
+        from testkit import netlab  # noqa: PLC0415 - most unit tests need none of its imports
+
+        if reason := netlab.engine_skip_reason() if needs_engine else netlab.lab_skip_reason():
+            pytest.skip(reason)
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection(session: pytest.Session) -> Generator[None, object, object]:
     """Do without the garbage collector while the tests are read: nothing of them is garbage."""

@@ -20,6 +20,7 @@ import pytest
 
 from testkit.images import saved_image
 from testkit.leftovers import delete_runc_containers, mounts_under
+from testkit.privileges import privilege_skip_reason
 from testkit.waits import is_listening, wait_until
 from worker.engines.containerd.client import MIN_CONTAINERD_VERSION, ContainerdClient, parse_version
 from worker.engines.containerd.messages import (
@@ -74,8 +75,8 @@ def _search_containerd(base_path: str) -> tuple[str, tuple[int, ...]]:
 
 
 def containerd_skip_reason() -> str:
-    if os.geteuid() != 0:
-        return "needs root for containers"
+    if reason := privilege_skip_reason():
+        return reason
     return "" if find_containerd()[0] else "needs containerd 1.7 or newer: `make engines` unpacks one"
 
 

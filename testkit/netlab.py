@@ -23,6 +23,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, TypeVar
 
+import pytest
+
 from shoal_common.kernel.netns import enter_netns
 from testkit.api_client import get, import_image, send_request
 from testkit.certificates import trusted_authority
@@ -30,6 +32,7 @@ from testkit.engine_choice import is_containerd, skip_without_dockerd
 from testkit.forked_daemon import Forked
 from testkit.images import busybox_archive
 from testkit.leftovers import remove_engine, terminate_all
+from testkit.privileges import privilege_skip_reason
 from testkit.slow_link import LinkQuality, SlowLink
 from testkit.waits import wait_until
 from worker.data_plane.kernel import tap
@@ -42,8 +45,8 @@ IMAGE = "shoal-lab"
 
 def lab_skip_reason() -> str:
     """Return why the lab cannot run on this machine, or an empty string if it can."""
-    if os.geteuid() != 0:
-        return "needs root for network namespaces"
+    if reason := privilege_skip_reason():
+        return reason
     missing = [tool for tool in ("ip", "nsenter", "nft") if shutil.which(tool) is None]
     return f"needs {', '.join(missing)}" if missing else ""
 
@@ -105,6 +108,9 @@ class Lab:
         self.destroy()
 
     def create(self) -> None:
+        """Create the switch, or skip the test on a machine that cannot."""
+        if reason := lab_skip_reason():
+            pytest.skip(reason)
         trusted_authority()  # must exist before any engine starts, so that engines trust the test registry
         for namespace in find_stale_namespaces(self._tag):
             with suppress(RuntimeError):

@@ -18,6 +18,7 @@ from testkit.cluster_rig import REPOSITORY
 from testkit.commands import CommandFailed, output, run
 from testkit.netlab import Lab
 from testkit.ports import free_port
+from testkit.privileges import privilege_skip_reason
 from testkit.waits import wait_until
 
 SUITES = ("bookworm", "trixie")
@@ -51,8 +52,8 @@ _KVM_OUTPUT_TIMEOUT = 20.0
 
 def vm_skip_reason() -> str:
     """Return the reason why VMs cannot run on this host, or an empty string if they can."""
-    if os.geteuid() != 0:
-        return "needs root, to fill the disk"
+    if reason := privilege_skip_reason():
+        return reason
     missing = [package for executable, package in _TOOLS.items() if shutil.which(executable) is None]
     return (
         f"needs more programs: apt-get install --no-install-recommends {' '.join(missing)}" if missing else ""

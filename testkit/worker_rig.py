@@ -11,22 +11,15 @@ from contextlib import contextmanager
 from pathlib import Path
 from random import Random
 
-import pytest
-
 from shoal_common.aio.clock import SystemClock
 from shoal_common.aio.supervise import background
 from testkit.images import busybox_archive
 from testkit.leftovers import mounts_under, remove_engine
-from testkit.netlab import Host, Lab, engine_skip_reason
+from testkit.netlab import Host, Lab
 from testkit.waits import wait_until
 from worker.engines.launcher import EngineLauncher
 
 IMAGE = "shoal-test:1"
-
-
-needs_engine = pytest.mark.skipif(
-    bool(engine_skip_reason()), reason=engine_skip_reason() or "an engine can be started"
-)
 
 
 class DockerdRig:

@@ -18,14 +18,10 @@ from node_agent.host_tools.adoption import freezer
 from node_agent.host_tools.adoption.steps import STEPS
 from testkit.api_client import get
 from testkit.images import FOREVER
-from testkit.netlab import Engine, Host, Lab, engine_skip_reason
+from testkit.netlab import Engine, Host, Lab
 from testkit.waits import WAIT_TIMEOUT, wait_until
 
-pytestmark = [
-    pytest.mark.root,
-    pytest.mark.engine,
-    pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason()),
-]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 CLUSTER = "shoalcluster"
 WEB = ("sh", "-c", "trap 'exit 0' TERM; httpd -p 80; sleep 100000 & wait")
 SETTINGS = '{\n    "debug": false\n}\n'

@@ -18,14 +18,9 @@ from testkit.adoption_rig import AdoptionLab
 from testkit.api_client import get
 from testkit.assertions import fails_with
 from testkit.host_state import files_with
-from testkit.netlab import engine_skip_reason
 from testkit.waits import wait_until
 
-pytestmark = [
-    pytest.mark.root,
-    pytest.mark.engine,
-    pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason()),
-]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 STACK = """
 services:
   web:

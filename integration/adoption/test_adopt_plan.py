@@ -15,14 +15,13 @@ from node_agent.host_tools.adoption.swarm_reader import read_swarm
 from testkit.api_client import get
 from testkit.cluster_rig import REPOSITORY
 from testkit.images import FOREVER
-from testkit.netlab import Engine, Lab, engine_skip_reason
+from testkit.netlab import Engine, Lab
 from testkit.waits import wait_until
 
 pytestmark = [
     pytest.mark.root,
     pytest.mark.engine,
     pytest.mark.soak,  # integration/adoption/test_adopt_migration.py plans each time
-    pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason()),
 ]
 
 

@@ -20,14 +20,10 @@ from node_agent.host_tools.adoption.swarm_reader import TEMP_SERVICE_NAME
 from testkit.api_client import filtered, get, send_request
 from testkit.cluster_rig import REPOSITORY
 from testkit.images import FOREVER
-from testkit.netlab import Engine, Lab, engine_skip_reason
+from testkit.netlab import Engine, Lab
 from testkit.waits import wait_until
 
-pytestmark = [
-    pytest.mark.root,
-    pytest.mark.engine,
-    pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason()),
-]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 PASSPHRASE = "correct horse"
 SECRETS = {
     "plain": b"s3cret\n",

@@ -19,7 +19,7 @@ from testkit.assertions import mentions
 from testkit.cluster_rig import REPOSITORY
 from testkit.commands import run
 from testkit.laptop import Laptop, install_client
-from testkit.netlab import Lab, engine_skip_reason, terminate_process
+from testkit.netlab import Lab, terminate_process
 from testkit.pebble import pebble
 from testkit.registry import REGISTRY, push, serve_registry
 from testkit.ssh_host import SshHost
@@ -155,8 +155,6 @@ class Site:
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     directory = tmp_path_factory.mktemp("drill")
     with Lab("drill") as lab:
         made = Site(lab, directory)

@@ -18,7 +18,7 @@ from integration.storage.test_backup_repositories import RCLONE
 from testkit.assertions import mentions
 from testkit.commands import run
 from testkit.laptop import Laptop, install_client
-from testkit.netlab import Lab, engine_skip_reason, terminate_process
+from testkit.netlab import Lab, terminate_process
 from testkit.pebble import Pebble, pebble
 from testkit.ssh_host import SshHost
 from testkit.transcripts import Step, extract_page
@@ -94,8 +94,6 @@ class Visitor:
 
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[tuple[Laptop, Pebble]]:
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     venv, wheels = install_client(tmp_path)
     key = tmp_path / "key"
     run(("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(key)))

@@ -20,11 +20,11 @@ import pytest
 from integration.clients.both_clis import Clis
 from testkit.forked_cli import shoal
 from testkit.waits import wait_until
-from testkit.worker_rig import IMAGE, dockerd, needs_engine
+from testkit.worker_rig import IMAGE, dockerd
 
 ROOT = Path(__file__).resolve().parents[2]
 OURS = "SHOAL_TEST_SOCKET"
-pytestmark = [pytest.mark.root, pytest.mark.engine, *([] if os.environ.get(OURS) else [needs_engine])]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 
 # `sleep` as the first process does not hear SIGTERM
 GRACE = ("--stop-grace-period", "0s")

@@ -14,14 +14,10 @@ import pytest
 from testkit.assertions import mentions
 from testkit.cluster_rig import REPOSITORY, Daemon
 from testkit.commands import run
-from testkit.netlab import IMAGE, Engine, Lab, engine_skip_reason
+from testkit.netlab import IMAGE, Engine, Lab
 from testkit.waits import wait_until
 
-pytestmark = [
-    pytest.mark.root,
-    pytest.mark.engine,
-    pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason() or "never"),
-]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 
 
 class Machine:

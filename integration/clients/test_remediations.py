@@ -22,7 +22,6 @@ from testkit import forked_cli, node_disk
 from testkit.assertions import mentions
 from testkit.cluster_rig import REPOSITORY, Cluster
 from testkit.commands import CommandFailed, output, run
-from testkit.netlab import engine_skip_reason
 from testkit.waits import wait_until
 from tests.remedies.commands import commands_in
 
@@ -34,8 +33,6 @@ CLI = (sys.executable, "-m", "shoal.cli.main")
 @pytest.fixture(scope="module")
 def cluster(archive):
     """A manager and two workers with a backup repository. Each node has its own `srv` directory."""
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     directory = Path(tempfile.mkdtemp(prefix="shoal-remedies-"))
     program = node_disk.program(directory / "srv", directory / "disks")
     with Cluster("remedies", directory, network="10.187.0", program=program) as cluster:
@@ -445,8 +442,6 @@ def test_a_worker_can_be_made_a_relay_after_wireguard_is_enabled(manager):
 @pytest.fixture
 def pair():
     """Two managers with a config that must survive."""
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     directory = Path(tempfile.mkdtemp(prefix="shoal-pair-"))
     with Cluster("recovered", directory, network="10.185.0") as cluster:
         first = cluster.bring_up(managers=2, workers=0)

@@ -14,7 +14,6 @@ import pytest
 from testkit import forked_cli
 from testkit.cluster_rig import Cluster, start_all
 from testkit.commands import CommandFailed, output
-from testkit.netlab import engine_skip_reason
 from testkit.transcripts import extract_page
 from testkit.waits import is_listening, wait_until
 
@@ -31,8 +30,6 @@ SERVER = (
 @pytest.fixture
 def cluster(archive, tmp_path_factory):
     """Two daemons outside any swarm, with a busybox web server in place of nginx."""
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     with Cluster("tutorial", tmp_path_factory.mktemp("tutorial"), network=NETWORK) as cluster:
         start_all(cluster.add("node1"), cluster.add("node2"))
         for node in cluster.daemons.values():

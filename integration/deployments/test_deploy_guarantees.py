@@ -23,15 +23,9 @@ from testkit.assertions import mentions
 from testkit.cluster_rig import Cluster
 from testkit.git_server import Repository, serve_repository
 from testkit.images import FOREVER
-from testkit.netlab import engine_skip_reason
 from testkit.waits import wait_until
 
-pytestmark = [
-    pytest.mark.soak,
-    pytest.mark.root,
-    pytest.mark.engine,
-    pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason() or "never"),
-]
+pytestmark = [pytest.mark.soak, pytest.mark.root, pytest.mark.engine]
 IMAGE = "localhost/guarantees"
 SERVICE = {"image": IMAGE, "command": FOREVER, "stop_grace_period": "0s"}
 GATE = "until [ -e /go ]; do sleep 0.1; done"

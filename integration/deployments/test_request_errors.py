@@ -19,7 +19,7 @@ from testkit.assertions import fails_with
 from testkit.cluster_rig import REPOSITORY, Cluster
 from testkit.commands import run
 from testkit.console_rig import console
-from testkit.netlab import engine_skip_reason, run_parallel, terminate_process
+from testkit.netlab import run_parallel, terminate_process
 from testkit.traffic import Traffic
 from testkit.waits import scale_for_load, wait_until
 
@@ -39,8 +39,6 @@ COMMAND = ("nc", "-ll", "-p", "80", "-e", "sh", "-c", SERVER)
 
 @contextmanager
 def start_cluster(archive, managers):
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     directory = Path(tempfile.mkdtemp(prefix="shoal-errors-"))
     with Cluster(f"err{managers}", directory, network=f"10.17{managers}.7") as cluster:
         cluster.bring_up(

@@ -13,7 +13,6 @@ from testkit.cluster_rig import Cluster
 from testkit.commands import CommandFailed
 from testkit.engine_choice import skip_without_dockerd
 from testkit.images import saved_image
-from testkit.netlab import engine_skip_reason
 from testkit.registry import REGISTRY, log_in, push, serve_registry
 from testkit.waits import wait_until
 
@@ -37,8 +36,6 @@ WEB = {
 def cluster(archive):
     """A cluster of its own, because these tests prune images. No old container keeps an image alive."""
     skip_without_dockerd()
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     with (
         tempfile.TemporaryDirectory(prefix="r") as directory,
         Cluster("rollback", Path(directory), network="10.171.0") as running,

@@ -17,7 +17,6 @@ from integration.disasters.disaster_rig import Night
 from integration.disasters.recovery_operator import Operator
 from testkit.cluster_rig import Cluster
 from testkit.images import busybox_archive
-from testkit.netlab import engine_skip_reason
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak]
 
@@ -47,8 +46,6 @@ def survive(seed: int, archive: Path, tell: Callable[[str], object]) -> None:
 
 @pytest.mark.parametrize("seed", range(4))
 def test_a_tired_operator_has_a_real_swarm_back(seed: int, archive: Path) -> None:
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     survive(seed, archive, print)
 
 

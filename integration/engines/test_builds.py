@@ -28,7 +28,7 @@ from testkit.commands import run
 from testkit.engine_choice import skip_without_dockerd
 from testkit.git_server import Repository, serve_repository
 from testkit.images import busybox_archive, saved_image, shared_libraries
-from testkit.netlab import Host, engine_skip_reason, terminate_process
+from testkit.netlab import Host, terminate_process
 from testkit.registry import REGISTRY, log_in, push, serve_registry
 from testkit.waits import wait_until
 
@@ -57,8 +57,6 @@ def _soak(*values, **options):
 @pytest.fixture(scope="module", params=[_soak("installed"), _soak("26"), "28", _soak("28-containerd")])
 def site(request) -> Iterator[Site]:
     skip_without_dockerd()
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     programs = ENGINES / request.param / "bin"
     if request.param != "installed" and not programs.exists():
         pytest.skip(f"needs packaging/engines.sh {request.param}")

@@ -29,7 +29,7 @@ from testkit.containerd_rig import isolated_containerd
 from testkit.images import busybox_archive
 from testkit.oci_permissions import find_extra_permissions, find_missing_denials
 from testkit.waits import WAIT_TIMEOUT
-from testkit.worker_rig import IMAGE, DockerdRig, dockerd, needs_engine
+from testkit.worker_rig import IMAGE, DockerdRig, dockerd
 from worker.engines.containerd.bundle.container_files import render_container_files
 from worker.engines.containerd.bundle.context import BundleContext
 from worker.engines.containerd.bundle.devices import discover_devices
@@ -45,7 +45,6 @@ PROGRAMS = (ENGINES / "newest" if (ENGINES / "newest").exists() else ENGINES / "
 pytestmark = [
     pytest.mark.engine,
     pytest.mark.root,
-    needs_engine,
     pytest.mark.skipif(
         not PROGRAMS.exists(),
         reason="Docker 28 is not unpacked: `make engines` does it, or says why it cannot",

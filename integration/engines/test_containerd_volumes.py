@@ -27,7 +27,6 @@ from testkit.containerd_rig import (
     needs_containerd,
 )
 from testkit.images import saved_image
-from testkit.netlab import lab_skip_reason
 from worker.engines.containerd.bundle.volumes import VolumeMountSpec
 from worker.engines.containerd.client import ContainerdClient
 from worker.engines.containerd.engine import ContainerdConfig, ContainerdEngine
@@ -35,10 +34,7 @@ from worker.engines.containerd.transfer import TransferService
 from worker.engines.containerd.volumes import LocalVolumeDriver
 from worker.interfaces import TASK_LABEL, ContainerPlan, EngineError
 
-pytestmark = [
-    pytest.mark.root,
-    pytest.mark.skipif(bool(lab_skip_reason()), reason=lab_skip_reason() or "mounts can be made"),
-]
+pytestmark = [pytest.mark.root]
 CACHE = {"type": "tmpfs", "device": "tmpfs", "o": "size=1m,mode=0750"}
 
 

@@ -29,7 +29,7 @@ from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
 from testkit.commands import run
 from testkit.engine_choice import skip_without_dockerd
 from testkit.images import saved_image
-from testkit.netlab import Host, engine_skip_reason
+from testkit.netlab import Host
 from testkit.registry import push, serve_registry
 from testkit.waits import wait_until
 from worker.engines.docker.address import parse_engine_address
@@ -47,8 +47,6 @@ SERVES = ("sh", "-c", "echo $HOSTNAME begins; while true; do echo $HOSTNAME | nc
 def swarm(archive: Path) -> Iterator[Cluster]:
     """A manager and a worker with a task of `web` each, and an attachable network."""
     skip_without_dockerd()
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     if not PROGRAMS.exists():
         pytest.skip("Docker 28 is not unpacked: `make engines` does it, or says why it cannot")
     folder = Path(tempfile.mkdtemp(prefix="shoal-engine28-"))

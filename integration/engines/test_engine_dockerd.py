@@ -37,7 +37,7 @@ from testkit.engine_conformance import (
 from testkit.image_conformance import ImageStoreConformance
 from testkit.memory_engine import ContainerBehavior
 from testkit.waits import WAIT_TIMEOUT, eventually
-from testkit.worker_rig import IMAGE, DockerdRig, dockerd, needs_engine
+from testkit.worker_rig import IMAGE, DockerdRig, dockerd
 from worker.engines.docker.address import parse_engine_address
 from worker.engines.docker.client import EngineClient
 from worker.engines.docker.commands import ExecRunner
@@ -57,7 +57,7 @@ from worker.interfaces import (
     SandboxPlan,
 )
 
-pytestmark = [pytest.mark.engine, pytest.mark.root, needs_engine]
+pytestmark = [pytest.mark.engine, pytest.mark.root]
 
 
 class DockerRig:

@@ -22,7 +22,7 @@ from shoal_common.aio.clock import SystemClock
 from testkit.netlab import Host, Lab
 from testkit.registry import PASSWORD, USER, serve_registry
 from testkit.waits import WAIT_TIMEOUT
-from testkit.worker_rig import IMAGE, DockerdRig, dockerd, needs_engine, unmount_below
+from testkit.worker_rig import IMAGE, DockerdRig, dockerd, unmount_below
 from worker.engines.discovery import EngineConfig, EngineInSwarmMode, open_engine
 from worker.engines.docker.address import parse_engine_address
 from worker.engines.docker.client import EngineClient
@@ -33,7 +33,7 @@ from worker.engines.launcher import EngineLauncher, EngineMissing
 from worker.engines.lock import EngineInUse
 from worker.interfaces import EngineError, EngineUnavailable, NoSuchImage
 
-pytestmark = [pytest.mark.engine, pytest.mark.root, needs_engine]
+pytestmark = [pytest.mark.engine, pytest.mark.root]
 CLOCK = SystemClock()
 
 

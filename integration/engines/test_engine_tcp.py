@@ -14,7 +14,7 @@ from testkit.assertions import mentions
 from testkit.certificates import Authority
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.commands import CommandFailed
-from testkit.netlab import Engine, engine_skip_reason
+from testkit.netlab import Engine
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak]
@@ -62,8 +62,6 @@ class Machines:
 
 @pytest.fixture(scope="module")
 def machines() -> Iterator[Machines]:
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     folder = Path(tempfile.mkdtemp(prefix="shoal-tcp-"))
     with Cluster(f"tcp{os.getpid()}", folder, network="10.95.0") as cluster:
         yield Machines(cluster, folder)

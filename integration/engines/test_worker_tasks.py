@@ -31,10 +31,10 @@ from shoal_common.api.specs import SECOND, ContainerSpec, HealthConfig, Limits, 
 from shoal_common.api.states import TaskState
 from testkit.engine_conformance import OUT_OF_MEMORY
 from testkit.waits import WAIT_TIMEOUT, wait_until
-from testkit.worker_rig import IMAGE, DockerdRig, dockerd, needs_engine, start_engine
+from testkit.worker_rig import IMAGE, DockerdRig, dockerd, start_engine
 from worker.engines.cgroups import open_usage_reader, parse_cgroup_mounts
 
-pytestmark = [pytest.mark.engine, pytest.mark.root, needs_engine]
+pytestmark = [pytest.mark.engine, pytest.mark.root]
 ROOT = Path(__file__).parents[2]
 
 

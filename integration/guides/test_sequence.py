@@ -27,7 +27,6 @@ from testkit.certificates import self_signed
 from testkit.cluster_rig import REPOSITORY
 from testkit.git_server import Repository, serve_repository
 from testkit.guides import find_cited_blocks
-from testkit.netlab import engine_skip_reason
 from testkit.notification_sink import HTTP_PORT
 from testkit.registry import PASSWORD, REGISTRY, USER
 from testkit.waits import wait_until
@@ -45,8 +44,6 @@ FILL_WAL = "select pg_logical_emit_message(true, chr(120), repeat(chr(120), 1100
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     with ExitStack() as stack:
         yield Site(stack, tmp_path_factory.mktemp("guides"))
 

@@ -19,7 +19,6 @@ from testkit.commands import run
 from testkit.doctor import assert_doctor_is_clean
 from testkit.engine_choice import skip_without_dockerd
 from testkit.forked_daemon import run_forked
-from testkit.netlab import engine_skip_reason
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -37,8 +36,6 @@ class Said(NamedTuple):
 @pytest.fixture(scope="module")
 def pair(archive: Path) -> Iterator[Cluster]:
     """A manager and a worker with a published service."""
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     folder = Path(tempfile.mkdtemp(prefix="shoal-doctor-"))
     with Cluster("doctor", folder, network="10.91.0") as cluster:
         manager = cluster.bring_up(managers=1, workers=1, archive=archive, image=IMAGE)

@@ -15,12 +15,8 @@ import pytest
 from testkit import newest_python
 from testkit.assertions import assert_lines, mentions
 from testkit.cluster_rig import REPOSITORY
-from testkit.netlab import lab_skip_reason
 
-pytestmark = [
-    pytest.mark.root,
-    pytest.mark.skipif(bool(lab_skip_reason()), reason=lab_skip_reason() or "never"),
-]
+pytestmark = [pytest.mark.root]
 
 _PYTHON = """\
 #!/bin/sh

@@ -18,14 +18,10 @@ from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
 from testkit.commands import run
 from testkit.doctor import MACHINE_DEPENDENT_SUBJECTS
 from testkit.drain_rig import PORT, Drill
-from testkit.netlab import IMAGE, engine_skip_reason
+from testkit.netlab import IMAGE
 from testkit.waits import wait_until
 
-pytestmark = [
-    pytest.mark.root,
-    pytest.mark.engine,
-    pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason()),
-]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 WHY = "CAP_NET_ADMIN"
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from shoal_common.kernel.netlink import Netlink
 from shoal_common.kernel.netns import enter_netns
-from testkit.netlab import Host, Lab, lab_skip_reason
+from testkit.netlab import Host, Lab
 from testkit.waits import scale_for_load
 from tests.firewalls.samples import HEALTHY, UFW
 from worker.data_plane.kernel.host_firewall import HostFirewall
@@ -20,7 +20,7 @@ from worker.data_plane.kernel.overlay import Underlay, detect_underlay
 from worker.data_plane.plan.host_firewall import HostTraffic, TaskBridge, analyze_firewall, has_same_rules
 from worker.data_plane.plan.object_names import WIREGUARD_DEVICE
 
-pytestmark = [pytest.mark.root, pytest.mark.skipif(bool(lab_skip_reason()), reason=lab_skip_reason())]
+pytestmark = [pytest.mark.root]
 COMMENT = "für das Büro".encode("latin-1").decode(errors="surrogateescape")
 TABLE = (
     f"add table ip office {{ chain doors {{ type filter hook input priority 0; tcp dport 22 accept "

@@ -15,7 +15,7 @@ from testkit.assertions import mentions
 from testkit.cluster_rig import Daemon
 from testkit.doctor import assert_doctor_is_clean, doctor_problems
 from testkit.multi_site_rig import MultiSiteRig
-from testkit.netlab import IMAGE, engine_skip_reason, run_parallel
+from testkit.netlab import IMAGE, run_parallel
 from testkit.waits import engine_start_lock, scale_for_load, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -27,8 +27,6 @@ WEB = "mkdir /www; hostname >/www/index.html; exec httpd -f -h /www"
 @pytest.fixture(scope="module")
 def places(tmp_path_factory: pytest.TempPathFactory, archive: Path) -> Iterator[MultiSiteRig]:
     """Four hosts in one swarm, each with a task of the service `web`."""
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     if shutil.which("wireguard-go") is None:
         pytest.skip("needs wireguard-go, as not every kernel has WireGuard")
     with MultiSiteRig("far", tmp_path_factory.mktemp("far")) as there:

@@ -13,7 +13,7 @@ import pytest
 
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.commands import CommandFailed
-from testkit.netlab import engine_skip_reason, in_namespace_of
+from testkit.netlab import in_namespace_of
 from testkit.waits import WAIT_TIMEOUT, wait_until
 from worker.data_plane.plan.vip import ENGINE_RESOLVER
 
@@ -24,8 +24,6 @@ IMAGE = "shoal-lab"
 @pytest.fixture(scope="module")
 def swarm(archive: Path) -> Iterator[tuple[Daemon, Daemon]]:
     """A manager and a worker, an attachable network, a service on it."""
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     folder = Path(tempfile.mkdtemp(prefix="shoal-joined-"))
     with Cluster("joined", folder, network="10.92.0") as cluster:
         manager = cluster.bring_up(managers=1, workers=1, archive=archive, image=IMAGE)

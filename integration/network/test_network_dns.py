@@ -21,18 +21,14 @@ import pytest
 
 from shoal_common.aio.supervise import background
 from shoal_common.api.specs import ContainerSpec, DNSConfig
-from testkit.netlab import IMAGE, Host, engine_skip_reason, in_namespace_of
+from testkit.netlab import IMAGE, Host, in_namespace_of
 from testkit.plane_rig import Machines, Rig, network, rig
 from testkit.plane_tasks import Task
 from testkit.waits import WAIT_TIMEOUT, eventually, scale_for_load
 from worker.data_plane.plan.vip import ENGINE_RESOLVER
 from worker.data_plane.plan.zone import DNS_SERVER_PORTS
 
-pytestmark = [
-    pytest.mark.root,
-    pytest.mark.engine,
-    pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason()),
-]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 
 
 @pytest.fixture

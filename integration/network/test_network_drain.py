@@ -8,13 +8,8 @@ from pathlib import Path
 import pytest
 
 from testkit.drain_rig import Drill
-from testkit.netlab import engine_skip_reason
 
-pytestmark = [
-    pytest.mark.root,
-    pytest.mark.engine,
-    pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason()),
-]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 
 
 @pytest.fixture(params=[2, pytest.param(3, marks=pytest.mark.soak)], ids="{} nodes".format)

@@ -14,7 +14,6 @@ import pytest
 
 from shoal_common.api.network.endpoint import OverlayNetwork
 from testkit.assertions import mentions
-from testkit.netlab import engine_skip_reason
 from testkit.packet_capture import PacketCapture, inject_frame
 from testkit.plane_nodes import Node
 from testkit.plane_rig import Machines, Rig, data_key, network, rig
@@ -22,11 +21,7 @@ from testkit.plane_tasks import Task
 from testkit.plane_traffic import connect, fetch_greeting, open_echo_connection
 from testkit.waits import WAIT_TIMEOUT, eventually
 
-pytestmark = [
-    pytest.mark.root,
-    pytest.mark.engine,
-    pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason()),
-]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 
 MARK = b"the-payload-that-nobody-may-read"
 OPEN_MARK = b"the-payload-that-everybody-reads"

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from testkit.memory_networks import MemoryNetworks
-from testkit.netlab import Lab, engine_skip_reason
+from testkit.netlab import Lab
 from worker.engines.docker.address import parse_engine_address
 from worker.engines.docker.client import EngineClient
 from worker.engines.docker.networks import DockerNetworks
@@ -22,7 +22,6 @@ WANTED = BridgeNetwork(
     labels={"shoal.network": "contract"},
     internal=True,
 )
-needs_engine = pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason())
 
 
 @contextmanager
@@ -31,9 +30,7 @@ def networks_of(socket: Path) -> Iterator[DockerNetworks]:
         yield DockerNetworks(link)
 
 
-@pytest.fixture(
-    params=["memory", pytest.param("dockerd", marks=[pytest.mark.root, pytest.mark.engine, needs_engine])]
-)
+@pytest.fixture(params=["memory", pytest.param("dockerd", marks=[pytest.mark.root, pytest.mark.engine])])
 async def networks(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[EngineNetworks]:
     if request.param == "memory":
         yield MemoryNetworks()
@@ -63,7 +60,6 @@ async def test_a_network_is_there_as_wanted_listed_by_its_label_and_gone_when_re
 
 @pytest.mark.root
 @pytest.mark.engine
-@needs_engine
 async def test_dockerd_says_why_it_refuses_and_that_it_is_gone(tmp_path: Path) -> None:
     with Lab("contract") as lab:
         engine = lab.host("one", "10.99.0.1/24").engine(tmp_path / "engine")

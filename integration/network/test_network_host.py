@@ -21,7 +21,6 @@ from testkit.assertions import mentions
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.commands import CommandFailed
 from testkit.engine_choice import skip_without_dockerd
-from testkit.netlab import engine_skip_reason
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -34,8 +33,6 @@ ASK = "printf 'GET /hostname HTTP/1.0\\r\\n\\r\\n' | busybox nc -w 3 {} {} | bus
 @pytest.fixture(scope="module")
 def pair(archive: Path) -> Iterator[Cluster]:
     """A manager and a worker in 10.0.0.0/24, the first subnet of the address pool."""
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     folder = Path(tempfile.mkdtemp(prefix="shoal-host-"))
     with Cluster("host", folder, network="10.0.0") as cluster:
         manager = cluster.bring_up(managers=1, workers=1, archive=archive, image=IMAGE, pools=["10.0.0.0/8"])

@@ -11,17 +11,13 @@ from pathlib import Path
 import pytest
 
 from shoal_common.api.specs import PortConfig
-from testkit.netlab import Host, engine_skip_reason
+from testkit.netlab import Host
 from testkit.plane_rig import Machines, Rig, network, rig
 from testkit.plane_tasks import Task
 from testkit.plane_traffic import PORT, connect, fetch_greeting, packets_until_refused
 from testkit.waits import WAIT_TIMEOUT
 
-pytestmark = [
-    pytest.mark.root,
-    pytest.mark.engine,
-    pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason()),
-]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 
 PUBLISHED = 8080
 CLIENT = "10.99.0.9"

@@ -12,17 +12,13 @@ from pathlib import Path
 import pytest
 
 from shoal_common.api.specs import PortConfig
-from testkit.netlab import Host, engine_skip_reason
+from testkit.netlab import Host
 from testkit.plane_rig import Machines, Rig, ipv6_of_host, network, rig
 from testkit.plane_tasks import Task
 from testkit.plane_traffic import PORT, EnterNamespace, fetch_greeting
 from testkit.waits import WAIT_TIMEOUT
 
-pytestmark = [
-    pytest.mark.root,
-    pytest.mark.engine,
-    pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason()),
-]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 
 WEB = PortConfig(protocol="tcp", published_port=8080, target_port=PORT, publish_mode="ingress")
 UNLIKELY = 45.1

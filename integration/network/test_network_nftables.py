@@ -12,7 +12,6 @@ import pytest
 from shoal_common.aio.supervise import background, wait_first
 from shoal_common.api.specs import PortConfig
 from testkit.docker_tables import TABLE, docker_table
-from testkit.netlab import engine_skip_reason
 from testkit.plane_nodes import Node
 from testkit.plane_rig import Machines, Rig, network, rig
 from testkit.plane_traffic import PORT, fetch_greeting
@@ -24,11 +23,7 @@ from worker.engines.docker.address import parse_engine_address
 from worker.engines.docker.client import EngineClient
 from worker.engines.docker.networks import DockerNetworks
 
-pytestmark = [
-    pytest.mark.root,
-    pytest.mark.engine,
-    pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason()),
-]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 
 
 @pytest.fixture

@@ -12,17 +12,13 @@ import pytest
 from shoal_common.aio.supervise import background
 from shoal_common.api.specs import PortConfig
 from testkit.assertions import mentions
-from testkit.netlab import Host, engine_skip_reason
+from testkit.netlab import Host
 from testkit.plane_rig import Machines, Rig, network, rig
 from testkit.plane_tasks import Task
 from testkit.plane_traffic import PORT, Echo, Sender, connect, fetch_greeting, packets_until_refused
 from testkit.waits import WAIT_TIMEOUT
 
-pytestmark = [
-    pytest.mark.root,
-    pytest.mark.engine,
-    pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason()),
-]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 
 WEB = PortConfig(protocol="tcp", published_port=8080, target_port=PORT, publish_mode="ingress")
 UDP = PortConfig(protocol="udp", published_port=5300, target_port=5300, publish_mode="ingress")

@@ -15,7 +15,7 @@ import pytest
 from shoal_common.aio.supervise import background
 from shoal_common.api.reports import LOST_ADDRESS_PREFIX
 from shoal_common.api.specs import PortConfig
-from testkit.netlab import Host, engine_skip_reason
+from testkit.netlab import Host
 from testkit.plane_nodes import Node
 from testkit.plane_rig import Machines, Rig, network, rig
 from testkit.plane_tasks import Task, inspect_container
@@ -23,11 +23,7 @@ from testkit.plane_traffic import PORT, connect, fetch_greeting, open_echo_conne
 from testkit.waits import WAIT_TIMEOUT, eventually, scale_for_load
 from worker.data_plane.plan.host_firewall import ENGINE_RULES_FLUSHED
 
-pytestmark = [
-    pytest.mark.root,
-    pytest.mark.engine,
-    pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason()),
-]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 
 PUBLISHED = 8080
 WEB = PortConfig(protocol="tcp", published_port=PUBLISHED, target_port=PORT, publish_mode="ingress")

@@ -6,15 +6,10 @@ import socket
 import pytest
 from msgspec.structs import replace
 
-from testkit.netlab import engine_skip_reason
 from testkit.plane_rig import network, rig
 from testkit.plane_traffic import PORT, fetch_greeting
 
-pytestmark = [
-    pytest.mark.root,
-    pytest.mark.engine,
-    pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason()),
-]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 
 
 @pytest.mark.parametrize(

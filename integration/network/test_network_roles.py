@@ -12,18 +12,13 @@ from msgspec.structs import replace
 from shoal_common.aio.supervise import background
 from shoal_common.api.services.roles import PRIMARY, REPLICA
 from shoal_common.api.specs import PortConfig
-from testkit.netlab import engine_skip_reason
 from testkit.plane_rig import Machines, Rig, network, rig
 from testkit.plane_tasks import Task
 from testkit.plane_traffic import PORT, connect, fetch_greeting
 from testkit.waits import WAIT_TIMEOUT
 from worker.data_plane.userspace.pump import reset_on_close
 
-pytestmark = [
-    pytest.mark.root,
-    pytest.mark.engine,
-    pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason()),
-]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 
 PUBLISHED = 8080
 WRITE_PORT = PortConfig(protocol="tcp", published_port=PUBLISHED, target_port=PORT, publish_mode="ingress")

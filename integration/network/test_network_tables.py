@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from testkit.netlab import Host, Lab, lab_skip_reason
+from testkit.netlab import Host, Lab
 from testkit.plane_traffic import count_retransmissions
 from testkit.waits import WAIT_TIMEOUT
 from worker.data_plane.kernel.overlay import disable_bridge_ipv6
@@ -27,7 +27,7 @@ from worker.data_plane.plan.published_ports import (
 from worker.data_plane.plan.tables import Table
 from worker.data_plane.plan.vip import VipBackends, build_vip_table, build_vip_translation
 
-pytestmark = [pytest.mark.root, pytest.mark.skipif(bool(lab_skip_reason()), reason=lab_skip_reason())]
+pytestmark = [pytest.mark.root]
 
 DURATIONS = pytest.mark.parametrize("seconds", [1.0, pytest.param(3.0, marks=pytest.mark.soak)])
 """With rules that overlook this, a connection misses within half a second, on two processors."""

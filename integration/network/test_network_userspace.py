@@ -18,18 +18,14 @@ from shoal_common.aio.supervise import background
 from shoal_common.api.network.endpoint import CLIENT_IP
 from shoal_common.api.specs import PortConfig
 from testkit.assertions import mentions
-from testkit.netlab import Host, engine_skip_reason
+from testkit.netlab import Host
 from testkit.plane_rig import Machines, Rig, network, rig
 from testkit.plane_tasks import Task
 from testkit.plane_traffic import PORT, connect, fetch_greeting
 from testkit.waits import WAIT_TIMEOUT, eventually
 from worker.interfaces import SandboxError
 
-pytestmark = [
-    pytest.mark.root,
-    pytest.mark.engine,
-    pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason()),
-]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 
 PUBLISHED = 8080
 WEB = PortConfig(protocol="tcp", published_port=PUBLISHED, target_port=PORT, publish_mode="ingress")

@@ -15,7 +15,7 @@ import pytest
 
 from shoal_common.api.network.endpoint import EndpointUpdate
 from shoal_common.api.specs import NetworkAttachmentConfig, PortConfig, TaskSpec
-from testkit.netlab import Host, engine_skip_reason
+from testkit.netlab import Host
 from testkit.plane_rig import INGRESS_SUBNET, Machines, Rig, network, rig
 from testkit.plane_tasks import Task
 from testkit.plane_traffic import (
@@ -29,11 +29,7 @@ from testkit.plane_traffic import (
 from testkit.waits import WAIT_TIMEOUT
 from worker.interfaces import EngineNetwork, SandboxError
 
-pytestmark = [
-    pytest.mark.root,
-    pytest.mark.engine,
-    pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason()),
-]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 
 PUBLISHED = 8080
 WEB = PortConfig(protocol="tcp", published_port=PUBLISHED, target_port=PORT, publish_mode="ingress")

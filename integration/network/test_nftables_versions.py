@@ -21,7 +21,6 @@ from msgspec.structs import replace
 from node_agent.process.memory import trim_heap
 from shoal_common.api.network.addresses import derive_ipv6
 from shoal_common.kernel.netns import enter_new_netns
-from testkit.netlab import lab_skip_reason
 from testkit.plane_histories import NODE_ID, generate_history
 from testkit.plane_oracle import list_kernel_elements, list_planned_elements
 from worker.data_plane.kernel.elements import NFNL_SUBSYS_NFTABLES
@@ -49,7 +48,7 @@ from worker.data_plane.plan.vip import VipBackends, build_vip_table, build_vip_t
 from worker.engines.containerd.network_plan import HostPort, render_nft_rules
 from worker.interfaces import BridgeNetwork
 
-pytestmark = [pytest.mark.root, pytest.mark.skipif(bool(lab_skip_reason()), reason=lab_skip_reason())]
+pytestmark = [pytest.mark.root]
 UNPACKED = Path(__file__).parents[2] / ".engines"
 PORT, TARGET = 8000, 80
 NODE, VIP = "10.97.0.1", "10.97.0.100"

@@ -11,7 +11,7 @@ import pytest
 from testkit.cluster_rig import Daemon
 from testkit.doctor import assert_doctor_is_clean
 from testkit.multi_site_rig import MultiSiteRig
-from testkit.netlab import engine_skip_reason, run_parallel
+from testkit.netlab import run_parallel
 from testkit.waits import engine_start_lock, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -20,8 +20,6 @@ pytestmark = [pytest.mark.root, pytest.mark.engine]
 @pytest.fixture
 def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Daemon, Daemon]]:
     """A manager and a worker in a swarm with a tunnel."""
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     if shutil.which("wireguard-go") is None:
         pytest.skip("needs wireguard-go, as not every kernel has WireGuard")
     with MultiSiteRig("move", tmp_path_factory.mktemp("move")) as there:

@@ -6,7 +6,7 @@ import pytest
 
 from testkit.cluster_rig import Daemon
 from testkit.multi_site_rig import MultiSiteRig
-from testkit.netlab import engine_skip_reason, run_parallel
+from testkit.netlab import run_parallel
 from testkit.waits import engine_start_lock, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -15,8 +15,6 @@ pytestmark = [pytest.mark.root, pytest.mark.engine]
 @pytest.fixture
 def hosts(tmp_path_factory):
     """Three managers, and a host that is in no swarm."""
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     if shutil.which("wireguard-go") is None:
         pytest.skip("needs wireguard-go, as not every kernel has WireGuard")
     with MultiSiteRig("back", tmp_path_factory.mktemp("back")) as sites:

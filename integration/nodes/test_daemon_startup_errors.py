@@ -15,7 +15,7 @@ import pytest
 from testkit.assertions import fails_with, mentions
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
 from testkit.forked_daemon import run_forked
-from testkit.netlab import Engine, Host, engine_skip_reason
+from testkit.netlab import Engine, Host
 from testkit.waits import WAIT_TIMEOUT, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -40,8 +40,6 @@ class Machine:
 
 @pytest.fixture(scope="module")
 def machine() -> Iterator[Machine]:
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     folder = Path(tempfile.mkdtemp(prefix="shoal-refusals-"))
     with Cluster(f"refusals{os.getpid()}", folder, network="10.96.0") as cluster:
         yield Machine(cluster.lab.host("one", "10.96.0.1/24"), folder)

@@ -10,7 +10,6 @@ from testkit.commands import run
 from testkit.engine_choice import skip_without_dockerd
 from testkit.forked_cli import shoal
 from testkit.images import FOREVER
-from testkit.netlab import engine_skip_reason
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak]
@@ -20,8 +19,6 @@ ON_W1 = ("--constraint", "node.hostname==w1")
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory, archive: Path) -> Iterator[Cluster]:
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     with Cluster("disks", tmp_path_factory.mktemp("disks"), network="10.98.49") as running:
         running.bring_up(managers=1, workers=1, archive=archive).set_heartbeat("10s")
         yield running

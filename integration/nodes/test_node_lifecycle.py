@@ -23,7 +23,6 @@ from testkit.cluster_rig import Cluster, Daemon
 from testkit.commands import CommandFailed
 from testkit.host_state import containers, find_leftovers
 from testkit.images import FOREVER
-from testkit.netlab import engine_skip_reason
 from testkit.waits import WAIT_TIMEOUT, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -33,8 +32,6 @@ NOWHERE = "SWMTKN-1-3pu6hszjas19xyp7ghgosyx9k8atbfcr8p2is99znpy26u2lkl-1awxwuwd3
 
 @pytest.fixture(scope="module")
 def cluster(archive: Path) -> Iterator[Cluster]:
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     folder = Path(tempfile.mkdtemp(prefix="shoal-life-"))
     with Cluster("life", folder, network="10.97.1") as running:
         for daemon in [running.add(name).start(wait=False) for name in ("one", "two")]:

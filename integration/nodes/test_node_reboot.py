@@ -18,16 +18,10 @@ from integration.chaos.machines import MachineCluster
 from integration.faults.rig import IMAGE, create, nodes, reachable
 from testkit.assertions import fails_with, mentions
 from testkit.commands import run
-from testkit.netlab import engine_skip_reason
 from testkit.traffic import Traffic
 from testkit.waits import wait_until
 
-pytestmark = [
-    pytest.mark.soak,
-    pytest.mark.root,
-    pytest.mark.engine,
-    pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason() or "never"),
-]
+pytestmark = [pytest.mark.soak, pytest.mark.root, pytest.mark.engine]
 SERVER = ("sh", "-c", "hostname >/index.html; httpd -f -p 8000 -h / & trap exit TERM; wait")
 DATABASE = ("sh", "-c", "echo start >>/data/log; trap 'echo stop >>/data/log; exit' TERM; sleep 9999 & wait")
 

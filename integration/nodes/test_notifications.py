@@ -17,7 +17,6 @@ import pytest
 from manager.load.utilization_history import SECONDS_PER_HOUR, CapacityResource, PeakAccumulator
 from testkit.assertions import mentions
 from testkit.cluster_rig import REPOSITORY, Cluster
-from testkit.netlab import engine_skip_reason
 from testkit.notification_sink import HTTP_PORT, SMTP_PORT
 from testkit.waits import wait_until
 
@@ -29,8 +28,6 @@ TITLE = "stuck.1 is pending"
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
     """Three managers."""
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     folder = Path(tempfile.mkdtemp(prefix="shoal-notify-"))
     with Cluster("notify", folder, network="10.88.0") as running:
         running.bring_up(managers=3, workers=0)

@@ -14,7 +14,6 @@ from testkit.assertions import mentions
 from testkit.cluster_rig import REPOSITORY, Cluster
 from testkit.commands import CommandFailed
 from testkit.git_server import Repository, serve_repository
-from testkit.netlab import engine_skip_reason
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -59,8 +58,6 @@ def import_store_image(cluster, archive):
 
 @contextmanager
 def start_cluster(archive, source):
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     directory = Path(tempfile.mkdtemp(prefix="shoal-replicas-"))
     tag = "replicas" if source == REPOSITORY else "old-replicas"
     with Cluster(tag, directory, network="10.77.0", source=source) as cluster:

@@ -35,7 +35,7 @@ from testkit.external_ca import make_ca
 from testkit.forked_daemon import run_forked
 from testkit.host_state import TaskContainer, containers
 from testkit.images import FOREVER
-from testkit.netlab import engine_skip_reason, run_parallel
+from testkit.netlab import run_parallel
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -48,8 +48,6 @@ LOCKED = "Swarm is encrypted and needs to be unlocked before it can be used."
 
 @pytest.fixture(scope="module")
 def cluster(archive: Path) -> Iterator[Cluster]:
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     folder = Path(tempfile.mkdtemp(prefix="shoal-recovery-"))
     with Cluster("recovery", folder, network="10.94.0") as running:
         first = running.bring_up(managers=3, workers=1, archive=archive, image=IMAGE)

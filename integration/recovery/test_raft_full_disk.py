@@ -125,8 +125,6 @@ print(json.dumps({"said": said}))
 
 def told(story: str, tmp_path: Path, *, disk: str) -> dict[str, Any]:
     """What it prints at its end; `disk`: options of its file system."""
-    if os.geteuid() != 0:
-        pytest.skip("needs root: it mounts a small file system in a namespace of its own")
     mount = f'mount -t tmpfs -o {disk} none "{tmp_path}" && exec "$0" -c "$1" "{tmp_path}"'
     played = subprocess.run(
         ["unshare", "--mount", "sh", "-c", mount, sys.executable, BEGINNING + story],

@@ -3,7 +3,6 @@ follows once the disk works again.
 """
 
 import asyncio
-import os
 import subprocess
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -55,8 +54,6 @@ def frozen(at: Path) -> Iterator[None]:
 @pytest.fixture
 async def three(tmp_path: Path) -> AsyncIterator[MemberGroup]:
     """Each on a disk of its own."""
-    if os.geteuid() != 0:
-        pytest.skip("needs root: it mounts and freezes file systems")
     disks = [own_disk(tmp_path / f"{name}.img", tmp_path / name) for name in ("m1", "m2", "m3")]
     with disks[0], disks[1], disks[2]:
         async with members(tmp_path, link="grpc", count=3, snapshot_entries=300) as group:

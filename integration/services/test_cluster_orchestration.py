@@ -17,7 +17,6 @@ from testkit import api_client
 from testkit.assertions import mentions
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.commands import CommandFailed, run
-from testkit.netlab import engine_skip_reason
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -30,8 +29,6 @@ OWN = ("--node-generic-resource", "card=c1")
 
 @pytest.fixture(scope="module")
 def cluster(archive: Path) -> Iterator[Cluster]:
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     folder = Path(tempfile.mkdtemp(prefix="shoal-orchestration-"))
     with Cluster("orchestration", folder, network="10.94.0") as running:
         first = running.bring_up(*OWN, managers=1, workers=2, archive=archive, image=IMAGE)

@@ -8,15 +8,10 @@ import pytest
 
 from testkit.cluster_rig import Cluster
 from testkit.engine_choice import VARIABLE
-from testkit.netlab import IMAGE, engine_skip_reason
+from testkit.netlab import IMAGE
 from testkit.waits import wait_until
 
-pytestmark = [
-    pytest.mark.root,
-    pytest.mark.engine,
-    pytest.mark.soak,
-    pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason()),
-]
+pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak]
 
 SERVER = (
     "trap exit TERM; mkdir /www; echo $TASK $(ip -4 -o addr show eth0 | awk '{print $4}') > /www/index.html; "

@@ -12,7 +12,6 @@ import pytest
 
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.commands import CommandFailed
-from testkit.netlab import engine_skip_reason
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak, pytest.mark.usefixtures("tidy")]
@@ -29,8 +28,6 @@ FULL = "No space left on device"
 
 @pytest.fixture(scope="module")
 def cluster(archive: Path) -> Iterator[Cluster]:
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     folder = Path(tempfile.mkdtemp(prefix="shoal-full-"))
     with Cluster("full", folder, network="10.96.0") as running:
         running.bring_up(managers=1, workers=2, archive=archive).set_heartbeat("10s")

@@ -18,7 +18,6 @@ from shoal_common.api.features import FEATURE_LEVEL
 from testkit.cluster_rig import REPOSITORY, Cluster
 from testkit.command_tree import iter_commands
 from testkit.commands import run
-from testkit.netlab import engine_skip_reason
 from testkit.restic_repository import make_repository
 from testkit.waits import wait_until
 
@@ -87,8 +86,6 @@ class Site:
 
 @pytest.fixture(scope="module")
 def site(archive):
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     with tempfile.TemporaryDirectory(prefix="cv-") as name:
         root = Path(name)
         source = extract_commit(RELEASE, root / "old")

@@ -17,7 +17,6 @@ from testkit.api_client import RequestFailed, send_request
 from testkit.assertions import fails_with, mentions
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.invariants import assert_cluster_invariants
-from testkit.netlab import engine_skip_reason
 from testkit.recording_clients import Clients
 from testkit.waits import scale_for_load, wait_until
 
@@ -31,8 +30,6 @@ NEW_COMMAND = ("run", "--rm", "--network", "attach", IMAGE, "true")
 @pytest.fixture
 def cluster(archive: Path) -> Iterator[Cluster]:
     """Three managers of the older version."""
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     folder = Path(tempfile.mkdtemp(prefix="shoal-upgrade-"))
     with Cluster("upgrade", folder, network="10.92.0") as made:
         first = made.bring_up(*OLD, managers=3, workers=0, archive=archive, image=IMAGE)

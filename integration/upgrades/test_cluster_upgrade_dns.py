@@ -16,15 +16,9 @@ from integration.faults.rig import IMAGE, create
 from integration.upgrades.test_cluster_upgrade_from import extract_commit
 from shoal_common.kernel.netns import enter_netns, get_netns_path
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
-from testkit.netlab import engine_skip_reason
 from testkit.waits import wait_until
 
-pytestmark = [
-    pytest.mark.soak,
-    pytest.mark.root,
-    pytest.mark.engine,
-    pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason() or "never"),
-]
+pytestmark = [pytest.mark.soak, pytest.mark.root, pytest.mark.engine]
 RELEASE_COMMIT = "639618d"
 UPSTREAM_DELAY, STUB_TIMEOUT = 0.3, 5.0
 

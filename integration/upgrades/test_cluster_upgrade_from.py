@@ -18,7 +18,6 @@ from testkit.api_client import send_request
 from testkit.assertions import fails_with
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon, start_all
 from testkit.commands import CommandFailed
-from testkit.netlab import engine_skip_reason
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak]
@@ -117,8 +116,6 @@ def old_source(old: Old, tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def cluster(old_source: Path, archive: Path) -> Iterator[Cluster]:
     """Three managers that run the old code."""
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     folder = Path(tempfile.mkdtemp(prefix="shoal-upgrade-from-"))
     with Cluster("upgrade-from", folder, network="10.91.0", source=old_source) as made:
         first = made.bring_up(managers=3, workers=0, archive=archive, image=IMAGE)

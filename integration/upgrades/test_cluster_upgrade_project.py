@@ -14,7 +14,6 @@ from integration.upgrades.test_cluster_upgrade import level
 from integration.upgrades.test_cluster_upgrade_from import extract_commit
 from shoal_common.api.features import FEATURE_LEVEL
 from testkit.cluster_rig import REPOSITORY, Cluster
-from testkit.netlab import engine_skip_reason
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak]
@@ -22,8 +21,6 @@ pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak]
 
 @pytest.fixture
 def node(tmp_path, archive):
-    if reason := engine_skip_reason():
-        pytest.skip(reason)
     source = extract_commit("caf11fb", tmp_path / "old")
     with (
         tempfile.TemporaryDirectory(prefix="up-") as name,

@@ -18,16 +18,10 @@ from integration.upgrades.test_cluster_upgrade_from import extract_commit
 from shoal_common.api.features import FEATURE_LEVEL
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
 from testkit.commands import run
-from testkit.netlab import engine_skip_reason
 from testkit.traffic import HOST_NAME, Traffic
 from testkit.waits import wait_until
 
-pytestmark = [
-    pytest.mark.soak,
-    pytest.mark.root,
-    pytest.mark.engine,
-    pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason() or "never"),
-]
+pytestmark = [pytest.mark.soak, pytest.mark.root, pytest.mark.engine]
 OLD_COMMIT = os.environ.get("SHOAL_UPGRADE_FROM", "8244fef")
 SERVER = ("sh", "-c", "hostname >/index.html; exec httpd -f -p 8000 -h /")
 CLIENT = (

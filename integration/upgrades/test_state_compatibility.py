@@ -13,14 +13,10 @@ import pytest
 from integration.state_sample import unpack
 from testkit.cluster_rig import REPOSITORY, Cluster
 from testkit.host_state import containers
-from testkit.netlab import engine_skip_reason, run_parallel
+from testkit.netlab import run_parallel
 from testkit.waits import engine_start_lock, wait_until
 
-pytestmark = [
-    pytest.mark.root,
-    pytest.mark.engine,
-    pytest.mark.skipif(bool(engine_skip_reason()), reason=engine_skip_reason()),
-]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 NODES = ("m1", "m2", "m3", "w1")
 SAMPLES = [
     pytest.param(

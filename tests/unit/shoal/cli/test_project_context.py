@@ -235,7 +235,7 @@ def test_redirected_command_names_the_context_and_the_file(shoal, tmp_path, caps
     assert "Using" not in shoal("service ls")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file to another user")
+@pytest.mark.root
 @pytest.mark.parametrize("name", ["prod", "'${A:-prod}'"])
 def test_another_users_file_in_a_parent_directory_is_not_obeyed(shoal, monkeypatch, name):
     write({"compose.yaml": f"x-shoal: {{context: {name}}}"})

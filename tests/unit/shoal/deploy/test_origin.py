@@ -53,7 +53,7 @@ def test_only_the_user_is_known_without_a_commit(checkout, monkeypatch):
     assert read_origin(str(checkout)) == Origin(user="ann")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory to another user")
+@pytest.mark.root
 def test_another_users_checkout_runs_none_of_its_commands(checkout, tmp_path_factory):
     (checkout / ".gitattributes").write_text("* filter=mark")
     head, marker = commit(checkout, "Add search"), tmp_path_factory.mktemp("outside") / "ran"

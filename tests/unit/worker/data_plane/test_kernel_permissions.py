@@ -1,8 +1,6 @@
 """Whether the kernel may be programmed, and does what it must, asked once."""
 
 import json
-import os
-import shutil
 import subprocess
 import sys
 from contextlib import closing
@@ -45,9 +43,6 @@ def test_the_effective_capabilities_count(status: str, missing: list[str]) -> No
 
 
 TRY = "import json; from worker.data_plane.kernel.probes import probe_kernel_features as probe; print(json.dumps(probe()))"
-ROOT = pytest.mark.skipif(
-    os.geteuid() != 0 or shutil.which("setpriv") is None, reason="needs root and setpriv"
-)
 
 
 def lacking_without(capability: str) -> dict[str, str]:
@@ -59,7 +54,6 @@ def lacking_without(capability: str) -> dict[str, str]:
 
 
 @pytest.mark.root
-@ROOT
 def test_each_probe_fails_where_the_kernel_refuses_what_it_tries() -> None:
     assert lacking_without("net_admin").keys() == {
         "nftables",
@@ -72,7 +66,6 @@ def test_each_probe_fails_where_the_kernel_refuses_what_it_tries() -> None:
 
 
 @pytest.mark.root
-@ROOT
 @pytest.mark.parametrize(
     ("rule", "reason"),
     [
@@ -91,7 +84,6 @@ def test_the_rule_that_is_refused_is_named_and_whether_nftables_is_too_old(rule:
 
 
 @pytest.mark.root
-@ROOT
 def test_with_all_rights_nothing_stands_against_the_kernels_plane() -> None:
     if missing := find_missing_capabilities(Path("/proc/self/status").read_text()):
         pytest.skip(f"needs {missing}")

@@ -48,7 +48,7 @@ def test_each_becomes_a_read_only_file_with_its_mode(tmp_path: Path) -> None:
     assert (Path(config).read_bytes(), Path(config).stat().st_mode & 0o777) == (b"a=1", 0o555)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="gives files away")
+@pytest.mark.root
 def test_owners_are_those_that_the_container_sees(tmp_path: Path) -> None:
     """With dockerd's `userns-remap`: seen on 20.10 and 28.5, where a file of the host's root belongs to
     nobody.

@@ -198,7 +198,7 @@ def test_another_nodes_copy_replaces_the_last_one_as_a_whole(volume: Path) -> No
     pytest.fail("it never ended")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="trusted attributes require root")
+@pytest.mark.root
 def test_project_files_are_uploaded_again_after_a_dump_has_emptied_their_volume(tmp_path):
     site = Site(tmp_path)
     site.up({"init.sql": "1", "conf/a": "2"})

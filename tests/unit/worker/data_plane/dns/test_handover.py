@@ -72,7 +72,6 @@ async def wait_for_exit(pid: int) -> None:
 
 
 @pytest.mark.root
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 async def test_server_answers_until_a_successor_works(tmp_path):
     old = build_client(tmp_path, _build="old")
     broken, new = build_client(tmp_path, _module="missing"), build_client(tmp_path)
@@ -94,7 +93,6 @@ async def test_server_answers_until_a_successor_works(tmp_path):
 
 
 @pytest.mark.root
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 @pytest.mark.parametrize("restarts", [True, False])
 async def test_predecessor_does_not_outlive_a_killed_successor(tmp_path, restarts):
     old, new = build_client(tmp_path, _build="old"), build_client(tmp_path)

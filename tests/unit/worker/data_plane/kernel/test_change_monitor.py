@@ -3,7 +3,6 @@ gone.
 """
 
 import json
-import os
 import struct
 import subprocess
 from contextlib import closing
@@ -56,7 +55,6 @@ def run(*command: str) -> str:
 
 
 @pytest.mark.root
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 async def test_our_own_transactions_are_known_and_what_others_do_is_not_taken_for_one() -> None:
     """Not by the number of a process: the kernel says the one that counts outside of all containers."""
     with enter_new_netns():
@@ -119,7 +117,6 @@ def test_interfaces_that_go_are_named_and_those_that_come_are_not() -> None:
 
 
 @pytest.mark.root
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 async def test_ignored_sender_hides_only_its_own_transactions() -> None:
     def build_table(backend: str):
         return build_vip_table({"10.0.1.9": build_vip_translation("10.0.1.9", VipBackends(ready=(backend,)))})

@@ -1,6 +1,5 @@
 """A recheck repairs any damage in a real kernel, and neither reloads nor reads back what is intact."""
 
-import os
 import socket
 import subprocess
 from collections.abc import Iterator
@@ -30,7 +29,7 @@ from worker.data_plane.plan.routing_rules import PRIORITIES
 from worker.data_plane.plan.tables import Chain, NftSet, Table
 from worker.data_plane.plan.vip import VipBackends, build_vip_table, build_vip_translation
 
-pytestmark = [pytest.mark.root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = pytest.mark.root
 
 
 def run(script: str) -> str:
