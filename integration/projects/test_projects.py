@@ -90,6 +90,32 @@ def test_a_project_lives_as_on_one_host(shop: Path, shoal: Shoal) -> None:
     assert shoal("exec", "web", "cat", "/data/file") == "kept"
 
 
+def test_service_starts_again_after_its_dependency_has_finished(shop: Path, shoal: Shoal) -> None:
+    shop.write_text("""
+    name: pshop
+    services:
+      setup: {image: shoal-lab, command: "true"}
+      web:
+        image: shoal-lab
+        command: sh -c 'echo up >>/data/starts; until rm /data/crash; do sleep 0.2; done; exit 1'
+        stop_grace_period: 0s
+        restart: always
+        volumes: ["data:/data"]
+        depends_on: [setup]
+    volumes: {data: {}}
+    """)
+
+    def count_starts() -> int:
+        return len(shoal("exec", "web", "cat", "/data/starts").split())
+
+    shoal("up", "-d")
+    wait_until(lambda: shoal("ps", "--services").split() == ["web"], what="setup has finished")
+    shoal("restart", "web")
+    wait_until(lambda: count_starts() == 2, what="web has restarted")
+    shoal("run", "--rm", "web", "touch", "/data/crash")
+    wait_until(lambda: count_starts() == 3, what="web has restarted after its crash")
+
+
 def test_host_port_answers_on_every_node_while_its_container_port_changes(
     cluster: Cluster, manager: Daemon, shop: Path, shoal: Shoal
 ) -> None:

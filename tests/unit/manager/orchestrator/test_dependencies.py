@@ -10,6 +10,7 @@ from shoal_common.api.changes import Put
 from shoal_common.api.features import START_REPORTS
 from shoal_common.api.objects import JobStatus, Stack
 from shoal_common.api.reports import ContainerStatus
+from shoal_common.api.services.exit_reasons import HOST_SHUTDOWN, START_FAILED
 from shoal_common.api.services.extensions import Dependency, Extensions
 from shoal_common.api.specs import STACK_LABEL, ReplicatedJobMode, RestartPolicy, ServiceMode, StackSpec
 from shoal_common.api.states import Availability, NodeState, TaskState
@@ -324,3 +325,54 @@ def test_a_project_replaces_a_dependent_after_its_dependency(world, make_web) ->
     world.wait(30)
     (new,) = world.running()
     assert new.id != old.id
+
+
+# -- dependencies that have exited ---------------------------------------------------------------------------
+@pytest.mark.parametrize("state", [TaskState.COMPLETE, TaskState.FAILED])
+@pytest.mark.parametrize("restart", ["none", "any"])
+def test_exited_dependency_has_started(world, make_web, state, restart) -> None:
+    world.create(make_web(name="setup", restart_policy=RestartPolicy(condition=restart)), "s2")
+    world.settle()
+    world.report(world.running("s2")[0].id, state)
+    world.settle()
+    world.create(make_web(), extensions=after("setup"))
+    world.create(make_web(name="app"), "s3", extensions=after("setup:service_healthy"))
+    world.settle()
+    assert [len(world.running(service)) for service in ("s1", "s2", "s3")] == [1, 0, 0]
+
+
+@pytest.mark.parametrize("state", [TaskState.COMPLETE, TaskState.FAILED])
+@pytest.mark.parametrize("condition", ["service_started", "service_healthy"])
+def test_finished_dependency_does_not_block_restarts(world, make_web, at_once, state, condition) -> None:
+    world.create(make_web(name="setup", restart_policy=RestartPolicy(condition="none")), "s2")
+    world.create(make_web(restart_policy=at_once), extensions=after(f"setup:{condition}"))
+    world.settle()
+    world.report(world.running("s2")[0].id, state)
+    world.settle()
+    world.report(world.running()[0].id, TaskState.FAILED)
+    world.settle()
+    assert len(world.running()) == 1
+
+
+@pytest.mark.parametrize("err", [START_FAILED + "no such file", HOST_SHUTDOWN])
+def test_dependency_that_did_not_exit_by_itself_is_awaited(world, make_web, err) -> None:
+    world.script = _runs
+    world.create(make_web(name="db", restart_policy=RestartPolicy(condition="none")), "s2")
+    world.create(make_web(), extensions=after("db"))
+    world.settle()
+    world.report(world.tasks("s2")[0].id, TaskState.FAILED, err=err)
+    world.settle()
+    assert world.running() == []
+
+
+def test_new_version_of_finished_dependency_is_awaited(world, make_web) -> None:
+    once = RestartPolicy(condition="none")
+    world.create(make_web(name="setup", restart_policy=once), "s2")
+    world.settle()
+    world.report(world.running("s2")[0].id, TaskState.COMPLETE)
+    world.settle()
+    world.script = _runs
+    world.update(make_web(name="setup", image="setup:2", restart_policy=once), "s2")
+    world.create(make_web(), extensions=after("setup"))
+    world.settle()
+    assert world.running() == []

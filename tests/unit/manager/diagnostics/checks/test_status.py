@@ -1012,7 +1012,9 @@ def test_a_replica_that_waits_for_an_unschedulable_dependency_is_reported(is_glo
     world = World()
     world.create(web(name="db", placement=Placement(constraints=("node.id==n1",))), "s2")
     spec = replace(web(), mode=EVERYWHERE) if is_global else web(replicas=3)
-    world.create(spec, extensions=Extensions(depends_on=(Dependency(service="db"),)))
+    world.create(
+        spec, extensions=Extensions(depends_on=(Dependency(service="db", condition="service_healthy"),))
+    )
     world.settle()
     world.change_node("n1", availability=Availability.PAUSE)
     world.report(world.tasks("s2")[0].id, TaskState.FAILED)
