@@ -247,14 +247,14 @@ class Daemon:
             process.kill()  # `docker attach` ignores SIGTERM
             process.wait()
 
-    def enter(self, command: str, *arguments: str) -> None:
-        """Run `docker swarm init` or `docker swarm join`.
+    def enter(self, command: str, *arguments: str, cli: Callable[..., str] | None = None) -> None:
+        """Run `swarm init` or `swarm join`, by default with the Docker CLI.
 
         On a loaded machine the command can time out while the operation continues in the background. In that
         case, wait for the node to become active.
         """
         try:
-            self.docker("swarm", command, *arguments)
+            (cli or self.docker)("swarm", command, *arguments)
         except CommandFailed as error:
             if _BACKGROUND_MESSAGE not in error.output:
                 raise
@@ -488,6 +488,23 @@ class Cluster:
             AdvertiseAddr=daemon.address,
             RemoteAddrs=[f"{manager.address}:2377"],
         )
+
+    def init_by_cli(self, daemon: Daemon, *flags: str) -> None:
+        """Run `shoal swarm init`."""
+        daemon.enter("init", *self._address_flags(daemon), *flags, cli=daemon.shoal)
+
+    def join_by_cli(self, daemon: Daemon, manager: Daemon, role: str) -> None:
+        """Run the command that `shoal swarm join-token` prints."""
+        token, address = manager.shoal("swarm", "join-token", role).partition("--token")[2].split()[:2]
+        daemon.enter("join", *self._address_flags(daemon), "--token", token, address, cli=daemon.shoal)
+
+    def _address_flags(self, daemon: Daemon) -> tuple[str, ...]:
+        return ("--advertise-addr", daemon.address)
+
+    def lose(self, daemon: Daemon) -> None:
+        """Kill the daemon and disconnect its host."""
+        daemon.kill()
+        self.lab.unplug(daemon.name)
 
     def leader(self, among: Sequence[Daemon] | None = None) -> Daemon:
         """Wait until a running manager reports a leader, and return the leader."""
