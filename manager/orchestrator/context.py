@@ -292,7 +292,7 @@ class ReconcileContext:
     # -- queries ---------------------------------------------------------------------------------------------
     @cached_property
     def judge(self) -> Judge:
-        return Judge(self.snapshot, self.timestamp.monotonic, self.has_heartbeat)
+        return Judge(self.snapshot, self.timestamp.monotonic, self.has_heartbeat, self.volatile.removed_at)
 
     @cached_property
     def cronjob_service(self) -> str:

@@ -87,6 +87,9 @@ class Orchestrator:
             self._volatile.record_node_joined(snapshot)
             self._volatile.observe_services(snapshot, snapshot.services, timestamp)
             return
+        for service_id in delta.changes.services:
+            if service_id not in snapshot.services and (removed := delta.before.services.get(service_id)):
+                self._volatile.removed_at[removed.spec.name] = timestamp.wall
         self._volatile.observe_tasks(snapshot, delta.changes.tasks, timestamp)
         if any(_became_schedulable(node_id, delta.before, snapshot) for node_id in delta.changes.nodes):
             self._volatile.record_node_joined(snapshot)

@@ -86,9 +86,15 @@ class Probation(Struct, kw_only=True):
 class Judge:
     """Observes the services on probation in one snapshot."""
 
-    def __init__(self, snapshot: Snapshot, now: float, has_heartbeat: HeartbeatCheck) -> None:
+    def __init__(
+        self,
+        snapshot: Snapshot,
+        now: float,
+        has_heartbeat: HeartbeatCheck,
+        removed_at: Mapping[str, int] | None = None,
+    ) -> None:
         self._snapshot, self._now, self._has_heartbeat = snapshot, now, has_heartbeat
-        self.outages = Outages(snapshot)
+        self.outages = Outages(snapshot, removed_at)
 
     def observe(self, service: Service, release: Release, probation: Probation) -> Failure | None:
         """Record the service's state in `probation`, and return its failure once that is certain."""

@@ -1,11 +1,11 @@
 """Decides whether the outage of another service may explain why a new version fails. Pure.
 
-Few files declare every dependency, so the services of the same stack or network count too. Such a neighbor
-excuses a failure only if it went down after the release began, and the release is an unlikely cause. Data
-that was restored since then is an excuse too, even the failing service's own.
+Only what happened since the release began is an excuse, because the previous version ran with everything
+before that. Few files declare every dependency, so the services of the same stack or network count too, if
+the release is an unlikely cause of their outage. So does restored data, even the failing service's own.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import NamedTuple
 
@@ -16,11 +16,12 @@ from manager.store.indexes import Slot, slot_of
 from manager.store.revisions import unpack_content
 from manager.store.snapshot import Snapshot
 from manager.store.unconfirmed_tasks import has_writable_mounts
-from manager.store.volumes import get_pinned_volumes
+from manager.store.volumes import get_pinned_volumes, is_volume_blocked
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task, Volume
 from shoal_common.api.specs import STACK_LABEL, replica_count
 from shoal_common.api.states import Kind, TaskState
+from shoal_common.api.storage.volumes import RestorePhase
 
 _Group = tuple[Kind, str]
 """A stack or a network."""
@@ -37,10 +38,12 @@ class _Outage(NamedTuple):
 class Outages:
     """The outages in one snapshot. Each stack and network is scanned once."""
 
-    def __init__(self, snapshot: Snapshot) -> None:
+    def __init__(self, snapshot: Snapshot, removed_at: Mapping[str, int] | None = None) -> None:
+        """`removed_at` has the wall-clock times of the removals that this leader saw, by service name."""
+        self._removed_at = removed_at or {}
         self._snapshot = snapshot
         self._by_group: dict[_Group, list[_Outage]] = {}
-        self._removed: dict[str, str] = {}
+        self._removed: dict[str, list[str]] = {}
 
     @cached_property
     def _restored(self) -> Sequence[Volume]:
@@ -58,9 +61,12 @@ class Outages:
         if outage is not None and _may_explain(snapshot, outage, service):
             return known
         for name, dependency in find_all_dependencies(snapshot, service).items():
-            # An optional dependency may have been stopped long ago.
-            outage, is_stopped = _find_outage(snapshot, dependency), _is_stopped(snapshot, dependency)
-            if outage is not None and (outage.began_at >= since or outage.is_own_fault or not is_stopped):
+            if (outage := _find_outage(snapshot, dependency)) is None:
+                continue
+            # A dependency that changed with the release can go down just before this service's update starts.
+            is_changed = dependency.state_version >= service.state_version
+            is_meant_to_run = outage.is_own_fault or not _is_stopped(snapshot, dependency)
+            if outage.began_at >= since or name == known or (is_changed and is_meant_to_run):
                 return name
         for group in _iter_groups(service):
             if group not in self._by_group:
@@ -68,10 +74,22 @@ class Outages:
             for outage in self._by_group[group]:
                 if outage.began_at >= since and _may_explain(snapshot, outage, service):
                     return outage.service.spec.name
+        return self._find_removed(service, since) or self._find_restored(service, since)
+
+    def _find_removed(self, service: Service, since: int) -> str:
+        """Return a service of the same stack that a user has removed since the release began, or ""."""
         stack = service.spec.labels.get(STACK_LABEL, "")
+        if (revision := self._snapshot.current_revision(stack)) is None:
+            return ""
         if stack not in self._removed:
-            self._removed[stack] = _find_removed_service(snapshot, stack)
-        return self._removed[stack] or self._find_restored(service, since)
+            names = {other.spec.name for other in self._snapshot.services_of_stack(stack).values()}
+            self._removed[stack] = sorted(unpack_content(revision).services.keys() - names)
+        # The store shows only that a removal came after the revision.
+        is_of_revision = service.state_version <= revision.version
+        for name in self._removed[stack]:
+            if is_of_revision or max(self._removed_at.get(name, 0), revision.created_at) >= since:
+                return name
+        return ""
 
     def _find_restored(self, service: Service, since: int) -> str:
         """Return the service or possible dependency whose data was restored after `since`, or ""."""
@@ -140,17 +158,13 @@ def _is_related(snapshot: Snapshot, other: Service, service: Service) -> bool:
     return is_same_stack or _has_data(snapshot, other)
 
 
-def _find_removed_service(snapshot: Snapshot, stack: str) -> str:
-    """Return the name of a service that a user has removed since the stack was deployed, or ""."""
-    if (revision := snapshot.current_revision(stack)) is None:
-        return ""
-    names = {service.spec.name for service in snapshot.services_of_stack(stack).values()}
-    return min(unpack_content(revision).services.keys() - names, default="")
-
-
 def _is_restored_since(volume: Volume, since: int) -> bool:
     result = volume.restore_result
-    return volume.restore is not None or (result is not None and not result.error and result.at >= since)
+    # While a backup is being downloaded, the tasks still run on their old data.
+    is_replacing = volume.restore is not None and (
+        volume.restore.phase is not RestorePhase.FILLING or is_volume_blocked(volume)
+    )
+    return is_replacing or (result is not None and not result.error and result.at >= since)
 
 
 def _has_data(snapshot: Snapshot, service: Service) -> bool:

@@ -22,8 +22,8 @@ from shoal_common.api.specs import (
     RestartPolicy,
     UpdateConfig,
 )
-from shoal_common.api.states import Availability, NodeState, UpdateState
-from shoal_common.api.storage.volumes import VolumeJobResult
+from shoal_common.api.states import Availability, NodeState, TaskState, UpdateState
+from shoal_common.api.storage.volumes import VolumeBackup, VolumeJobResult, VolumeRestore
 from testkit.assertions import mentions
 from tests.remedies.admission import status
 from tests.soak import soak_except
@@ -353,11 +353,78 @@ async def test_service_without_replicas_in_the_same_release_is_no_excuse(rig, ca
     assert rig.serving("app") == ["v1"]
 
 
-@with_rig
-async def test_removal_of_a_database_is_not_the_fault_of_the_release(rig):
-    await release(rig, "project", "v2", database())
-    await sleep(10)
+async def remove_database(rig):
     await rig.execute(RemoveService(id=rig.get("db").id))
+
+
+async def stop_database(rig):
+    await rig.update(*service("db", replicas=0))
+
+
+async def make_database_unready(rig):
+    await rig.report("db", TaskState.RUNNING, "readiness: exit code 1", ready=False)
+
+
+async def break_database(rig):
+    await rig.update(*database("crash"))
+
+
+async def start_download(rig):
+    restore = VolumeRestore(id="restore", backup=VolumeBackup(id="backup"), target="n2")
+    await rig.put(rig.snapshot.volumes["data"], restore=restore)
+
+
+EARLIER_FAULTS = (
+    remove_database, stop_database, make_database_unready, break_database, restart_database, lose_node,
+    start_download,
+)  # fmt: skip
+NEEDS_DATABASE = (Dependency(service="shop_db"),)
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        *product(EARLIER_FAULTS, ["crash", "close-20"], [()]),
+        *product([make_database_unready], ["crash", "close-20"], [NEEDS_DATABASE]),
+    ],
+    ids=lambda case: f"{case[0].__name__}-{case[1]}-{len(case[2])}",
+)
+@with_rig
+async def test_outage_that_predates_the_release_is_no_excuse(rig, case):
+    fault, image, depends_on = case
+    await create_ingress(rig)
+    await rig.put(Volume(id="data", primary_node="n2"))
+    await rig.deploy(web("v1", placement=ON_N1, depends_on=depends_on), database("db-v1"))
+    await sleep(10)
+    await fault(rig)
+    await sleep(3)
+    await rig.update(*web(image, placement=ON_N1, depends_on=depends_on))
+    await sleep(50)
+    assert (rig.image("web"), rig.serving("web")) == ("v1", ["v1"])
+
+
+@with_rig
+async def test_dependency_remains_an_excuse_after_the_history_loses_its_first_crash(rig):
+    await rig.limit_history(2)
+    await release(rig, "project", "close-10", service("db"), depends_on=NEEDS_DATABASE)
+    await sleep(15)
+    for _ in range(4):
+        await rig.report("db")
+        await rig.store.latest.wait_until(lambda _: bool(rig.serving("db")))
+        await make_database_unready(rig)
+        await sleep(2)
+    await sleep(60)
+    assert rig.image("web") == "close-10"
+
+
+@pytest.mark.parametrize("case", ["project", "drift"])
+@with_rig
+async def test_removal_of_a_database_is_not_the_fault_of_the_release(rig, case):
+    await release(rig, case, "v2", database())
+    await sleep(10)
+    await remove_database(rig)
+    if case == "project":
+        await rig.change_leader()
     await sleep(1)
     await crash(rig, times=6)
     await sleep(400)
