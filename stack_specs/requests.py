@@ -63,6 +63,13 @@ class ServiceRequest(Request, frozen=True, kw_only=True):
     omits_restart: bool = False
     """True if a Compose file sets no restart policy, so that the one in the body is only a default."""
 
+    @property
+    def hook_images(self) -> list[str]:
+        """The images that pre-start hooks use instead of the service's."""
+        option = self.extensions.get("pre_start")
+        hooks = option if isinstance(option, list) else [option]
+        return [str(hook["image"]) for hook in hooks if isinstance(hook, Mapping) and hook.get("image")]
+
 
 class StackRequests(msgspec.Struct, frozen=True, kw_only=True, rename=wire_name):
     """All API requests for a stack, in send order."""

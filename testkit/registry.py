@@ -11,6 +11,9 @@ Like Docker Hub, it consists of three HTTPS servers:
   `private/`, require USER and PASSWORD.
 - The blob store is the target of redirects. Like S3, it rejects requests with an Authorization header.
 
+OTHER_REGISTRY serves the same images like a self-hosted registry: it requires Basic authentication with
+OTHER_PASSWORD for every request.
+
 One docker-registry process stores the images and verifies the tokens. Threads of the test process terminate
 TLS and add the rest. They listen in the network namespace of each host, on addresses that engines do not
 treat as insecure, so certificates are verified (see `testkit.certificates.trusted_authority`).
@@ -51,11 +54,12 @@ from testkit.waits import is_listening, wait_until
 
 REGISTRY, TOKEN_SERVER, BLOB_STORE = "198.18.0.1:5000", "198.18.0.2:5000", "198.18.0.3:5000"
 USER, PASSWORD = "user", "hunter-two"
+OTHER_REGISTRY, OTHER_PASSWORD = "198.18.0.4:5000", "other-secret"
+_SERVERS = (REGISTRY, TOKEN_SERVER, BLOB_STORE, OTHER_REGISTRY)
 PLATFORMS = ("linux/arm64/v8", "linux/amd64")
 TAGS_PER_PAGE = 2
 _SUBNET = "198.18.0.0/29"
 _SERVICE = "registry.test"
-_BASIC = base64.b64encode(f"{USER}:{PASSWORD}".encode()).decode()
 _OCI = "application/vnd.oci.image"
 _CHUNK = 1 << 20
 
@@ -64,7 +68,8 @@ _CHUNK = 1 << 20
 def serve_registry(hosts: Sequence[Host], directory: Path) -> Iterator[str]:
     """Run a registry that is reachable from these hosts, and yield its address.
 
-    Images persist in `directory`. Its file `requests.log` has a line `STATUS METHOD URL` for each request.
+    Images persist in `directory`. Its file `requests.log` has a line `STATUS METHOD URL` for each request,
+    and `logins.log` a line `REGISTRY USER:PASSWORD` for each login. A file `password` replaces PASSWORD.
     """
     if shutil.which("docker-registry") is None:
         pytest.skip("needs docker-registry (apt-get install docker-registry)")
@@ -81,7 +86,7 @@ def serve_registry(hosts: Sequence[Host], directory: Path) -> Iterator[str]:
         for host in dict.fromkeys(hosts):
             # Unlike an interface address, a local route is not a candidate for the node's own address.
             host.run("ip", "route", "replace", "local", _SUBNET, "dev", "lo")
-            for server in (REGISTRY, TOKEN_SERVER, BLOB_STORE):
+            for server in _SERVERS:
                 address, _, port = server.partition(":")
                 with host.inside():
                     listeners.append(stack.enter_context(socket.create_server((address, int(port)))))
@@ -90,11 +95,16 @@ def serve_registry(hosts: Sequence[Host], directory: Path) -> Iterator[str]:
         yield REGISTRY
 
 
-def log_in(config: Path) -> Path:
+def log_in(config: Path, passwords: Mapping[str, str] = {REGISTRY: PASSWORD}) -> Path:
     """Store the credentials in a client's configuration directory, as `docker login` does, and return it."""
     config.mkdir(parents=True, exist_ok=True)
-    (config / "config.json").write_text(json.dumps({"auths": {REGISTRY: {"auth": _BASIC}}}))
+    auths = {registry: {"auth": _encode_login(password)} for registry, password in passwords.items()}
+    (config / "config.json").write_text(json.dumps({"auths": auths}))
     return config
+
+
+def _encode_login(password: str) -> str:
+    return base64.b64encode(f"{USER}:{password}".encode()).decode()
 
 
 def push(host: Host, archive: Path, name: str, *, platforms: Sequence[str] = PLATFORMS) -> str:
@@ -210,9 +220,7 @@ class _Identity(NamedTuple):
 @cache
 def _identity() -> _Identity:
     authority = trusted_authority()
-    authority.issue(
-        "registry", *(server.partition(":")[0] for server in (REGISTRY, TOKEN_SERVER, BLOB_STORE))
-    )
+    authority.issue("registry", *(server.partition(":")[0] for server in _SERVERS))
     certificate_file, key_file = authority.home / "registry.pem", authority.home / "registry-key.pem"
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(certificate_file, key_file)
@@ -297,9 +305,31 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _dispatch(self) -> None:
         server = "{}:{}".format(*self.connection.getsockname())
-        {REGISTRY: self._forward, TOKEN_SERVER: self._serve_token, BLOB_STORE: self._serve_blob}[server]()
+        {
+            REGISTRY: self._forward,
+            TOKEN_SERVER: self._serve_token,
+            BLOB_STORE: self._serve_blob,
+            OTHER_REGISTRY: self._forward_with_login,
+        }[server]()
 
     do_GET = do_HEAD = do_POST = do_PUT = do_PATCH = do_DELETE = _dispatch  # noqa: N815
+
+    def _forward_with_login(self) -> None:
+        credentials = self.headers.get("Authorization", "").removeprefix("Basic ")
+        self._record_login(OTHER_REGISTRY, credentials)
+        if credentials != _encode_login(OTHER_PASSWORD):
+            body = b'{"errors": [{"code": "UNAUTHORIZED", "message": "authentication required"}]}'
+            headers = {"WWW-Authenticate": 'Basic realm="other"', "Content-Type": "application/json"}
+            return self._respond(401, body, headers)
+        repository = self.path.removeprefix("/v2/").rsplit("/", 2)[0]
+        token = _issue_token([f"repository:{repository}:pull"], is_authenticated=True)
+        self.headers.replace_header("Authorization", f"Bearer {token}")
+        return self._forward()
+
+    def _record_login(self, registry: str, credentials: str) -> None:
+        if credentials:
+            with (self.server.directory / "logins.log").open("a") as log:
+                log.write(f"{registry} {base64.b64decode(credentials).decode()}\n")
 
     def _forward(self) -> None:
         with closing(HTTPConnection(REGISTRY)) as backend:
@@ -334,9 +364,11 @@ class _Handler(BaseHTTPRequestHandler):
         if self.command == "POST":
             pair = ":".join(query.get(name, [""])[0] for name in ("username", "password"))
             credentials = base64.b64encode(pair.encode()).decode()
+        self._record_login(REGISTRY, credentials)
+        rotated = self.server.directory / "password"
         if query.get("service") != [_SERVICE]:
             status, content = 400, {"details": "invalid service"}
-        elif credentials not in ("", _BASIC):
+        elif credentials not in ("", _encode_login(rotated.read_text() if rotated.exists() else PASSWORD)):
             status, content = 401, {"details": "incorrect username or password"}
         else:
             token = _issue_token(" ".join(query.get("scope", ())).split(), is_authenticated=bool(credentials))

@@ -27,6 +27,7 @@ from shoal_common.api.changes import Change, Expect, Put, Remove
 from shoal_common.api.commands import DeployStack
 from shoal_common.api.features import REVISION_DETAILS, REVISION_ORIGINS
 from shoal_common.api.images.images import split_tag
+from shoal_common.api.images.logins import format_logins, get_registry, get_saved_login
 from shoal_common.api.objects import DeployedService, Network, Service
 from shoal_common.api.services.progress import ProgressState
 from shoal_common.api.specs import STACK_LABEL, Placement, ReplicatedMode, ServiceMode, ServiceSpec, StackSpec
@@ -495,12 +496,26 @@ def retain_registry_auth(
             case _:
                 pass
     credentials = dict(before.stacks[stack].registry_auth) if stack in before.stacks else {}
-    for service in (*list_stack_services(before, stack), *list_stack_services(after, stack)):
-        if service.registry_auth:
-            credentials[get_repository(service.spec)] = service.registry_auth
+    credentials |= collect_logins((*list_stack_services(before, stack), *list_stack_services(after, stack)))
     needed = {split_tag(image)[0] for revision in revisions.values() for image in revision.images}
+    if credentials.keys() - needed:  # only the packed content has the images of hooks
+        for revision in revisions.values():
+            for service in unpack_content(revision).services.values():
+                needed.update(list_repositories(service))
     return {repository: auth for repository, auth in credentials.items() if repository in needed}
 
 
-def get_repository(spec: ServiceSpec) -> str:
-    return split_tag(get_spec_image(spec))[0]
+def collect_logins(services: Iterable[Service]) -> dict[str, str]:
+    """Return the logins that the services use, by image repository."""
+    return {
+        repository: format_logins({get_registry(repository): login}, repository)
+        for service in services
+        for repository in list_repositories(service)
+        if (login := get_saved_login(service, repository))
+    }
+
+
+def list_repositories(service: Service | DeployedService) -> list[str]:
+    """Return the image repositories of the service's hooks, followed by its own."""
+    images = (*(hook.image for hook in service.extensions.pre_start), get_spec_image(service.spec))
+    return [split_tag(image)[0] for image in images if image]

@@ -17,10 +17,11 @@ from manager.controlapi.references import list_dependencies
 from manager.controlapi.revisions import (
     Services,
     capture_stack,
+    collect_logins,
     find_pending_drift,
-    get_repository,
     is_same_file,
     list_changed_services,
+    list_repositories,
     list_stack_services,
     with_runtime_state,
 )
@@ -49,6 +50,7 @@ from shoal_common.api.commands import (
 from shoal_common.api.errors import FailedPrecondition
 from shoal_common.api.ids import Id, IdGenerator, id_from_bytes
 from shoal_common.api.images.images import FROM_NODES_AUTO
+from shoal_common.api.images.logins import format_logins, get_registry, select_login
 from shoal_common.api.objects import Config, DeployedService, Secret, Service
 from shoal_common.api.specs import STACK_LABEL, service_mode
 from shoal_common.api.stacks.deployments import (
@@ -342,10 +344,7 @@ def _restore_services(
     one_shots = list_one_shot_services(services.values())
     live = {service.spec.name: service for service in list_stack_services(snapshot, stack)}
     changed = set(list_changed_services(snapshot, stack, capture_stack(snapshot, stack).services, services))
-    credentials = dict(snapshot.stacks[stack].registry_auth)
-    credentials |= {
-        get_repository(item.spec): item.registry_auth for item in live.values() if item.registry_auth
-    }
+    credentials = {**snapshot.stacks[stack].registry_auth, **collect_logins(live.values())}
     for name in sorted(changed & live.keys()):
         # A service's mode is immutable, so such a service must be recreated.
         if name not in services or service_mode(services[name].spec) is not service_mode(live[name].spec):
@@ -354,7 +353,7 @@ def _restore_services(
     # Updates precede creations, because they may also release ports.
     names = [name for name in _sort_by_dependencies(services) if name in changed or name in stale]
     for name in sorted(names, key=lambda name: name not in live):
-        service, auth = services[name], credentials.get(get_repository(services[name].spec), "")
+        service, auth = services[name], _restore_logins(services[name], credentials)
         if name in skipped:
             warnings.append(
                 f"job {name} is restored without running, because a migration only works forward. If the "
@@ -386,6 +385,15 @@ def _restore_services(
             rollback=True,
             restore=True,
         )
+
+
+def _restore_logins(service: DeployedService, by_repository: Mapping[str, str]) -> str:
+    logins = {
+        get_registry(repository): login
+        for repository in list_repositories(service)
+        if (login := select_login(by_repository.get(repository, ""), repository))
+    }
+    return format_logins(logins, service.spec.task_template.container.image)
 
 
 def _sort_by_dependencies(services: Mapping[str, DeployedService]) -> list[str]:

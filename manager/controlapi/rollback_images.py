@@ -31,6 +31,7 @@ from shoal_common.api.images.images import (
     directory_image_tag,
     image_digest,
 )
+from shoal_common.api.images.logins import select_login
 from shoal_common.api.stacks.deployments import ObservedImage
 from shoal_common.api.states import NodeState
 
@@ -191,7 +192,7 @@ def _iter_requirements(snapshot: Snapshot, rollback: Rollback) -> Iterator[_Requ
     if target == snapshot.current_revision(target.stack):
         observed = observe_images(snapshot, target)
     changed = {
-        part.spec.name: part.registry_auth
+        part.spec.name: select_login(part.registry_auth, part.spec.task_template.container.image)
         for part in rollback.command.parts
         if isinstance(part, CreateService | UpdateService)
     }

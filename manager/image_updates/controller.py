@@ -22,6 +22,7 @@ from shoal_common.api.changes import Change
 from shoal_common.api.errors import ShoalError, Unavailable
 from shoal_common.api.ids import Id, IdGenerator
 from shoal_common.api.images.images import strip_digest
+from shoal_common.api.images.logins import get_saved_login
 from shoal_common.api.objects import Service
 
 log = logging.getLogger(__name__)
@@ -147,7 +148,7 @@ class ImageUpdater:
         image = service.image_updates.newer
         try:
             async with self._lookup_timeout():
-                info = await (await self._get_selector()).inspect(image, service.registry_auth)
+                info = await (await self._get_selector()).inspect(image, get_saved_login(service, image))
             platforms = placement_platforms(info)
             await self._commit(
                 lambda snapshot: plan.plan_update(snapshot, service.id, image, platforms, self._generate_id())

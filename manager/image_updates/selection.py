@@ -17,6 +17,7 @@ from shoal_common.api.constraints import matches_platform, normalize_architectur
 from shoal_common.api.errors import NotFound, ShoalError
 from shoal_common.api.images.image_updates import DIGEST_POLICY, ImageUpdateState, try_parse_update_policy
 from shoal_common.api.images.images import image_digest, split_tag, strip_digest
+from shoal_common.api.images.logins import get_saved_login
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import SECOND, Platform
 
@@ -105,7 +106,8 @@ class ImageSelector:
         """Return the best image that the service's policy allows and that supports the required platforms."""
         policy = try_parse_update_policy(service.extensions.auto_update)
         assert policy is not None
-        current, auth = get_spec_image(service.spec), service.registry_auth
+        current = get_spec_image(service.spec)
+        auth = get_saved_login(service, current)
         repository, tag = split_tag(current)
         tag = tag or "latest"
         failed = (service.image_updates or ImageUpdateState()).failed
@@ -134,7 +136,8 @@ class ImageSelector:
         self, service: Service, tag: str, candidates: Sequence[str], node_platforms: Sequence[Platform]
     ) -> tuple[str, str]:
         """Return the first usable image, if any, and why a better one was skipped."""
-        current, auth = get_spec_image(service.spec), service.registry_auth
+        current = get_spec_image(service.spec)
+        auth = get_saved_login(service, current)
         repository, failed = split_tag(current)[0], (service.image_updates or ImageUpdateState()).failed
         skipped, abandoned, inspected = "", set[tuple[int, ...]](), 0
         for candidate in candidates:
@@ -167,7 +170,8 @@ class ImageSelector:
 
     async def _inspect_current(self, service: Service, tag: str) -> ImageInfo:
         """Inspect the service's image, falling back to its tag if the registry has deleted the digest."""
-        image, auth = get_spec_image(service.spec), service.registry_auth
+        image = get_spec_image(service.spec)
+        auth = get_saved_login(service, image)
         if image_digest(image):
             with suppress(NotFound):
                 return await self.inspect(image, auth)

@@ -27,6 +27,8 @@ from manager.orchestrator.update import fail_update
 from manager.store.templates import NO_EXTENSIONS, build_task_template
 from manager.store.update_order import is_rolling_back
 from manager.store.volumes import resolve_volume_name
+from shoal_common.api.images.images import FROM_NODES, FROM_NODES_AUTO
+from shoal_common.api.images.logins import format_logins, get_registry, get_saved_login
 from shoal_common.api.objects import JobStatus, Service, Task
 from shoal_common.api.services.extensions import Extensions, options_by_field
 from shoal_common.api.services.hooks import Hook, HookRun, pre_start_job_name
@@ -138,13 +140,18 @@ def _start_hook(service: Service, job: Service, number: int, context: ReconcileC
         number=number,
         completed_versions=() if job.hook_run is None else job.hook_run.completed_versions,
     )
+    hook, extensions = hooks[number - 1], _inherit_extensions(service.extensions)
+    image = hook.image or service.spec.task_template.container.image
+    # A digest refers to a registry. For a tag, the node tries the registry if no node has the image.
+    if "@" in hook.image and extensions.image_from in (FROM_NODES, FROM_NODES_AUTO):
+        extensions = replace(extensions, image_from="")
     context.expect_unchanged(service)
     context.put_service(
         replace(
             job,
-            spec=_build_hook_spec(service, hooks[number - 1]),
-            extensions=_inherit_extensions(service.extensions),
-            registry_auth=service.registry_auth,
+            spec=_build_hook_spec(service, hook),
+            extensions=extensions,
+            registry_auth=format_logins({get_registry(image): get_saved_login(service, image)}, image),
             confined=service.confined,
             # Incrementing the iteration reruns the job.
             job_status=JobStatus(job_iteration=job.job_iteration + 1),

@@ -39,6 +39,7 @@ from shoal.deploy.plan import (
     Rejection,
 )
 from shoal_common.api.features import DEPLOYMENTS
+from shoal_common.api.images.logins import format_logins, get_registry
 from shoal_common.api.stacks.deployments import MAX_DEPLOY_BYTES
 from shoal_common.api.stacks.origins import Origin
 from stack_specs.plan_note import PlanNote
@@ -59,16 +60,19 @@ _MAX_UNCHECKED_BYTES = 128 * 1024
 
 
 def with_registry_auth(context: ClientContext, manifest: Manifest) -> Manifest:
-    """Add the user's registry credentials for the selected services."""
+    """Add the user's registry credentials for the selected services and their hooks."""
     only = manifest.policies.only
     by_server: dict[str, str] = {}  # credential helpers are slow
     by_service = {}
     for service in manifest.objects.services:
         if only is None or service.stack_name in only:
-            server = registry_auth.get_auth_server(service.image)
-            if server not in by_server:
-                by_server[server] = registry_auth.load_auth_header(context, service.image)
-            by_service[service.stack_name] = by_server[server]
+            logins = {}
+            for image in (*service.hook_images, service.image):
+                server = registry_auth.get_auth_server(image)
+                if server not in by_server:
+                    by_server[server] = registry_auth.load_auth_header(context, image)
+                logins[get_registry(image)] = by_server[server]
+            by_service[service.stack_name] = format_logins(logins, service.image)
     return replace(manifest, registry_auth=by_service)
 
 

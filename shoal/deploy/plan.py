@@ -141,7 +141,7 @@ class Plan(Value, frozen=True, kw_only=True):
     digests: Mapping[str, ResolvedImage] = {}
     """By image reference."""
     is_file_changed: bool = False
-    """True if the stack file or its variables differ from the stored ones, or if none is stored."""
+    """True if the stack file, its variables or a login differ from the stored ones, or no file is stored."""
     follows_failure: bool = False
     """True if the last deploy failed. Applying the plan then records a revision, even without changes."""
 

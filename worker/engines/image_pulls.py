@@ -14,7 +14,9 @@ from worker.interfaces import EngineError, EngineUnavailable, NoSuchImage
 REGISTRY_RESPONSE_TIMEOUT = 15.0
 """Seconds to wait for a registry's first response if the image is already present."""
 _ACCESS_DENIED = re.compile(
-    r"unauthorized|access denied|authoriz\w+ failed|no basic auth|authentication required", re.IGNORECASE
+    r"unauthorized|access denied|authoriz\w+ failed|no basic auth|authentication required"
+    r"|incorrect username or password|denied: denied",
+    re.IGNORECASE,
 )
 """Engines report a registry's 401 only as text."""
 _REGISTRY_RETRY_DELAY = 60.0
@@ -87,11 +89,7 @@ class ImagePuller:
             return
         try:
             # Only time out if there is a local image to fall back to.
-            await self._source.pull(
-                image,
-                registry_auth=registry_auth,
-                response_timeout=self._response_timeout if is_present else None,
-            )
+            await self._pull(image, registry_auth, self._response_timeout if is_present else None)
         except EngineUnavailable:
             raise
         except (EngineError, TimeoutError) as error:
@@ -101,6 +99,20 @@ class ImagePuller:
             self._failed_at[image] = self._clock.monotonic()
         else:
             self._failed_at.pop(image, None)
+
+    async def _pull(self, image: str, registry_auth: str, response_timeout: float | None) -> None:
+        """Retry without a rejected login. Registries reject a revoked one even for a public image."""
+        try:
+            await self._source.pull(image, registry_auth=registry_auth, response_timeout=response_timeout)
+        except EngineError as error:
+            if not registry_auth or not _ACCESS_DENIED.search(str(error)):
+                raise
+            try:
+                await self._source.pull(image, registry_auth="", response_timeout=response_timeout)
+            except EngineUnavailable:
+                raise
+            except EngineError:
+                raise error from None
 
 
 class _SharedPull:

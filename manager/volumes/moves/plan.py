@@ -63,6 +63,7 @@ from shoal_common.api.commands import MoveVolume
 from shoal_common.api.errors import FailedPrecondition, Internal, ShoalError, Unavailable
 from shoal_common.api.ids import Id
 from shoal_common.api.images.images import FROM_NODES, FROM_NODES_AUTO
+from shoal_common.api.images.logins import get_saved_login
 from shoal_common.api.objects import Node, Task, Volume
 from shoal_common.api.services.probes import probe_command
 from shoal_common.api.specs import SECOND
@@ -405,7 +406,8 @@ def find_required_images(snapshot: Snapshot, tasks: Iterable[Task]) -> Collectio
         if service is None or container is None or task.state.is_terminal:
             continue
         from_nodes = is_sharing_enabled or template.image_from in (FROM_NODES, FROM_NODES_AUTO)
-        by_name[container.image] = RequiredImage(container.image, service.registry_auth, from_nodes)
+        login = get_saved_login(service, container.image)
+        by_name[container.image] = RequiredImage(container.image, login, from_nodes)
     return by_name.values()
 
 

@@ -189,12 +189,10 @@ class ServiceHandlers:
                 raw_spec, requested, service.extensions.run, clear_omitted=clear_omitted
             )
             extensions = extensions if with_swap == requested else with_swap
-            # The Docker CLI sends credentials only with --with-registry-auth.
-            images_auth = auth or service.registry_auth
             resolved = await self._images.resolve(
                 spec,
                 extensions or service.extensions,
-                images_auth,
+                auth,
                 current_service=service,
                 visible=self._swarm.local_snapshot(),
             )

@@ -34,6 +34,7 @@ from shoal_common.api.errors import Conflict, NotFound, ShoalError
 from shoal_common.api.features import SHARED_IMAGES
 from shoal_common.api.images.image_gc import normalize_image_name
 from shoal_common.api.images.images import FROM_NODES, FROM_NODES_AUTO, ImageProgress, image_digest
+from shoal_common.api.images.logins import get_saved_login, select_login
 from shoal_common.api.objects import Node, Service
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import Placement, Platform, ServiceSpec
@@ -95,6 +96,9 @@ class SharedImages:
         if not image or snapshot is None or snapshot.feature_level < SHARED_IMAGES.level:
             return ResolvedImageSpec(spec, extensions)
 
+        auth = select_login(auth, image)
+        if not auth and current_service is not None:
+            auth = get_saved_login(current_service, image)
         # An image with a digest is already resolved, unless its source changes from nodes to a registry.
         if image_digest(image):
             previous_image = (

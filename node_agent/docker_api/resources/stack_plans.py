@@ -22,6 +22,7 @@ from manager.controlapi.stacks import MAX_STACK_FILE_BYTES, get_stack_file_size
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from node_agent.docker_api.http.routing import Route
+from node_agent.docker_api.resources import stack_logins
 from node_agent.docker_api.resources.data_locations import DataLocationsResource
 from node_agent.docker_api.resources.existing_volumes import VolumeAdopter
 from node_agent.docker_api.resources.interfaces import Swarm
@@ -218,21 +219,27 @@ class StackDeployer:
     ) -> tuple[PlannedDeployment, Snapshot]:
         """Run the planner. Also returns the caller's view of the cluster from before its first read."""
         stack = request.manifest.stack
+        await self.authorize(stack)
+        logins = [*stack_logins.iter_new_logins(await self._swarm.read(), request.manifest)]
+        async with self._slots:
+            rejected = await stack_logins.find_rejected_logins(self._reads, logins)
+        manifest = stack_logins.omit_logins(request.manifest, rejected)
 
         def run(api: PlannerApi) -> PlannedDeployment:
             # Most daemons never plan, and the import would block the event loop.
             from shoal.deploy.planner.plan import plan_deployment  # noqa: PLC0415
 
-            return plan_deployment(api, request.manifest, request.choices, digests)
+            return plan_deployment(api, manifest, request.choices, digests)
 
-        await self.authorize(stack)
         for _ in range(MAX_ATTEMPTS):
             before = await self._swarm.read()
             async with self._slots:
                 planned = await self._threads.run(self._reads, run)
             rejection = planned.plan.rejection
             if rejection is None:
-                return planned, before
+                accepted = stack_logins.iter_new_logins(before, manifest)
+                plan = stack_logins.describe_logins(planned.plan, accepted, rejected)
+                return planned._replace(plan=plan), before
             # A concurrent deploy can cause any rejection, for example by creating one of the services.
             is_same = _get_version(await self._swarm.read(), stack) == _get_version(before, stack)
             if is_same and rejection.code != OutOfSequence.code:
@@ -251,9 +258,12 @@ class StackDeployer:
             return part
         current = snapshot.services.get(part.id)
         extensions = part.extensions or (Extensions() if current is None else current.extensions)
-        auth = part.registry_auth or ("" if current is None else current.registry_auth)
         resolved = await self._images.resolve(
-            part.spec, extensions, auth, current_service=current, visible=self._swarm.local_snapshot()
+            part.spec,
+            extensions,
+            part.registry_auth,
+            current_service=current,
+            visible=self._swarm.local_snapshot(),
         )
         warnings += resolved.warnings
         if resolved.extensions != extensions:

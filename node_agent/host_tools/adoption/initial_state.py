@@ -246,7 +246,6 @@ class _LogBuilder:
                     id=service_id,
                     spec=self._convert_spec(previous_spec),
                     extensions=apply_swap_fields(previous_spec, Extensions()),
-                    registry_auth=auth,
                 )
                 self.admit_and_add(creation, at=created, overrides=overrides)
                 update = UpdateService(

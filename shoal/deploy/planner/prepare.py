@@ -21,6 +21,7 @@ from shoal.deploy.plan import Confirmation, Rejection
 from shoal.deploy.planner.api import PlanError, PlannerApi, is_transient
 from shoal.deploy.planner.existing import ExistingStack
 from shoal.deploy.planner.images import ImageLookups
+from shoal_common.api.images.logins import select_login
 from stack_specs.names import STACK_IMAGE_LABEL
 from stack_specs.requests import FileRequest, Request, ServiceRequest, StackRequests, bind_ids, copy_body
 
@@ -81,7 +82,8 @@ def prepare_stack(
         )
         if auth:
             headers[request.name]["X-Registry-Auth"] = auth
-        drafts.append(_ServiceDraft(request, spec, service, auth, needs_digest=needs_digest))
+        login = select_login(auth or "", request.image)
+        drafts.append(_ServiceDraft(request, spec, service, login, needs_digest=needs_digest))
         # An older daemon would silently ignore the sticky label.
         sticky_labels.update(feature_gate.find_added_sticky_labels(spec, (service or {}).get("Spec")))
     _apply_default_limits(api, manifest.stack, drafts)
