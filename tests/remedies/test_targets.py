@@ -94,6 +94,30 @@ def test_file_without_a_context_bypasses_that_of_the_directory(tmp_path, own, ex
     )
 
 
+@pytest.mark.parametrize(
+    ("variable", "own", "expected"),
+    [
+        ("SHOAL_CONTEXT=staging", "name: shop", "--context staging "),
+        ("SHOAL_HOST=ssh://b", "name: shop", "--host ssh://b "),
+        ("SHOAL_HOST=unix:///b.sock", "x-shoal: {context: prod}", "--host unix:///b.sock "),
+        ("COMPOSE_PROJECT_NAME=staging", "name: shop", "--project-name staging "),
+        ("COMPOSE_FILE=b.yaml", "x-shoal: {context: prod}", "--context default --file b.yaml "),
+        ("COMPOSE_ENV_FILES=vars", "name: shop", "--env-file vars "),
+        ("COMPOSE_PROFILES=a,b", "name: shop", "--profile a --profile b "),
+        ("STAGE=b", "name: shop-${STAGE:-a}", "--project-name shop-b "),
+        ("STAGE=b", "name: ${STAGE:?}", "--project-name b "),
+        ("STAGE=b", "x-shoal: {context: '${STAGE:-a}'}", "--context b "),
+        ("STAGE=b", "name: shop", ""),
+    ],
+)
+def test_variables_become_flags(tmp_path, monkeypatch, variable, own, expected):
+    (tmp_path / "compose.yaml").write_text(own)
+    (tmp_path / "b.yaml").write_text("name: b")
+    (tmp_path / "vars").write_text("COMPOSE_PROJECT_NAME=b")
+    monkeypatch.setenv(*variable.split("="))
+    assert rewrite("`shoal down`", {}, {}) == f"`shoal {expected}down`"
+
+
 def test_command_that_the_user_typed_is_quoted_unchanged():
     message = "shoal: unknown command: shoal service foo"
     assert rewrite(message, STAGING, {}) == message

@@ -12,7 +12,6 @@ from typing import NamedTuple
 
 from shoal.cli.project.logs import print_log_tail
 from shoal.cli.project.progress import ProjectProgressDisplay
-from shoal.cli.project_directory import find_project_name
 from shoal.cli.services.convergence import explain_failure
 from shoal.cli.services.wrapping import wrap_message
 from shoal.cli.session import Session
@@ -127,7 +126,7 @@ def wait_until_running(
             print_logs_of_failed_tasks(session, project, options.revision, unknown)
         message = _format_failures(reasons, timed_out=error.timed_out)
         if options.stack and (goal := _describe_rollback_goal(session, project, error.services.values())):
-            message += f"\nTo {goal}, run `{_format_rollback(session, project)}`"
+            message += f"\nTo {goal}, run `{format_rollback_command(project, is_project=True)}`"
         raise ServicesNotRunning(wrap_message(session, message), code=error.code) from error
     except ConvergenceError as error:
         # The deployment can fail and be rolled back before a poll shows which task caused that.
@@ -143,11 +142,6 @@ def _describe_ongoing(session: Session, options: WaitOptions) -> str:
     if options.revision > 1:
         text += f"\nTo cancel it, run `{format_rollback_command(options.stack, is_project=True)}`"
     return wrap_message(session, text)
-
-
-def _format_rollback(session: Session, project: str) -> str:
-    is_here = find_project_name(session) == project
-    return "shoal rollback" if is_here else format_rollback_command(project, is_project=True)
 
 
 def _describe_rollback_goal(session: Session, project: str, failed: Collection[Progress]) -> str:

@@ -282,7 +282,7 @@ def _rollback(session: Session, parsed: ParsedArguments) -> None:
 
 
 def roll_back(session: Session, stack: str, flags: Flags, *, is_project: bool = False) -> None:
-    subject = f"project {stack}" if is_project else f"stack {stack}"
+    subject = f"project {stack} on {session.cluster_name}" if is_project else f"stack {stack}"
     is_dry_run, is_quiet = flags.is_enabled("dry-run"), flags.is_enabled("quiet")
     body = {"To": _get_revision_number(flags, "to"), "DryRun": is_dry_run, "User": get_local_user()}
     _apply_timeout(session, flags)

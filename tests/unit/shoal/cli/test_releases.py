@@ -1,6 +1,7 @@
 """`up`, `rollback` and the histories tell releases apart by their commit, against a real manager."""
 
 import json
+import re
 import subprocess
 from datetime import UTC, datetime
 from itertools import count
@@ -124,11 +125,35 @@ def test_earlier_revision_is_live_after_a_service_rolled_itself_back(shoal, swar
     assert "history" in shoal("down")
 
 
+@pytest.mark.parametrize("selector", ["COMPOSE_PROJECT_NAME", "STAGE", ".env", "--env-file"])
+def test_advice_rolls_back_only_the_selected_project(shoal, swarm, name, monkeypatch, selector):
+    staging, flags = f"{name}-staging", "--env-file vars" if selector == "--env-file" else ""
+
+    def up(image, flags="", code=0):
+        write_file(f"${{STAGE:-{name}}}", image)
+        return shoal(f"up -d {flags}", code)
+
+    up("web:1")
+    up("web:2")
+    env_file = Path(".env" if selector == ".env" else "vars")
+    env_file.write_text(f"COMPOSE_PROJECT_NAME={staging}")
+    with monkeypatch.context() as shell:
+        if selector.isupper():
+            shell.setenv(selector, staging)
+        up("web:1", flags)
+        (advice,) = re.findall(r"`shoal ([^`]*rollback[^`]*)`", up("broken", flags, 2))
+    env_file.unlink()
+    assert mentions(shoal(advice), staging, str(swarm.socket))
+    assert [len(fetch_history(swarm, project)) for project in (name, staging)] == [2, 3]
+    for project in (name, staging):
+        shoal(f"down -p {project}")
+
+
 def test_no_revision_is_live_while_a_failed_one_runs(shoal, swarm, name):
     for image, code in (("web:1", 0), ("broken", 2)):
         write_file(name, image)
         output = shoal("up -d", code)
-    assert "`shoal rollback`" in output
+    assert f"`shoal rollback -p {name}`" in output
     wait_until(lambda: fetch_history(swarm, name)[0]["State"] == "failed", what="the revision fails")
     assert [row["Outcome"] for row in fetch_history(swarm, name)] == ["failed", "replaced"]
     shoal("down")
