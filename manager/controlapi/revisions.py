@@ -27,8 +27,8 @@ from shoal_common.api.changes import Change, Expect, Put, Remove
 from shoal_common.api.commands import DeployStack
 from shoal_common.api.features import REVISION_DETAILS, REVISION_ORIGINS
 from shoal_common.api.images.images import split_tag
-from shoal_common.api.images.logins import format_logins, get_registry, get_saved_login
 from shoal_common.api.objects import DeployedService, Network, Service
+from shoal_common.api.registry_logins import format_logins, get_registry, get_saved_login
 from shoal_common.api.services.progress import ProgressState
 from shoal_common.api.specs import STACK_LABEL, Placement, ReplicatedMode, ServiceMode, ServiceSpec, StackSpec
 from shoal_common.api.stacks.deployments import (

@@ -50,8 +50,8 @@ from shoal_common.api.commands import (
 from shoal_common.api.errors import FailedPrecondition
 from shoal_common.api.ids import Id, IdGenerator, id_from_bytes
 from shoal_common.api.images.images import FROM_NODES_AUTO
-from shoal_common.api.images.logins import format_logins, get_registry, select_login
 from shoal_common.api.objects import Config, DeployedService, Secret, Service
+from shoal_common.api.registry_logins import format_logins, get_registry, select_login
 from shoal_common.api.specs import STACK_LABEL, service_mode
 from shoal_common.api.stacks.deployments import (
     ChangeSummary,

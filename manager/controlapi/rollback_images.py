@@ -31,7 +31,7 @@ from shoal_common.api.images.images import (
     directory_image_tag,
     image_digest,
 )
-from shoal_common.api.images.logins import select_login
+from shoal_common.api.registry_logins import select_login
 from shoal_common.api.stacks.deployments import ObservedImage
 from shoal_common.api.states import NodeState
 

@@ -22,8 +22,8 @@ from shoal_common.api.changes import Change
 from shoal_common.api.errors import ShoalError, Unavailable
 from shoal_common.api.ids import Id, IdGenerator
 from shoal_common.api.images.images import strip_digest
-from shoal_common.api.images.logins import get_saved_login
 from shoal_common.api.objects import Service
+from shoal_common.api.registry_logins import get_saved_login
 
 log = logging.getLogger(__name__)
 

@@ -28,8 +28,8 @@ from manager.store.templates import NO_EXTENSIONS, build_task_template
 from manager.store.update_order import is_rolling_back
 from manager.store.volumes import resolve_volume_name
 from shoal_common.api.images.images import FROM_NODES, FROM_NODES_AUTO
-from shoal_common.api.images.logins import format_logins, get_registry, get_saved_login
 from shoal_common.api.objects import JobStatus, Service, Task
+from shoal_common.api.registry_logins import format_logins, get_registry, get_saved_login
 from shoal_common.api.services.extensions import Extensions, options_by_field
 from shoal_common.api.services.hooks import Hook, HookRun, pre_start_job_name
 from shoal_common.api.services.service_options import Inheritor, iter_uninherited_options

@@ -39,7 +39,7 @@ from shoal.deploy.plan import (
     Rejection,
 )
 from shoal_common.api.features import DEPLOYMENTS
-from shoal_common.api.images.logins import format_logins, get_registry
+from shoal_common.api.registry_logins import format_logins, get_registry
 from shoal_common.api.stacks.deployments import MAX_DEPLOY_BYTES
 from shoal_common.api.stacks.origins import Origin
 from stack_specs.plan_note import PlanNote

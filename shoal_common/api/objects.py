@@ -248,7 +248,7 @@ class Service(Value, frozen=True, kw_only=True, tag="service", tag_field="t"):
     job_status: JobStatus | None = None
     extensions: Extensions = Extensions()
     registry_auth: str = ""
-    """The saved registry logins. Read them with `logins.get_saved_login`. Never sent to clients."""
+    """The saved registry logins. Read them with `get_saved_login`. Never sent to clients."""
     pending_reason: str = ""
     """Reason the allocator could not satisfy the service's request."""
     previous_extensions: Extensions | None = None

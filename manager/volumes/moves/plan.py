@@ -63,8 +63,8 @@ from shoal_common.api.commands import MoveVolume
 from shoal_common.api.errors import FailedPrecondition, Internal, ShoalError, Unavailable
 from shoal_common.api.ids import Id
 from shoal_common.api.images.images import FROM_NODES, FROM_NODES_AUTO
-from shoal_common.api.images.logins import get_saved_login
 from shoal_common.api.objects import Node, Task, Volume
+from shoal_common.api.registry_logins import get_saved_login
 from shoal_common.api.services.probes import probe_command
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import Availability, NodeState, TaskState

@@ -18,8 +18,7 @@ from shoal.client.images.digests import build_distribution_request
 from shoal.deploy.manifest import Manifest
 from shoal.deploy.plan import Plan, PlanStep
 from shoal_common.api.images.images import FROM_NODES, FROM_NODES_AUTO
-from shoal_common.api.images.logins import format_logins, get_registry, get_saved_login, parse_logins
-from shoal_common.api.states import Kind
+from shoal_common.api.registry_logins import format_logins, get_registry, get_saved_login, parse_logins
 
 
 class NewLogin(NamedTuple):
@@ -32,9 +31,9 @@ class NewLogin(NamedTuple):
 
 
 def iter_new_logins(snapshot: Snapshot, manifest: Manifest) -> Iterator[NewLogin]:
+    deployed = {service.spec.name: service for service in snapshot.services_of_stack(manifest.stack).values()}
     for request in manifest.objects.services:
-        service = snapshot.get_by_name(Kind.SERVICE, request.name)
-        if service is None or service.id not in snapshot.services_of_stack(manifest.stack):
+        if (service := deployed.get(request.name)) is None:
             continue
         logins = parse_logins(manifest.registry_auth.get(request.stack_name, ""), request.image)
         is_from_nodes = service.extensions.image_from in (FROM_NODES, FROM_NODES_AUTO)

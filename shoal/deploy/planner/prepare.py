@@ -21,7 +21,7 @@ from shoal.deploy.plan import Confirmation, Rejection
 from shoal.deploy.planner.api import PlanError, PlannerApi, is_transient
 from shoal.deploy.planner.existing import ExistingStack
 from shoal.deploy.planner.images import ImageLookups
-from shoal_common.api.images.logins import select_login
+from shoal_common.api.registry_logins import select_login
 from stack_specs.names import STACK_IMAGE_LABEL
 from stack_specs.requests import FileRequest, Request, ServiceRequest, StackRequests, bind_ids, copy_body
 

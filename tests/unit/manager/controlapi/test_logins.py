@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from shoal.client.images.registry_auth import encode_auth
 from shoal_common.api.commands import RemoveService
-from shoal_common.api.images.logins import format_logins, get_saved_login, select_login
+from shoal_common.api.registry_logins import format_logins, get_saved_login, select_login
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.services.hooks import Hook
 from tests.unit.manager.controlapi.stack_rig import StackRig, spec
