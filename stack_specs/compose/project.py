@@ -16,6 +16,16 @@ from stack_specs.document import decode_source
 from stack_specs.errors import FieldError, StackError
 
 
+class ProjectOutline(msgspec.Struct, frozen=True, kw_only=True):
+    """The names that a project's files define, which is enough to select among deployed objects."""
+
+    services: frozenset[str]
+    active: frozenset[str]
+    """The services that have no profile or an active one."""
+    volumes: frozenset[str]
+    """The full names of the top-level volumes."""
+
+
 class Project(msgspec.Struct, frozen=True, kw_only=True):
     """The canonical model of a Compose project, with its source files and load-time metadata."""
 

@@ -29,7 +29,7 @@ from stack_specs.compose.interpolation import UnsetVariables, interpolate
 from stack_specs.compose.loading import Loader, Scope
 from stack_specs.compose.model import Model, Service
 from stack_specs.compose.normalizing import normalize_model
-from stack_specs.compose.project import Project
+from stack_specs.compose.project import Project, ProjectOutline
 from stack_specs.errors import FieldError, StackError
 from stack_specs.yaml_scalars import Value, as_mapping, format_scalar
 
@@ -52,9 +52,7 @@ def read_project(options: ProjectOptions, *, files: FileReader, env: Mapping[str
             model_codec.decode_struct(Model, content), name, loader.budget.meter(variables)
         )
         external_volumes = tuple(volume.name for volume in model.volumes.values() if volume.external)
-        # --profile overrides COMPOSE_PROFILES.
-        profiles = options.profiles or variables.get("COMPOSE_PROFILES", "").split(",")
-        model, disabled = _select_services(model, options.services, [profile.strip() for profile in profiles])
+        model, disabled = _select_services(model, options.services, _get_profiles(options, variables))
         # Runs after selection, because the files of disabled services may be missing.
         model = _load_env_and_label_files(model, files, variables, loader)
     except FieldError as error:
@@ -80,6 +78,40 @@ def read_project(options: ProjectOptions, *, files: FileReader, env: Mapping[str
             options.name or project_files.env.get("COMPOSE_PROJECT_NAME") or content.get("name")
         ),
     )
+
+
+def read_project_outline(
+    options: ProjectOptions, *, files: FileReader, env: Mapping[str, str], cwd: str
+) -> ProjectOutline:
+    """Return what the files define, even if a key is invalid or a variable is unset. Raises StackError."""
+    project_files = find_project_files(options, files, env, cwd)
+    loader = Loader(files, project_files.directory.path)
+    name = _resolve_name(options, project_files, loader)
+    variables = chain_env({"COMPOSE_PROJECT_NAME": name}, project_files.env)
+    try:
+        content = loader.load(project_files.paths, Scope(project_files.directory, variables))
+    except StackError:
+        # A profile or volume name that has a variable then matches nothing, which is the safe outcome.
+        content = read_merged_files(options, files=files, env=env, cwd=cwd)
+    services = {}
+    for key, service in as_mapping(content.get("services")).items():
+        profiles = as_mapping(service).get("profiles") or []
+        services[key] = Service(
+            profiles=tuple(map(str, profiles if isinstance(profiles, list) else [profiles]))
+        )
+    return ProjectOutline(
+        services=frozenset(services),
+        active=frozenset(selecting.select_by_profiles(services, _get_profiles(options, variables))),
+        volumes=frozenset(
+            str(as_mapping(volume).get("name") or f"{name}_{key}")
+            for key, volume in as_mapping(content.get("volumes")).items()
+        ),
+    )
+
+
+def _get_profiles(options: ProjectOptions, variables: Mapping[str, str]) -> list[str]:
+    """Return the active profiles. --profile overrides COMPOSE_PROFILES."""
+    return [name.strip() for name in options.profiles or variables.get("COMPOSE_PROFILES", "").split(",")]
 
 
 def _name_source(path: str, directory: str, cwd: str) -> str:

@@ -24,6 +24,7 @@ from shoal.deploy.deployed import (
     ProjectTask,
     fetch_deployed_project,
     fetch_project_tasks,
+    get_run_service,
 )
 from shoal.deploy.planner.api import HttpApi
 from shoal.deploy.planner.existing import fetch_stored_file
@@ -43,7 +44,7 @@ from shoal_common.api.states import NODE_LEFT_MESSAGE
 from shoal_common.api.storage.sticky_paths import is_subpath
 from shoal_common.api.storage.system_paths import is_system_path
 from stack_specs.compose.external_volumes import find_external_volumes
-from stack_specs.compose.project import Project
+from stack_specs.compose.project import Project, ProjectOutline
 from stack_specs.compose.swarm.mounts import SLOT_TEMPLATE
 from stack_specs.names import NAMESPACE_LABEL
 
@@ -193,6 +194,31 @@ def fetch_active_volume_names(
     return _add_derived_names(names, owners, existing, records)
 
 
+def fetch_outlined_volume_names(
+    session: ClientContext, project: DeployedProject, outline: ProjectOutline, volumes: Sequence[NodeVolume]
+) -> set[str]:
+    """Return the names of the files' volumes in all profiles, and of their services' uploaded directories."""
+    mounted = get_mounted_volume_names(project, project.services.keys() & outline.services)
+    return _add_derived_names(
+        {*outline.volumes, *(name for name in mounted if is_tree_volume(name, project.name))},
+        {f"{project.name}_{service}" for service in outline.services},
+        [volume.name for volume in volumes],
+        session.client.list("/shoal/volumes"),
+    )
+
+
+def fetch_used_volume_names(
+    session: ClientContext, project: DeployedProject, services: Collection[str], volumes: Sequence[NodeVolume]
+) -> set[str]:
+    """Return the names of the volumes that the deployed services use, whether or not they are running."""
+    return _add_derived_names(
+        get_mounted_volume_names(project, services),
+        {f"{project.name}_{service}" for service in services},
+        [volume.name for volume in volumes],
+        session.client.list("/shoal/volumes"),
+    )
+
+
 def fetch_listed_volumes(
     session: ClientContext, project: DeployedProject, names: Collection[str]
 ) -> list[NodeVolume]:
@@ -303,6 +329,30 @@ def tear_down_project(
         if has_uploads:
             remove_uploaded_directories(session, project.name)
     return results
+
+
+def tear_down_services(
+    session: ClientContext,
+    project: DeployedProject,
+    names: Collection[str],
+    volumes: Sequence[NodeVolume],
+    *,
+    timeout: float | None = None,
+    wait_for_images: bool = False,
+) -> None:
+    """Remove a part of a project: the named services, their one-off containers and the given volumes.
+
+    The networks, secrets, configs and revisions stay for the other services. Raises CliError.
+    """
+    project = fetch_deployed_project(session, project.name, with_runs=True)
+    removed = [name for name, item in project.services.items() if (get_run_service(item) or name) in names]
+    tasks = fetch_project_tasks(session, project, [ProjectTarget(name) for name in removed])
+    if not remove_services(session, project, removed, timeout=timeout):
+        raise CliError("failed to remove some services")
+    for task in tasks:
+        if wait_for_images and task.container:
+            wait_for_container_removal(session, project.name, [task.task["NodeID"]], service=task.service)
+    remove_service_volumes(session, project.name, removed, volumes)
 
 
 def remove_services(

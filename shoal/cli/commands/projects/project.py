@@ -23,12 +23,13 @@ from shoal.client.util.files import open_output_file
 from shoal.deploy.deployed import DeployedProject, ProjectTarget, fetch_deployed_project
 from shoal_common.version import VERSION
 from stack_specs.compose.files import NoProjectFiles, ProjectOptions, chain_env
-from stack_specs.compose.project import Project
+from stack_specs.compose.project import Project, ProjectOutline
 from stack_specs.compose.project_loader import (
     read_merged_files,
     read_project,
     read_project_context,
     read_project_name,
+    read_project_outline,
 )
 from stack_specs.errors import StackError
 from stack_specs.render import dump_yaml
@@ -163,6 +164,33 @@ def fetch_selected_project(session: Session, flags: Flags) -> DeployedProject:
     return fetch_deployed_project(session, resolve_project_name(session, flags))
 
 
+def load_outline(session: Session, flags: Flags, project: DeployedProject) -> ProjectOutline | None:
+    """Return what the selected files define, or None if the command applies to the whole deployed project.
+
+    As in Compose, --project-name without --file selects no files. Raises CliError if the files are unreadable.
+    """
+    if flags.text("project-name") and "file" not in flags:
+        return None
+    try:
+        return _load_project_files(session, flags, (), read_project_outline)
+    except CliError as error:
+        if isinstance(error.__cause__, NoProjectFiles):
+            return None  # COMPOSE_PROJECT_NAME named the project
+        raise CliError(
+            f"{error.message}\nNothing was changed, because the files select the services. To select the "
+            f"whole deployed project, use -p {project.name} without -f"
+        ) from error
+
+
+def select_targets(
+    session: Session, parsed: ParsedArguments, project: DeployedProject
+) -> list[ProjectTarget]:
+    """Resolve a command's arguments. The default is the services of the selected files and active profiles."""
+    targets = project.resolve_targets(parsed.args)
+    outline = load_outline(session, parsed.flags, project) if targets and not parsed.args else None
+    return [target for target in targets if outline is None or target.service in outline.active]
+
+
 def resolve_removal_targets(
     session: Session, parsed: ParsedArguments, project: DeployedProject
 ) -> list[ProjectTarget]:
@@ -170,13 +198,15 @@ def resolve_removal_targets(
 
     A service that the files define is skipped if it isn't deployed. Raises CliError for an unknown name.
     """
+    if not parsed.args:
+        return select_targets(session, parsed, project)
     absent = set(parsed.args) - project.services.keys()
     local = try_load_project(session, parsed.flags) if absent else None
     absent &= set() if local is None else {*local.model.services, *local.disabled}
     for name in sorted(absent):
         session.warn(f"Service {name} is not deployed")
     names = [name for name in parsed.args if name not in absent]
-    return [] if absent and not names else project.resolve_targets(names)
+    return [project.resolve_target(name) for name in names]
 
 
 def confirm_project(session: Session, flags: Flags) -> None:

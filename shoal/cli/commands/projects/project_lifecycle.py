@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any
 
@@ -12,8 +12,10 @@ from shoal.cli.commands.projects.project import (
     confirm_project,
     fetch_selected_project,
     get_explicit_project_name,
+    load_outline,
     load_project,
     resolve_removal_targets,
+    select_targets,
     try_load_project,
 )
 from shoal.cli.commands.services.service_scale import set_replicas
@@ -131,13 +133,26 @@ def _stop_services(
 def _start(session: Session, parsed: ParsedArguments) -> None:
     """Start stopped or exited services, dependencies first."""
     local_project, project = _load_local_and_deployed(session, parsed.flags)
-    services = lifecycle.with_dependencies(
-        project, _select_services(project, project.resolve_targets(parsed.args))
-    )
+    selected = _select_services(project, select_targets(session, parsed, project))
+    if not selected:
+        raise CliError(f"no selected service of project {project.name} is deployed. Run `shoal up`")
+    services = _add_dependencies(session, parsed.flags, project, selected)
     specs = _fetch_start_specs(session, project, services)
     starting = {name: spec for name, spec in specs.items() if spec != services[name]["Spec"]}
     if not _deploy_file_edits(session, parsed, project, "Starting", starting, local_project=local_project):
         _update_and_wait(session, project, "Starting", specs)
+
+
+def _add_dependencies(
+    session: Session, flags: Flags, project: DeployedProject, services: Mapping[str, Json]
+) -> dict[str, Json]:
+    """Return the services and their dependencies, except those that only other files or profiles add."""
+    with suppress(CliError):  # named services can be started without the files
+        outline = load_outline(session, flags, project)
+        if outline is not None and services.keys() <= outline.active:
+            active = {name: service for name, service in project.services.items() if name in outline.active}
+            project = project._replace(services=active)
+    return lifecycle.with_dependencies(project, services)
 
 
 def _fetch_start_specs(
@@ -157,10 +172,11 @@ def _restart(session: Session, parsed: ParsedArguments) -> None:
     """Restart services, then the dependents that are configured to restart with them."""
     flags = parsed.flags
     local_project, project = _load_local_and_deployed(session, flags)
-    selected = _select_services(project, project.resolve_targets(parsed.args))
+    selected = _select_services(project, select_targets(session, parsed, project))
     warn_timeout_ignored(session, flags)
     _restart_services(session, parsed, project, selected, local_project)
-    if flags.is_enabled("no-deps"):
+    # Without service names, any remaining dependent belongs to another file or an inactive profile.
+    if flags.is_enabled("no-deps") or not parsed.args:
         return
     dependents: Iterable[str]
     if local_project is None:
@@ -256,7 +272,9 @@ def _scale(session: Session, parsed: ParsedArguments) -> None:
     dependency_specs = {}
     if not parsed.flags.is_enabled("no-deps"):
         # Start exited dependencies, or new replicas would wait for them forever.
-        needed = lifecycle.with_dependencies(project, {name: project.services[name] for name in specs})
+        needed = _add_dependencies(
+            session, parsed.flags, project, {name: project.services[name] for name in specs}
+        )
         if dependencies := {name: service for name, service in needed.items() if name not in specs}:
             dependency_specs = _fetch_start_specs(session, project, dependencies)
     session.print_line(f"Scaling {', '.join(summaries)}")
@@ -326,7 +344,7 @@ def _send_container_action(
     confirm_project(session, parsed.flags)
     project = fetch_selected_project(session, parsed.flags)
     failures = []
-    for task in fetch_project_tasks(session, project, project.resolve_targets(parsed.args)):
+    for task in fetch_project_tasks(session, project, select_targets(session, parsed, project)):
         if not task.is_running:
             continue
         name = project.container_name(task)
@@ -345,7 +363,7 @@ def _wait(session: Session, parsed: ParsedArguments) -> None:
     project = fetch_selected_project(session, parsed.flags)
     tasks = {
         task.task["ID"]: task
-        for task in fetch_project_tasks(session, project, project.resolve_targets(parsed.args))
+        for task in fetch_project_tasks(session, project, select_targets(session, parsed, project))
     }
     if not tasks:
         raise CliError(f"cannot wait for {', '.join(parsed.args)}: no containers found")

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from shoal.cli.commands.projects.project import PROJECT_FLAGS, fetch_selected_project
+from shoal.cli.commands.projects.project import PROJECT_FLAGS, fetch_selected_project, select_targets
 from shoal.cli.framework.command import Command
 from shoal.cli.project.follow_logs import ExitCondition, ExitPolicy, are_all_finished, follow_until_exit
 from shoal.cli.project.logs import LogOptions, show_logs
 from shoal.cli.session import Session
+from shoal.client.errors import CliError
 from shoal.client.flags.parser import SWITCH, TEXT, UINT, Flag, Flags, ParsedArguments
 from shoal.client.flags.timestamps import parse_time_range
 from shoal.deploy.deployed import fetch_project_tasks
@@ -19,6 +20,8 @@ def _logs(session: Session, parsed: ParsedArguments) -> None:
     flags = parsed.flags
     project = fetch_selected_project(session, flags)
     parts = project.resolve_targets(parsed.args)
+    with suppress(CliError):  # unreadable files must not hide the logs
+        parts = select_targets(session, parsed, project)
     if index := flags.number("index"):
         parts = [part._replace(slot=str(index)) for part in parts]
     options = parse_log_options(flags, follow=flags.is_enabled("follow"))

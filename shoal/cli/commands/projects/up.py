@@ -15,9 +15,11 @@ from shoal.cli.commands.projects.project import (
     PROJECT_FLAGS,
     confirm_project,
     load_external_volumes,
+    load_outline,
     load_project,
     resolve_project_name,
     resolve_removal_targets,
+    try_load_project,
 )
 from shoal.cli.commands.projects.project_lifecycle import (
     TIMEOUT_FLAG,
@@ -60,7 +62,8 @@ from shoal.deploy.project.files.resolve import Selection, prepare_files
 from shoal.deploy.project.published_images import is_pullable, share_builds, use_published_images
 from shoal.deploy.project.render import COMPOSE_POLICIES, UpOptions, render_project
 from shoal_common.api.features import PROJECT_FILES
-from stack_specs.compose.project import Project
+from shoal_common.text.escape import escape_control_chars
+from stack_specs.compose.project import Project, ProjectOutline
 from stack_specs.compose.swarm.resources import external_networks
 
 _RESOLVE_IMAGE_BY_PULL: Mapping[str, ResolveImage] = {"always": "always", "never": "never"}
@@ -86,7 +89,7 @@ def _build_and_deploy(session: Session, parsed: ParsedArguments, observer: UpObs
     if not project.model.services:
         raise CliError(
             "no service selected: the Compose files have no enabled services. To stop the project, run "
-            "`shoal down`"
+            "`shoal down --remove-orphans`"
         )
     # Validate service names in the flags before changing anything.
     exit_condition = _parse_exit_condition(project, flags)
@@ -327,7 +330,10 @@ def _get_hidden_services(project: Project, flags: Flags) -> set[str]:
 
 
 def _down(session: Session, parsed: ParsedArguments) -> None:
-    """Remove the project's services, networks, configs and secrets. Volumes are removed only with -v."""
+    """Remove the project's services, networks, configs and secrets. Volumes are removed only with -v.
+
+    Services that the selected files don't define are orphans. They stay, and so does what they may need.
+    """
     flags = parsed.flags
     # Volume copies on other nodes have no project label, so get their names from the Compose files.
     needs_volumes = flags.is_enabled("volumes") and not flags.text("project-name")
@@ -347,44 +353,81 @@ def _down(session: Session, parsed: ParsedArguments) -> None:
         _down_services(session, project, parsed)
         return
 
+    has_work = project.services or flags.is_enabled("volumes")
+    outline = load_outline(session, flags, project) if has_work else None
+    orphans = []
+    if outline is not None and not flags.is_enabled("remove-orphans"):
+        orphans = [service for service in project.services if service not in outline.services]
     volumes = []
     if flags.is_enabled("volumes"):
-        declared_volumes = (
-            set() if local_project is None else removal.get_declared_volume_names(local_project)
+        volumes = _select_volumes(
+            session, flags, project, orphans, outline=outline, local_project=local_project
         )
-        external = () if local_project is None else local_project.external_volumes
-        # With --project-name, a file that the user names can only protect volumes.
-        if local_project is None and "file" in flags:
-            external = load_external_volumes(session, flags)
-        volumes = removal.fetch_project_volumes(session, name, declared_volumes, external=external)
-        if local_project is not None and local_project.disabled:
-            active = removal.fetch_active_volume_names(session, local_project, volumes)
-            for volume_name in sorted({volume.name for volume in volumes} - active):
-                session.print_line(
-                    f"Keeping volume {volume_name}: not used by any active profile. To delete it, add "
-                    "--profile '*'"
-                )
-            volumes = [volume for volume in volumes if volume.name in active]
-        if local_project is not None:
-            volumes = removal.add_nested_paths(volumes, local_project)
         # Confirm before stopping anything, so that declining has no effect.
         confirm_data_loss(session, volumes, assume_yes=flags.is_enabled("yes"))
 
-    tasks = fetch_project_tasks(session, project, project.resolve_targets(()))
-    results = removal.tear_down_project(
-        session, project, tasks, volumes, timeout=timeout, wait_for_images="rmi" in flags
-    )
-    if results[0]:
+    targets = [ProjectTarget(service) for service in project.services if service not in orphans]
+    tasks = fetch_project_tasks(session, project, targets)
+    if outline is not None and orphans:
+        session.warn(
+            f"Keeping {escape_control_chars(', '.join(orphans))}: not defined in the selected Compose files. "
+            "To remove the whole project, add --remove-orphans"
+        )
+        removal.tear_down_services(
+            session, project, outline.services, volumes, timeout=timeout, wait_for_images="rmi" in flags
+        )
+        results = []
+    else:
+        results = removal.tear_down_project(
+            session, project, tasks, volumes, timeout=timeout, wait_for_images="rmi" in flags
+        )
+    if results and results[0]:
         session.print_line(f"Deleted the rollback history of {name}")
     if "rmi" in flags:
         removal.remove_built_images(session, name)
     if flags.is_enabled("volumes"):
         for directory in removal.describe_bind_mounts(session, tasks):
             session.print_line(f"Kept {directory}")
-    if not volumes and not any(result is not None for result in results):
+    if not volumes and not orphans and not any(result is not None for result in results):
         session.warn(f"Project {name} is not running")
     if False in results:
         raise CliError(f"failed to remove some resources of project {name}")
+
+
+def _select_volumes(
+    session: Session,
+    flags: Flags,
+    project: DeployedProject,
+    orphans: Collection[str],
+    *,
+    outline: ProjectOutline | None,
+    local_project: Project | None,
+) -> list[removal.NodeVolume]:
+    """Return the volumes that `down --volumes` deletes, and say why each of the others stays."""
+    if outline is None:
+        return removal.fetch_project_volumes(session, project.name, (), external=())
+    if local_project is None:
+        # With --project-name, the files can only protect volumes, and their variables may be unset.
+        external = load_external_volumes(session, flags)
+        volumes = removal.fetch_project_volumes(session, project.name, (), external=external)
+        selected = removal.fetch_outlined_volume_names(session, project, outline, volumes)
+        if loaded := try_load_project(session, flags):
+            selected |= removal.fetch_active_volume_names(session, loaded, volumes)
+    else:
+        declared, external = removal.get_declared_volume_names(local_project), local_project.external_volumes
+        volumes = removal.fetch_project_volumes(session, project.name, declared, external=external)
+        selected = removal.fetch_active_volume_names(session, local_project, volumes)
+    in_use = removal.fetch_used_volume_names(session, project, orphans, volumes)
+    for name in sorted({volume.name for volume in volumes}):
+        if name in in_use:
+            session.print_line(f"Keeping volume {name}: used by a service that stays")
+        elif name not in selected:
+            session.print_line(
+                f"Keeping volume {name}: not used by the selected files and profiles. To delete it, select "
+                f"it with -f or --profile, or select the whole project with -p {project.name} alone"
+            )
+    volumes = [volume for volume in volumes if volume.name in selected and volume.name not in in_use]
+    return volumes if local_project is None else removal.add_nested_paths(volumes, local_project)
 
 
 def _down_services(session: Session, project: DeployedProject, parsed: ParsedArguments) -> None:
@@ -477,7 +520,7 @@ down = Command(
     arguments="[SERVICE...]",
     flags=(
         *PROJECT_FLAGS,
-        Flag("remove-orphans", SWITCH, _COMPAT_FLAG_HELP, hidden=True),
+        Flag("remove-orphans", SWITCH, "Also remove services that the Compose files do not define"),
         Flag("rmi", TEXT, 'Remove built images from all nodes (must be "local")', complete="local"),
         TIMEOUT_FLAG,
         Flag("volumes", SWITCH, "Delete the project's volumes on all nodes", short="v"),
