@@ -44,7 +44,7 @@ def project(manager: Daemon, tmp_path: Path) -> Iterator[Project]:
         return f"{(done.stdout + done.stderr).decode()}[{done.returncode}]"
 
     yield run
-    assert run("down", "--volumes", "--yes").endswith("[0]")
+    assert run("-p", "docker", "down", "--volumes", "--yes").endswith("[0]")
     assert not [volume for volume in manager.get("/shoal/volumes") if volume["Name"].startswith("docker_")]
 
 
@@ -143,6 +143,7 @@ def test_the_advice_for_a_shared_volume_works(project: Project, manager: Daemon)
     # A moved volume has no labels, and `down --volumes` must still find it.
     target = "w2" if _primary_node(manager, "docker_data-2") == "w1" else "w1"
     manager.shoal("volume", "move", "docker_data-2", target)
+    assert project("down", "--volumes", "--yes").endswith("[0]")
 
 
 @pytest.mark.soak
@@ -223,6 +224,69 @@ def test_down_keeps_the_volumes_of_inactive_profiles(project: Project, manager: 
     assert project("exec", "tools", "cat", "/data/file", "/anonymous/file").split()[:2] == ["kept", "too"]
     assert project("--profile", "*", "down", "-v", "-y").endswith("[0]")
     assert not volumes()
+
+
+def test_commands_leave_other_files_and_profiles_alone(
+    project: Project, manager: Daemon, tmp_path: Path
+) -> None:
+    text = (
+        "services:\n"
+        f"  db: {QUICK}, volumes: ['data:/data', 'shared:/shared']}}\n"
+        "  reset: {image: shoal-lab, profiles: [tools], command: rm -f /data/orders, volumes: ['data:/data']}\n"
+        "volumes: {data: {}, shared: {}}"
+    )
+    other = tmp_path / "mon.yaml"
+    other.write_text(
+        f"services: {{mon: {QUICK}, volumes: ['metrics:/metrics', 'shared:/shared', /anonymous]}}}}\n"
+        "volumes: {metrics: {}, shared: {}}"
+    )
+    up = ("-f", "compose.yaml", "-f", str(other), "up", "-d")
+    files = ("/metrics/file", "/shared/file", "/anonymous/file")
+    assert project("--profile", "tools", *up, text=text).endswith("[0]")
+    assert project("wait", "reset").endswith("[0]")
+    project("exec", "db", "touch", "/data/orders")
+    project("exec", "mon", "touch", *files, "/same-container")
+
+    assert project("restart").endswith("[0]")
+    assert project("exec", "db", "ls", "/data") == "orders\n[0]"
+    assert project("down", "-f", "compose.yaml", "-v", "-y").endswith("[0]")
+    assert project("exec", "mon", "cat", *files, "/same-container") == "[0]"
+    assert "docker_data" not in [volume["Name"] for volume in manager.get("/shoal/volumes")]
+
+    # The other file's volumes also stay once no service mounts them.
+    assert project("down", "--remove-orphans").endswith("[0]")
+    for flags in ((), ("-p", "docker", "-f", "compose.yaml")):
+        assert project(*flags, "down", "-v", "-y").endswith("[0]")
+    assert project(*up, "mon").endswith("[0]")
+    assert project("exec", "mon", "find", "/metrics", "/shared", "/anonymous", "-type", "f").split() == [
+        "/metrics/file",
+        "/anonymous/file",
+        "[0]",
+    ]
+
+
+def test_each_test_run_returns_its_own_exit_code_and_output(project: Project) -> None:
+    def run(command: str) -> str:
+        text = f'services: {{tests: {{image: shoal-lab, network_mode: none, command: "{command}"}}}}'
+        return project("up", "--exit-code-from", "tests", text=text)
+
+    for code in (0, 7, 7):
+        output = run(f"sh -c 'seq 3000; exit {code}'")
+        assert output.endswith(f"[{code}]")
+        numbers = [int(line.split()[-1]) for line in output.splitlines() if line.startswith("tests-1  | ")]
+        assert numbers == [*range(1, 3001)]
+    assert run("pytset").endswith("[2]")
+
+
+def test_a_failed_dependency_fails_the_test_run(project: Project) -> None:
+    text = (
+        "services:\n"
+        "  migrate: {image: shoal-lab, command: 'false'}\n"
+        "  tests: {image: shoal-lab, command: 'true', depends_on: {migrate: {condition: service_completed_successfully}}}"
+    )
+    assert project("up", "--exit-code-from", "tests", "tests", text=text).endswith("[2]")
+    assert project("wait", "tests").endswith("[1]")
+    assert project("up", "--exit-code-from", "tests", text=text.replace("false", "true")).endswith("[0]")
 
 
 def _primary_node(manager: Daemon, name: str) -> str:

@@ -175,10 +175,15 @@ class ProjectTask(NamedTuple):
         return self.state in TERMINAL_STATES and self.task.get("DesiredState") != "running"
 
     @property
-    def exit_code(self) -> int:
-        """The container's exit code, or 0 if it has not exited."""
-        status = self.task.get("Status") or {}
-        return int((status.get("ContainerStatus") or {}).get("ExitCode") or 0)
+    def exit_code(self) -> int | None:
+        """The process's exit code, or None if it is still running, never started or was lost.
+
+        The API reports 0 in those cases, which must not pass for success.
+        """
+        if self.state not in ("complete", "failed", "shutdown") or not self.container:
+            return None
+        code = int(self.task["Status"]["ContainerStatus"].get("ExitCode") or 0)
+        return None if self.state == "failed" and not code else code
 
     @property
     def container(self) -> str:

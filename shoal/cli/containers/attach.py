@@ -123,7 +123,9 @@ def _read_exit_code(wait_response: Response) -> int:
         raise CliError(f"{error.message} The container may still be running", code=125) from error
     if message := (result.get("Error") or {}).get("Message"):
         raise CliError(f"Error response from daemon: {message}", code=125)
-    return int(result.get("StatusCode") or 0)
+    if result.get("StatusCode") is None:
+        raise CliError("the daemon sent no exit code. The container may still be running", code=125)
+    return int(result["StatusCode"])
 
 
 @contextmanager

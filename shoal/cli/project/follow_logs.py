@@ -7,7 +7,7 @@ from enum import Enum, auto
 from threading import Thread
 from typing import NamedTuple
 
-from shoal.cli.project.logs import LogOptions, show_logs
+from shoal.cli.project.logs import LogOptions, LogPosition, show_logs
 from shoal.cli.session import Session
 from shoal.client.errors import ApiError, CliError
 from shoal.client.waiting import Pace, Poller
@@ -19,11 +19,11 @@ from shoal.deploy.deployed import (
     fetch_project_tasks,
     list_project_services,
 )
-from shoal.deploy.project import lifecycle
+from shoal_common.text.escape import escape_control_chars
 
 _POLL_INTERVAL = 1.0
 _LOG_DRAIN_TIMEOUT = 0.5
-"""Seconds to wait for the final log lines after the containers exit."""
+"""Seconds that `logs` waits for the final log lines after the containers exit."""
 
 
 class ExitCondition(Enum):
@@ -45,6 +45,33 @@ class ExitPolicy(NamedTuple):
     exit_code_from: str = ""
     """If empty, the first service to exit is used."""
 
+    @property
+    def aborts(self) -> bool:
+        """True if a container's exit stops the services. See `abort_on_exit.py`."""
+        return self.condition in (ExitCondition.FIRST_EXITED, ExitCondition.FIRST_FAILED)
+
+
+class AttachedLogs:
+    """Prints the logs of an attached `up` in the background. A log error is only a warning."""
+
+    def __init__(self, session: Session, project: DeployedProject, options: LogOptions) -> None:
+        self._session, self._project, self._options = session, project, options
+        self._position = LogPosition()
+
+    def follow(self, targets: Sequence[ProjectTarget]) -> None:
+        Thread(target=self._show, args=(targets,), kwargs={"follow": True}, daemon=True).start()
+
+    def finish(self, targets: Sequence[ProjectTarget]) -> None:
+        """Stop following, and print the lines that have not arrived yet."""
+        self._show(targets, follow=False)
+
+    def _show(self, targets: Sequence[ProjectTarget], *, follow: bool) -> None:
+        select = self._position.record if follow else self._position.skip_printed
+        try:
+            show_logs(self._session, self._project, targets, self._options._replace(follow=follow), select)
+        except CliError as error:
+            self._session.warn_once(error.message)
+
 
 def are_all_finished(project: DeployedProject, tasks: Sequence[ProjectTask]) -> bool:
     """Return True if all tasks are finished, with no replacement or scheduled run pending."""
@@ -62,11 +89,7 @@ def follow_until_exit(
     options: LogOptions,
     policy: ExitPolicy,
 ) -> int:
-    """Stream logs until the exit condition is met, and return the exit code.
-
-    With FIRST_EXITED or FIRST_FAILED, all services are then stopped, as in Compose. A log error is fatal for
-    `logs` but only a warning for `up`.
-    """
+    """Stream logs until all containers have exited or were removed. As in Compose, the exit code is 0."""
     logs_only = policy.condition is ExitCondition.LOGS_ENDED
     failures = []
 
@@ -75,12 +98,13 @@ def follow_until_exit(
             show_logs(session, project, targets, options)
         except CliError as error:
             failures.append(error)
-            if not logs_only:
-                session.warn(error.message)
 
     # Log reads can block for hours, so use a thread and poll for container exits here.
-    reader = Thread(target=show, daemon=True)
-    reader.start()
+    reader, logs = Thread(target=show, daemon=True), AttachedLogs(session, project, options)
+    if logs_only:
+        reader.start()
+    else:
+        logs.follow(targets)
     reported: set[str] | None = None
     poller = Poller(session, pace=Pace.every(_POLL_INTERVAL))
     while True:
@@ -104,27 +128,22 @@ def follow_until_exit(
         )
         if is_done or (logs_only and not reader.is_alive()):
             break
-        exited = [task for task in tasks if task.state in TERMINAL_STATES]
-        if policy.condition is ExitCondition.FIRST_FAILED:
-            exited = [task for task in exited if task.exit_code]
-        if exited and policy.condition in (ExitCondition.FIRST_EXITED, ExitCondition.FIRST_FAILED):
-            break
         poller.pause()
-    reader.join(_LOG_DRAIN_TIMEOUT)
-    if logs_only and failures:
+    if logs_only:
+        reader.join(_LOG_DRAIN_TIMEOUT)
+    else:
+        logs.finish(targets)
+    if failures:
         raise failures[0]
-    if policy.condition in (ExitCondition.ALL_EXITED, ExitCondition.LOGS_ENDED, ExitCondition.REMOVED):
-        return 0
-    exited = [task for task in tasks if task.state in TERMINAL_STATES]
-    if not exited:
-        return 0  # another client removed the services
-    # Prefer a failure if several containers exited within one poll interval.
-    first = (
-        max(exited, key=lambda task: task.exit_code)
-        if policy.condition is ExitCondition.FIRST_FAILED
-        else exited[0]
-    )
-    return _stop_and_get_exit_code(session, project, targets, first, policy.exit_code_from)
+    return 0
+
+
+def describe_exit(task: ProjectTask) -> str:
+    """Return the line that reports the end of a task."""
+    if task.exit_code is not None:
+        return f"{task.service}-{task.slot} exited with code {task.exit_code}"
+    reason = escape_control_chars(task.task["Status"].get("Err") or task.state)
+    return f"{task.service}-{task.slot} has no exit code: {reason}"
 
 
 def _report_exits(session: Session, tasks: Sequence[ProjectTask], reported: set[str] | None) -> set[str]:
@@ -135,23 +154,6 @@ def _report_exits(session: Session, tasks: Sequence[ProjectTask], reported: set[
     exited = {str(task.task["ID"]): task for task in tasks if task.state in TERMINAL_STATES}
     for task_id, task in exited.items():
         if reported is not None and task_id not in reported:
-            session.print_line(f"{task.service}-{task.slot} exited with code {task.exit_code}")
+            session.print_line(describe_exit(task))
     session.out.flush()
     return {*exited, *(reported or ())}
-
-
-def _stop_and_get_exit_code(
-    session: Session,
-    project: DeployedProject,
-    targets: Sequence[ProjectTarget],
-    first_exited: ProjectTask,
-    exit_code_from: str,
-) -> int:
-    """Stop all services and return the exit code of service `exit_code_from`, or of `first_exited` by
-    default.
-    """
-    lifecycle.stop_services(session, project, dict.fromkeys(target.service for target in targets))
-    if not exit_code_from or exit_code_from == first_exited.service:
-        return first_exited.exit_code
-    tasks = fetch_project_tasks(session, project, [ProjectTarget(exit_code_from)])
-    return tasks[0].exit_code if tasks else 0

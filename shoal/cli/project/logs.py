@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import cycle, groupby
+from itertools import chain, cycle, groupby
+from threading import Lock
 from typing import NamedTuple
 
 from shoal.cli.project.streams import merge_streams
@@ -64,12 +65,54 @@ class LogLine(NamedTuple):
     text: bytes
     label: str = ""
     """See `label_overlapping_tasks`."""
+    task_id: str = ""
+    timestamp: bytes = b""
+    """Empty if it was not requested. Like `task_id`, it is unknown for a service with a TTY."""
+
+
+class LogPosition:
+    """Records how far followed logs were printed, so that a final read can print the rest.
+
+    A followed stream never ends, and so cannot show that a container's last line has arrived. A position is a
+    timestamp, which survives log rotation, and the number of lines that have it.
+    """
+
+    def __init__(self) -> None:
+        self._printed: dict[tuple[str, str, int], tuple[bytes, int]] = {}
+        self._lock, self._is_following = Lock(), True
+
+    def record(self, lines: Iterable[LogLine]) -> Iterator[LogLine]:
+        """Yield the followed lines, until another thread starts the final read."""
+        for line in lines:
+            with self._lock:
+                if not self._is_following:
+                    return
+                key = line.service, line.task_id, line.stream
+                timestamp, count = self._printed.get(key, (b"", 0))
+                self._printed[key] = line.timestamp, count + 1 if line.timestamp == timestamp else 1
+                yield line  # with the lock held, so that the final read waits until it is printed
+
+    def skip_printed(self, lines: Iterable[LogLine]) -> Iterator[LogLine]:
+        """Yield the lines of the final read that `record` has not yielded."""
+        with self._lock:
+            self._is_following = False
+        for line in lines:
+            key = line.service, line.task_id, line.stream
+            timestamp, count = self._printed.get(key, (b"", 0))
+            if line.timestamp == timestamp and count:
+                self._printed[key] = timestamp, count - 1
+            elif line.timestamp >= timestamp:
+                yield line
 
 
 def show_logs(
-    session: Session, project: DeployedProject, targets: Sequence[ProjectTarget], options: LogOptions
+    session: Session,
+    project: DeployedProject,
+    targets: Sequence[ProjectTarget],
+    options: LogOptions,
+    select: Callable[[Iterable[LogLine]], Iterator[LogLine]] = iter,
 ) -> None:
-    """Print the targets' logs. With `follow`, continue until the streams end."""
+    """Print the log lines that `select` yields. With `follow`, continue until the streams end."""
     by_service: dict[str, set[str]] = {}
     for target in targets:
         if target.service not in options.hidden:
@@ -85,7 +128,7 @@ def show_logs(
     readers = [
         partial(_stream_service_logs, project.services[name], name, options, replaced) for name in by_service
     ]
-    for line in merge_streams(session, readers):
+    for line in select(merge_streams(session, readers)):
         slots = by_service[line.service]
         # The API cannot filter logs by slot, so filter client-side.
         if "" not in slots and line.slot not in slots:
@@ -192,7 +235,9 @@ def _stream_service_logs(
         query["kept"] = True  # include retained logs of removed containers
     if options.follow:
         query["follow"] = True
-    if options.timestamps:
+    # The timestamps also give `up`, which always has a time range, its `LogPosition`.
+    has_timestamps = options.timestamps or (bool(options.time_range) and not has_tty)
+    if has_timestamps:
         query["timestamps"] = True
     with client.stream(f"/services/{service['ID']}/logs", query) as response:
         if has_tty:
@@ -206,20 +251,18 @@ def _stream_service_logs(
             if pending:
                 yield LogLine(name, "", 1, pending + b"\n")
             return
-        assembler = LineAssembler(has_timestamps=options.timestamps)
+        assembler = LineAssembler(has_timestamps=has_timestamps)
         slots, labels = _SlotCache(client, service), _LabelCache(client, service)
-        for frames in iter_frame_batches(response):
-            for stream, frame in frames:
-                line = assembler.add(stream, frame)
-                if line is not None and line.details[TASK_ID_KEY] not in replaced:
-                    timestamp = line.timestamp + b" " if line.timestamp else b""
-                    label = labels.lookup(line.details[TASK_ID_KEY])
-                    yield LogLine(name, slots.lookup(line.context), stream, timestamp + line.text, label)
-        for stream, line in assembler.flush():
-            if line.details[TASK_ID_KEY] in replaced:
-                continue
-            label = labels.lookup(line.details[TASK_ID_KEY])
-            yield LogLine(name, slots.lookup(line.context), stream, line.text, label)
+        complete = (
+            (stream, assembler.add(stream, frame))
+            for frames in iter_frame_batches(response)
+            for stream, frame in frames
+        )
+        for stream, line in chain(complete, assembler.flush()):
+            if line is not None and (task_id := line.details[TASK_ID_KEY]) not in replaced:
+                text = line.timestamp + b" " + line.text if options.timestamps else line.text
+                slot, label = slots.lookup(line.context), labels.lookup(task_id)
+                yield LogLine(name, slot, stream, text, label, task_id, line.timestamp)
 
 
 class _LabelCache:

@@ -85,16 +85,20 @@ def with_dependencies(project: DeployedProject, services: Mapping[str, Json]) ->
         for name in names:
             if name in project.services and name not in seen:
                 seen.add(name)
-                add(_get_dependencies(project, name))
+                add(get_dependencies(project, name))
                 ordered[name] = project.services[name]
 
     add(services)
     return ordered
 
 
-def _get_dependencies(project: DeployedProject, name: str) -> list[str]:
+def get_dependencies(project: DeployedProject, name: str) -> dict[str, str]:
+    """Map a deployed service's dependencies to their conditions."""
     depends_on = (project.services[name].get("Shoal") or {}).get("DependsOn") or ()
-    return [str(other["Service"]).removeprefix(f"{project.name}_") for other in depends_on]
+    return {
+        str(other["Service"]).removeprefix(f"{project.name}_"): other.get("Condition", "")
+        for other in depends_on
+    }
 
 
 def plan_stop_order(project: DeployedProject, names: Collection[str]) -> list[list[str]]:
@@ -104,7 +108,7 @@ def plan_stop_order(project: DeployedProject, names: Collection[str]) -> list[li
     """
     depth = dict.fromkeys(project.services, 0)
     for name in reversed(with_dependencies(project, project.services)):
-        for other in _get_dependencies(project, name):
+        for other in get_dependencies(project, name):
             if other in depth:
                 depth[other] = max(depth[other], depth[name] + 1)
     return [list(batch) for _, batch in groupby(sorted(names, key=depth.__getitem__), depth.__getitem__)]

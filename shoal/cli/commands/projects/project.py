@@ -167,7 +167,7 @@ def fetch_selected_project(session: Session, flags: Flags) -> DeployedProject:
 def load_outline(session: Session, flags: Flags, project: DeployedProject) -> ProjectOutline | None:
     """Return what the selected files define, or None if the command applies to the whole deployed project.
 
-    As in Compose, --project-name without --file selects no files. Raises CliError if the files are unreadable.
+    As in Compose, --project-name without --file selects no files. Raises CliError for unreadable files.
     """
     if flags.text("project-name") and "file" not in flags:
         return None
@@ -185,7 +185,7 @@ def load_outline(session: Session, flags: Flags, project: DeployedProject) -> Pr
 def select_targets(
     session: Session, parsed: ParsedArguments, project: DeployedProject
 ) -> list[ProjectTarget]:
-    """Resolve a command's arguments. The default is the services of the selected files and active profiles."""
+    """Resolve the arguments. The default is the services of the selected files and active profiles."""
     targets = project.resolve_targets(parsed.args)
     outline = load_outline(session, parsed.flags, project) if targets and not parsed.args else None
     return [target for target in targets if outline is None or target.service in outline.active]

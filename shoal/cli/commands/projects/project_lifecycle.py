@@ -27,7 +27,7 @@ from shoal.cli.services import shared_volumes
 from shoal.cli.services.outages import send_confirmed
 from shoal.cli.session import Session
 from shoal.cli.stack_file_sync import sync_change_to_stack_file
-from shoal.client.connection.client import Json
+from shoal.client.connection.client import Json, get_or_none
 from shoal.client.errors import CliError, SilentExit
 from shoal.client.flags import values
 from shoal.client.flags.parser import SWITCH, TEXT, TIME_LIMIT, Flag, Flags, ParsedArguments
@@ -37,6 +37,7 @@ from shoal.deploy.deployed import (
     TERMINAL_STATES,
     DeployedProject,
     ProjectTarget,
+    ProjectTask,
     fetch_deployed_project,
     fetch_project_tasks,
 )
@@ -374,15 +375,22 @@ def _wait(session: Session, parsed: ParsedArguments) -> None:
     for task_id, task in finished.items():
         name = project.container_name(tasks[task_id])
         latest = tasks[task_id]._replace(task=task or {})
-        if latest.state not in ("complete", "failed", "shutdown") or not latest.container:
+        if (code := latest.exit_code) is None or not _has_run(session, latest):
             session.warn(f'container "{name}" has no exit code: it was removed, lost, or never started')
             last_failure = last_failure or 1
             continue
-        code = latest.exit_code
         session.print_line(f'container "{name}" exited with status code {code}')
         last_failure = code or last_failure
     if last_failure:
         raise SilentExit(last_failure)
+
+
+def _has_run(session: Session, task: ProjectTask) -> bool:
+    """Return False if the task was stopped before it started, which only the engine records."""
+    if task.state != "shutdown" or task.exit_code:
+        return True
+    container = get_or_none(session.client, f"/containers/{task.container}/json")
+    return container is not None and container["State"]["Status"] != "created"
 
 
 def _rm(session: Session, parsed: ParsedArguments) -> None:

@@ -6,7 +6,7 @@ start and then follows their logs. `down` removes the services and their history
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import closing
 
 from msgspec.structs import replace
@@ -31,7 +31,7 @@ from shoal.cli.commands.stacks import stack_gitops
 from shoal.cli.commands.stacks.stack_gitops import ROLLBACK_FLAG
 from shoal.cli.confirmations import ALL_PROMPTS
 from shoal.cli.framework.command import Command, Waits
-from shoal.cli.project import failures, rollout
+from shoal.cli.project import abort_on_exit, failures, rollout
 from shoal.cli.project.data_loss import confirm_data_loss
 from shoal.cli.project.external_networks import ensure_external_networks, preview_external_networks
 from shoal.cli.project.follow_logs import ExitCondition, ExitPolicy, follow_until_exit
@@ -39,6 +39,7 @@ from shoal.cli.project.identity import confirm_same_project
 from shoal.cli.project.up_recorder import UpObserver, run_and_record
 from shoal.cli.prompts import YES
 from shoal.cli.session import Session
+from shoal.client.connection.client import Json
 from shoal.client.errors import CliError, SilentExit
 from shoal.client.flags.parser import LIST, SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.flags.timestamps import parse_timestamp
@@ -92,7 +93,7 @@ def _build_and_deploy(session: Session, parsed: ParsedArguments, observer: UpObs
             "`shoal down --remove-orphans`"
         )
     # Validate service names in the flags before changing anything.
-    exit_condition = _parse_exit_condition(project, flags)
+    exit_condition = _parse_exit_condition(session, project, flags)
     if flags.is_enabled("watch") and flags.has_any("detach", "wait"):
         raise CliError("--watch runs in the foreground and cannot be used with --detach or --wait")
     warn_timeout_ignored(session, flags)
@@ -105,16 +106,17 @@ def _build_and_deploy(session: Session, parsed: ParsedArguments, observer: UpObs
             session, external_networks(project.model), assume_yes=flags.is_enabled("yes")
         )
 
-    is_attached = not flags.has_any("detach", "wait")
+    is_attached = exit_condition.aborts or not flags.has_any("detach", "wait")
     # Use the cluster's clock, which timestamps the logs and may differ from the local one.
     started_at = str(session.client.get("/info").get("SystemTime") or "") if is_attached else ""
+    earlier = abort_on_exit.fetch_all_tasks(session, project.model.name) if exit_condition.aborts else []
     pending, result = _build_and_commit(session, project, parsed, observer, holds)
     if result is None:
         return
 
     # Skip the startup wait if the command is waiting for a container to exit, because an exit is then not a
     # failure.
-    if exit_condition.condition in (ExitCondition.ALL_EXITED, ExitCondition.REMOVED):
+    if not exit_condition.aborts:
         try:
             rollout.wait_for_rollout(session, pending, result)
             rollout.print_outcome(session, pending, result)
@@ -128,9 +130,9 @@ def _build_and_deploy(session: Session, parsed: ParsedArguments, observer: UpObs
         from shoal.cli.project import watch_session  # noqa: PLC0415 - only needed for --watch
 
         with watch_session.watch_in_background(session, project):
-            _show_logs(session, project, parsed, exit_condition, started_at)
+            _show_logs(session, project, parsed, exit_condition, started_at, earlier=earlier)
     elif is_attached:
-        _show_logs(session, project, parsed, exit_condition, started_at)
+        _show_logs(session, project, parsed, exit_condition, started_at, earlier=earlier)
 
 
 def _announce(session: Session, project: str, flags: Flags) -> None:
@@ -212,12 +214,18 @@ def _build_up_options(session: Session, project: Project, parsed: ParsedArgument
     if flags.is_enabled("no-recreate"):
         running = fetch_deployed_project(session, project.model.name).services
         only = tuple(name for name in only or project.model.services if name not in running)
+    recreate = tuple(selected) if flags.is_enabled("force-recreate") else ()
+    if code_from := flags.text("exit-code-from"):
+        # A completed job is otherwise not run again.
+        service = fetch_deployed_project(session, project.model.name).services.get(code_from)
+        if service is not None and service.get("JobStatus") and code_from not in recreate:
+            recreate += (code_from,)
     policies = replace(
         COMPOSE_POLICIES,
         only=only,
         resolve_image=_RESOLVE_IMAGE_BY_PULL.get(flags.text("pull"), COMPOSE_POLICIES.resolve_image),
         prune=flags.is_enabled("remove-orphans"),
-        recreate=tuple(selected) if flags.is_enabled("force-recreate") else (),
+        recreate=recreate,
     )
     return UpOptions(
         policies,
@@ -278,24 +286,39 @@ def _build_images(
     return build.build_all(session, project, services, holds)
 
 
-def _parse_exit_condition(project: Project, flags: Flags) -> ExitPolicy:
+def _parse_exit_condition(session: Session, project: Project, flags: Flags) -> ExitPolicy:
     """Return the condition that ends an attached `up`. Raises CliError for an unknown service."""
     code_from = flags.text("exit-code-from")
     if code_from and code_from not in project.model.services:
         raise CliError(f"invalid value {code_from} for --exit-code-from: no such service")
+    if flags.has_any("detach", "wait"):
+        if code_from:
+            session.warn(
+                "WARNING: --detach and --wait are ignored, because --exit-code-from waits for an exit"
+            )
+        elif flags.has_any("abort-on-container-exit", "abort-on-container-failure"):
+            session.warn("WARNING: the --abort-on-container flags are ignored with --detach or --wait")
+            return ExitPolicy()
+    if flags.is_enabled("abort-on-container-failure") and not flags.is_enabled("abort-on-container-exit"):
+        return ExitPolicy(ExitCondition.FIRST_FAILED, code_from)
     if code_from or flags.is_enabled("abort-on-container-exit"):
         return ExitPolicy(ExitCondition.FIRST_EXITED, code_from)
-    if flags.is_enabled("abort-on-container-failure"):
-        return ExitPolicy(ExitCondition.FIRST_FAILED)
     return ExitPolicy(ExitCondition.REMOVED if flags.is_enabled("watch") else ExitCondition.ALL_EXITED)
 
 
 def _show_logs(
-    session: Session, project: Project, parsed: ParsedArguments, exit_condition: ExitPolicy, started_at: str
+    session: Session,
+    project: Project,
+    parsed: ParsedArguments,
+    exit_condition: ExitPolicy,
+    started_at: str,
+    *,
+    earlier: Sequence[Json],
 ) -> None:
     """Follow the logs written since the command started. Ctrl+C detaches and leaves the services running.
 
-    As in Compose, if services are named, the logs of their dependencies are not shown.
+    As in Compose, if services are named, the logs of their dependencies are not shown. `earlier` has the
+    tasks from before the deployment.
     """
     session.wait_limit = None  # as in Compose, it only limits the start
     flags = parsed.flags
@@ -307,12 +330,19 @@ def _show_logs(
         # Skip output from earlier runs.
         options = options._replace(time_range={"since": parse_timestamp(started_at, now=humanize.utc_now())})
     try:
-        parts = [ProjectTarget(name) for name in names]
-        exit_code = follow_until_exit(session, running, parts, options, exit_condition)
+        if exit_condition.aborts:
+            exit_code = abort_on_exit.run_until_exit(
+                session, running, names, options, exit_condition, earlier=earlier
+            )
+        else:
+            parts = [ProjectTarget(name) for name in names]
+            exit_code = follow_until_exit(session, running, parts, options, exit_condition)
     except KeyboardInterrupt:
         if session.is_terminal:
             session.print_line()  # move past the echoed ^C
         session.print_advice("The services are still running. To stop them, run `shoal down`")
+        if exit_condition.aborts:
+            raise  # the run has no result
         return
     if exit_code:
         raise SilentExit(exit_code)

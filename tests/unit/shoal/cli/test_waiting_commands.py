@@ -8,8 +8,6 @@ from testkit.command_tree import iter_commands
 
 WAITER = ("shoal.client.waiting", "Waiter")
 VERDICTS = {("shoal.deploy.wait", "wait_for_services"), ("shoal.deploy.wait", "wait_for_deployment")}
-NEVER_WAIT = {"project logs"}
-"""It shares its loop with `up --abort-on-container-exit`, but never takes the branch that stops services."""
 
 
 def derive_waits(command: Command) -> Waits | None:
@@ -22,7 +20,7 @@ def test_command_table_says_what_each_command_waits_for():
     wrong = {
         path: derived
         for path, command in commands.items()
-        if (derived := derive_waits(command)) != command.waits and path not in NEVER_WAIT
+        if (derived := derive_waits(command)) != command.waits
     }
     assert not wrong, "set `waits` of these commands as shown"
     assert commands["service restore"].waits is Waits.SERVICES
