@@ -53,7 +53,7 @@ class Project:
 def project(cluster, tmp_path):
     project = Project(cluster.daemons["m1"], tmp_path)
     yield project
-    project("down -v -y")
+    project("down -v -y --remove-orphans")
 
 
 def test_client_connects_over_plain_tcp(cluster):

@@ -97,7 +97,7 @@ def read_project_outline(
     for key, service in as_mapping(content.get("services")).items():
         profiles = as_mapping(service).get("profiles") or []
         services[key] = Service(
-            profiles=tuple(map(str, profiles if isinstance(profiles, list) else [profiles]))
+            profiles=list(map(str, profiles if isinstance(profiles, list) else [profiles]))
         )
     return ProjectOutline(
         services=frozenset(services),
