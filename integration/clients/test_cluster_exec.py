@@ -175,10 +175,8 @@ def test_docker_py_runs_a_command_in_it(cluster: Cluster, container: str) -> Non
 
 def test_a_terminal_has_its_size_and_can_be_left(cluster: Cluster, container: str) -> None:
     with Terminal("docker", "-H", cluster.daemons["m1"].url, "exec", "-it", container, "sh") as terminal:
-        terminal.resize(30, 100)
-        terminal.until(lambda: terminal.types("stty size\n"), b"30 100")
-        terminal.resize(44, 133)
-        terminal.until(lambda: terminal.types("stty size\n"), b"44 133")
+        terminal.resize_and_check(30, 100)
+        terminal.resize_and_check(44, 133)
         terminal.types("\x10\x11")  # the detach keys
         assert terminal.wait() == 0 or b"read escape sequence" in terminal.said
     with Terminal("docker", "-H", cluster.daemons["m1"].url, "exec", "-it", container, "sh") as terminal:
@@ -206,9 +204,16 @@ class Terminal:
         self.process.wait()
         os.close(self.ours)
 
-    def resize(self, rows: int, columns: int) -> None:
+    def resize_and_check(self, rows: int, columns: int) -> None:
+        """Resize the terminal, and wait until the shell reports the new size."""
         fcntl.ioctl(self.ours, termios.TIOCSWINSZ, struct.pack("HHHH", rows, columns, 0, 0))
-        self.process.send_signal(signal.SIGWINCH)
+
+        def ask() -> None:
+            # Docker's CLI drops a SIGWINCH that arrives before its first resize is answered.
+            self.process.send_signal(signal.SIGWINCH)
+            self.types("stty size\n")
+
+        self.until(ask, f"{rows} {columns}".encode())
 
     def types(self, text: str) -> None:
         os.write(self.ours, text.encode())
@@ -342,7 +347,6 @@ def test_one_manager_shows_what_all_nodes_have(cluster: Cluster, container: str,
 
 def test_shoal_exec_has_a_terminal(cluster: Cluster, container: str) -> None:
     with Terminal(*SHOAL, "-H", cluster.daemons["m3"].url, "exec", "-it", container, "sh") as terminal:
-        terminal.resize(44, 133)
-        terminal.until(lambda: terminal.types("stty size\n"), b"44 133")
+        terminal.resize_and_check(44, 133)
         terminal.types("exit 5\n")
         assert terminal.wait() == 5

@@ -301,8 +301,7 @@ def test_a_program_is_run_in_a_task_by_whom_and_where_it_was_asked(node: Daemon,
 
 def test_a_terminal_in_a_task_has_its_size_and_can_be_left(node: Daemon, talks: str) -> None:
     with Terminal("docker", "-H", node.url, "exec", "-it", talks, "sh") as terminal:
-        terminal.resize(44, 133)
-        terminal.until(lambda: terminal.types("stty size\n"), b"44 133")
+        terminal.resize_and_check(44, 133)
         terminal.types("\x10\x11")
         assert terminal.wait() == 0 or b"read escape sequence" in terminal.said
     with Terminal("docker", "-H", node.url, "exec", "-it", talks, "sh") as terminal:
@@ -333,8 +332,7 @@ def test_somebody_types_to_a_task_and_leaves_it_running(node: Daemon) -> None:
     shell = str(task["Status"]["ContainerStatus"]["ContainerID"])
     for _ in range(2):
         with Terminal("docker", "-H", node.url, "attach", shell) as terminal:
-            terminal.resize(44, 133)
-            terminal.until(lambda: terminal.types("stty size\n"), b"44 133")
+            terminal.resize_and_check(44, 133)
             terminal.types("\x10\x11")
             terminal.wait()
             assert b"read escape sequence" in terminal.said
