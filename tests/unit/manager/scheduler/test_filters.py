@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from manager.scheduler.explain import explain_rejections
+from manager.scheduler.filters import has_port_conflict
 from manager.scheduler.requirements import NO_REQUIREMENTS, build_requirements
 from shoal_common.api.changes import Put, TaskChange
 from shoal_common.api.features import RUN_OPTIONS
@@ -253,3 +254,18 @@ def test_a_task_on_an_overlay_needs_a_node_whose_kernel_balances_and_others_do_n
 def test_a_constraint_that_cannot_be_read_suits_no_node() -> None:
     snapshot = placed(waiting(after(node("a"), service(constraints=("what",))), 1))
     assert why(snapshot) == "no suitable node (scheduling constraints not satisfied on 1 node)"
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "conflicts"),
+    [
+        (("tcp", 80, "192.0.2.1"), ("tcp", 80, ""), True),
+        (("tcp", 80, "192.0.2.1"), ("tcp", 80, "192.0.2.1"), True),
+        (("tcp", 80, "192.0.2.1"), ("tcp", 80, "192.0.2.2"), False),
+        (("tcp", 80, ""), ("udp", 80, ""), False),
+        (("tcp", 80, ""), ("tcp", 81, ""), False),
+    ],
+)
+def test_host_ports_conflict_if_their_addresses_overlap(one, other, conflicts):
+    assert has_port_conflict(one, other) == conflicts
+    assert has_port_conflict(other, one) == conflicts

@@ -358,3 +358,14 @@ def test_status_recommends_restoring_a_missing_volume_that_has_a_backup():
     world.do(Put(object=replace(volume, missing_since=30 * HOUR), base=volume.version))
     (problem,) = status(world.now, at=30 * HOUR).problems
     assert problem.remediation.command == "shoal volume restore data"
+
+
+def test_retention_deletes_nothing_during_a_restore():
+    world = Saving()
+    world.ask(BackUpVolume(request_id="a", name="data"))
+    world.save(HOUR)
+    assert plan.should_apply_retention(world.now, "data")
+    world.restore(world.home())
+    assert not plan.should_apply_retention(world.now, "data")
+    world.finish()
+    assert plan.should_apply_retention(world.now, "data")
