@@ -22,7 +22,7 @@ from worker.project_files.history import UPLOAD_LIFETIME
 
 CODE = {".gitignore": ".env\nuploads\nnode_modules", "main.py": "1", "lib/a": "1", "lib/b": "1"}
 COMMIT = "git add -A; git commit -qm change"
-needs_marks = pytest.mark.root
+needs_marks = pytest.mark.root  # for trusted attributes
 
 
 @pytest.fixture

@@ -13,19 +13,14 @@ from tests.unit.worker.project_files.test_volume import Site
 from worker.volumes.file_swap import VolumeFiles, find_disks_to_recover
 
 
-@pytest.fixture(params=["folder", "disk"])
+@pytest.fixture(params=["folder", pytest.param("disk", marks=pytest.mark.root)])
 def volume(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
     """A volume's folder with files: a plain one, or one where a disk is mounted."""
     folder = tmp_path / "data" / "_data"
     folder.mkdir(parents=True)
     is_disk = request.param == "disk"
-    if (
-        is_disk
-        and subprocess.run(
-            ("mount", "-t", "tmpfs", "shoal", folder), capture_output=True, check=False
-        ).returncode
-    ):
-        pytest.skip("needs the right to mount")
+    if is_disk:
+        subprocess.run(("mount", "-t", "tmpfs", "shoal", folder), check=True)
     fill(folder)
     folder.chmod(0o750)
     yield folder

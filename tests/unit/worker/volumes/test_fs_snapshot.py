@@ -17,6 +17,7 @@ import pytest
 from shoal_common.aio.clock import SystemClock
 from shoal_common.api.storage.volume_backups import OP_BACKUP, OP_RESTORE
 from testkit.assertions import GoldenTable
+from testkit.privileges import privilege_skip_reason
 from testkit.restic_repository import make_repository
 from testkit.waits import wait_until
 from tests.unit.worker.volumes.backup.test_handler import SECRET, Node
@@ -75,13 +76,12 @@ class Group:
 
 @pytest.fixture
 def group() -> Iterator[Group]:
+    if reason := privilege_skip_reason():
+        pytest.skip(reason)
     found = parse_cgroup_mounts(Path("/proc/self/mountinfo").read_text())
     controller = "freezer" if "freezer" in found else V2
     folder = Path(found[controller].path) / f"shoal-test-{os.getpid()}"
-    try:
-        folder.mkdir()
-    except OSError:
-        pytest.skip("needs the right to make control groups")
+    folder.mkdir()
     made = Group(folder, "freezer.state" if controller else "cgroup.freeze")
     yield made
     made.end()

@@ -43,6 +43,7 @@ from shoal_common.api.storage.volume_transfer import (
 )
 from shoal_common.api.storage.volumes import VolumeBackup
 from testkit.assertions import GoldenTable, assert_code, raises_code
+from testkit.privileges import privilege_skip_reason
 from testkit.restic_repository import make_repository
 from testkit.waits import eventually, wait_until
 from tests.unit.worker.volumes.test_rsync import content
@@ -271,10 +272,9 @@ async def test_filesystem_without_extended_attributes_can_be_restored_to(node: N
 
 @contextmanager
 def small_disk(folder: Path, limit: str, kind: str = "tmpfs") -> Iterator[None]:
-    if subprocess.run(
-        ("mount", "-t", kind, "-o", limit, "shoal", folder), capture_output=True, check=False
-    ).returncode:
-        pytest.skip("needs the right to mount")
+    if reason := privilege_skip_reason():
+        pytest.skip(reason)
+    subprocess.run(("mount", "-t", kind, "-o", limit, "shoal", folder), check=True)
     try:
         yield
     finally:
