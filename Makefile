@@ -7,13 +7,15 @@ FIRST ?= 0
 DURATION ?= 10m
 SIDE_BY_SIDE ?= 5
 ENGINE ?=
+AREA :=
+REPORT :=
 NEWEST_ENGINE := 28-containerd
 SITE ?= build/docs
 PYTHONS ?= 3.13 3.14
 ON_ENGINE = $(if $(ENGINE),export PATH="$(CURDIR)/.engines/$(ENGINE)/bin:$$PATH" SHOAL_TEST_ENGINE=$(ENGINE);)
 unexport PYTHONDONTWRITEBYTECODE  # see conftest.py
 
-.PHONY: help setup engines other-engines lint format docs test js-tools beside-lint beside-fast test-fast test-newest-python test-pythons test-integration test-newest-engine test-apps test-week test-guides test-rollouts test-backup-faults test-vm test-security-profiles sim chaos soak test-upgrade release-check demo console-demo console-picture console-pages bench test-ansible deb dist clean
+.PHONY: help setup engines other-engines lint format docs test check check-rest check-tools check-static test-fast test-slow test-smoke test-unprivileged test-newest-python test-pythons test-integration test-newest-engine test-apps test-week test-guides test-rollouts test-backup-faults test-vm test-security-profiles sim chaos soak test-upgrade release-check release-status demo console-demo console-picture console-pages bench test-ansible deb dist clean
 
 help:  ## List the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 24
@@ -44,13 +46,42 @@ docs: setup  ## Build the manual in build/docs, and check its links and search r
 	$(PY) -m mkdocs build --site-dir $(SITE)
 	$(PY) packaging/docs/check_site.py $(SITE)
 
-FAST := $(PY) -m pytest -q tests -m "not soak"
-# Not in build/: the tests of install.sh remove that directory, possibly after the fast tests have ended.
-FAST_REPORT := .pytest_cache/fast.xml
-TEST_SITE := .pytest_cache/docs
+# testkit/suites.py runs these parts in order, and those that are joined by + side by side. It sets REPORT.
+TEST_PARTS := test-fast test-smoke
+REST_PARTS := test-integration+test-slow+check-static test-unprivileged
+PYTEST = $(PY) -m pytest -q -p testkit.pytest_failures $(if $(REPORT),-rN --junitxml=$(REPORT))
+QUICK := not soak and not slow
+# For parts that use the time that the integration tests spend waiting. See pytest_configure in conftest.py.
+NICE := nice -n 19
 
-test-fast: setup  ## Run the unit tests and short simulations
-	$(FAST) -n $$(($$(nproc) * 2))  # some of them wait
+test: setup-smoke  ## Run the quick unit tests and simulations, and the smoke tests on a real cluster
+	@$(PY) -m testkit.suites $(TEST_PARTS)
+
+check: check-tools  ## Run everything that CI runs: `make test`, lint, types, the manual and the other tests
+	@$(PY) -m testkit.suites $(TEST_PARTS) $(REST_PARTS)
+
+check-rest: check-tools  ## Run the part of `make check` that `make test` leaves out
+	@$(PY) -m testkit.suites $(REST_PARTS)
+
+check-tools: other-engines  # lint reports it if its JavaScript tools can't be installed
+	@$(PY) packaging/lint_js.py --install 2>/dev/null || true
+
+check-static: setup  # the manual isn't built in build/, because the tests of install.sh remove that directory
+	@$(NICE) $(MAKE) --no-print-directory --keep-going lint docs test-newest-python SITE=.pytest_cache/docs
+
+test-fast: setup-smoke  ## Run the quick unit tests and simulations
+	$(PYTEST) -n auto --maxprocesses 8 --dist worksteal tests -m "$(QUICK)"
+
+test-slow: setup  ## Run the unit tests and simulations that are marked as slow
+	$(NICE) $(PYTEST) -n 2 tests -m "slow and not soak"
+
+test-smoke: setup-smoke  ## Run the demo and a project's releases, with plain processes where containers can't run
+	SHOAL_TEST_TMPFS=1 $(PYTEST) -n 2 --dist loadgroup integration/smoke
+
+test-unprivileged: setup-smoke  ## Check that tests pass or skip for an ordinary user, and for root in a container (root)
+	packaging/unprivileged.sh container $(PY) -m pytest -q -rfE -n 2 tests/unit/worker -m "$(QUICK)"
+	packaging/unprivileged.sh user $(PY) -m pytest -q -rfE -n 2 tests/unit/worker -m "$(QUICK)"
+	packaging/unprivileged.sh user $(PY) -m pytest -q -rfE -n 2 --dist loadgroup integration/smoke
 
 test-newest-python: setup  ## Run the socket, TLS and venv tests on the newest supported Python, if available
 	$(PY) -m testkit.newest_python
@@ -58,9 +89,11 @@ test-newest-python: setup  ## Run the socket, TLS and venv tests on the newest s
 test-pythons: setup  ## Run the fast tests on other Python versions [PYTHONS="3.12 3.13 3.14"]
 	for version in $(PYTHONS); do $(PY) -m testkit.newest_python --all --version $$version || exit 1; done
 
-INTEGRATION := $(PY) -m pytest -q -n $(SIDE_BY_SIDE) --dist loadgroup --no-loadscope-reorder integration -m "not soak"
+AREAS = $(sort $(patsubst integration/%/,%,$(dir $(wildcard integration/*/test_*.py))))
+AREA_PATHS = $(foreach area,$(AREA),$(if $(filter $(area),$(AREAS)),integration/$(area),$(error AREA must be among: $(AREAS))))
+INTEGRATION = $(PYTEST) -n $(SIDE_BY_SIDE) --dist loadgroup --no-loadscope-reorder $(or $(AREA_PATHS),integration) -m "not soak"
 
-other-engines:  # that the tests want beside the installed one
+other-engines: setup-test  # that the tests want beside the installed one
 	@packaging/engines.sh 28 || echo "The tests of Docker 28 will be skipped."
 	@packaging/engines.sh cli-29 || echo "The test of Docker CLI 29 will be skipped."
 	@packaging/engines.sh podman || echo "The tests of Podman will be skipped."
@@ -68,10 +101,12 @@ other-engines:  # that the tests want beside the installed one
 	@packaging/engines.sh rclone || echo "The tests of backups to S3 and REST servers will be skipped."
 	@packaging/engines.sh oidc-provider || echo "The SSO tests will be skipped."
 
-test-integration: setup-test $(if $(ENGINE),,other-engines)  ## Run the integration tests (root) [ENGINE=20|26|28|28-containerd|containerd|containerd-1.7]
+test-integration: setup-test $(if $(ENGINE),,other-engines)  ## Run the integration tests (root) [AREA=network] [ENGINE=20|26|28|28-containerd|containerd|containerd-1.7]
 ifeq ($(ENGINE),)
-	@$(MAKE) --no-print-directory other-engines  # again, in case they needed a package from setup-test
-	SHOAL_TEST_TMPFS=1 $(INTEGRATION) --junitxml=build/integration.xml
+	SHOAL_TEST_TMPFS=1 $(INTEGRATION)
+else ifneq ($(AREA),)
+	@packaging/engines.sh $(ENGINE)
+	$(ON_ENGINE) $(INTEGRATION)
 else
 	@packaging/engines.sh $(ENGINE)
 	$(ON_ENGINE) $(INTEGRATION) --junitxml=build/engine.xml; \
@@ -119,25 +154,6 @@ VM_TESTS ?= cluster host
 test-vm: setup-vm  ## Test on stock Debian VMs with systemd (root) [SUITE=bookworm|trixie] [VM_TESTS=cluster|host]
 	for part in $(VM_TESTS); do unshare --mount $(ALONE) integration.vm.stock_$$part || exit 1; done
 
-test: export WITH_NEWEST_PYTHON = 1
-test:  ## Run lint, the unit tests and, as root, the integration tests
-	@$(MAKE) --no-print-directory --jobs=3 beside-lint beside-fast test-integration
-	@$(PY) -m testkit.skip_report $(FAST_REPORT) build/integration.xml
-
-js-tools: setup-test  # for lint and for the linter's tests; lint reports a failure
-	@$(PY) packaging/lint_js.py --install 2>/dev/null || true
-
-# These two use the time that the integration tests spend waiting. See pytest_configure in conftest.py.
-beside-lint: js-tools
-	@$(call BESIDE, $(MAKE) --no-print-directory --old-file=setup lint docs test-newest-python SITE=$(TEST_SITE))
-
-beside-fast: js-tools  # each additional worker collects all tests again
-	@$(call BESIDE, $(FAST) -n 2 --junitxml=$(FAST_REPORT))
-
-# Only the last line is shown if all is well.
-BESIDE = said=$$(mktemp); nice -n 19 $(1) > $$said 2>&1; failed=$$?; \
-	[ $$failed = 0 ] && tail -n 1 $$said || cat $$said; rm $$said; exit $$failed
-
 sim: setup  ## Simulate clusters, Raft and disaster recovery deterministically [SEEDS=n] [FIRST=n]
 	$(PY) -m tests.sim.run --first $(FIRST) --seeds $(SEEDS)
 	$(PY) -m tests.sim.run raft --first $(FIRST) --seeds $$(($(SEEDS) / 10 + 1))
@@ -152,23 +168,22 @@ test-upgrade: setup-test  ## Test upgrades from older versions, and rolling rest
 
 RELEASE_CHECKS ?= test-newest-engine test-apps test-guides test-rollouts test-backup-faults chaos sim soak test-vm
 
-release-check:  ## Run all long test suites, even if one fails, and print a summary (root, takes hours)
-	@failed=0; summary=; for target in $(RELEASE_CHECKS); do \
-		echo "== make $$target"; start=$$(date +%s); \
-		if $(MAKE) --no-print-directory $$target; then result=passed; else result=FAILED; failed=1; fi; \
-		summary="$$summary$$(printf '%-18s %s in %d min' $$target $$result $$((($$(date +%s) - start + 30) / 60)))\n"; \
-	done; printf "\n$$summary"; exit $$failed
+release-check: setup-test  ## Run the long suites that haven't passed on this commit (root, takes hours) [RELEASE_CHECKS="chaos sim"]
+	@$(PY) -m testkit.release_check $(RELEASE_CHECKS)
+
+release-status: setup  ## Show on which commit each part of release-check last passed
+	@$(PY) -m testkit.release_check --status $(RELEASE_CHECKS)
 
 soak: setup-test setup-postgres  ## Run the long test scenarios and extended property tests (root)
 	@packaging/engines.sh 26 28-containerd buildx || echo "Some tests of builds will be skipped."
 	$(PY) -m pytest -q -n 3 --dist loadgroup --no-loadscope-reorder tests integration -m "soak or hypothesis" \
 		--hypothesis-profile=seeded
 
-demo: setup-demo  ## Start a local five-node cluster, then kill a worker and the leader (root) [ENGINE=containerd]
+demo: setup-demo  ## Start a local five-node cluster, then kill a worker and the leader [ENGINE=containerd]
 	@[ -z "$(ENGINE)" ] || packaging/engines.sh $(ENGINE)
 	$(ON_ENGINE) $(ALONE) integration.demo
 
-console-demo: setup-demo  ## Start a local five-node cluster, and open the web console (root)
+console-demo: setup setup-demo  ## Start a local five-node cluster, and open the web console (root)
 	$(ALONE) integration.console.demo
 
 console-picture: setup-browser  ## Regenerate the screenshot in README.md

@@ -23,7 +23,7 @@ from testkit.images import busybox_archive
 from testkit.netlab import engine_skip_reason
 from testkit.plane_rig import Machines, machines
 
-collect_ignore = ["apps", "backup_faults", "guides"]  # each has its own make target
+collect_ignore = ["apps", "backup_faults", "guides", "smoke"]  # each has its own make target
 IMAGE = "shoal-lab"
 LONGEST = (
     "console", "cluster", "planes", "faults", "extensions", "proxy", "test_cluster_recovery", "test_gitops",

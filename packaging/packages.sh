@@ -2,7 +2,7 @@
 # Install missing Debian or Ubuntu packages. Never removes a package, and never replaces a container engine.
 #
 #     packaging/packages.sh             what a node needs, with Docker if the host has no engine
-#     packaging/packages.sh GROUP...    what a make target needs: python, demo, browser, test, apps, bench, postgres or vm
+#     packaging/packages.sh GROUP...    what a make target needs: python, demo, smoke, browser, test, apps, bench, postgres or vm
 set -eu
 PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin:/snap/bin
 export DEBIAN_FRONTEND=noninteractive
@@ -174,6 +174,7 @@ for group in ${groups:-node}; do
         node) install_python; install_features; install_engine ;;
         python) install_python ;;
         demo) install $NETWORK busybox-static; install_docker ;;
+        smoke) install $NETWORK $FEATURES busybox-static; install_docker ;;
         browser) install chromium-headless-shell ;;
         test)
             install $NETWORK $FEATURES $SLOW_LINKS busybox-static pebble redis-tools sudo wireguard-go chromium-headless-shell
@@ -194,6 +195,6 @@ for group in ${groups:-node}; do
             ;;
         postgres) TEST_SERVERS=postgresql; install_test_servers ;;
         vm) install $NETWORK busybox-static pebble mmdebstrap qemu-system-x86 e2fsprogs openssh-client ;;
-        *) fail "unknown group $group: use python, demo, browser, test, apps, bench, postgres or vm" ;;
+        *) fail "unknown group $group: use python, demo, smoke, browser, test, apps, bench, postgres or vm" ;;
     esac
 done

@@ -2,6 +2,8 @@
 # Prepare this directory for development: create .venv, and install the system packages of the given groups.
 #
 #     packaging/setup.sh [GROUP...]    the groups are those of packages.sh
+#
+# The groups of `make demo` and `make test`, demo and smoke, install no development tools.
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -15,39 +17,51 @@ fi
 # shellcheck disable=SC2086
 python=$(find_python $candidates) || { echo "$python" >&2; exit 1; }
 
+needs_tools=yes
+case $* in
+    demo | smoke)
+        needs_tools=""
+        # Where containers can't run, tasks are plain processes, which need no system packages.
+        [ -z "$("$python" -I testkit/privileges.py)" ] || set --
+        ;;
+esac
+
 packages=""
 if [ $# != 0 ]; then
     packaging/packages.sh "$@" & # in parallel with the Python packages
     packages=$!
 fi
 
-stamp=.venv/.installed
-wanted=$(cat pyproject.toml shoal_common/version.py constraints.txt packaging/setup.sh packaging/vendor.py | cksum)${PYTHON:-}
-if [ ! -f "$stamp" ] || [ "$(cat "$stamp")" != "$wanted" ]; then
-    echo "Installing Python packages into .venv"
-    "$python" -m venv --clear .venv  # what we need no more goes, too
-    .venv/bin/python packaging/vendor.py shoal/console/vendor &
-    downloads=$!
-    # uv ignores pip's configuration, so it is not used if that selects a mirror or forbids the index.
-    if ! .venv/bin/python -m pip config list | grep -qE '\.(index-url|no-index)='; then
-        .venv/bin/python -m pip install --quiet --only-binary :all: -c constraints.txt uv >/dev/null 2>&1 || true
-    fi
-    if [ -n "${WITH_NEWEST_PYTHON:-}" ]; then
-        # `make test-newest-python` tells what is wrong with it.
-        .venv/bin/python -m testkit.newest_python --install >/dev/null 2>&1 &
-        downloads="$downloads $!"
-    fi
-    if ! said=$(packaging/pip_install.sh .venv/bin/python -e '.[dev,docs]' 2>&1); then
+install_extras() {
+    if ! said=$(packaging/pip_install.sh .venv/bin/python -e ".[$1]" 2>&1); then
         echo "$said" >&2
         wait
         exit 1
     fi
     echo "$said" | grep -v -e '^WARNING: Location' -e '^$' || true
-    # shellcheck disable=SC2086
-    wait $downloads || true
+}
+
+stamp=.venv/.installed
+wanted=$(cat pyproject.toml shoal_common/version.py constraints.txt packaging/setup.sh packaging/vendor.py | cksum)${PYTHON:-}
+if [ ! -f "$stamp" ] || [ "$(cat "$stamp")" != "$wanted" ]; then
+    echo "Installing Python packages into .venv"
+    "$python" -m venv --clear .venv  # what we need no more goes, too
+    # uv ignores pip's configuration, so it is not used if that selects a mirror or forbids the index.
+    if ! .venv/bin/python -m pip config list | grep -qE '\.(index-url|no-index)='; then
+        .venv/bin/python -m pip install --quiet --only-binary :all: -c constraints.txt uv >/dev/null 2>&1 || true
+    fi
+    install_extras test
     # For `python -m cli.main`, which a wheel gets from setup.py.
     .venv/bin/python -c 'import shutil, site; shutil.copytree("packaging/forwarding/cli", site.getsitepackages()[0] + "/cli")'
-    .venv/bin/python -c 'import grpc, msgspec, lmdb, uvloop, pytest, mypy'
+    .venv/bin/python -c 'import grpc, msgspec, lmdb, uvloop, pytest'
     echo "$wanted" > "$stamp"
+fi
+if [ -n "$needs_tools" ] && [ ! -f .venv/.tools ]; then
+    echo "Installing development tools into .venv"
+    .venv/bin/python packaging/vendor.py shoal/console/vendor &
+    download=$!
+    install_extras dev,docs
+    wait $download || true
+    touch .venv/.tools
 fi
 [ -z "$packages" ] || wait "$packages"

@@ -16,7 +16,7 @@ import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
-REPOSITORY = Path(__file__).resolve().parents[1]  # only the standard library is available during installation
+REPOSITORY = Path(__file__).resolve().parents[1]
 VERSION = "3.14"
 DEFAULT_TESTS = (
     "tests/unit/shoal_common/http",
@@ -85,7 +85,6 @@ def main() -> int:
     parser = argparse.ArgumentParser(description="Run tests on another Python version.")
     parser.add_argument("--version", default=VERSION)
     parser.add_argument("--all", action="store_true", help="run all fast tests")
-    parser.add_argument("--install", action="store_true", help="only create the environment")
     options = parser.parse_args()
     if not options.all and sys.version_info[:2] == tuple(map(int, options.version.split("."))):
         print(f"All tests run on Python {options.version} here.")
@@ -96,8 +95,6 @@ def main() -> int:
         return int(options.all)
     venv = REPOSITORY / ".venv" / f"python{options.version}"
     _install(interpreter, venv, everything=options.all)
-    if options.install:
-        return 0
     tests = ("-n", "auto", "-m", "not soak", "tests") if options.all else DEFAULT_TESTS
     command = (str(venv / "bin" / "python"), "-m", "pytest", "-q", "-p", "no:cacheprovider", *tests)
     return subprocess.run(command, cwd=REPOSITORY, check=False).returncode

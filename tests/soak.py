@@ -1,4 +1,4 @@
-"""Parameters of which `make test` runs some, and `make soak` the rest."""
+"""Parameters of which `make check` runs some, and `make soak` the rest."""
 
 import pytest
 
