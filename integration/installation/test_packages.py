@@ -17,7 +17,7 @@ from testkit.cluster_rig import REPOSITORY
 
 pytestmark = [
     pytest.mark.root,
-    pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("apt-get"), reason="needs root and apt"),
+    pytest.mark.skipif(not shutil.which("apt-get"), reason="needs apt"),
 ]
 
 NODE = "python3-venv nftables libnftables1 iproute2 conntrack curl ca-certificates haproxy rsync restic"

@@ -3,11 +3,14 @@
 import re
 from pathlib import Path
 
+import pytest
+
 from manager.diagnostics.codes import PROBLEM_CODES
 from shoal_common.api.update_codes import UpdateCode
 from tests.formats.codes import ROOT, current_codes
 
 
+@pytest.mark.slow
 def test_no_code_is_removed():
     recorded = set(Path(__file__).with_name("codes.txt").read_text().splitlines())
     assert {line.split()[0] for line in recorded} == {"cause", "error", "problem", "remediation", "update"}

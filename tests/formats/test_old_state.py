@@ -36,12 +36,14 @@ def differences(wrote: Any, reads: Any, at: str = "") -> Iterator[str]:
             yield f"{at}: was {wrote!r}, is {reads!r}"
 
 
+@pytest.mark.slow
 def test_a_managers_folder_holds_every_object_as_it_was(sample: Path, tmp_path: Path) -> None:
     wrote = json.loads((sample / "objects.json").read_text())
     assert {kind for kind, objects in wrote.items() if objects} >= set(KINDS)
     assert list(differences(wrote, read(unpack(sample, "m1", tmp_path)))) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node", soak_except(["m2", "m3"], ["m2"]))
 def test_the_other_managers_have_what_users_made(sample: Path, node: str, tmp_path: Path) -> None:
     wrote, found = json.loads((sample / "objects.json").read_text()), read(unpack(sample, node, tmp_path))

@@ -18,6 +18,7 @@ from tests.remedies.commands import COMPUTED, ROOT, commands_in, parse, recommen
 from tests.unit.manager.orchestrator.conftest import World, web
 
 
+@pytest.mark.slow
 def test_every_recommended_command_parses():
     assert len(recommended_in_source()) > 300
     errors = []
@@ -90,6 +91,7 @@ def _is_run(shape):
     )
 
 
+@pytest.mark.slow
 def test_every_recommended_command_appears_in_an_integration_test():
     """If this fails, run the new command in integration/clients/test_remediations.py or in the test of its feature."""
     shapes = {parse(command): location for location, command in recommended_in_source()}

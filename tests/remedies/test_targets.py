@@ -33,6 +33,7 @@ def rewrite(text, global_flags, command_flags):
     return retarget(text, session, flags)
 
 
+@pytest.mark.slow
 def test_every_recommended_command_keeps_the_cluster_and_the_project():
     root, unchanged = cli.RootCommand(), set()
     for location, original in recommended_in_source():
@@ -123,6 +124,7 @@ def test_command_that_the_user_typed_is_quoted_unchanged():
     assert rewrite(message, STAGING, {}) == message
 
 
+@pytest.mark.slow
 def test_no_suggestion_is_printed_as_data():
     paths = {location.partition(":")[0] for location, _ in recommended_in_source()}
     printers = ("print_line", "print_text", "print_wrapped", "report_progress")

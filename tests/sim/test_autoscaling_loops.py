@@ -100,6 +100,7 @@ async def test_each_new_leader_begins_its_windows_anew_and_changes_nothing_that_
     assert cloud.store.snapshot is before, "no leader saw the load gone for long enough"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(4, quick=3))
 async def test_whatever_fails_the_limits_hold_and_calm_weather_settles_it(seed: int) -> None:
     rng = random.Random(seed)

@@ -123,6 +123,7 @@ async def test_an_update_on_full_nodes_loses_no_place_to_tasks_that_wait() -> No
         assert images(cloud, "s") == {"second"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(10, quick=3))
 async def test_something_always_goes_on(seed: int) -> None:
     rng = random.Random(seed)

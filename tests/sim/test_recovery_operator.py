@@ -22,6 +22,7 @@ def disasters(seeds: Iterable[int]) -> Counter[str]:
     return happened
 
 
+@pytest.mark.slow
 def test_the_operator_recovers_the_cluster() -> None:
     happened = disasters(FEW)
     assert len([what for what in happened if what.startswith("disaster: ")]) == 10, "each kind"
@@ -47,6 +48,7 @@ class Exchanged(RecoveryWorld):
         assert self.leaders() == leader, "it goes on to lead"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_a_manager_is_written_to_where_it_was_found_although_it_names_its_former_address(seed: int) -> None:
     """Only the other one knows where the managers are. What the first says of itself is out of date."""
@@ -84,6 +86,7 @@ class Renumbered(RecoveryWorld):
         await self.until(lambda: bool(self.leaders()), within=30, what="they do not find each other any more")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_nodes_keep_where_the_managers_are_and_not_what_the_log_still_says(seed: int) -> None:
     simulate_recovery(seed, world_class=Renumbered)

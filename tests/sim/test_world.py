@@ -76,6 +76,7 @@ def test_every_generated_command_is_accepted_and_every_rare_event_occurs():
     assert expected - events == set()
 
 
+@pytest.mark.slow
 def test_a_script_file_replays_its_seed_exactly(tmp_path):
     (tmp_path / "script.txt").write_text(f"# comment\n{generate_script(4, 'moves')}")
     original = run("--first=4", "--theme=moves", "--trace")
@@ -99,24 +100,29 @@ def test_shrinking_keeps_only_the_steps_and_settings_that_matter():
     assert sum(step.delay for step in shrunk.steps) == pytest.approx(sum(step.delay for step in steps))
 
 
+@pytest.mark.slow
 def test_a_canary_that_the_budget_protects_is_not_replaced_endlessly():
     assert run("--replay=tests/sim/scripts/canary-beyond-budget.txt", "--trace").count(" entry ") < 400
 
 
+@pytest.mark.slow
 def test_a_completed_update_is_not_completed_again():
     assert run("--replay=tests/sim/scripts/completed-update-loop.txt", "--trace").count(" entry ") < 1000
 
 
+@pytest.mark.slow
 def test_restore_finishes_although_a_task_starts_after_a_leader_change_stopped_it():
     output = run("--replay=tests/sim/scripts/task-starts-after-restore-phase.txt", "--trace")
     assert "restore of volume db-data finished: complete" in output
 
 
+@pytest.mark.slow
 def test_service_restore_is_rolled_back_if_a_drain_keeps_its_task_from_starting():
     output = run("--replay=tests/sim/scripts/drain-during-restore.txt", "--trace")
     assert "is drained, so no task can start" in output
 
 
+@pytest.mark.slow
 def test_service_is_restored_and_undone_despite_leader_changes():
     output = run("--replay=tests/sim/scripts/service-restore.txt", "--seeds=2")
     assert "12 restores with a service" in " ".join(output.split())

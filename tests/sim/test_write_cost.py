@@ -131,6 +131,7 @@ def iter_callers(frame):
         frame = frame.f_back
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_hostnames", [False, True])
 def test_writes_do_not_read_unrelated_services(has_hostnames):
     async def run(world):

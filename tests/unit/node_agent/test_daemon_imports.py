@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 NEVER_LOADED = {"shoal.cli", "stack_specs.compose", "stack_specs.loader", "aiohttp"}
 LOADED_ON_DEMAND = {
     "ACME": {"dns.name", "idna"},
@@ -17,6 +19,7 @@ LOADED_ON_DEMAND = {
 }
 
 
+@pytest.mark.slow
 def test_daemon_starts_without_optional_subsystems():
     script = "import sys, node_agent.main, node_agent.daemon, node_agent.manager_role; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True, text=True).stdout

@@ -42,6 +42,7 @@ async def test_concurrent_loads_import_once_in_a_thread(role):
     assert sys.modules[role.stem].THREAD.name != "MainThread"
 
 
+@pytest.mark.slow
 async def test_upgrade_after_loading_changes_nothing(role):
     loader, calls = create_loader(role)
     await loader.load()
@@ -94,6 +95,7 @@ async def test_objects_are_frozen_only_without_a_node(role, has_node):
     assert any(item is node for item in gc.get_objects()) == has_node
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("function", ["os.scandir", "shoal_common.aio.lazy_import.import_module"])
 async def test_load_can_be_retried_after_running_out_of_descriptors(role, function):
     loader, calls = create_loader(role)

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 CONFIG = ROOT / "packaging" / "jslint"
 EXEMPT = (CONFIG / "exempt.txt").read_text().splitlines()[1:]

@@ -3,9 +3,12 @@
 import subprocess
 import sys
 
+import pytest
+
 from testkit.forked_daemon import DAEMON, ROOT, run_forked
 
 
+@pytest.mark.slow
 def test_a_command_says_the_same_and_ends_the_same() -> None:
     for words in (("--validate", "--log-level", "warn"), ("--no-such-flag",), ("recover", "--help")):
         new = subprocess.run(

@@ -369,6 +369,7 @@ step = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(step, max_size=25))
 def test_no_address_port_number_or_subnet_is_ever_given_twice(steps: list[tuple[str, int]]) -> None:
     snapshot = after(cluster(default_addr_pool=("10.0.0.0/25",), subnet_size=29))

@@ -1,5 +1,6 @@
 """Each replica of a stateful service keeps one address per network, and only one task gets its traffic."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -190,6 +191,7 @@ def test_a_rebuilt_replica_takes_the_traffic_from_a_task_that_never_stopped():
 STEPS = st.sampled_from(("create", "assign", "allow", "start", "stop", "exit", "remove"))
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from("abc"), STEPS), min_size=10, max_size=30))
 def test_exactly_one_backend_has_the_address_in_any_order_of_events(steps):
     db = Cluster()

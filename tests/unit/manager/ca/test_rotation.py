@@ -267,6 +267,7 @@ def test_afterwards_the_old_root_is_worth_nothing(old: CAKeyPair, tmp_path: Path
     )
 
 
+@pytest.mark.slow
 def test_a_root_with_an_rsa_key_works_too(old: CAKeyPair, tmp_path: Path) -> None:
     key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
     pem = key.private_bytes(

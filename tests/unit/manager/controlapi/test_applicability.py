@@ -64,6 +64,7 @@ def generate_leftovers(rng):
             yield Volume(id=f"{name}-data.2", has_data=True, claim=VolumeClaim(service_name=name, slot=2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_seed", soak_except([0, 100], [0]))
 def test_admission_is_the_same_without_filters(first_seed):
     for seed in range(first_seed, first_seed + 100):

@@ -122,6 +122,7 @@ def test_change_written_back_to_the_file_is_drift(rig):
     assert rig.now.stacks["shop"].spec.text == "v1, scaled"
 
 
+@pytest.mark.slow
 def test_admission_cost_is_linear():
     def count_calls(size):
         rig, profile = StackRig(), cProfile.Profile()

@@ -200,6 +200,7 @@ async def lose_node(rig):
     await rig.put(rig.snapshot.nodes["n2"], status=NodeStatus(state=NodeState.DOWN))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "case", [(fault, at) for fault in (restart_database, crash_database, lose_node) for at in (2, 20)]
 )
@@ -215,6 +216,7 @@ async def test_outage_of_an_undeclared_database_is_not_the_fault_of_the_release(
     assert (rig.serving("web"), rig.states[-1]) == (["v2"], "successful")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", [2, 10], ids=["monitor_period", "probation"])
 @with_rig
 async def test_verdict_waits_until_a_silent_node_is_marked_as_down(rig, case):
@@ -260,6 +262,7 @@ RESTORES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", RESTORES)
 @with_rig
 async def test_restored_data_is_not_the_fault_of_the_release(rig, case):

@@ -44,6 +44,7 @@ def test_merged_problem_types_exist():
     assert set(_CONSEQUENCES) <= PROBLEM_CODES.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", soak_except(BROKEN, ["crashes later", "stops being ready", "exits once"]))
 @with_rig
 async def test_failed_revision_is_one_problem_that_a_stack_rollback_resolves(rig, case):
@@ -57,6 +58,7 @@ async def test_failed_revision_is_one_problem_that_a_stack_rollback_resolves(rig
     assert (rig.serving("web"), get_status(rig).problems) == (["v1"], ())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", BROKEN)
 @with_rig
 async def test_broken_service_without_a_stack_is_one_problem(rig, case):
@@ -66,6 +68,7 @@ async def test_broken_service_without_a_stack_is_one_problem(rig, case):
     await watch(rig, 100)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", [(entry, name) for entry in ("project", "revision") for name in BROKEN])
 @with_rig
 async def test_automatic_rollback_is_one_problem_until_the_next_deployment(rig, case):

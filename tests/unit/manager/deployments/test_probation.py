@@ -38,6 +38,7 @@ async def roll_back(rig):
     await sleep(10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CRASHING)
 @with_rig
 async def test_late_crash_fails_the_revision_despite_a_leader_change(rig, case):

@@ -159,6 +159,7 @@ FIELD = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(
     expression=st.one_of(
         st.lists(FIELD, min_size=4, max_size=7).map(" ".join), st.text(max_size=20).map("@every {}".format)

@@ -32,6 +32,7 @@ def test_the_time_is_that_of_the_line() -> None:
     assert growth.hourly_rate == pytest.approx(0.05, abs=0.005)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["flat", "daily_logs", "nightly_batch", "office_hours", "one_import"])
 def test_what_ends_by_itself_is_never_said(kind: str) -> None:
     for seed in range(3):
@@ -42,6 +43,7 @@ def test_what_ends_by_itself_is_never_said(kind: str) -> None:
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["weekly_logs", "restarted_cache", "pruned_images"])
 def test_what_has_ended_by_itself_before_is_usual(kind: str) -> None:
     for seed in range(3):

@@ -51,6 +51,7 @@ def run_pass(controller, snapshot, before):
     return tuple(controller.plan(snapshot, keys).changes) if keys else ()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CONTROLLERS)
 def test_deferred_service_would_have_caused_no_work(name):
     token = _REFERENCE_STATE.secrets["token"]

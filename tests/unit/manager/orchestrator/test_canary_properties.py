@@ -4,6 +4,7 @@ other.
 
 from contextlib import suppress
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -67,6 +68,7 @@ def take(trial: Trial, what: str, how) -> None:
                     trial.roll_back()
 
 
+@pytest.mark.slow
 @calm
 @given(taken=steps(some_of), wish=st.sampled_from(["1", "3", "50%", "100%"]))
 def test_no_old_task_is_touched_by_what_is_tried(make_world, make_web, taken, wish: str) -> None:
@@ -82,6 +84,7 @@ def test_no_old_task_is_touched_by_what_is_tried(make_world, make_web, taken, wi
     assert trial.serving == old
 
 
+@pytest.mark.slow
 @calm
 @given(taken=steps(some_of | others), timed=st.booleans())
 def test_whatever_happened_the_next_update_ends_as_any_other(

@@ -28,6 +28,7 @@ def is_rejected(rng, *, per_report, share, before, new_rate):
     return False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trials", [200, pytest.param(10_000, marks=pytest.mark.soak)])
 @pytest.mark.parametrize(("background", "tolerated"), [(0.01, 0), (0.2, 0.005)])
 def test_good_releases_pass(trials, background, tolerated):

@@ -280,6 +280,7 @@ def test_canaries_start_after_the_steps(world, make_web, database) -> None:
     assert database.begun == ["a migrate", "b migrate"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(40, quick=10))
 def test_two_steps_never_run_at_the_same_time(world, make_web, database, seed) -> None:
     """With any actions of users, nodes, steps and leaders. In the end, the last version runs."""

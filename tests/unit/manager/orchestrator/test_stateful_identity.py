@@ -290,6 +290,7 @@ EVENTS = st.tuples(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(EVENTS, min_size=15, max_size=40), st.sampled_from([STATEFUL, ORDERED]), st.booleans())
 def test_no_sequence_of_events_runs_a_replica_twice_or_leaves_one_stopped(events, extensions, has_volume):
     world, service_id = CheckedWorld(), "s0"

@@ -2,6 +2,7 @@
 more than it may.
 """
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -109,6 +110,7 @@ def _some(task: Task, one: int) -> TaskState | None:
     return runs(task) if int(task.id[1:]) % 3 == one else None
 
 
+@pytest.mark.slow
 @calm
 @given(steps=steps, mode=modes, parallelism=st.integers(0, 3), delay=st.sampled_from([0, SECOND]))
 def test_stop_first_never_takes_more_than_parallelism_down(
@@ -145,6 +147,7 @@ def test_start_first_never_falls_below_the_replicas(
     assert max(rollout.wanted) <= rollout.size + min(rollout.at_once, rollout.size)
 
 
+@pytest.mark.slow
 @calm
 @given(
     replicas=st.integers(1, 7),

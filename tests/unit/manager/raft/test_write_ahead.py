@@ -200,6 +200,7 @@ def act(storage: Storage, seed: int) -> None:
         storage.sync()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(6, quick=2))
 def test_whatever_is_written_and_whenever_it_crashes_it_holds_what_a_plain_list_holds(
     tmp_path: Path, seed: int

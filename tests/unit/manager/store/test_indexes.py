@@ -2,6 +2,7 @@
 
 from random import Random
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -349,6 +350,7 @@ def used(snapshot: Snapshot):
     return Map(found)
 
 
+@pytest.mark.slow
 @given(histories)
 @settings(deadline=None, max_examples=150)
 def test_indexes_equal_a_rebuild_from_the_tables(now: Snapshot) -> None:

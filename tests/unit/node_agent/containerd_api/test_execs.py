@@ -5,6 +5,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
+import pytest
+
 from node_agent.containerd_api.execs import ExecHandlers
 from node_agent.docker_api.http.messages import ApiRequest, HijackedResponse, Peer, Query
 from shoal_common.api.errors import Conflict
@@ -30,6 +32,7 @@ class Body:
         return self._text[:at_most]
 
 
+@pytest.mark.slow
 async def test_of_two_who_start_it_at_once_one_is_refused(tmp_path: Path) -> None:
     nobody = cast("Any", None)
     process = ExecProcess("e1", ExecRequest(container_id="c1", command=("sh",)), nobody, nobody, tmp_path)

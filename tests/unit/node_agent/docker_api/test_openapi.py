@@ -6,6 +6,7 @@ from itertools import product
 from pathlib import Path
 from unittest.mock import AsyncMock, MagicMock
 
+import pytest
 import yaml
 from jsonschema import Draft202012Validator
 from msgspec.structs import replace
@@ -95,6 +96,7 @@ async def serve_api(directory, swarm):
         yield partial(call, SignInRig(socket, swarm, clock))
 
 
+@pytest.mark.slow
 def test_description_is_valid_openapi():
     OpenAPIV31SpecValidator(SPEC).validate()
 

@@ -31,6 +31,7 @@ def registries(said: Mapping[str, Any]) -> ImageRegistries:
     return ImageRegistries(engine, {"insecure-registries": ["registry.example:5000"], "debug": True})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("said", [{"RegistryConfig": DOCKER}, {"RegistryConfig": PODMAN}, {}])
 async def test_versions_and_platforms_come_from_the_registry(said: Mapping[str, Any]) -> None:
     with fake_registry() as registry:

@@ -7,6 +7,7 @@ from shoal_common.api.stacks import gitops
 from testkit.git_server import Repository, serve_repository
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ref", ["main", "lightweight", "annotated", "nested"])
 async def test_ref_resolves_to_its_commit_and_history(tmp_path, ref):
     repository = Repository(tmp_path)

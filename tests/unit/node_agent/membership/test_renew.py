@@ -110,6 +110,7 @@ def test_nodes_that_joined_together_do_not_renew_together(tmp_path: Path) -> Non
     played.state.close()
 
 
+@pytest.mark.slow
 async def test_a_certificate_is_renewed_in_its_second_half_well_before_its_end(stage: Stage) -> None:
     begun, first = stage.now, stage.identity.value
     await stage.clock.advance(LIFETIME * 0.45)

@@ -28,6 +28,7 @@ pytestmark = pytest.mark.skipif(
 )
 
 
+@pytest.mark.slow
 async def test_damaged_snapshot_of_the_newest_state_is_reported(tmp_path):
     repository, world, clock = tmp_path / "repository", World(1), SystemClock()
     make_repository(repository, "night")

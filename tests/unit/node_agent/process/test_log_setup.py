@@ -58,6 +58,7 @@ def test_no_text_can_pass_for_a_line_of_ours() -> None:
     assert lines[place + 1] == "    2026-01-01 forged \\x1b[2J"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrong", [("--zig",), ("--log-level", "loud"), ("--config-file", "/no/such/file")])
 def test_json_is_asked_for_before_anything_can_be_wrong(wrong: tuple[str, ...]) -> None:
     command = (sys.executable, "-m", "node_agent.main", "--log-format", "json", *wrong)

@@ -73,6 +73,7 @@ def write_files(directory, files):
             file.truncate(content) if isinstance(content, int) else file.write(content)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_oversized_input_is_rejected(case, tmp_path, monkeypatch):
     command, files = CASES[case]

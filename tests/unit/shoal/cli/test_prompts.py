@@ -56,6 +56,7 @@ def destroy(session, _):
     confirm_destructive_action(session, "This deletes the data", "Continue?")
 
 
+@pytest.mark.slow
 def test_exactly_the_commands_that_can_ask_accept_yes():
     asking = {
         path for path, command in COMMANDS.items() if ("shoal.cli.prompts", "ask") in find_reachable(command)

@@ -38,6 +38,7 @@ def write_file(image, **fields):
     )
 
 
+@pytest.mark.slow
 def test_up_warns_about_reverting_a_change_that_was_written_to_the_stored_file(shoal):
     write_file("web")
     shoal("up -d -p hand")
@@ -55,6 +56,7 @@ def test_up_does_not_warn_for_replicas_or_a_change_that_the_local_file_has(shoal
     assert "manual changes" not in shoal("up -d -p kept")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("stack", "deploy"), [("auto", "up -d -p"), ("auto-stack", STACK_DEPLOY)])
 def test_unchanged_deploy_clears_an_automatic_rollback(shoal, stack, deploy):
     write_file("web")

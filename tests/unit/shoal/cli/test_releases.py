@@ -44,6 +44,7 @@ def fetch_history(swarm, name):
     return send_request(swarm.socket, "GET", f"/shoal/stacks/{name}/deployments?changes=1").body
 
 
+@pytest.mark.slow
 def test_up_and_rollback_name_the_commit_and_the_address(shoal, swarm, name, monkeypatch):
     site = {"x-shoal": {"web": [f"{name}.example.org=80"]}}
     write_file(name, "web:1", **site)
@@ -98,6 +99,7 @@ def test_stack_deploy_records_the_commit_of_its_file(shoal, swarm, name):
     assert [(row["Commit"], row["User"]) for row in fetch_history(swarm, name)] == [(head, "ann")]
 
 
+@pytest.mark.slow
 def test_up_promises_a_rollback_only_if_one_would_happen(shoal, name):
     rolls_back = {"update_config": {"failure_action": "rollback"}}
     write_file(name, "web:1", **rolls_back)

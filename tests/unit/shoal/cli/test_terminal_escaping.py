@@ -335,6 +335,7 @@ def test_every_command_is_in_the_table() -> None:
     assert sorted(commands(main.RootCommand())) == sorted(LINES)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "line", [f"{command} {words}".strip() for command, lines in LINES.items() for words in lines]
 )

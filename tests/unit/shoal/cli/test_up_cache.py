@@ -297,6 +297,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
 def test_any_change_takes_the_full_path(shop, change):
     CHANGES[change](shop)
@@ -310,6 +311,7 @@ def test_unrelated_changes_keep_the_fast_path(shop):
     assert shop.replay()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_terminal", [False, True])
 def test_the_run_after_a_deployment_prints_the_same_as_the_full_path(shop, is_terminal):
     shop.patch.setattr(sys.stdout, "isatty", lambda: is_terminal)
@@ -333,6 +335,7 @@ def test_the_fast_path_imports_no_loader(shop):
     assert set(modules).isdisjoint({"msgspec", "yaml", "stack_specs", "shoal.deploy"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "flags", [("--pull", "always"), ("--force-recreate",), ("--dry-run",), ("--file", "-")], ids=" ".join
 )

@@ -68,6 +68,7 @@ def test_service_commands_fail_until_the_service_works(shoal, name, image, cause
     assert "converged" in shoal(f"service update --update-progress-deadline 10m --image web {name}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deploy", DEPLOYS)
 @pytest.mark.parametrize(("image", "cause"), [("unready", "readiness"), ("broken", "exit")])
 def test_repeated_deploy_fails_again(shoal, name, deploy, image, cause):
@@ -155,6 +156,7 @@ def write_rolling_back_file(web, other="web"):
     Path("compose.yaml").write_text(json.dumps({"services": services}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other", ["web", "web:2"])
 def test_up_waits_for_the_rollback_at_a_deadline_and_offers_to_undo_only_what_is_left(shoal, name, other):
     write_rolling_back_file("web")
@@ -185,6 +187,7 @@ def test_up_shows_the_logs_if_it_first_sees_the_rollback_of_the_stack(shoal, nam
     assert "web-1  | output of a failed task" in shoal(f"up -d --rollback-on-failure -p {name}", code=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command", ["up -d -p {}", "project restart -p {}", "service scale {}_web=2", "service rebalance {}_web"]
 )
@@ -207,6 +210,7 @@ def test_stack_status_fails_for_a_service_that_broke_after_its_deployment(shoal,
     shoal(f"stack status {name}", code=2)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("either_daemon")
 def test_only_a_requested_rollback_succeeds(shoal, name):
     shoal(f"{CREATE} {name} --update-failure-action rollback web")

@@ -64,6 +64,7 @@ def test_a_page_that_is_opened_later_leaves_out_what_every_page_has(tmp_path: Pa
     assert later.endswith('export const { show } = joined["js/pages/map.js"];\n')
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", MODULES)
 def test_each_module_is_written_so_that_it_can_be_joined(module: str) -> None:
     joined = bundle_modules(PAGE_DIR, (module,)).splitlines()

@@ -25,6 +25,7 @@ exec {python} -m shoal.cli.main -H "unix://{socket}" "$@"
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("swarm", "status", "name"), [("s1", 200, "m2"), ("another", 502, None)])
 async def test_it_goes_on_through_a_manager_of_this_swarm(
     swarm: str, status: int, name: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

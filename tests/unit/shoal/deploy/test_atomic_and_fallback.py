@@ -90,6 +90,7 @@ async def deploy_three_times(directory, manifest, *, is_atomic):
     return results
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", STACKS, ids=lambda path: path.parent.name)
 async def test_both_routes_give_the_same_result(tmp_path, path):
     manifest = render(path)

@@ -72,6 +72,7 @@ def test_entry_point_rejects_a_relative_mount_in_a_stack(find_refusal):
     assert not find_refusal(LONG % "/data", is_project=False)
 
 
+@pytest.mark.slow
 def test_project_cannot_reach_the_node_through_a_relative_path(find_refusal):
     for path in (ROOT, f"{ROOT}/var/run", "~", "~/dev", "$HOME/data", f"${{PWD}}/{ROOT}"):
         assert "services.web.volumes" in find_refusal(SHORT % path, is_project=True), path

@@ -349,6 +349,7 @@ def test_tags_come_in_pages_and_those_of_an_empty_repository_are_none(
     assert client(registry, pauses).list_tags() == []
 
 
+@pytest.mark.slow
 def test_small_pages_do_not_lower_the_tag_limit(bare: FakeRegistry) -> None:
     bare.tags = [f"1.0.{number}" for number in range(10_050)]
     assert client(bare, []).list_tags() == sorted(bare.tags)

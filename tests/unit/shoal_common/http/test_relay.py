@@ -92,6 +92,7 @@ async def ended(*tasks: "asyncio.Task[Any]") -> None:
     await asyncio.wait(tasks)
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_all_arrives_in_order_before_its_end(line: Line) -> None:
     source, sink = await line.wires()
@@ -104,6 +105,7 @@ async def test_all_arrives_in_order_before_its_end(line: Line) -> None:
     sink.close()
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_little_after_much_does_not_wait(line: Line) -> None:
     source, sink = await line.wires()
@@ -117,6 +119,7 @@ async def test_little_after_much_does_not_wait(line: Line) -> None:
     sink.close()
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_a_body_of_a_stated_length_leaves_what_follows(line: Line) -> None:
     source, sink = await line.wires()
@@ -130,6 +133,7 @@ async def test_a_body_of_a_stated_length_leaves_what_follows(line: Line) -> None
     sink.close()
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_a_body_that_ends_too_early_is_none(line: Line) -> None:
     source, sink = await line.wires()
@@ -143,6 +147,7 @@ async def test_a_body_that_ends_too_early_is_none(line: Line) -> None:
     sink.close()
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_who_does_not_read_holds_the_speaker_up_and_may_leave(line: Line) -> None:
     source, sink = await line.wires()
@@ -159,6 +164,7 @@ async def test_who_does_not_read_holds_the_speaker_up_and_may_leave(line: Line) 
     sink.close()
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_without_descriptors_all_is_read_and_written(line: Line) -> None:
     source, sink = await line.wires()

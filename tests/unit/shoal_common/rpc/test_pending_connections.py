@@ -46,6 +46,7 @@ async def test_a_node_joins_past_hundreds_who_say_nothing_and_they_are_sent_away
             writer.close()
 
 
+@pytest.mark.slow
 async def test_many_nodes_join_at_once() -> None:
     identity = manager_identity()
     token = JoinToken(digest=ca_digest(identity.roots), secret="s")

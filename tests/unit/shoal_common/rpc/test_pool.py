@@ -37,6 +37,7 @@ def identity() -> Identity:
     return Identity(key=key, certificate=certificate, roots=authority.certificate)
 
 
+@pytest.mark.slow
 async def test_a_connection_of_an_earlier_certificate_goes_with_its_last_user() -> None:
     current = [identity()]
     remotes = ConnectionPool(lambda: current[0])

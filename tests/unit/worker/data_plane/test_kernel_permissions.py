@@ -53,6 +53,7 @@ def lacking_without(capability: str) -> dict[str, str]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.root
 def test_each_probe_fails_where_the_kernel_refuses_what_it_tries() -> None:
     assert lacking_without("net_admin").keys() == {

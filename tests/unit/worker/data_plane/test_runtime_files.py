@@ -138,6 +138,7 @@ def test_truncated_file_is_rewritten_instead_of_patched(tmp_path: Path) -> None:
     assert StateFile(path).load() == state
 
 
+@pytest.mark.slow
 def test_what_was_cut_short_counts_for_nothing(tmp_path: Path) -> None:
     path, services = tmp_path / "state", dict(list(SERVICES.items())[:8])
     memory = StateFile(path)

@@ -5,6 +5,7 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
+import pytest
 from msgspec.structs import replace
 
 from shoal_common.aio.clock import ManualClock
@@ -90,6 +91,7 @@ def test_a_task_may_have_hundreds_of_secrets(tmp_path: Path) -> None:
     assert said(files) == [b"a\n"]
 
 
+@pytest.mark.slow
 def test_a_crash_loop_keeps_within_the_limit_and_loses_the_oldest_lines(tmp_path: Path) -> None:
     files, most = LogFileStore(tmp_path), 0
     for number in range(400):

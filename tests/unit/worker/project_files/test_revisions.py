@@ -217,6 +217,7 @@ def test_name_is_uploaded_as_git_spells_it(site):
     assert read(site.data) == CODE | {"caf\u00e9/a": "2"}
 
 
+@pytest.mark.slow
 @needs_marks
 @pytest.mark.parametrize("with_history", [True, False])
 def test_next_upload_is_the_same_after_the_volume_was_copied(site, with_history):
@@ -279,6 +280,7 @@ def test_one_off_container_gets_copies_of_edits_and_shares_the_data(site):
     assert [entry.path for entry in overlay.shared] == [b"lib/cache"]
 
 
+@pytest.mark.slow
 @needs_marks
 @pytest.mark.parametrize("seed", seeds(4, quick=2))
 def test_random_edits_rollbacks_moves_and_restores_keep_code_and_data(site, seed):

@@ -32,6 +32,8 @@ from worker.volumes.fs_snapshot import (
     read_manifest,
 )
 
+pytestmark = pytest.mark.slow
+
 GOLDEN = GoldenTable("volume_orders")
 
 WRITER = """

@@ -35,7 +35,10 @@ from worker.interfaces import VolumeUser
 GOLDEN = GoldenTable("volume_orders")
 
 __all__ = ["group"]
-pytestmark = pytest.mark.skipif(shutil.which("rsync") is None, reason="needs rsync (apt-get install rsync)")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(shutil.which("rsync") is None, reason="needs rsync (apt-get install rsync)"),
+]
 
 
 async def copied(source: Node, target: Node, *, breaks_off: bool = False) -> CopyProgress:

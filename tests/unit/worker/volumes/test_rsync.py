@@ -155,6 +155,7 @@ async def test_files_that_are_removed_meanwhile_are_no_error(tmp_path: Path) -> 
     assert [path.name for path in target.iterdir()] == ["a first file"]
 
 
+@pytest.mark.slow
 @needs_rsync
 async def test_a_sparse_file_stays_sparse_and_new_holes_overwrite_old_data(tmp_path: Path) -> None:
     source, target = tmp_path / "source", tmp_path / "target"

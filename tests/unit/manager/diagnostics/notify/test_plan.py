@@ -241,6 +241,7 @@ def test_an_update_that_is_done_is_told_for_a_while() -> None:
     assert find_completed_updates(world.now, world.at.wall + 2 * RECENT_UPDATE_WINDOW) == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(8, quick=2))
 def test_no_problem_is_lost_and_none_is_told_twice(seed: int) -> None:
     """Problems come and go at random, leaders change, and receivers are silent for a while."""

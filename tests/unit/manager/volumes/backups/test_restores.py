@@ -374,6 +374,7 @@ def test_no_task_starts_while_the_home_may_have_a_part() -> None:
     assert [task.node_id for task in world.running()] == [other]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, 200, 50))
 def test_crashes_never_leave_a_task_with_a_part(first: int) -> None:
     for seed in range(first, first + 50):

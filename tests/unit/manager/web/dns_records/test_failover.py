@@ -154,6 +154,7 @@ async def test_old_address_stays_until_a_new_one_is_listed_and_other_names_proce
     assert world.list_codes() == ["dns_provider_failed"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "record",
     [

@@ -111,6 +111,7 @@ def test_proxied_cloudflare_name_is_an_alias(serve):
     assert {record[:2] for record in records} == {(ZONE, "A"), (ZONE, "ALIAS"), (f"a.{ZONE}", "A")}
 
 
+@pytest.mark.slow
 async def test_rate_limit_stops_the_requests_of_all_orders():
     received = []
 

@@ -79,6 +79,7 @@ def behind(log: EventLog, index: int) -> list[Event]:
     return [heard.event for heard in found]
 
 
+@pytest.mark.slow
 async def test_many_steps_of_tasks_do_not_push_out_what_else_happened() -> None:
     store = Store()
     async with followed(store) as log:
@@ -125,6 +126,7 @@ async def test_what_came_and_went_before_anyone_looked_is_told() -> None:
         assert behind(log, 2) == []
 
 
+@pytest.mark.slow
 async def test_events_that_are_not_kept_any_more_are_refused_with_the_first_index_that_is_good() -> None:
     store = Store()
     async with followed(store) as log:

@@ -31,6 +31,7 @@ Spec = ServiceSpec | NetworkSpec | SecretSpec | ConfigSpec
 CLIENTS_FAULT = (InvalidArgument, NotFound, Conflict, Forbidden, NotSupported)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("whole", "kind", "command"),
     [

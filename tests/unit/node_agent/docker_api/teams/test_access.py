@@ -178,6 +178,7 @@ def find_faults(user, tenant, verdict, *, is_done, request, response, changes, n
             yield f"touched {touched}"
 
 
+@pytest.mark.slow
 async def test_routes_reach_only_the_callers_objects(tmp_path):
     faults, router = [], Router(Route(*route.split(), route) for route in ROLES)
     async with access_rig(tmp_path) as rig:
@@ -209,6 +210,7 @@ async def test_routes_reach_only_the_callers_objects(tmp_path):
     assert not faults, "\n".join(faults)
 
 
+@pytest.mark.slow
 async def test_other_routes_are_denied_to_every_member(tmp_path):
     async with access_rig(tmp_path) as rig:
         rig.nodes.requests.clear()
@@ -221,6 +223,7 @@ async def test_other_routes_are_denied_to_every_member(tmp_path):
         assert not rig.nodes.requests
 
 
+@pytest.mark.slow
 def test_commands_reach_only_the_callers_objects():
     faults = []
     for kind, cases in MEMBER_COMMANDS.items():

@@ -37,6 +37,7 @@ def member(root: Path, **options: bool):
     return made
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "how"), list(zip(IDENTITY, ("missing", "empty", "truncated", "garbage"), strict=True))
 )

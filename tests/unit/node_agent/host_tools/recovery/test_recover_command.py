@@ -154,6 +154,7 @@ def test_the_only_manager_has_to_be_started_and_nothing_else(tmp_path: Path, clo
     assert type_all(tmp_path / "data", said) == ["systemctl start shoald"]
 
 
+@pytest.mark.slow
 def test_too_few_managers_are_started_first_and_forced_if_they_are_gone(tmp_path: Path, closed: str) -> None:
     root = tmp_path / "data"
     founded(root, closed, "m2", "m3")
@@ -178,6 +179,7 @@ def test_a_lost_log_is_seen_while_the_daemon_runs(tmp_path: Path, closed: str) -
     assert "    shoald recover" in said
 
 
+@pytest.mark.slow
 def test_a_log_that_was_set_aside_and_has_more_is_named_and_brought_back(tmp_path: Path, closed: str) -> None:
     """The swarm was forced on a manager that had missed a change."""
     root, other = tmp_path / "data", tmp_path / "other"
@@ -239,6 +241,7 @@ def test_a_host_without_its_swarm_folder_is_the_node_again_whose_containers_it_h
     assert node.node_id == made.metadata.node_id
 
 
+@pytest.mark.slow
 def test_with_an_external_ca_the_former_certificate_is_used(tmp_path: Path, closed: str) -> None:
     root = tmp_path / "data"
     founded(root, closed)
@@ -251,6 +254,7 @@ def test_with_an_external_ca_the_former_certificate_is_used(tmp_path: Path, clos
     GOLDEN.check("only manager", headline(recover(root)))
 
 
+@pytest.mark.slow
 def test_a_damaged_log_leaves_what_was_set_aside(tmp_path: Path, closed: str) -> None:
     root = tmp_path / "data"
     founded(root, closed)
@@ -264,6 +268,7 @@ def test_a_damaged_log_leaves_what_was_set_aside(tmp_path: Path, closed: str) ->
     assert configs(root) == {"kept"}
 
 
+@pytest.mark.slow
 def test_a_damaged_log_does_not_keep_a_manager_from_being_told_where_the_others_are(
     tmp_path: Path, closed: str
 ) -> None:

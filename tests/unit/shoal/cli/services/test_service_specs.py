@@ -111,6 +111,7 @@ def test_create_posts_what_docker_posts(row: dict[str, Any]) -> None:
     check(row, made)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", rows("service_update"))
 def test_update_posts_what_docker_posts(row: dict[str, Any]) -> None:
     base = table("service_update")["bases"][row["base"]]

@@ -216,6 +216,7 @@ def test_a_line_that_is_given_again_changes_nothing(whole: dict[str, Any]) -> No
         assert not found.restarts
 
 
+@pytest.mark.slow
 def test_a_line_that_is_taken_out_is_gone_alone(whole: dict[str, Any]) -> None:
     parts = {"readiness-http": "readiness-", "log-driver": "log-"}
     for line in list_option_lines(whole, NETWORKS):

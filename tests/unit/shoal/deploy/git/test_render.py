@@ -62,6 +62,7 @@ def test_ignored_project_name_is_reported(tmp_path, monkeypatch, *, name, dotenv
     assert ["-p chat" in warning for warning in rendered.warnings] == ([True] if is_reported else [])
 
 
+@pytest.mark.slow
 def test_file_that_needs_too_much_memory_is_rejected(tmp_path):
     repository = Repository(tmp_path)
     configs = ", ".join(f"c{number}: {{file: large}}" for number in range(128))
@@ -72,6 +73,7 @@ def test_file_that_needs_too_much_memory_is_rejected(tmp_path):
     assert f"{MAX_MEMORY >> 20} MiB" in rendered.refusal
 
 
+@pytest.mark.slow
 def test_oversized_file_is_rejected_and_others_can_still_be_read(tmp_path, monkeypatch):
     repository = Repository(tmp_path)
     commit = repository.push("Large", large="x" * (MAX_FILE_SIZE + 1), small="x")
@@ -88,6 +90,7 @@ def push_with_submodule(repository, text):
     return repository.push("First", compose__yaml=text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_project", [False, True])
 def test_file_in_a_submodule_is_rejected_by_name(tmp_path, is_project):
     repository = Repository(tmp_path)
@@ -140,6 +143,7 @@ def test_build_that_uses_a_submodule_must_ignore_it(tmp_path, instruction, is_us
     assert check() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_project", [True, False])
 def test_context_of_the_directory_is_accepted(tmp_path, is_project):
     repository = Repository(tmp_path)

@@ -290,6 +290,7 @@ def malformed_copies(value):
             yield changed
 
 
+@pytest.mark.slow
 async def test_malformed_service_never_crashes_the_planner(tmp_path):
     text = """
     services:

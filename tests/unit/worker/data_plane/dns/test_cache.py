@@ -168,6 +168,7 @@ def check_harmless(answer: bytes) -> None:
     assert not seen or (len(seen) == len(answer) and seen[:2] == ASKED[:2])
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(ANSWERS)
 def test_no_answer_whatever_its_bytes_does_harm(answer: bytes) -> None:

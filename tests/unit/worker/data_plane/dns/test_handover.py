@@ -71,6 +71,7 @@ async def wait_for_exit(pid: int) -> None:
     await eventually(has_exited, what="the server has exited")
 
 
+@pytest.mark.slow
 @pytest.mark.root
 async def test_server_answers_until_a_successor_works(tmp_path):
     old = build_client(tmp_path, _build="old")
@@ -92,6 +93,7 @@ async def test_server_answers_until_a_successor_works(tmp_path):
     await asyncio.gather(wait_for_exit(first), wait_for_exit(second))
 
 
+@pytest.mark.slow
 @pytest.mark.root
 @pytest.mark.parametrize("restarts", [True, False])
 async def test_predecessor_does_not_outlive_a_killed_successor(tmp_path, restarts):

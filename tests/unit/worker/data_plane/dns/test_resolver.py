@@ -8,6 +8,7 @@ from random import Random
 from socket import AF_INET6, inet_ntop
 
 import msgspec
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -224,6 +225,7 @@ NETWORKS = st.dictionaries(
 ZONES = st.builds(Zone, networks=NETWORKS, clients=st.sampled_from([(), CALLERS[:1], CALLERS]))
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(st.none() | ZONES, ZONES)
 def test_a_step_leads_from_any_zone_to_any_other(before: Zone | None, wanted: Zone) -> None:
@@ -232,6 +234,7 @@ def test_a_step_leads_from_any_zone_to_any_other(before: Zone | None, wanted: Zo
     assert (held if feed is None else apply_zone_update(held, feed)) == wanted
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(st.lists(SERVICES, min_size=2, max_size=5))
 def test_an_index_that_was_changed_step_by_step_is_the_one_that_is_made_at_once(

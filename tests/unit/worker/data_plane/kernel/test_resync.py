@@ -95,6 +95,7 @@ def table(stack) -> ManagedTable:
     return stack.enter_context(closing(ManagedTable(None, is_shared=True)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("events", ["complete", "overflowing", "missed"])
 def test_recheck_repairs_the_table(table, events):
     def show() -> str:
@@ -179,6 +180,7 @@ def show_entries() -> list[str]:
     return sorted(run(f"ip neigh show dev {MESH} nud permanent; bridge fdb show dev {MESH}").splitlines())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("events", ["complete", "overflowing", "denied"])
 def test_recheck_repairs_forwarding_entries(stack, netlink, events):
     run("ip link add other up type bridge")
@@ -284,6 +286,7 @@ def test_joins_and_departures_leave_nothing_for_a_recheck(paths, netlink):
     assert show_routing() == untouched
 
 
+@pytest.mark.slow
 def test_recheck_repairs_rules_and_routes(paths):
     def recheck() -> None:
         for _ in range(2):  # The second one records that nothing needs repair.

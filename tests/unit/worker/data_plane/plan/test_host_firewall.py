@@ -172,6 +172,7 @@ CLOSED = "-i eth0 -p tcp -m conntrack --ctorigdstport 8401 -j DROP"
 LIMITED = "! -s 192.0.2.0/28 -i eth0 -j DROP"
 
 
+@pytest.mark.slow
 @every_docker
 @pytest.mark.parametrize("rule", [CLOSED, LIMITED])
 @pytest.mark.parametrize("chain", ["DOCKER-USER", "FORWARD", "DOCKER"])

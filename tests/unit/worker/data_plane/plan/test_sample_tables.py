@@ -4,6 +4,7 @@ would pass for able.
 
 import re
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -89,11 +90,13 @@ def node_rules(draw: st.DrawFn) -> NodeRules:
     )
 
 
+@pytest.mark.slow
 @given(node_rules(), st.tuples(*map(published, (80, 81, 82))), st.integers(0, 3))
 def test_of_what_a_node_may_have(wanted: NodeRules, ports: tuple[PublishedPort, ...], count: int) -> None:
     assert kinds(wanted.build_table(ports[:count])) <= kinds(build_sample_node_table())
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(some(*LOCAL), some(*LOCAL), st.booleans()), max_size=4),
     st.sampled_from(("", "10.0.1.1")),

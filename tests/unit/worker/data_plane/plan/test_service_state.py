@@ -30,6 +30,7 @@ RNG = Random(0)
 CLIENT = DnsClient(addresses=("10.1.9.9",), networks=tuple(GATEWAYS), stack="shop")
 
 
+@pytest.mark.slow
 @SEEDS
 def test_incremental_plan_matches_full_computation(seed):
     tracker, plan = ServiceTracker(), EMPTY_KERNEL_PLAN
@@ -107,6 +108,7 @@ def list_backends(rules):
     }
 
 
+@pytest.mark.slow
 @SEEDS
 def test_incremental_dns_matches_full_computation(seed):
     tracker, sent, received, resolver, names = ServiceTracker(), None, Zone(), Resolver(Zone()), set()

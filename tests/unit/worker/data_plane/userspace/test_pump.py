@@ -70,6 +70,7 @@ async def both_ways(line: Line, request: bytes, answer: bytes) -> None:
     await line.carrying
 
 
+@pytest.mark.slow
 async def test_bulk_both_ways_through_readers_that_are_slower_than_writers(line: Line) -> None:
     await both_ways(line, bytes(range(256)) * 40_000, b"answer" * 700_000)
 

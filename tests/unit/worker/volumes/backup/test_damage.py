@@ -26,9 +26,10 @@ from tests.unit.worker.volumes.backup.test_handler import SECRET, Node, small_di
 from worker.interfaces import VolumeUser
 from worker.volumes.backup.damaged_files import RestoreErrors
 
-pytestmark = pytest.mark.skipif(
-    shutil.which("restic") is None, reason="needs restic (apt-get install restic)"
-)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(shutil.which("restic") is None, reason="needs restic (apt-get install restic)"),
+]
 NAMES = (
     "Browser not supported.mp4",
     "a: operation not supported \n b",

@@ -60,9 +60,10 @@ from worker.volumes.snapshot_runner import VolumeSnapshotter
 
 GOLDEN = GoldenTable("volume_backups")
 
-pytestmark = pytest.mark.skipif(
-    shutil.which("restic") is None, reason="needs restic (apt-get install restic)"
-)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(shutil.which("restic") is None, reason="needs restic (apt-get install restic)"),
+]
 SECRET = "correct horse"
 
 

@@ -5,6 +5,8 @@ import os
 from contextlib import aclosing
 from pathlib import Path
 
+import pytest
+
 from shoal_common.aio.clock import ManualClock
 from shoal_common.api.assignment import LogRange
 from worker.engines.containerd.logs.recorder import Recorder
@@ -32,6 +34,7 @@ def open_logs(folder: Path) -> list[str]:
     ]
 
 
+@pytest.mark.slow
 async def test_a_client_that_leaves_while_the_log_is_opened(tmp_path: Path) -> None:
     write_log(tmp_path / "logs" / "c1", 200)
     logs = TaskLogs(logs_dir=tmp_path / "logs", runtime_dir=tmp_path / "run", clock=ManualClock())
