@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 from testkit.netlab import Host
 from testkit.ports import free_port
 
+LFS_POINTER = f"version https://git-lfs.github.com/spec/v1\noid sha256:{'0' * 64}\nsize 5\n"
 _AUTHOR = {
     f"GIT_{who}_{what}": "tests@example.org" for who in ("AUTHOR", "COMMITTER") for what in ("NAME", "EMAIL")
 }

@@ -9,8 +9,11 @@ from __future__ import annotations
 import posixpath
 import re
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from typing import NamedTuple
+
+from shoal.client.builder.dockerignore import IgnoreMatcher
 
 _ESCAPE_DIRECTIVE = re.compile(r"(?i)(?:#.*=.*\n)*?#\s*escape\s*=\s*`")
 _INSTRUCTION = re.compile(r"\s*(\w+)((?:\s+--\S+)*)\s*(\S*)(?:\s+(?i:AS)\s+(\S+))?")
@@ -58,30 +61,97 @@ def replace_images(text: str, build_args: Mapping[str, str | None], find: Callab
     return text
 
 
-def uses_directory(text: str, directory: str) -> bool:
-    """Return True if the Dockerfile may copy or mount any part of a directory of its context."""
-    for source in _iter_context_sources(text):
-        patterns = posixpath.normpath(f"/{_VARIABLE.sub('*', source).lstrip('/')}").split("/")
-        if all(map(fnmatchcase, directory.split("/"), filter(None, patterns))):
+class ContextSource(NamedTuple):
+    """A pattern of the files that an instruction reads from a build context."""
+
+    pattern: str
+    excluded: tuple[str, ...] = ()
+    """The patterns of `COPY --exclude`."""
+
+    def may_include(self, path: str, *, is_directory: bool) -> bool:
+        """Return True if the instruction may read this file, or any part of this directory."""
+        head, recursive, tail = self.pattern.replace("[^", "[!").partition("**")
+        names, patterns = path.split("/"), [] if head == "." else (head + recursive).split("/")
+        if not all(map(fnmatchcase, names, patterns)):
+            return False
+        if is_directory and (recursive or len(names) < len(patterns)):
             return True
-    return False
+        if recursive:
+            return any(fnmatchcase(name, f"*{posixpath.basename(tail)}") for name in names)
+        with suppress(ValueError):  # the builder reports an invalid pattern
+            if self.excluded and IgnoreMatcher(self.excluded).is_excluded("/".join(names[len(patterns) :])):
+                return False
+        return len(names) >= len(patterns)
 
 
-def _iter_context_sources(text: str) -> Iterator[str]:
-    """Yield the patterns that `COPY`, `ADD` and the bind mounts of `RUN` read from the context."""
-    for _, line in _iter_instructions(text):
+class _Stage(NamedTuple):
+    names: tuple[str, str]
+    """Its index and its alias."""
+    reads: list[tuple[str, ContextSource]]
+    """Each source with its stage, image or named context. The main context has an empty name."""
+
+
+def list_context_sources(
+    text: str, build_args: Mapping[str, str | None], target: str = "", context: str = ""
+) -> list[ContextSource]:
+    """Return what the target stage and its dependencies read from the main context, or from a named one."""
+    stages = _parse_stages(text, build_args)
+    needed = [stage for stage in stages if target and target.lower() in stage.names] or stages[-1:]
+    sources = []
+    for stage in needed:  # the list grows during iteration
+        for origin, source in stage.reads:
+            if bool(origin) == bool(context) and fnmatchcase(context.lower(), origin):
+                sources.append(source)
+            needed += [
+                other
+                for other in stages
+                if origin and other not in needed and any(fnmatchcase(name, origin) for name in other.names)
+            ]
+    return sources
+
+
+def _parse_stages(text: str, build_args: Mapping[str, str | None]) -> list[_Stage]:
+    """A variable whose value is uncertain becomes the wildcard `**`."""
+    stages: list[_Stage] = []
+    values: dict[str, str] = {}
+
+    def expand(word: str) -> str:
+        word = _VARIABLE.sub(lambda use: "**" if use[3] else values.get(use[1] or use[2], "**"), word)
+        return re.sub(r"\$\{.*\}", "**", word).strip("\"'")
+
+    for _, instruction in _iter_instructions(text):
+        line = re.sub(r"(?i)^\s*ONBUILD\s", "", instruction)
         if not (match := _INSTRUCTION.match(line)):
             continue
-        keyword, arguments = match[1].upper(), line[match.start(3) :]
-        if keyword in ("COPY", "ADD") and not _FROM_OPTION.search(match[2]):
-            is_json = re.match(r'\[\s*"', arguments)
-            words = re.findall('"([^"]*)"', arguments) if is_json else arguments.split()
-            yield from (word.strip("\"'") for word in words[:-1])
-        elif keyword == "RUN":
-            for mount in re.findall(r"--mount=(\S+)", re.sub("[\"']", "", match[2])):
-                options = dict(re.findall("([^,=]+)=([^,]*)", mount))
-                if options.get("type", "bind") == "bind" and "from" not in options:
-                    yield options.get("source") or options.get("src") or "."
+        keyword = match[1].upper()
+        if keyword in ("ARG", "ENV"):
+            for name, default in _ARGUMENT.findall(line, match.end(1)):
+                given = build_args.get(name) if keyword == "ARG" else "**"
+                value = (expand(default) or values.get(name, "**")) if given is None else given
+                values[name] = value if values.get(name, value) == value else "**"
+        elif keyword == "FROM":
+            base = (expand(match[3]).lower(), ContextSource("."))
+            stages.append(_Stage((str(len(stages)), (match[4] or "").lower()), [base]))
+        elif stages:
+            flags = re.sub("[\"']", "", match[2])
+            excluded = tuple(re.findall(r"--exclude=(\S+)", flags))
+            for origin, word in _iter_reads(keyword, flags, line[match.start(3) :]):
+                pattern = posixpath.normpath(f"/{expand(word)}").lstrip("/") or "."
+                stages[-1].reads.append((expand(origin).lower(), ContextSource(pattern, excluded)))
+    return stages
+
+
+def _iter_reads(keyword: str, flags: str, arguments: str) -> Iterator[tuple[str, str]]:
+    """Yield the origin and pattern of each source of `COPY`, `ADD` and the mounts of `RUN`."""
+    if keyword in ("COPY", "ADD"):
+        origin, is_json = _FROM_OPTION.search(flags), re.match(r'\[\s*"', arguments)
+        words = re.findall('"([^"]*)"', arguments) if is_json else arguments.split()
+        yield from ((origin[1] if origin else "", word) for word in words[:-1])
+    elif keyword == "RUN":
+        for mount in re.findall(r"--mount=(\S+)", flags):
+            options = dict(re.findall("([^,=]+)=([^,]*)", mount))
+            if options.get("type", "bind") == "bind" or "from" in options:
+                yield options.get("from", ""), options.get("source") or options.get("src") or "."
 
 
 def _iter_instructions(text: str) -> Iterator[tuple[int, str]]:

@@ -12,7 +12,10 @@ import errno
 import os
 import subprocess
 from functools import cached_property
+from typing import NamedTuple
 
+from shoal.client.errors import CliError
+from shoal.deploy.git.checkout import SUBMODULE_MODE, SYMLINK_MODE, CommitIndex, TreeEntry, list_tree
 from shoal_common.api.storage.sticky_paths import is_subpath
 from stack_specs.encrypted_files import AGE_HEADERS, detect_encryption_tool
 
@@ -20,8 +23,30 @@ CHECKOUT_DIRECTORY = "files"
 """Where a Compose project is extracted, relative to the working directory."""
 MAX_FILE_SIZE = 16 * 1024 * 1024
 """In bytes. Secrets, configs and stack files are much smaller."""
+_POINTER_TOOLS = {b"/annex/objects/": "git-annex", b"#$# git-fat ": "git-fat"}
 _LFS_POINTER_PREFIX = b"version https://git-lfs.github.com/spec/"
-_SUBMODULE_MODE = "160000 "
+
+
+class Placeholder(NamedTuple):
+    problem: str
+    remedy: str
+
+
+def describe_placeholder(data: bytes, *, has_filter: bool) -> Placeholder | None:
+    """Return why a file that starts with `data` stands in for content that a checkout filter supplies.
+
+    The attribute alone proves nothing, because filters such as nbstripout store usable files. Neither does
+    encryption, because an application may decrypt its own files.
+    """
+    for prefix, tool in {_LFS_POINTER_PREFIX: "Git LFS", **(_POINTER_TOOLS if has_filter else {})}.items():
+        if data.startswith(prefix):
+            return Placeholder(f"is stored in {tool}, which is not supported", "commit the file directly")
+    if (tool := detect_encryption_tool(data)) and (has_filter or tool == "git-crypt"):
+        return Placeholder(
+            f"is encrypted with {tool} by a Git filter, which is not supported",
+            "use a secret that is encrypted with age",
+        )
+    return None
 
 
 def _start_git() -> subprocess.Popen[bytes]:
@@ -34,25 +59,46 @@ class RepositoryFiles:
 
     def __init__(self, commit: str, age_key: str) -> None:
         self._commit, self._age_key = commit, age_key
-        self._git = _start_git()
+        self._git, self._index = _start_git(), CommitIndex(commit)
 
     def close(self) -> None:
+        self._stop()
+        self._index.close()
+
+    def _stop(self) -> None:
         self._git.kill()
         self._git.communicate()
 
     def _restart(self) -> None:
-        self.close()
+        self._stop()
         self._git = _start_git()
+
+    @cached_property
+    def _entries(self) -> dict[str, TreeEntry]:
+        return list_tree(self._commit)
+
+    @cached_property
+    def _has_attributes(self) -> bool:
+        return any(os.path.basename(path) == ".gitattributes" for path in self._entries)
 
     @cached_property
     def submodules(self) -> list[str]:
         """The paths of the commit's submodules, whose files are not fetched."""
-        listing = subprocess.run(("git", "ls-tree", "-rz", self._commit), capture_output=True, check=True)
-        entries = os.fsdecode(listing.stdout).split("\0")
-        return [entry.partition("\t")[2] for entry in entries if entry.startswith(_SUBMODULE_MODE)]
+        return [path for path, entry in self._entries.items() if entry.mode == SUBMODULE_MODE]
+
+    @cached_property
+    def regular_files(self) -> list[str]:
+        return [
+            path for path, entry in self._entries.items() if entry.mode not in (SYMLINK_MODE, SUBMODULE_MODE)
+        ]
+
+    @cached_property
+    def filtered(self) -> set[str]:
+        """The paths of the files that have a checkout filter."""
+        return self._index.list_filtered(self.regular_files) if self._has_attributes else set()
 
     def read(self, path: str) -> bytes:
-        """Return a file's contents, decrypted if necessary. Raises OSError."""
+        """Return a file's contents as in a checkout, decrypted if necessary. Raises OSError."""
         try:
             data = self._read_blob(path)
         except FileNotFoundError:
@@ -63,10 +109,6 @@ class RepositoryFiles:
                     )
                     raise OSError(errno.EINVAL, message) from None
             raise
-        if data.startswith(_LFS_POINTER_PREFIX):
-            raise OSError(
-                errno.EINVAL, "file is stored in Git LFS, which is not supported. Commit the file directly"
-            )
         if data.startswith(AGE_HEADERS):
             return decrypt_age(data, self._age_key)
         if tool := detect_encryption_tool(data):
@@ -74,7 +116,24 @@ class RepositoryFiles:
                 errno.EINVAL,
                 f"file is encrypted with {tool}, which is not supported. Encrypt it with age instead",
             )
-        return data
+        try:
+            path = self._resolve(path)
+            if found := describe_placeholder(data, has_filter=path in self.filtered):
+                raise OSError(errno.EINVAL, f"file {found.problem}. {found.remedy.capitalize()}")
+            return self._index.read(path) if self._has_attributes else data
+        except CliError as error:
+            raise OSError(errno.EINVAL, error.message) from error
+
+    def _resolve(self, path: str) -> str:
+        """Resolve the symlinks in a path that Git has read, and that therefore has no loop."""
+        resolved = ""
+        for part in filter(None, path.split("/")):
+            parent, resolved = resolved, os.path.normpath(os.path.join(resolved, part))
+            if (entry := self._entries.get(resolved)) and entry.mode == SYMLINK_MODE:
+                command = ("git", "cat-file", "blob", entry.object_id)
+                target = subprocess.run(command, capture_output=True, check=True).stdout
+                resolved = self._resolve(f"{parent}/{os.fsdecode(target)}")
+        return resolved
 
     def _read_blob(self, path: str) -> bytes:
         """Return a file's raw contents. Raises OSError."""

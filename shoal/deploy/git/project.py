@@ -11,33 +11,27 @@ from __future__ import annotations
 import errno
 import os
 import re
-import subprocess
-from collections.abc import Iterator, Mapping, Sequence
-from itertools import product
-from pathlib import Path
+from collections.abc import Iterator, Mapping
 
 import msgspec
 from msgspec.structs import replace
 
-from shoal.client.archive.tar import extract_tar
-from shoal.client.builder.context import is_remote_context, read_dockerignore
-from shoal.client.builder.dockerfile import uses_directory
+from shoal.client.builder.context import is_remote_context
 from shoal.client.context import ClientContext
 from shoal.client.errors import ApiError, CliError, DaemonUnavailable
+from shoal.deploy.git.checkout import extract_commit, is_within
 from shoal.deploy.git.files import CHECKOUT_DIRECTORY, RepositoryFiles
 from shoal.deploy.git.messages import PrepareJob, RenderJob
+from shoal.deploy.git.missing_content import check_missing_content, find_missing_content
 from shoal.deploy.manifest import Location
 from shoal.deploy.pending import RenderedStack
 from shoal.deploy.project import build, built_images
-from shoal.deploy.project.build_flags import read_dockerfile
 from shoal.deploy.project.build_tags import Holds, has_build_tag
 from shoal.deploy.project.files.resolve import Selection, prepare_files
-from shoal.deploy.project.files.sources import Checkout
 from shoal.deploy.project.published_images import use_published_images
 from shoal.deploy.project.relative_binds import check_relative_binds
 from shoal.deploy.project.render import COMPOSE_POLICIES, UpOptions, render_project
 from shoal_common.api.stacks.deployments import DeploymentSource
-from shoal_common.api.storage.sticky_paths import is_subpath
 from shoal_common.api.values import Value
 from stack_specs.compose.files import ProjectOptions
 from stack_specs.compose.model import Build, Model, Service
@@ -45,14 +39,11 @@ from stack_specs.compose.project import Project
 from stack_specs.compose.project_loader import read_project, read_project_name
 from stack_specs.compose.selecting import build_dependencies
 from stack_specs.compose.source_map import SourceMap
-from stack_specs.compose.swarm.host_paths import bind_mounts
 from stack_specs.errors import FieldError, KeyPath, StackError, format_key_path
 
 _MAX_LOCATED_DEPTH = 4
 """Length of a key path such as services.web.build.ssh. Longer paths get the line of their parent."""
 _REGISTRY_CACHE = re.compile("(type=registry,ref=)?[^=,]+")
-_BASE_MTIME = 10**9
-"""Base for file modification times. Each file adds an offset derived from its content hash."""
 
 
 class _CommitTree:
@@ -181,7 +172,9 @@ def build_commit_project(
     if not is_within(root, project.directory):
         raise CliError(f"{job.job.path} is outside the repository")
     check_builds(project, root)
-    warnings = check_submodules(project, root, files.submodules)
+    buildable = build.get_buildable_services(project.model).keys()
+    project = use_published_images(context, project)
+    warnings = check_missing_content(project, list_builds(project), root, find_missing_content(files, root))
     for warning in warnings:
         context.warn_once(warning)
     mounted = prepare_files(context, project, Selection(confirm=lambda _: True), root=root)
@@ -189,8 +182,6 @@ def build_commit_project(
         # Nothing would upload the files later if the commit counted as deployed.
         if transfer.comparison.can_retry and not transfer.source.is_empty:
             raise ApiError(503, f"cannot update {transfer.source.label}: {transfer.comparison.error}")
-    buildable = build.get_buildable_services(project.model).keys()
-    project = use_published_images(context, project)
     if pulled := sorted(buildable - build.get_buildable_services(project.model).keys()):
         context.warn_once(
             f"{', '.join(pulled)}: using the published image, so changes to the source have no effect. To "
@@ -218,66 +209,25 @@ def build_commit_project(
     return rendered, list(services)
 
 
-def check_submodules(project: Project, root: str, submodules: Sequence[str]) -> list[str]:
-    """Reject a mount or build that would lack a submodule's files. Raises CliError.
-
-    Returns warnings for submodules in a build context that the Dockerfile does not appear to use.
-    """
-    try:
-        warnings = [
-            warning
-            for name, submodule in product(project.model.services, submodules)
-            for warning in _check_submodule(project, name, root, submodule)
-        ]
-    except FieldError as error:
-        raise CliError(str(project.locate_error(error))) from error
-    return [*dict.fromkeys(warnings)]
-
-
-def _check_submodule(project: Project, name: str, root: str, submodule: str) -> Iterator[str]:
-    """Yield the warnings for one service and submodule. Raises FieldError."""
-    service, missing = project.model.services[name], os.path.join(root, submodule)
-    problem, remedy = f"Git submodule {submodule} is not fetched", "commit its files directly"
-    paths = [("volumes", mount.source) for mount in bind_mounts(service)]
-    settings = service.build or Build()
-    dockerfile = os.path.join(settings.context, settings.dockerfile)
-    if service.build is not None:
-        sources = (settings.context, *settings.additional_contexts.values(), dockerfile)
-        paths += [("build", path) for path in sources if os.path.isabs(path)]
-    for key, path in paths:
-        used = os.path.realpath(path)
-        if is_subpath(used, missing):
-            raise FieldError(("services", name, key), problem, remedy)
-        if not (is_subpath(missing, used) and is_subpath(used, root)):
-            continue
-        entry, is_context = os.path.relpath(missing, used), (key, path) == ("build", settings.context)
-        if key == "volumes":
-            ignored, where = Checkout(project, root).exclusions, "x-shoal.exclude"
-            entry = os.path.relpath(os.path.join(path, entry), project.directory)
-        else:
-            ignored, where = read_dockerignore(used, dockerfile if is_context else ""), ".dockerignore"
-        if ignored and ignored.is_excluded(entry) and not ignored.may_include_descendants(entry):
-            continue
-        if not is_context or uses_directory(read_dockerfile(settings), entry):
-            hint = f"{remedy}, or add {entry} to {where} if the service does not need it"
-            raise FieldError(("services", name, key), problem, hint)
-        yield f"{problem}, so its directory is empty in services.{name}.{key}"
-
-
-def check_builds(project: Project, root: str) -> None:
-    """Reject builds that would use the manager's files, keys or privileges. Raises CliError."""
+def list_builds(project: Project) -> dict[str, Build]:
+    """Return the builds by service, including those of disabled services that another build depends on."""
     services, disabled = list(project.model.services.items()), dict(project.disabled)
-    for name, service in services:  # the list grows during iteration
+    for _, service in services:  # the list grows during iteration
         services += [
             (dependency, disabled.pop(dependency))
             for dependency in build_dependencies(service)
             if dependency in disabled
         ]
-        if service.build is not None:
-            for key, problem, hint in _find_host_access(service.build, root):
-                raise CliError(
-                    str(project.locate_error(FieldError(("services", name, "build", *key), problem, hint)))
-                )
+    return {name: service.build for name, service in services if service.build is not None}
+
+
+def check_builds(project: Project, root: str) -> None:
+    """Reject builds that would use the manager's files, keys or privileges. Raises CliError."""
+    for name, settings in list_builds(project).items():
+        for key, problem, hint in _find_host_access(settings, root):
+            raise CliError(
+                str(project.locate_error(FieldError(("services", name, "build", *key), problem, hint)))
+            )
 
 
 def _find_host_access(build: Build, root: str) -> Iterator[tuple[tuple[str, ...], str, str]]:
@@ -304,33 +254,3 @@ def _find_host_access(build: Build, root: str) -> Iterator[tuple[tuple[str, ...]
     for key, value in restricted.items():
         if value:
             yield (key,), "not allowed in GitOps deployments", "remove it, or build the image in CI"
-
-
-def is_within(root: str, path: str) -> bool:
-    """Return True if the path is under `root` after resolving symlinks."""
-    return os.path.commonpath((root, os.path.realpath(path))) == root
-
-
-def extract_commit(commit: str, root: str) -> None:
-    """Extract a commit into `root`. Raises CliError if a symlink points outside it."""
-    parent, name = os.path.split(root)
-    command = ("git", "archive", "--format=tar", f"--prefix={name}/", commit)
-    with subprocess.Popen(command, stdout=subprocess.PIPE) as git:
-        assert git.stdout is not None
-        try:
-            extract_tar(git.stdout, parent, name, preserve_owner=False)
-        except CliError:
-            git.kill()
-            raise
-    listing = subprocess.run(("git", "ls-tree", "-rz", commit), capture_output=True, check=True).stdout
-    for line in listing.split(b"\0")[:-1]:
-        # "MODE TYPE ID<tab>PATH"
-        metadata, _, file = line.partition(b"\t")
-        path = Path(root, os.fsdecode(file))
-        if path.is_symlink() and not is_within(root, str(path)):
-            raise CliError(f"symlink {os.fsdecode(file)} points outside the repository")
-        # Keep the mtime of unchanged files stable, or every commit would recreate the containers that mount
-        # them.
-        if path.is_file() and not path.is_symlink():
-            mtime = _BASE_MTIME + int(metadata.split()[2][:7], 16)
-            os.utime(path, (mtime, mtime))

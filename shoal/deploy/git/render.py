@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import resource
-import subprocess
 import sys
 from collections.abc import Sequence
 from contextlib import closing, suppress
@@ -19,6 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from shoal.client.errors import CliError
+from shoal.deploy.git.checkout import list_tree
 from shoal.deploy.git.files import RepositoryFiles
 from shoal.deploy.git.messages import RenderedCommit, RenderJob
 from shoal.deploy.manifest import Policies
@@ -35,7 +35,7 @@ _MAX_SUGGESTIONS = 3
 
 def render_commit(job: RenderJob, files: RepositoryFiles) -> RenderedCommit:
     """Return the file's path, text and variables, with its parsed content or the reason for rejection."""
-    names = () if job.path else _list_files(job.commit)
+    names = () if job.path else list_tree(job.commit)
     path = job.path or next((name for name in DEFAULT_FILE_NAMES if name in names), "")
     try:
         text = files.read(f"/{path}").decode("utf-8", "replace") if path else None
@@ -44,7 +44,7 @@ def render_commit(job: RenderJob, files: RepositoryFiles) -> RenderedCommit:
     except OSError as error:
         return RenderedCommit(path=path, refusal=f"{path}: {error.strerror}")
     if text is None:
-        return RenderedCommit(refusal=format_missing_file(path, _list_files(job.commit)))
+        return RenderedCommit(refusal=format_missing_file(path, [*list_tree(job.commit)]))
     result = RenderedCommit(path=path, text=text, variables=find_used_variables(text, job.variables))
     try:
         content, warnings = _parse(replace(job, path=path), files)
@@ -70,12 +70,6 @@ def _parse(job: RenderJob, files: RepositoryFiles) -> tuple[object, tuple[str, .
         DeploymentOptions(source=DeploymentSource.GIT),
     )
     return manifest, manifest.objects.warnings
-
-
-def _list_files(commit: str) -> Sequence[str]:
-    command = ("git", "ls-tree", "-rz", "--name-only", commit)
-    output = subprocess.run(command, capture_output=True, check=True).stdout
-    return os.fsdecode(output).split("\0")[:-1]
 
 
 def format_missing_file(path: str, names: Sequence[str]) -> str:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from shoal.client.errors import CliError
-from shoal.deploy.git.project import extract_commit, is_within
+from shoal.deploy.git.checkout import extract_commit, is_within
 from shoal_common.api.stacks.gitops import derive_project_name
 from testkit.assertions import GoldenTable
 from testkit.git_server import Repository

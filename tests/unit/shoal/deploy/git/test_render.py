@@ -11,7 +11,8 @@ from node_agent.gitops.plan_subprocess import _build_job
 from shoal.client.errors import CliError
 from shoal.deploy.git.files import MAX_FILE_SIZE, RepositoryFiles
 from shoal.deploy.git.messages import RenderedCommit, RenderJob
-from shoal.deploy.git.project import ParsedProject, check_submodules, restore_project
+from shoal.deploy.git.missing_content import MissingContent, check_missing_content
+from shoal.deploy.git.project import ParsedProject, list_builds, restore_project
 from shoal.deploy.git.render import MAX_MEMORY, render_commit
 from shoal_common.api.stacks import gitops
 from stack_specs.errors import FieldError
@@ -82,6 +83,12 @@ def test_oversized_file_is_rejected_and_others_can_still_be_read(tmp_path, monke
         with pytest.raises(OSError, match="size limit"):
             files.read("large")
         assert files.read("small") == b"x"
+
+
+def check_submodules(loaded, root, paths):
+    return check_missing_content(
+        loaded, list_builds(loaded), root, [*map(MissingContent.for_submodule, paths)]
+    )
 
 
 def push_with_submodule(repository, text):
