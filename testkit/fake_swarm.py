@@ -58,7 +58,7 @@ from node_agent.docker_api.resources.event_log import EventLog
 from node_agent.docker_api.resources.events import EventsResource
 from node_agent.docker_api.resources.explanations import ExplanationsResource
 from node_agent.docker_api.resources.gitops import GitOpsResource
-from node_agent.docker_api.resources.gitops_preview import GitOpsPreviewResource
+from node_agent.docker_api.resources.gitops_setup import GitOpsSetupResource
 from node_agent.docker_api.resources.interfaces import AdminSwarm
 from node_agent.docker_api.resources.lists import encode_list_response
 from node_agent.docker_api.resources.live_events import LiveEvents
@@ -454,8 +454,8 @@ async def run_fake_swarm(
                 StackDeployHandlers(api),
                 StackRevisionHandlers(api),
                 GitOpsResource(api),
-                GitOpsPreviewResource(
-                    GitOpsPreviewer(api, planner, checkout_dir=commits, key_dir=keys).preview
+                GitOpsSetupResource(
+                    api, GitOpsPreviewer(api, planner, checkout_dir=commits, key_dir=keys).preview
                 ),
                 WebhookHandlers(api),
                 ClusterBackupHandlers(api),

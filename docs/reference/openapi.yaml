@@ -1265,7 +1265,15 @@ paths:
     post:
       operationId: enableSync
       summary: Sync a stack from a Git repository
+      description: >-
+        For a running stack, new settings are stored only if the latest commit can be loaded. If its preview has
+        `Losses`, the request fails with `confirmation_required`.
       tags: [gitops]
+      parameters:
+        - name: accept-losses
+          in: query
+          schema: {type: boolean}
+          description: Store the settings without checking what a running stack would lose.
       requestBody:
         required: true
         content: {application/json: {schema: {$ref: '#/components/schemas/Repository'}}}
@@ -2722,7 +2730,11 @@ components:
         HostKeys: {type: string, description: known_hosts entries for an SSH remote.}
         AgeKey: {type: string, description: Name of the secret with the age identity.}
         Webhook: {type: string, description: Name of the webhook signing secret.}
-        Variables: {type: object, additionalProperties: {type: string}}
+        Variables: {type: object, additionalProperties: {type: string}, description: Added to the stored variables.}
+        Keep:
+          type: array
+          items: {enum: [Every, Credential, AgeKey, Webhook, Prune, RegistryAuth]}
+          description: Fields that keep their stored values. `Credential` is kept only for the same Git server.
         Prune: {type: boolean}
         RegistryAuth: {type: boolean}
         IsProject: {type: boolean, description: True for a Compose project.}
@@ -2739,6 +2751,7 @@ components:
         Steps: {type: array, items: {$ref: '#/components/schemas/PlanStep'}}
         Lines: {type: array, items: {type: string}, description: The steps as text.}
         Builds: {type: array, items: {type: string}, description: Services whose images would be built.}
+        Losses: {type: array, items: {type: string}, description: Settings that the running stack would lose.}
         HostKeys: {type: string, description: 'Scanned SSH host keys, if the request had none.'}
         Fingerprints: {type: array, items: {type: string}}
         Refusal: {type: string, description: 'Reason that the deploy would be rejected, or empty.'}

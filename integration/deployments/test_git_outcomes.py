@@ -11,7 +11,7 @@ from testkit.assertions import mentions
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.commands import run
 from testkit.forked_cli import shoal
-from testkit.git_server import Repository, serve_repository
+from testkit.git_server import LFS_POINTER, Repository, serve_repository
 from testkit.images import saved_image
 from testkit.registry import REGISTRY, push, serve_registry
 from testkit.waits import wait_until
@@ -184,3 +184,117 @@ def test_submodule_is_reported_until_its_files_are_committed(site):
     site.commit("v2", "exec httpd -f -p 80 -h /www", volumes=mount)
     assert "submodule" not in site.sync(0)
     site.wait_for("theme")
+
+
+@pytest.mark.parametrize("site", ["project"], indirect=True)
+def test_live_project_keeps_its_variables_and_files(site):
+    repository, tree = site.repository, site.repository.tree
+    up = ("up", "-p", "site", "--git", f"{repository.url}#main:compose.yaml")
+    (tree / ".env").write_text("PW=secret\nTOKEN=token\n")
+    (tree / ".gitignore").write_text(".env\n")
+    (tree / ".gitattributes").write_text("/www/page export-ignore\n*.png filter=lfs\n")
+    (tree / "www").mkdir()
+    (tree / "www" / "page").touch()
+    (tree / "logo.png").write_text(LFS_POINTER)
+    script = "echo $$PW $$TOKEN $$(ls /www) > /version; exec httpd -f -p 80 -h /"
+    site.commit("v1", script, environment={"PW": "${PW:-changeme}", "TOKEN": None}, volumes=["./www:/www:ro"])
+    site.expect(0, "up", "-d", "-p", "site", "-f", str(tree / "compose.yaml"))
+
+    assert mentions(site.expect(1, *up), "PW", "TOKEN", "--env", "--yes")
+    assert all("Repository" not in row for row in site.node.get("/shoal/stacks"))
+    site.expect(0, *up, "--env", "PW=rotated", "--env", "TOKEN=token")
+    site.expect(0, *up, "--every", "0s")
+    site.wait_for("rotated token page")
+
+    (tree / "logo.png").rename(tree / "www" / "logo.png")
+    repository.push("Use the logo")
+    assert mentions(site.sync(1), "www/logo.png", "LFS")
+    site.wait_for("rotated token page")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("site", ["project"], indirect=True)
+def test_build_gets_the_files_of_a_clone(site):
+    repository = site.repository
+    script = "echo $$(ls /www) > /version; exec httpd -f -p 80 -h /"
+    site.commit("v1", script, image="localhost/clone", build=".")
+    repository.push(
+        "Build",
+        Dockerfile="FROM shoal-lab\nCOPY . /www\n",
+        __gitattributes="/docs export-ignore\n.dockerignore export-ignore\n",
+        __dockerignore="internal\n",
+        docs="",
+        internal="",
+        logo=LFS_POINTER,
+    )
+    assert mentions(site.deploy(1), "logo", "LFS", ".dockerignore")
+    repository.push("Ignore the logo", __dockerignore="internal\nlogo\n")
+    site.sync(0)
+    site.wait_for("Dockerfile compose.yaml docs")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("site", ["project"], indirect=True)
+def test_override_file_and_committed_variables_are_dropped_only_on_request(site):
+    repository, tree = site.repository, site.repository.tree
+    up = ("up", "-p", "site", "--every", "0s", "--git", f"{repository.url}#main:compose.yaml")
+    (tree / "compose.override.yaml").write_text("services: {web: {environment: {VERSION: override}}}")
+    (tree / ".env").write_text("TAG=committed")
+    site.commit("${TAG:-default}")
+    site.expect(0, "up", "-d", "-p", "site", "--project-directory", str(tree))
+    assert "compose.override.yaml" in site.expect(1, *up)
+    site.wait_for("override")
+    assert "compose.override.yaml" in site.expect(0, *up, "--yes")
+    site.wait_for("committed")
+
+    (tree / ".env").unlink()
+    repository.push("Untrack .env")
+    assert mentions(site.sync(1), "TAG", "--env", "empty .env")
+    site.wait_for("committed")
+    repository.push("Use the defaults", __env="")
+    site.sync(0)
+    site.wait_for("default")
+
+    site.expect(0, *up, "--env", "TAG=pinned")
+    (tree / ".env").unlink()
+    repository.push("Untrack .env again")
+    site.expect(0, "stack", "unfollow", "site")
+    assert "TAG" in site.expect(1, *up)
+    site.wait_for("pinned")
+    site.expect(0, *up, "--yes")
+    site.wait_for("default")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("site", ["stack"], indirect=True)
+def test_live_stack_keeps_its_variables(site, monkeypatch):
+    site.commit("${TAG:-default}")
+    monkeypatch.setenv("TAG", "shell")
+    site.expect(0, *COMMANDS["stack"], "-c", str(site.repository.tree / "compose.yaml"))
+    assert mentions(site.deploy(1), "TAG", "--env")
+    site.expect(0, *COMMANDS["stack"], "--git", f"{site.repository.url}#main:compose.yaml", "--env", "TAG")
+    site.deploy(0)
+    site.wait_for("shell")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("site", ["project"], indirect=True)
+def test_build_argument_and_secret_of_an_included_file_are_kept(site, monkeypatch):
+    repository, compose = site.repository, site.repository.tree / "compose.yaml"
+    script = "echo $$(cat /flavor /run/secrets/key) > /version; exec httpd -f -p 80 -h /"
+    site.commit("v1", script, image="localhost/kept", build={"args": ["FLAVOR"]}, secrets=["key"])
+    repository.push(
+        "Include",
+        web__yaml=compose.read_text(),
+        compose__yaml="include: [web.yaml]\nsecrets: {key: {environment: KEY}}",
+        Dockerfile="FROM shoal-lab\nARG FLAVOR\nRUN echo $FLAVOR > /flavor\n",
+        __env="KEY=placeholder",
+    )
+    monkeypatch.setenv("FLAVOR", "mint")
+    monkeypatch.setenv("KEY", "real")
+    site.expect(0, "up", "-d", "-p", "site", "-f", str(compose))
+    assert mentions(site.deploy(1), "FLAVOR", "KEY")
+    site.expect(
+        0, *COMMANDS["project"], "--git", f"{repository.url}#main:compose.yaml", "--env=FLAVOR", "--env=KEY"
+    )
+    site.wait_for("mint real")

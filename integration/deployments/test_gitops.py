@@ -289,6 +289,16 @@ def test_sync_undoes_changes_made_since_the_commit(tmp_path: Path, ask: Shoal) -
     ask("stack", "rm", "back")
 
 
+def test_sync_of_a_running_stack_is_not_stored_unchecked(tmp_path: Path, ask: Shoal) -> None:
+    repository = Repository(tmp_path)
+    repository.push("First", stack__yml="services: {web: {image: nginx}}")
+    ask("stack", "deploy", "-c", str(repository.tree / "stack.yml"), "unchecked")
+    with serve_repository(repository):
+        output = ask("stack", "deploy", "--git", f"{repository.url}#main:later.yml", "unchecked")
+        assert mentions(output, "later.yml", "nothing was changed")
+        assert "not synced" in ask("stack", "sync", "unchecked")
+
+
 def test_no_response_contains_a_secret_variable(tmp_path: Path, ask: Shoal) -> None:
     """Neither a deployed commit nor one whose error quotes the value reveals it, on any route for members."""
     repository = Repository(tmp_path)

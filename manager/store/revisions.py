@@ -11,7 +11,13 @@ from shoal_common.api.features import REVISION_ORIGINS
 from shoal_common.api.objects import DeployedService, Service
 from shoal_common.api.services.replicas import RUN_OF
 from shoal_common.api.specs import STACK_LABEL, NetworkSpec, StackSpec
-from shoal_common.api.stacks.deployments import Deployment, DeploymentState, Revision, revision_id
+from shoal_common.api.stacks.deployments import (
+    Deployment,
+    DeploymentSource,
+    DeploymentState,
+    Revision,
+    revision_id,
+)
 from shoal_common.api.stacks.origins import describe_commit
 from shoal_common.api.values import Value
 
@@ -109,3 +115,12 @@ def has_failed(snapshot: Snapshot, revision: Revision) -> bool:
     """Return True if the revision failed, or is the automatic rollback of one that did."""
     is_failed = snapshot.deployments[revision.id].state is DeploymentState.FAILED
     return is_failed or find_rollback_cause(snapshot, revision) is not None
+
+
+def is_deployed_from_git(snapshot: Snapshot, stack: str) -> bool:
+    """Return True if a sync deployed the current revision, or the one that it restored."""
+    revisions = {revision.number: revision for revision in snapshot.revisions_of(stack)}
+    revision = snapshot.current_revision(stack)
+    while revision is not None and revision.options.rollback_to:
+        revision = revisions.pop(revision.options.rollback_to, None)
+    return revision is not None and revision.options.source is DeploymentSource.GIT

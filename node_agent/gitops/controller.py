@@ -33,6 +33,7 @@ from node_agent.gitops.plan import (
     hash_manifest,
     is_only_sync_request,
     is_permanent_rejection,
+    list_implied_confirmations,
 )
 from node_agent.gitops.plan_subprocess import (
     CommitRejected,
@@ -41,7 +42,7 @@ from node_agent.gitops.plan_subprocess import (
     summarize_rejection,
 )
 from shoal.deploy.git.messages import PreparedCommit
-from shoal.deploy.plan import DRIFT, OTHER_SERVICES, PRUNE_ALL, SHARED_VOLUME, ApplyRequest
+from shoal.deploy.plan import LOST_VARIABLES, ApplyRequest
 from shoal_common.aio.backoff import Backoff
 from shoal_common.aio.clock import Clock
 from shoal_common.api.commands import DeployStack, SetStackRepository
@@ -63,8 +64,6 @@ MAX_BACKOFF = 900.0
 MAX_IMAGE_BACKOFF = 60.0
 """Maximum seconds between attempts to deploy a commit whose image is missing."""
 MAX_WARNINGS = 10
-_IMPLIED_CONFIRMATIONS = (DRIFT, OTHER_SERVICES, PRUNE_ALL, SHARED_VOLUME)
-"""The repository is the source of truth. `explain_total_removal` guards against pruning everything."""
 
 
 class GitOpsController:
@@ -266,7 +265,8 @@ class GitOpsController:
                 f"service {ref} was removed from the stack file but is still running" for ref in missing
             ]
         try:
-            command, apply_warnings = await self._build_command(prepared, commit, digest)
+            implied = list_implied_confirmations(snapshot, stack.id, sync)
+            command, apply_warnings = await self._build_command(prepared, commit, digest, implied)
             warnings += [*prepared.warnings, *(" ".join(text.split()) for text in apply_warnings)]
             escaped = tuple(dict.fromkeys(map(escape_control_chars, map(mask, warnings))))[:MAX_WARNINGS]
             # The deployment and the new sync state are stored in one transaction.
@@ -280,7 +280,7 @@ class GitOpsController:
         return None
 
     async def _build_command(
-        self, prepared: PreparedCommit, commit: Commit, digest: str
+        self, prepared: PreparedCommit, commit: Commit, digest: str, confirmations: tuple[str, ...]
     ) -> tuple[DeployStack, Sequence[str]]:
         """Plan and validate the manifest like any client's. Return the command and its warnings."""
         manifest, request_id = prepared.manifest, self._swarm.generate_id()
@@ -295,7 +295,7 @@ class GitOpsController:
                     manifest, options=options, file=replace(manifest.file, author=author, directory="")
                 ),
                 digests=prepared.digests,
-                confirmations=_IMPLIED_CONFIRMATIONS,
+                confirmations=confirmations,
             )
             deployment = await self._deployer.prepare(request, author, request_id)
             return deployment.command, deployment.warnings
@@ -326,5 +326,8 @@ def _describe_rejection(error: ShoalError) -> str:
     if text.startswith("rpc error: "):
         text = text.partition(" desc = ")[2]
     if error.code == "confirmation_required":
+        if error.details.get("confirmations") == [LOST_VARIABLES]:
+            text += ". To keep a value, run `shoal up` with --git and --env NAME=VALUE"
+            return f"{text}. To drop it, commit an empty .env file"
         return f"{text}. A sync cannot confirm this: deploy the commit from a checkout with --yes, then sync"
     return text

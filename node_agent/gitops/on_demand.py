@@ -9,7 +9,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any
 
 from manager.store.snapshot import Snapshot
-from node_agent.docker_api.resources.gitops_preview import PreviewRequest
+from node_agent.docker_api.resources.gitops_setup import PreviewRequest
 from node_agent.docker_api.resources.interfaces import Swarm
 from node_agent.docker_api.resources.stack_plans import StackDeployer
 from shoal_common.aio.clock import Clock

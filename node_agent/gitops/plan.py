@@ -7,9 +7,10 @@ import msgspec
 from msgspec.structs import replace
 
 from manager.diagnostics.problem import format_name_list
-from manager.store.revisions import find_rollback_cause
+from manager.store.revisions import find_rollback_cause, is_deployed_from_git
 from manager.store.snapshot import Snapshot
 from shoal.deploy.manifest import Manifest
+from shoal.deploy.plan import DRIFT, LOST_VARIABLES, OTHER_SERVICES, PRUNE_ALL, SHARED_VOLUME
 from shoal_common.api.errors import OutOfSequence, ShoalError, Unavailable
 from shoal_common.api.features import DEFERRED_COMMITS, DEPLOYMENTS
 from shoal_common.api.objects import Service, Stack
@@ -32,6 +33,15 @@ def build_deployment_options(
         remove_old_images=True,
         manifest_digest=digest if snapshot.feature_level >= DEFERRED_COMMITS.level else "",
     )
+
+
+def list_implied_confirmations(snapshot: Snapshot, stack: str, sync: GitOpsState) -> tuple[str, ...]:
+    """Return what a sync may do unattended. `explain_total_removal` guards against pruning everything."""
+    implied = (DRIFT, OTHER_SERVICES, PRUNE_ALL, SHARED_VOLUME)
+    if sync.deployed.id and is_deployed_from_git(snapshot, stack):
+        return implied
+    # New settings were confirmed before they were stored, and a manual deploy's variables are drift.
+    return (*implied, LOST_VARIABLES)
 
 
 def hash_manifest(manifest: Manifest) -> str:

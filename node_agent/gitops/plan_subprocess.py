@@ -19,6 +19,7 @@ from manager.secrets.secret_consumers import (
     get_usable_secret_data,
     parse_age_key,
 )
+from manager.store.revisions import is_deployed_from_git
 from manager.store.snapshot import Snapshot
 from node_agent.gitops.git import RepositoryError
 from shoal.deploy.git.messages import PreparedCommit, PrepareJob, RenderedCommit, RenderJob
@@ -167,6 +168,7 @@ class DeployPlanner:
 
 
 def _build_job(snapshot: Snapshot, stack: str, repository: Repository, commit: Commit) -> RenderJob:
+    is_synced = stack in snapshot.stacks and snapshot.stacks[stack].gitops is not None
     return RenderJob(
         stack=stack,
         commit=commit.id,
@@ -176,6 +178,7 @@ def _build_job(snapshot: Snapshot, stack: str, repository: Repository, commit: C
         prune=repository.prune,
         is_project=repository.is_project,
         is_name_derived=stack == derive_project_name(f"{repository.url}#:{repository.path}"),
+        is_takeover=not (is_synced and is_deployed_from_git(snapshot, stack)),
     )
 
 

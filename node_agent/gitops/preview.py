@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from manager.secrets.secret_consumers import get_credential_parser
-from node_agent.docker_api.resources.gitops_preview import PreviewRequest
+from node_agent.docker_api.resources.gitops_setup import PreviewRequest, plan_sync
 from node_agent.docker_api.resources.interfaces import Swarm
 from node_agent.gitops.git import RepositoryError, temporary_checkout
 from node_agent.gitops.known_hosts import format_fingerprints, scan_host_keys
@@ -36,7 +36,8 @@ class GitOpsPreviewer:
             return {"Refusal": str(error), "Part": _API_FIELD_NAMES[error.setting], **code}
 
     async def _build_preview(self, stack: str, request: PreviewRequest) -> Mapping[str, Any]:
-        repository, snapshot = request.repository, await self._swarm.read()
+        snapshot = await self._swarm.read()
+        repository = plan_sync(snapshot, stack, request.repository).repository
         validate_git_location(
             GitLocation(repository.url, repository.ref, repository.path or _PLACEHOLDER_PATH)
         )

@@ -11,7 +11,7 @@ from node_agent.docker_api.resources.data_locations import DataLocationsResource
 from node_agent.docker_api.resources.existing_volumes import VolumeAdopter
 from node_agent.docker_api.resources.explanations import ExplanationsResource
 from node_agent.docker_api.resources.gitops import GitOpsResource
-from node_agent.docker_api.resources.gitops_preview import GitOpsPreviewResource
+from node_agent.docker_api.resources.gitops_setup import GitOpsSetupResource
 from node_agent.docker_api.resources.node_files import ContentImages
 from node_agent.docker_api.resources.node_resources import NodeResourceHandlers
 from node_agent.docker_api.resources.nodes import NodeHandlers
@@ -115,7 +115,7 @@ def install_manager_api(api: NodeApi) -> tuple[Loop, ...]:
         StackRevisionHandlers(swarm, images, clock=clock, get_traffic=lambda: swarm.manager().traffic),
         StackDeployHandlers(swarm),
         GitOpsResource(swarm),
-        GitOpsPreviewResource(gitops.preview),
+        GitOpsSetupResource(swarm, gitops.preview),
         lists,
         VolumeHandlers(swarm, lists.engine_client_for),
         data_locations,

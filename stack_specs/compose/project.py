@@ -4,6 +4,7 @@ project.model.services["web"].ports[0].target
 raise project.locate_error(FieldError(("services", "web", "ports"), "too many ports", "remove some"))
 """
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -74,3 +75,9 @@ class Project(msgspec.Struct, frozen=True, kw_only=True):
                 for name, definition in self.model.models.items()
             }
         return model
+
+
+def list_source_names(text: str) -> list[str]:
+    """Return the names of the files in a `Project.source_text`, or nothing if it has only one."""
+    names = re.findall(r"(?:\A|\n---\n)# (\S+\.\w+|.+\.ya?ml|standard input)(?=\n)", text)
+    return names if len(names) > 1 else []

@@ -15,7 +15,7 @@ from node_agent.docker_api.http.audit_context import TEAM_USER
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response, no_content
 from node_agent.docker_api.http.routing import Route
 from node_agent.docker_api.resources.interfaces import Swarm
-from node_agent.docker_api.resources.requests import decode_body, describe_requester
+from node_agent.docker_api.resources.requests import describe_requester
 from node_agent.docker_api.resources.stack_revisions import (
     deployment_to_json,
     drift_to_json,
@@ -28,7 +28,7 @@ from shoal_common.api.features import DEPLOYMENTS
 from shoal_common.api.objects import Secret, Stack
 from shoal_common.api.specs import STACK_LABEL
 from shoal_common.api.stacks.deployments import DeploymentState
-from shoal_common.api.stacks.gitops import GitOpsState, Repository, normalize_path
+from shoal_common.api.stacks.gitops import GitOpsState, Repository
 from shoal_common.api.states import Kind
 
 
@@ -41,7 +41,6 @@ class GitOpsResource:
     def routes(self) -> Sequence[Route]:
         return (
             Route("GET", "/shoal/stacks", self.list),
-            Route("POST", "/shoal/stacks/{name}/repository", self.enable_sync),
             Route("DELETE", "/shoal/stacks/{name}/repository", self.disable_sync),
             Route("POST", "/shoal/stacks/{name}/sync", self.sync),
             Route("POST", "/shoal/stacks/{name}/pause", self.pause),
@@ -56,24 +55,6 @@ class GitOpsResource:
             if row["Name"] == watched:
                 row.update(await asyncio.to_thread(_history_to_json, snapshot, watched))
         return json_response(rows)
-
-    async def enable_sync(self, request: ApiRequest) -> ApiResponse:
-        """Sync a stack from a repository, and deploy the latest commit."""
-        repository, snapshot = await decode_body(request, Repository), await self._swarm.read()
-        repository = replace(repository, path=normalize_path(repository.path))
-        name = request.params["name"]
-        stack = snapshot.stacks.get(name)
-        previous = None if stack is None else stack.gitops
-        sync_config = GitOpsState(
-            repository=repository, sync_request_id=self._swarm.generate_id(), force_sync=True
-        )
-        # Only settings such as the interval changed, so the deployed revision is still valid.
-        if previous is not None and _source_settings(previous.repository) == _source_settings(repository):
-            sync_config = replace(sync_config, deployed=previous.deployed, warnings=previous.warnings)
-        sync_config = assign_sync(snapshot, sync_config, TEAM_USER.get())
-        # Version 0 means that the stack does not exist yet.
-        await self._save_sync_config(name, sync_config, 0 if stack is None else stack.version)
-        return no_content()
 
     async def disable_sync(self, request: ApiRequest) -> ApiResponse:
         """Stop syncing a stack from its repository. Its services and stack file are retained.
@@ -147,11 +128,6 @@ def _find_generated_credential(snapshot: Snapshot, stack: str, repository: Repos
     if not isinstance(secret, Secret) or secret.spec.name != f"{stack}_repository":
         return None
     return secret if secret.spec.labels.get(STACK_LABEL) == stack else None
-
-
-def _source_settings(repository: Repository) -> Repository:
-    """Return only the settings that determine what is deployed."""
-    return replace(repository, every=0, credential="", host_keys="", webhook="")
 
 
 def _get_synced_stack(snapshot: Snapshot, request: ApiRequest) -> tuple[Stack, GitOpsState]:

@@ -23,6 +23,8 @@ class RenderJob(Value, frozen=True, kw_only=True):
     is_project: bool = False
     is_name_derived: bool = False
     """True if `stack` is the name that `up --git` chooses without --project-name."""
+    is_takeover: bool = False
+    """True if the stack has no sync yet, or was last deployed in another way."""
 
 
 class RenderedCommit(Value, frozen=True, kw_only=True):
@@ -65,4 +67,4 @@ class PreparedCommit(Value, frozen=True, kw_only=True):
     requests: tuple[Mapping[str, Any], ...] | None = None
     """The deploy requests, if the cluster's feature level is too low to apply a manifest."""
     preview: Mapping[str, Any] = {}
-    """For a preview: the API's `Steps`, `Lines` and `Builds`."""
+    """For a preview: the API's `Steps`, `Lines`, `Builds` and `Losses`."""

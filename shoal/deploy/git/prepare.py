@@ -22,10 +22,13 @@ from shoal.client.errors import ApiError, CliError, DaemonUnavailable
 from shoal.client.images import digests
 from shoal.deploy import apply
 from shoal.deploy.git.files import CHECKOUT_DIRECTORY, RepositoryFiles
+from shoal.deploy.git.lost_settings import RunningStack, describe_lost_settings
 from shoal.deploy.git.messages import PreparedCommit, PrepareJob
 from shoal.deploy.manifest import Manifest
 from shoal.deploy.pending import PendingDeployment, RenderedStack, upload
-from shoal.deploy.plan import Plan
+from shoal.deploy.plan import KEEP, Plan
+from shoal.deploy.planner.api import HttpApi
+from shoal.deploy.planner.existing import fetch_stack, fetch_stored_file
 from shoal.deploy.planner.images import get_image
 from shoal.deploy.planner.steps import format_plan, step_to_json
 from shoal.deploy.project.build_tags import Holds
@@ -46,7 +49,10 @@ def _prepare(context: ClientContext, job: PrepareJob, holds: Holds) -> PreparedC
     missing_image = _find_missing_image(context, pending, job)
     refusal = missing_image or _explain_refusal(pending.plan)
     if job.is_preview:
-        return PreparedCommit(refusal=refusal, preview=_format_preview(pending, builds))
+        losses = _fetch_losses(context, job, pending, builds)
+        for loss in losses:
+            context.warn_once(loss)
+        return PreparedCommit(refusal=refusal, preview={**_format_preview(pending, builds), "Losses": losses})
     if refusal:
         return PreparedCommit(refusal=refusal, is_image_missing=bool(missing_image))
     manifest, requests = pending.manifest, None
@@ -72,6 +78,35 @@ def _render(context: ClientContext, job: PrepareJob, holds: Holds) -> tuple[Rend
 
     with closing(RepositoryFiles(job.job.commit, job.job.age_key)) as files:
         return build_commit_project(context, job, files, holds)
+
+
+def _fetch_losses(
+    context: ClientContext, job: PrepareJob, pending: PendingDeployment, builds: Sequence[str]
+) -> list[str]:
+    """Describe the settings that the running stack would lose to this commit."""
+    plan, api, variables = pending.plan, HttpApi(context), job.job.variables
+    changed = {(step.kind, step.name) for step in plan.steps if step.action != KEEP}
+    # A preview builds nothing, so its steps do not show the effect of a build argument.
+    if plan.steps and not (changed or plan.orphans or builds):
+        return []
+    specs = {name: service["Spec"] for name, service in fetch_stack(api, plan.stack).services.items()}
+    if not specs:
+        return []
+    rotated = []
+    if job.job.is_project:
+        from shoal.deploy.git.project import ParsedProject  # noqa: PLC0415 - needed only for Compose projects
+
+        project = msgspec.json.decode(job.content, type=ParsedProject)
+        variables = project.environment
+        rotated = [
+            file.environment
+            for kind, files in (("secret", project.model.secrets), ("config", project.model.configs))
+            for file in files.values()
+            if file.environment and (kind, file.name) in changed
+        ]
+    stored = fetch_stored_file(api, plan.stack)
+    running = RunningStack(stored.get("Text") or "", stored.get("Variables") or {}, specs)
+    return [*describe_lost_settings(job.job, pending.manifest, variables, running, rotated)]
 
 
 def _find_missing_image(context: ClientContext, pending: PendingDeployment, job: PrepareJob) -> str:

@@ -107,7 +107,7 @@ def render_project(
     manifest = Manifest(
         stack=name,
         objects=objects,
-        file=_build_stack_file(project, converted, is_local=is_local),
+        file=_build_stack_file(project, converted, options.source),
         policies=replace(
             options.policies, untouched=tuple(project.disabled), reuse_mounts=files.reused_targets
         ),
@@ -190,20 +190,29 @@ def _locate_keys(project: Project) -> dict[str, Location]:
     return locations
 
 
-def _build_stack_file(project: Project, converted: ConvertedProject, *, is_local: bool) -> StackFile:
+def _build_stack_file(project: Project, converted: ConvertedProject, source: DeploymentSource) -> StackFile:
     """Return the Compose text and its variables for storage, with secret values redacted."""
     text = project.source_text()
     used = find_used_variables(text, project.environment)
     values = {name: project.environment[name] for name, is_set in used.items() if is_set}
-    file = StackFile(text=text, variables=redact_variables(values, converted.requests), is_project=True)
-    if not is_local:
+    # No service spec shows a build argument that was passed through, as in `args: [TOKEN]`. Store its name.
+    arguments = dict.fromkeys(
+        name
+        for service in project.model.services.values()
+        for name, value in (service.build.args.items() if service.build else ())
+        if value and project.environment.get(name) == value
+    )
+    file = StackFile(
+        text=text, variables={**arguments, **redact_variables(values, converted.requests)}, is_project=True
+    )
+    if source not in (DeploymentSource.CLI, DeploymentSource.GIT):
         return file
-    # With a local `.env` file, variables are assumed to be unset on purpose.
+    # With a `.env` file, variables are assumed to be unset on purpose.
     inputs.track(inputs.KIND, f"{project.directory}/.env")
-    has_env_file = os.path.exists(f"{project.directory}/.env")
+    if not os.path.exists(f"{project.directory}/.env"):
+        file = replace(file, unset_variables=tuple(name for name in used if name not in values))
+    if source is DeploymentSource.GIT:
+        return file
     return replace(
-        file,
-        directory=format_project_location(project),
-        author=f"{getpass.getuser()}@{socket.gethostname()}",
-        unset_variables=() if has_env_file else tuple(name for name in used if name not in values),
+        file, directory=format_project_location(project), author=f"{getpass.getuser()}@{socket.gethostname()}"
     )

@@ -176,3 +176,9 @@ def validate_git_location(location: GitLocation) -> None:
 
 def is_ssh_url(url: str) -> bool:
     return not url.startswith(("http://", "https://"))
+
+
+def get_git_server(url: str) -> str:
+    """Return the scheme, host and port of a repository URL. A credential is valid only for these."""
+    scheme, _, rest = (url if "://" in url else f"ssh://{url.replace(':', '/', 1)}").partition("://")
+    return f"{scheme}://{re.split('[/?#]', rest)[0].rpartition('@')[2].lower()}"

@@ -7,11 +7,13 @@ commands only configure the sync and report its result.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 
 from shoal.cli.framework.command import Command, Waits
+from shoal.cli.prompts import confirm_destructive_action
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json
-from shoal.client.errors import CliError, ConvergenceError
+from shoal.client.errors import ApiError, CliError, ConvergenceError
 from shoal.client.flags.parser import DURATION, LIST, SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.util.known_hosts import read_host_keys
 from shoal.client.waiting import Waiter
@@ -56,6 +58,15 @@ GITOPS_FLAGS = (
     ),
     Flag("env", LIST, "Stack file variables (KEY=VALUE)", group=FLAG_GROUP),
 )
+_KEPT_OPTIONS = {
+    "Every": ("every",),
+    "Credential": ("git-credential",),
+    "AgeKey": ("age-key",),
+    "Webhook": ("webhook",),
+    "Prune": ("prune", "remove-orphans"),
+    "RegistryAuth": ("with-registry-auth",),
+}
+"""The settings that an existing sync keeps unless one of their flags is given."""
 
 
 def enable_gitops(session: Session, stack: str, flags: Flags, *, is_project: bool = False) -> None:
@@ -89,9 +100,14 @@ def enable_gitops(session: Session, stack: str, flags: Flags, *, is_project: boo
         # The managers can't prompt for SSH host key verification, so send the keys that this user trusts.
         "HostKeys": read_host_keys(source.url) if is_ssh_url(source.url) else "",
         "Variables": _parse_variables(session.env, flags.get_list("env")),
-        "Prune": flags.has_any("prune", "remove-orphans"),
+        "Prune": flags.is_enabled("prune") or flags.is_enabled("remove-orphans"),
         "RegistryAuth": is_project or flags.is_enabled("with-registry-auth"),
         "IsProject": is_project,
+        "Keep": [
+            field
+            for field, names in _KEPT_OPTIONS.items()
+            if not flags.has_any(*names) and not (is_project and field == "RegistryAuth")
+        ],
     }
     if body["Credential"] and source.url.startswith("http://"):
         session.warn("The repository URL uses http://, so the token is sent unencrypted")
@@ -99,7 +115,7 @@ def enable_gitops(session: Session, stack: str, flags: Flags, *, is_project: boo
         _show_preview(session, stack, body)
         return
     # The first sync validates the URL, the credentials and the file.
-    revision = _sync_and_wait(session, stack, "repository", body)
+    revision = _sync_and_wait(session, stack, lambda: _save_settings(session, stack, body))
     # As without --git, `up` always waits for the rollout, and `stack deploy` only on request.
     if is_project or not flags.value("detach", default=True):
         _wait_for_rollout(session, stack, revision)
@@ -127,13 +143,13 @@ def _parse_variables(env: Mapping[str, str], entries: list[str]) -> dict[str, st
     return variables
 
 
-def _sync_and_wait(session: Session, stack: str, action: str, body: Json = None) -> int:
+def _sync_and_wait(session: Session, stack: str, request: Callable[[], object]) -> int:
     """Request a sync and return the resulting revision, or 0 if the cluster records none.
 
     Raises CliError if the latest commit was not deployed.
     """
     previous = _fetch_stack(session, stack).get("Deployment", {}).get("Revision", 0)
-    session.client.post(f"/shoal/stacks/{stack}/{action}", body)
+    request()
     ongoing = f"The sync continues in the background. To follow it, run `shoal stack status {stack}`"
     with Waiter(session, ongoing) as waiter:
         while (row := waiter.poll(lambda: _fetch_stack(session, stack))).get("Repository", {}).get("Looking"):
@@ -152,6 +168,23 @@ def _sync_and_wait(session: Session, stack: str, action: str, body: Json = None)
     commit = repository["Runs"]
     session.print_line(f"{stack} is synced to commit {commit['ID'][:7]}: {commit['Subject']}")
     return int(deployment.get("Revision", 0))
+
+
+def _save_settings(session: Session, stack: str, body: Json) -> None:
+    """Store the sync, after asking the user if the running stack would lose settings."""
+    path = f"/shoal/stacks/{stack}/repository"
+    try:
+        session.client.post(path, body)
+    except ApiError as error:
+        if error.error_code != "confirmation_required":
+            raise
+        losses = escape_control_chars(error.daemon_message)
+        confirm_destructive_action(
+            session, losses, "Sync anyway?", non_interactive_hint="use --yes to sync anyway"
+        )
+        if session.assume_yes:
+            session.warn(losses)
+        session.client.post(path, body, {"accept-losses": "true"})
 
 
 def _fetch_stack(session: Session, name: str) -> Json:
@@ -232,10 +265,11 @@ def _unfollow(session: Session, parsed: ParsedArguments) -> None:
 
 def _sync(session: Session, parsed: ParsedArguments) -> None:
     (stack,) = parsed.args
+    request = partial(session.client.post, f"/shoal/stacks/{stack}/sync")
     if parsed.flags.is_enabled("detach"):
-        session.client.post(f"/shoal/stacks/{stack}/sync")
+        request()
     else:
-        _wait_for_rollout(session, stack, _sync_and_wait(session, stack, "sync"))
+        _wait_for_rollout(session, stack, _sync_and_wait(session, stack, request))
 
 
 sync = Command(

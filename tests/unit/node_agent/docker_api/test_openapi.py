@@ -172,7 +172,7 @@ async def test_stack_responses_match_schemas(tmp_path):
         async with serve_api(tmp_path, swarm) as send:
             assert await send("POST", "stacks/check", [{"Kind": "gone", "ID": "missing"}])
             await send("POST", "stacks/shop/deploy", deploy)
-            await send("POST", "stacks/shop/repository", repository, status=204)
+            await send("POST", "stacks/shop/repository?accept-losses=1", repository, status=204)
             for path in ("stacks", "stacks/shop/file?services=1", "stacks/check?stack=shop"):
                 assert await send("GET", path)
             spec["TaskTemplate"]["ContainerSpec"]["Env"] = ["MODE=debug"]

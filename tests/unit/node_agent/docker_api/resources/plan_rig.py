@@ -20,6 +20,7 @@ from node_agent.docker_api.http.server import ApiServer
 from node_agent.docker_api.passthrough.engine_proxy import EngineProxy
 from node_agent.docker_api.resources.existing_volumes import VolumeAdopter
 from node_agent.docker_api.resources.gitops import GitOpsResource
+from node_agent.docker_api.resources.gitops_setup import GitOpsSetupResource
 from node_agent.docker_api.resources.networks import NetworksResource
 from node_agent.docker_api.resources.planner_api import PlannerThreads, ReadOnlyRoutes
 from node_agent.docker_api.resources.secrets import SecretConfigHandlers
@@ -237,6 +238,7 @@ async def plan_rig(directory, *objects, threads=None, **cluster_fields):
         StackCheckHandlers(swarm, networks.check_name_available),
         StackFileHandlers(swarm),
         GitOpsResource(swarm),
+        GitOpsSetupResource(swarm, MagicMock()),
         VolumeHandlers(swarm, MagicMock()),
         *(networks, images, locations),
     )

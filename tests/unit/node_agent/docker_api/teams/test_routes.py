@@ -19,7 +19,7 @@ DENIED = {
     ("POST", "/nodes/{id}/update"): "nodes belong to administrators",
     **{
         ("POST", f"/shoal/stacks/{{name}}/{verb}"): "the swarm deploys as an administrator"
-        for verb in ("repository", "sync", "pause", "unpause")
+        for verb in ("sync", "pause", "unpause")
     },
     ("DELETE", "/shoal/stacks/{name}/repository"): "it belongs to whoever has set it up",
 }

@@ -1,0 +1,121 @@
+"""`/shoal/stacks/NAME/repository`: previews, enables and reconfigures a stack's Git sync.
+
+A stored sync deploys unattended. Whatever a running stack would lose to it must therefore be confirmed
+before the settings are stored.
+"""
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from manager.access.teams.git_syncs import assign_sync
+from manager.store.revisions import is_deployed_from_git
+from manager.store.snapshot import Snapshot
+from node_agent.docker_api.http.audit_context import TEAM_USER
+from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response, no_content
+from node_agent.docker_api.http.routing import Route
+from node_agent.docker_api.resources.interfaces import Swarm
+from node_agent.docker_api.resources.requests import decode_body
+from shoal_common.api.commands import SetStackRepository
+from shoal_common.api.errors import Conflict, InvalidArgument
+from shoal_common.api.stacks.gitops import GitOpsState, Repository, get_git_server, normalize_path
+from shoal_common.api.values import Value
+
+
+class RepositoryUpdate(Repository, frozen=True, kw_only=True):
+    """Requested sync settings. The variables are added to the stored ones, which clients cannot read."""
+
+    keep: tuple[Literal["Every", "Credential", "AgeKey", "Webhook", "Prune", "RegistryAuth"], ...] = ()
+    """The fields that keep their stored values if the stack is already synced."""
+
+
+class PreviewRequest(Value, frozen=True, kw_only=True):
+    """Body of a preview request."""
+
+    repository: RepositoryUpdate
+    """As for `/repository`. For a Compose project, `path` may be omitted and is then auto-detected."""
+    login: str = ""
+    """Deploy key or token that is not yet stored in a secret."""
+
+
+class GitOpsSetupResource:
+    """`fetch_preview` reads the repository and returns the body of a preview response."""
+
+    def __init__(
+        self, swarm: Swarm, fetch_preview: Callable[[str, PreviewRequest], Awaitable[Mapping[str, Any]]]
+    ) -> None:
+        self._swarm, self._fetch_preview = swarm, fetch_preview
+
+    def routes(self) -> Sequence[Route]:
+        return (
+            Route("POST", "/shoal/stacks/{name}/repository", self.enable_sync),
+            Route("POST", "/shoal/stacks/{name}/repository/preview", self.preview),
+        )
+
+    async def preview(self, request: ApiRequest) -> ApiResponse:
+        body = await decode_body(request, PreviewRequest)
+        return json_response(await self._fetch_preview(request.params["name"], body))
+
+    async def enable_sync(self, request: ApiRequest) -> ApiResponse:
+        """Sync a stack from a repository, and deploy the latest commit."""
+        update, snapshot = await decode_body(request, RepositoryUpdate), await self._swarm.read()
+        name = request.params["name"]
+        is_unchanged = plan_sync(snapshot, name, update).deployed.id and is_deployed_from_git(snapshot, name)
+        if snapshot.services_of_stack(name) and not (is_unchanged or request.query.get_bool("accept-losses")):
+            _check_losses(name, await self._fetch_preview(name, PreviewRequest(repository=update)))
+            snapshot = await self._swarm.read()  # a poll may have stored its result meanwhile
+        sync = replace(
+            plan_sync(snapshot, name, update), sync_request_id=self._swarm.generate_id(), force_sync=True
+        )
+        stack = snapshot.stacks.get(name)
+        command = SetStackRepository(
+            request_id=self._swarm.generate_id(),
+            name=name,
+            following=assign_sync(snapshot, sync, TEAM_USER.get()),
+            version=0 if stack is None else stack.version,
+        )
+        await self._swarm.execute(command)
+        return no_content()
+
+
+def plan_sync(snapshot: Snapshot, name: str, update: RepositoryUpdate) -> GitOpsState:
+    """Return the stack's sync state after the update."""
+    fields = msgspec.structs.fields(Repository)
+    repository = Repository(**{field.name: getattr(update, field.name) for field in fields})
+    repository = replace(repository, path=normalize_path(repository.path))
+    stack = snapshot.stacks.get(name)
+    if stack is None or stack.gitops is None:
+        return GitOpsState(repository=repository)
+    previous, stored = stack.gitops, stack.gitops.repository
+    kept = {field.name: getattr(stored, field.name) for field in fields if field.encode_name in update.keep}
+    if get_git_server(stored.url) != get_git_server(update.url):
+        kept.pop("credential", None)
+    repository = replace(repository, **kept, variables={**stored.variables, **update.variables})
+    if _source_settings(stored) != _source_settings(repository):
+        return GitOpsState(repository=repository)
+    # Only settings such as the interval changed, so the deployed revision is still valid.
+    return GitOpsState(repository=repository, deployed=previous.deployed, warnings=previous.warnings)
+
+
+def _source_settings(repository: Repository) -> Repository:
+    """Return only the settings that determine what is deployed."""
+    return replace(repository, every=0, credential="", host_keys="", webhook="")
+
+
+def _check_losses(stack: str, preview: Mapping[str, Any]) -> None:
+    """Raise an error unless the preview shows that the running stack keeps its settings."""
+    if "Losses" not in preview:
+        # If the sync were stored, the commit that fixes this problem would be deployed unchecked.
+        raise InvalidArgument(
+            f"cannot sync {stack}, so nothing was changed: {preview['Refusal']}",
+            code="invalid_value",
+            field="Repository",
+        )
+    if preview["Losses"]:
+        raise Conflict(
+            f"{stack}: {'; '.join(preview['Losses'])}",
+            code="confirmation_required",
+            confirmations=["lost_settings"],
+        )

@@ -1,0 +1,100 @@
+"""Finds the settings of a running stack that a Git sync would drop. Pure.
+
+A deployment from a checkout can use what a sync does not have: the shell's variables, untracked env files and
+additional Compose files. The stored stack file records only some of these, so the services' environments are
+compared too. Messages name variables, but never their values.
+"""
+
+from __future__ import annotations
+
+import json
+import posixpath
+import re
+from collections.abc import Collection, Iterator, Mapping
+from typing import NamedTuple
+
+from shoal.client.connection.client import Json
+from shoal.deploy.git.messages import RenderJob
+from shoal.deploy.manifest import Manifest
+from shoal.deploy.stack_source import find_used_variables
+from stack_specs.compose.project import list_source_names
+
+_BARE_NAME = re.compile(r"""\b(\w+)["']?(?:: *(?:null|~)?)?[ \t]*(?=[,}\]#\r\n]|$)""")
+"""Matches an entry without a value, as in `args: [TOKEN]`, which takes the variable of that name."""
+
+
+class RunningStack(NamedTuple):
+    text: str
+    variables: Mapping[str, str | None]
+    """As stored with the text. Secret values are None."""
+    specs: Mapping[str, Json]
+    """By service name."""
+
+
+def describe_lost_settings(
+    job: RenderJob,
+    manifest: Manifest,
+    variables: Mapping[str, str],
+    running: RunningStack,
+    rotated: Collection[str] = (),
+) -> Iterator[str]:
+    """Yield each loss with its remedy.
+
+    `variables` includes those of a committed `.env` file. `rotated` are those that would change a secret.
+    """
+    text = manifest.file.text
+    used = running.variables.keys() & {*find_used_variables(text, variables), *_BARE_NAME.findall(text)}
+    lost = used - variables.keys()
+    if job.is_takeover:
+        # A committed `.env` file often has placeholders for the values that a deployment overrides.
+        replaced = {name for name in used - lost if _may_differ(name, variables[name], manifest, running)}
+        lost |= {*replaced, *rotated} - {*job.variables, "PWD"}
+        lost |= {*_iter_lost_environment(manifest, running, job.variables, lost)}
+    if lost:
+        yield (
+            f"the sync would drop the current value of {', '.join(sorted(lost))}. To keep a variable that "
+            "the file refers to, pass it with --env NAME=VALUE"
+        )
+    read = {posixpath.basename(job.path), *list_source_names(text)}
+    dropped = [name for name in list_source_names(running.text) if name not in read]
+    if dropped and job.is_takeover:
+        yield (
+            f"the project was deployed with {', '.join(dropped)}, which the sync does not read. To keep "
+            f"those settings, merge them into {job.path}"
+        )
+
+
+def _may_differ(name: str, value: str, manifest: Manifest, running: RunningStack) -> bool:
+    if running.variables[name] is not None:
+        return running.variables[name] != value
+    # The old value is redacted. If the new one is the same, it does not appear in any new place.
+    encoded = json.dumps(value)[1:-1]
+    return not value or any(
+        json.dumps(request.body).count(encoded) > json.dumps(running.specs[request.name]).count(encoded)
+        for request in manifest.objects.services
+        if request.name in running.specs
+    )
+
+
+def _iter_lost_environment(
+    manifest: Manifest, running: RunningStack, explicit: Mapping[str, str], reported: Collection[str]
+) -> Iterator[str]:
+    """Yield the changed entries whose value came from outside the deployed file, unless --env sets them."""
+    for request in manifest.objects.services:
+        after = _parse_environment(request.body)
+        for name, value in _parse_environment(running.specs.get(request.name, request.body)).items():
+            if not value or after.get(name) == value or (name in explicit and name in after):
+                continue
+            key = rf"""(?<![\w$])(?<!\$\{{){re.escape(name)}["']?[ \t]*[:=][ \t"']*"""
+            literal = re.escape(value.replace("$", "$$"))
+            if re.search(rf"""{key}{literal}[\s"',}}\]]""", f"{running.text}\n"):
+                continue  # the commit edits the file
+            # An entry such as `URL: db://${PASSWORD}@db` is accounted for by its variables.
+            inputs = find_used_variables(" ".join(re.findall(rf"{key}([^,\n]*)", running.text)), {})
+            if inputs.keys().isdisjoint({*explicit, *reported}):
+                yield name
+
+
+def _parse_environment(spec: Json) -> dict[str, str]:
+    entries = (spec["TaskTemplate"].get("ContainerSpec") or {}).get("Env") or ()
+    return dict(entry.split("=", 1) for entry in entries if "=" in entry)
