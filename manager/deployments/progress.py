@@ -42,6 +42,7 @@ from manager.orchestrator.working_version import describe_exit, has_quit
 from manager.store.disruption import describe_decision
 from manager.store.file_deliveries import is_awaiting_files, iter_tree_mounts
 from manager.store.indexes import Slot, slot_of
+from manager.store.readiness_checks import find_trial_failure, get_trial_result, has_trial
 from manager.store.secret_versions import with_latest_versions
 from manager.store.sidecars import find_main_service, is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
@@ -477,6 +478,12 @@ def _describe_running(
     snapshot: Snapshot, service: Service, progress: ServiceProgress, healthy_message: str
 ) -> ServiceProgress:
     """Assess a service whose replicas are all up to date and ready."""
+    if failure := find_trial_failure(snapshot, service):
+        task, error = failure
+        message = f"still serving, but the new readiness check fails and is not in effect: {error}"
+        return _fail(progress, ProgressCode.CHECK_FAILED, message, task.id)
+    if any(task.is_desired and task.is_ready and _is_on_trial(service, task) for task in progress.tasks):
+        return replace(progress, healthy=0, message="waiting for the new readiness check to pass")
     if unopened := find_unopened_ports(snapshot, service):
         progress = replace(progress, healthy=0, message=unopened.message, task_id=unopened.task_id)
         if not unopened.has_failed:
@@ -488,6 +495,12 @@ def _describe_running(
             progress, code=str(ProgressCode.MONITORING_ERRORS), message="monitoring the HTTP error rate"
         )
     return replace(progress, state=ProgressState.HEALTHY, message=healthy_message)
+
+
+def _is_on_trial(service: Service, task: Task) -> bool:
+    """Return True during a trial, and afterward until a task that failed the check has received it."""
+    result = get_trial_result(service, task)
+    return has_trial(service) or (result is not None and bool(result.error))
 
 
 def _describe_pending(

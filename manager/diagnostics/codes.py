@@ -11,6 +11,7 @@ PROBLEM_CODES: Mapping[str, str] = {
     "failing": "crash_loop",
     "failed": "task_failed",
     "not-ready": "task_not_ready",
+    "check-failed": "readiness_check_failed",
     "slow": "task_slow_start",
     "empty-volume": "volume_empty",
     "volume-options": "volume_options_mismatch",

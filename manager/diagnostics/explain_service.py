@@ -224,7 +224,8 @@ def _select_problem_tasks(
         refuses_connections = mismatch is not None and bool(
             mismatch.closed or mismatch.one_network or explain_ipv6_mismatch(snapshot, task)
         )
-        if task.is_desired and (refuses_connections or not is_healthy):
+        fails_trial = task.status.trial is not None and bool(task.status.trial.error)
+        if task.is_desired and (refuses_connections or fails_trial or not is_healthy):
             problem_tasks[task.id] = task
     last_failures = {slot_of(task): task for task in tasks if task.state in _FAILED_STATES}
     problem_tasks |= {task.id: task for task in last_failures.values()}

@@ -59,6 +59,8 @@ def iter_task_reasons(snapshot: Snapshot, task: Task) -> Iterator[str]:
     if main_task is not None and task.state < TaskState.STARTING and main_task.state < TaskState.RUNNING:
         main_name = f"{snapshot.template_of(main_task).service_name}.{main_task.slot or main_task.node_id}"
         yield f"waiting for main task {main_name}, which is {main_task.state.api_name}"
+    if task.status.trial is not None and task.status.trial.error:
+        yield f"the new readiness check fails and is not in effect: {task.status.trial.error}"
     yield from _describe_progress(snapshot, task, node)
     # Engine warnings, such as an existing volume with different options.
     if task.status.warning:

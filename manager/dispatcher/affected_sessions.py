@@ -187,6 +187,7 @@ def _assignment_fields(service: Service | None) -> object:
     return (
         service.registry_auth,
         service.extensions,
+        service.kept_checks and (service.kept_checks, service.template_version),
         service.spec.endpoint_spec,
         service.spec.task_template.container.grace,
         get_allocated_routes(service),

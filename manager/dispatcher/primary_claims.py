@@ -19,14 +19,13 @@ from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Change, TaskChange
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Task
-from shoal_common.api.reports import TaskStatus
+from shoal_common.api.reports import TaskStatus, get_reported_role
 from shoal_common.api.services.extensions import Readiness
 from shoal_common.api.services.roles import (
     PRIMARY,
     get_check_interval,
     get_check_retries,
     get_check_timeout,
-    get_reported_role,
 )
 from shoal_common.api.states import TaskState
 

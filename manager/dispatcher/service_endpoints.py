@@ -13,6 +13,7 @@ from manager.dispatcher import web
 from manager.dispatcher.nodes import is_node_lost
 from manager.dispatcher.shared_addresses import get_routed_addresses, is_backend
 from manager.store.indexes import slot_of
+from manager.store.readiness_checks import get_check
 from manager.store.replicas import expand_for_task, format_replica_name, get_project_id
 from manager.store.roles import get_role
 from manager.store.snapshot import Snapshot
@@ -220,9 +221,9 @@ def _container_names(snapshot: Snapshot, task: Task, template: Template, project
 
 
 def _has_readiness_check(snapshot: Snapshot, task: Task) -> bool:
-    """Return True if the service has a readiness check, which is an explicit request to withhold traffic."""
+    """Return True if the task has a readiness check, which is an explicit request to withhold traffic."""
     service = snapshot.services.get(task.service_id)
-    return service is not None and service.extensions.readiness is not None
+    return service is not None and get_check(service, task.template_version) is not None
 
 
 def _is_available(snapshot: Snapshot, task: Task) -> bool:

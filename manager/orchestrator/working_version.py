@@ -20,6 +20,7 @@ from manager.orchestrator.policies import (
     is_updating,
 )
 from manager.store.indexes import Slot, slot_of
+from manager.store.readiness_checks import has_trial
 from manager.store.sidecars import is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
@@ -107,6 +108,7 @@ def is_unproven(snapshot: Snapshot, service: Service) -> bool:
     has_errors = is_paused(service) and get_update_code(service) == UpdateCode.ERROR_RATE_EXCEEDED
     if (
         has_errors
+        or has_trial(service)
         or is_checking_errors(service)
         or any(
             task.is_desired and not is_current(task) and not is_task_unreachable(snapshot, task)

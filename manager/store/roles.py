@@ -8,7 +8,8 @@ task keeps its role, because it may still accept writes.
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Task
-from shoal_common.api.services.roles import PRIMARY, get_reported_role
+from shoal_common.api.reports import get_reported_role
+from shoal_common.api.services.roles import PRIMARY
 from shoal_common.api.states import NodeState, TaskState
 
 

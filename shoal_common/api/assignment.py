@@ -64,6 +64,8 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     node has applied that version.
     """
     readiness: Readiness | None = None
+    trial_check: Readiness | None = None
+    """A changed readiness check, whose result is only reported. Older nodes ignore it."""
     primary: Readiness | None = None
     """The service's primary check."""
     devices: tuple[Device, ...] = ()

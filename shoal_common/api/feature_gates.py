@@ -395,6 +395,7 @@ def _feature_for_service(service: Service) -> Feature | None:
         features.CONFINED_SERVICES: service.confined,
         features.HOSTNAME_APPROVALS: service.was_confined,
         features.REPLICA_IDENTITY: bool(service.adopted_hostnames),
+        features.KEPT_CHECKS: bool(service.kept_checks),
         features.LIFECYCLE_HOOKS: service.hook_run is not None,
         features.UPDATE_CODES: service.update_status is not None and bool(service.update_status.code),
         features.ERROR_RATES: service.error_check is not None,

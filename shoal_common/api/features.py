@@ -12,7 +12,7 @@ Features marked "implicit" are never requested by users, and degrade as describe
 
 from typing import NamedTuple
 
-FEATURE_LEVEL = 15
+FEATURE_LEVEL = 16
 """Feature level of this build."""
 MIN_FEATURE_LEVEL = 1
 
@@ -354,6 +354,8 @@ SYNC_ADMINISTRATORS = Feature(15, "recording who set up a Git sync")
 """GitOpsState.administrator. Implicit: below this level, it is not set."""
 REVISION_ORIGINS = Feature(15, "recording the commit and the local user of a revision")
 """DeploymentOptions.origin and Alert.origin. Implicit: below this level, they are not set."""
+KEPT_CHECKS = Feature(16, "keeping the readiness check of a running task")
+"""Service.kept_checks. Implicit: below this level, a changed check applies to all tasks at once."""
 
 
 def format_level_mismatch(node_name: str, level: int, cluster_level: int) -> str:

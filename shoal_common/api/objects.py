@@ -28,7 +28,7 @@ from shoal_common.api.operations.recoveries import Outage, Recovery
 from shoal_common.api.reports import NodeDescription, TaskStatus
 from shoal_common.api.services.canaries import CanaryState
 from shoal_common.api.services.exit_reasons import NODE_INITIATED_EXITS, START_FAILED, UNHEALTHY
-from shoal_common.api.services.extensions import Device, DeviceRequest, Extensions
+from shoal_common.api.services.extensions import Device, DeviceRequest, Extensions, Readiness
 from shoal_common.api.services.fencing import NodeOutage
 from shoal_common.api.services.hooks import Hook, HookRun
 from shoal_common.api.services.run_options import RunOptions
@@ -289,6 +289,8 @@ class Service(Value, frozen=True, kw_only=True, tag="service", tag_field="t"):
 
     The engine generated them for a project, or they predate a change of `stateful`.
     """
+    kept_checks: Mapping[int, Readiness | None] = {}
+    """Earlier readiness checks that tasks keep, by template version. See `manager.store.readiness_checks`."""
 
     @property
     def job_iteration(self) -> int:

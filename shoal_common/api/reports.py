@@ -11,6 +11,8 @@ from shoal_common.api.ids import Id
 from shoal_common.api.network.port_mismatch import PortMismatch
 from shoal_common.api.network.wireguard import WireGuardStatus
 from shoal_common.api.operations.upgrades import Installation
+from shoal_common.api.services.extensions import Readiness
+from shoal_common.api.services.roles import PRIMARY, REPLICA
 from shoal_common.api.specs import DriverConfig, Labels, Platform, PortConfig, Reservations
 from shoal_common.api.states import TaskState
 from shoal_common.api.values import Value
@@ -119,6 +121,14 @@ class ContainerStatus(Value, frozen=True, kw_only=True):
     """Not feature gated: if a manager drops it, a rollback warns that it cannot verify the image's tag."""
 
 
+class TrialResult(Value, frozen=True, kw_only=True):
+    """The result of a readiness check that is not yet in effect."""
+
+    check: Readiness
+    error: str = ""
+    """Empty if the check has passed."""
+
+
 class TaskStatus(Value, frozen=True, kw_only=True):
     state: TaskState = TaskState.NEW
     timestamp: int = 0
@@ -165,6 +175,8 @@ class TaskStatus(Value, frozen=True, kw_only=True):
     """Shoal extension: the paths of the volumes that the engine created for the container, and removes with
     it. Informational only, so not feature gated. Older managers drop them.
     """
+    trial: TrialResult | None = None
+    """Shoal extension: the result of `AssignedTask.trial_check`, once it is known."""
     primary: bool = False
     """Shoal extension: True if the task passes its service's primary check."""
     replica: bool = False
@@ -184,3 +196,10 @@ class TaskStatus(Value, frozen=True, kw_only=True):
 def is_ssh_conflict(port: str, program: str) -> bool:
     """Return True if stopping `program` to free `port`, such as `22/tcp`, could lock out the user."""
     return port == "22/tcp" or program == SSH_SERVER or not set(SSH_PROGRAMS).isdisjoint(program.split())
+
+
+def get_reported_role(status: TaskStatus) -> str:
+    """Return the role that a task's status claims, whatever the state of its node."""
+    if status.primary:
+        return "" if status.primary_stale else PRIMARY
+    return REPLICA if status.replica else ""

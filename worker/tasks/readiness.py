@@ -13,10 +13,12 @@ from collections.abc import Awaitable, Callable
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.supervise import wait_first
 from shoal_common.api.assignment import AssignedTask
+from shoal_common.api.reports import TaskStatus
 from shoal_common.api.services import probes
 from shoal_common.api.services.extensions import Readiness
 from shoal_common.api.services.probes import EXEC_PROBE_TYPES, PortProbe
 from shoal_common.api.specs import SECOND
+from shoal_common.api.states import TaskState
 from shoal_common.api.values import Value
 from worker.interfaces import ContainerState, Engine, EngineError, EngineUnavailable, ExecResult, Sandbox
 from worker.volumes.freeze_tracker import FreezeTracker
@@ -34,6 +36,8 @@ MAX_OUTPUT_LENGTH = 200
 ERROR_PREFIX = "readiness: "
 _COMMAND_NOT_RUN = (126, 127)
 """Exit codes for a command that is not executable or does not exist."""
+_UNKNOWN_HOST = (400, 403, 421)
+"""HTTP statuses with which frameworks such as Django and Rails reject a Host header."""
 _STATUS_LINE = re.compile(rb"HTTP/\d(?:\.\d)? ([1-5]\d\d)(?: ([^\r\n]*))?")
 
 
@@ -118,7 +122,7 @@ def check_exec_result(result: ExecResult) -> str:
     return f"{text}: {output}" if output else text
 
 
-def check_http_response(probe: PortProbe, response: bytes) -> str:
+def check_http_response(probe: PortProbe, response: bytes, *, suggest_host: bool = False) -> str:
     """Return an HTTP probe's error message, or an empty string if the status is 200 to 399."""
     if not probe.path:
         return ""
@@ -129,7 +133,10 @@ def check_http_response(probe: PortProbe, response: bytes) -> str:
     if 200 <= code < 400:
         return ""
     reason = " ".join(text.decode(errors="replace").split())[:MAX_OUTPUT_LENGTH]
-    return f"readiness: GET {probe.path} on port {probe.port}: {code} {reason}".rstrip()
+    error = f"readiness: GET {probe.path} on port {probe.port}: {code} {reason}".rstrip()
+    if suggest_host and code in _UNKNOWN_HOST:
+        error += f". If the application rejects the host {probe.host}, set readiness.host (--readiness-host)"
+    return error
 
 
 def format_connect_error(probe: PortProbe, error: OSError) -> str:
@@ -183,7 +190,10 @@ async def run_probe(
         is_answered = not probe.path and isinstance(error, ConnectionRefusedError)
         return ProbeResult(error=format_connect_error(probe, error), is_answered=is_answered)
     is_answered = not probe.path or _STATUS_LINE.match(response) is not None
-    return ProbeResult(error=check_http_response(probe, response), is_answered=is_answered)
+    suggest_host = not check.host and check in (task.readiness, task.trial_check)
+    return ProbeResult(
+        error=check_http_response(probe, response, suggest_host=suggest_host), is_answered=is_answered
+    )
 
 
 class ReadinessProber:
@@ -208,6 +218,16 @@ class ReadinessProber:
     def mark_unready(self, err: str) -> None:
         """Make the task unready for another reason than its probe, and resume the frequent probes."""
         self.state = ReadinessState(ready=False, err=err)
+        self._next_probe_at = 0.0
+
+    def change_check(self, check: Readiness | None, status: TaskStatus) -> None:
+        """Start over with another check. A task that has failed its trial gets no further retries."""
+        trial, failures = status.trial, 0
+        if trial is not None and trial.check == check and trial.error:
+            failures = trial.check.retries or DEFAULT_FAILURE_THRESHOLD
+        self.state = ReadinessState(
+            ready=status.ready and status.state is TaskState.RUNNING, failures=failures
+        )
         self._next_probe_at = 0.0
 
     async def probe(

@@ -175,6 +175,7 @@ def build_task_status(
         if container is None
         else container.anonymous_targets,
         port_mismatch=None if report.state.is_terminal else record.status.port_mismatch,
+        trial=None if report.state.is_terminal else record.status.trial,
         open_ports=record.status.open_ports,
         primary=record.status.primary and not report.state.is_terminal,
         replica=record.status.replica and not report.state.is_terminal,

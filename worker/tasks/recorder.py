@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from shoal_common.api.assignment import AssignedTask
 from shoal_common.api.network.port_mismatch import PortMismatch
-from shoal_common.api.reports import TaskStatus
+from shoal_common.api.reports import TaskStatus, TrialResult
 from shoal_common.api.services.roles import PRIMARY, REPLICA
 from shoal_common.api.states import TaskState
 from shoal_common.api.storage.volumes import TASK_ENDED_BEFORE_RECOVERY
@@ -108,6 +108,12 @@ class TaskRecorder:
         if status != self.record.status:
             self.save(self.record.advance(status))
             self._context.reporter.report(self.task.id, status)
+
+    def report_trial(self, result: TrialResult | None) -> None:
+        """Report the result of the trial check, or that there is none."""
+        self.save(self.record.advance(replace(self.record.status, trial=result)))
+        if not self.unassigned:
+            self._context.reporter.report(self.task.id, self.record.status)
 
     def report_role(self, role: str, error: str) -> None:
         """Report the result of the primary check."""

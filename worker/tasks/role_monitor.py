@@ -11,6 +11,7 @@ import logging
 
 from shoal_common.aio.supervise import wait_first
 from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.reports import get_reported_role
 from shoal_common.api.services.extensions import Readiness
 from shoal_common.api.services.roles import (
     PRIMARY,
@@ -18,7 +19,6 @@ from shoal_common.api.services.roles import (
     get_check_interval,
     get_check_retries,
     get_check_timeout,
-    get_reported_role,
 )
 from shoal_common.api.states import TaskState
 from shoal_common.api.values import Value

@@ -37,6 +37,7 @@ from worker.interfaces import (
 )
 from worker.tasks import actions as do
 from worker.tasks.actions import Action
+from worker.tasks.check_trial import CheckTrial
 from worker.tasks.container_plan import InvalidTaskError, build_container_plan
 from worker.tasks.context import RunnerContext
 from worker.tasks.exit_watch import EXIT_CODE_TIMEOUT, ExitWatcher
@@ -109,6 +110,9 @@ class TaskRunner:
             context.standstills,
         )
         self._role_monitor = RoleMonitor(self._recorder, context)
+        self._check_trial = CheckTrial(self._recorder, context)
+        self._is_check_removed = False
+        """True if a readiness check that may have deregistered the task no longer applies."""
         self._early_prober = EarlyHealthProber(context.engine, context.clock)
         self.is_unhealthy_ignored = False
         """True if an unhealthy status was ignored due to a freeze, so the next result must be polled."""
@@ -175,6 +179,9 @@ class TaskRunner:
             self._attached_pid = 0
         if (task.listen_ports, task.watched_ports) != (self.task.listen_ports, self.task.watched_ports):
             self._port_watcher.request_check()
+        if task.readiness != self.task.readiness:
+            self._prober.change_check(task.readiness, self.record.status)
+            self._is_check_removed = task.readiness is None
         self._recorder.update(task)
         self.wake()
 
@@ -216,7 +223,7 @@ class TaskRunner:
     async def run(self) -> None:
         """Reconcile the task until it is fully removed."""
         self._recorder.initialize()
-        async with background(self._exit_watcher.run, self._role_monitor.run):
+        async with background(self._exit_watcher.run, self._role_monitor.run, self._check_trial.run):
             while await self._reconcile_once():
                 pass
 
@@ -229,6 +236,7 @@ class TaskRunner:
             # A task that is adopted while it stops is never attached again, but its role can still change.
             is_reachable = self._attached_pid or self._is_stop_requested
             self._role_monitor.observe(container if is_reachable else None)
+            self._check_trial.observe(container if self._is_active() else None)
             unassigned = self._recorder.unassigned
             action = next_action(
                 self.task, self.record, container, self._collect_observations(), unassigned=unassigned
@@ -729,6 +737,9 @@ class TaskRunner:
     async def _wait_for_ports(self, container: ContainerState | None) -> None:
         """Mark the task ready once it listens on its ports. Return early on a wakeup."""
         revision = self._wakeups.revision
+        if self._is_check_removed:
+            await self._context.sandbox.reregister(self.task.id)
+            self._is_check_removed = False
         if container is not None:
             await wait_first(
                 lambda: self._port_watcher.report_when_listening(container),

@@ -34,6 +34,7 @@ _SYMPTOMS = (
     "failed",
     "port-closed",
     "not-ready",
+    "check-failed",
     "http-hangs",
     "http-errors",
 )

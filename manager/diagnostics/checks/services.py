@@ -42,6 +42,7 @@ from manager.orchestrator.policies import NONE, get_restart_policy, is_paused, i
 from manager.orchestrator.update import iter_rollback_blockers
 from manager.scheduler.explain import NodeRejection, explain_rejections
 from manager.store.indexes import slot_of
+from manager.store.readiness_checks import find_trial_failure, has_trial
 from manager.store.revisions import find_restorable_project, has_failed
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import format_node_name
@@ -70,7 +71,7 @@ def check_services(snapshot: Snapshot, scan: SlotScan, now: int) -> Iterator[Pro
     services = [
         service
         for service in snapshot.services.values()
-        if service.id in scan.services or _has_abnormal_status(service)
+        if service.id in scan.services or _has_abnormal_status(service) or has_trial(service)
     ]
     services.sort(key=lambda service: service.spec.name)
     # Report a shared cause, such as a registry outage, once for all affected services.
@@ -112,6 +113,8 @@ def _check_other_tasks(snapshot: Snapshot, service: Service, issues: TaskIssues)
         yield _permanent_failure_problem(snapshot, service, issues.failed)
     if issues.unready:
         yield _not_ready_problem(snapshot, service, issues.unready)
+    if failure := find_trial_failure(snapshot, service):
+        yield _failed_check_problem(snapshot, service, *failure)
     # Waiting for a dependency does not count as a slow start.
     if issues.slow and not get_wait_reason(snapshot, service):
         yield _slow_start_problem(snapshot, service, issues.slow)
@@ -342,6 +345,17 @@ def _not_ready_problem(snapshot: Snapshot, service: Service, tasks: Sequence[Tas
         format_task_error(last.status.err),
         remediation=_suggest_more_memory(snapshot, service, last) or _suggest_inspection(service, last),
         **_describe_affected_tasks(snapshot, service, tasks),
+    )
+
+
+def _failed_check_problem(snapshot: Snapshot, service: Service, task: Task, error: str) -> Problem:
+    return _make_problem(
+        service,
+        "check-failed",
+        f"The new readiness check of {service.spec.name} fails and is not in effect",
+        error,
+        remediation=_suggest_service_why("Correct the check or roll back. View details", service.spec.name),
+        **_describe_affected_tasks(snapshot, service, [task]),
     )
 
 

@@ -18,7 +18,7 @@ from node_agent.docker_api.resources.event_merge import Actor, Event, LogPositio
 from node_agent.docker_api.resources.run_views import new_run_error, run_transitions
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Network, Node, Object, Service, Task
-from shoal_common.api.services.roles import get_reported_role
+from shoal_common.api.reports import get_reported_role
 from shoal_common.api.specs import SECOND, STACK_LABEL, replica_count
 from shoal_common.api.states import Kind, UpdateState
 from shoal_common.api.update_codes import get_update_failure

@@ -30,6 +30,7 @@ class ProgressCode(enum.StrEnum):
     CRASH_LOOP = "crash_loop"
     PORT_NOT_LISTENING = "port_not_listening"
     TASK_UNHEALTHY = "task_unhealthy"
+    CHECK_FAILED = "readiness_check_failed"
     ROLLED_BACK = "update_rolled_back"
     SERVICE_REMOVED = "service_removed"
     NO_ELIGIBLE_NODE = "no_eligible_node"

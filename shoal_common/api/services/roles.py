@@ -4,7 +4,6 @@ The application elects its primary. Shoal only observes the result and routes by
 docs/design/stateful.md.
 """
 
-from shoal_common.api.reports import TaskStatus
 from shoal_common.api.services.extensions import Readiness
 from shoal_common.api.services.probes import EXEC_PROBE_TYPES
 from shoal_common.api.specs import SECOND
@@ -21,13 +20,6 @@ _MIN_CHECK_INTERVAL = SECOND // 10
 """Every passing check sends a report to the leader, and team members can set the interval."""
 _CHECK_TIMEOUT = 2 * SECOND
 _CHECK_RETRIES = 3
-
-
-def get_reported_role(status: TaskStatus) -> str:
-    """Return the role that a task's status claims, whatever the state of its node."""
-    if status.primary:
-        return "" if status.primary_stale else PRIMARY
-    return REPLICA if status.replica else ""
 
 
 def get_check_interval(check: Readiness) -> float:

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from shoal_common.api.assignment import AssignedTask
+from shoal_common.api.reports import TrialResult
 from shoal_common.api.services.extensions import Device, DeviceRequest, Readiness
 from shoal_common.api.specs import (
     SECOND,
@@ -27,6 +28,7 @@ from tests.unit.worker.worker_harness import Stage
 from worker.engines.docker.create import build_create_body
 from worker.engines.docker.versions import MIN_API_VERSION, ApiVersion, EngineVersions, Unsupported
 from worker.interfaces import ExecResult, SandboxPlan
+from worker.tasks.check_trial import TRIAL_PERIOD
 from worker.tasks.container_plan import build_container_plan
 from worker.tasks.port_watch import LISTEN_TIMEOUT, next_port_poll_delay
 from worker.tasks.readiness import (
@@ -224,6 +226,56 @@ def test_a_port_that_nobody_opens_is_looked_at_ever_less_often() -> None:
         waited, looks = waited + next_port_poll_delay(waited), looks + 1
     assert looks < 50
     assert next_port_poll_delay(0.4) == 0.05
+
+
+# -- changed checks ------------------------------------------------------------------------------------------
+NEW_CHECK = Readiness(test=("HTTP", "8080/new"))
+
+
+@pytest.mark.parametrize("previous", [None, READINESS])
+@pytest.mark.parametrize("response", [b"HTTP/1.1 404 Not Found", None])
+async def test_failing_trial_is_reported_and_leaves_the_traffic_alone(stage, previous, response):
+    for _ in range(2):
+        async with stage.daemon() as daemon:
+            daemon.sandbox.answers[8080] = response
+            await daemon.complete(watched(readiness=previous, trial_check=NEW_CHECK), settle=2 * TRIAL_PERIOD)
+            assert stage.last("t1").ready
+            assert stage.last("t1").trial.error
+            assert "withdraw t1" not in daemon.sandbox.calls
+
+
+async def test_trial_tolerates_early_failures_and_can_pass_late(stage):
+    async with stage.daemon() as daemon:
+        daemon.sandbox.answers[8080] = b"HTTP/1.1 400 Bad Request"
+        await daemon.complete(watched(trial_check=NEW_CHECK), settle=TRIAL_PERIOD / 2)
+        assert stage.last("t1").trial is None
+        await stage.clock.advance(TRIAL_PERIOD)
+        assert "readiness.host" in stage.last("t1").trial.error
+        daemon.sandbox.answers[8080] = b"HTTP/1.1 200 OK"
+        await stage.clock.advance(6)
+        assert stage.last("t1").trial == TrialResult(check=NEW_CHECK)
+        await daemon.step(watched(readiness=NEW_CHECK))
+        assert (stage.last("t1").ready, stage.last("t1").trial) == (True, None)
+
+
+async def test_task_that_failed_its_trial_is_unready_once_the_check_takes_effect(stage):
+    async with stage.daemon() as daemon:
+        daemon.sandbox.answers[8080] = b"HTTP/1.1 503 Standby"
+        await daemon.complete(watched(trial_check=NEW_CHECK), settle=2 * TRIAL_PERIOD)
+        await daemon.step(watched(readiness=NEW_CHECK))
+        assert not stage.last("t1").ready
+
+
+async def test_added_check_gets_its_retries_and_its_removal_restores_the_traffic(stage):
+    answer(stage, 1)
+    async with stage.daemon() as daemon:
+        await daemon.complete(watched(readiness=None), settle=2)
+        await daemon.step(watched())
+        assert stage.last("t1").ready
+        await stage.clock.advance(9)
+        await daemon.step(watched(readiness=None))
+        assert stage.last("t1").ready
+        assert daemon.sandbox.calls[-2:] == ["withdraw t1", "return t1"]
 
 
 # -- cut off -------------------------------------------------------------------------------------------------

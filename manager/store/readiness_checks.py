@@ -1,0 +1,159 @@
+"""Which readiness check decides whether a task gets traffic. Pure.
+
+A task keeps the check of its own version, because an older version may lack the endpoint that a new check
+requests. If the check changes for tasks that keep running, it is first on *trial*: their nodes run it beside
+the previous check and only report the result. It takes effect once it has passed.
+
+`Service.kept_checks` stores the checks that apply in place of the service's own, so they also hold for
+restarted tasks, restarted daemons and new leaders.
+"""
+
+from msgspec.structs import replace
+
+from manager.store.secret_versions import get_hot_reload_option, with_data_versions
+from manager.store.snapshot import Snapshot
+from manager.store.template_equivalence import are_equivalent_templates
+from manager.store.templates import build_task_template
+from shoal_common.api.features import KEPT_CHECKS
+from shoal_common.api.objects import Service, Task, Template
+from shoal_common.api.reports import TrialResult
+from shoal_common.api.services.extensions import Readiness
+from shoal_common.api.states import NodeState, TaskState
+
+_CURRENT = 0
+"""The key in `Service.kept_checks` of the check that up-to-date tasks keep during a trial."""
+
+
+def get_check(service: Service, template_version: int) -> Readiness | None:
+    """Return the check that controls the traffic of the tasks with a template version."""
+    kept = service.kept_checks
+    if template_version != service.template_version and template_version in kept:
+        return kept[template_version]
+    return kept.get(_CURRENT, service.extensions.readiness)
+
+
+# -- updates -------------------------------------------------------------------------------------------------
+def keep_checks(snapshot: Snapshot, before: Service, after: Service) -> Service:
+    """Return the updated or rolled-back service with the checks that its existing tasks keep."""
+    check = after.extensions.readiness
+    is_same_check = check == before.extensions.readiness
+    if snapshot.feature_level < KEPT_CHECKS.level or after.job_status is not None:
+        return after
+    if is_same_check and (not before.kept_checks or _build_template(before) == _build_template(after)):
+        return after
+    kept = _collect_outdated_checks(snapshot, before, after)
+    previous = check
+    if survivor := _find_survivor(snapshot, after):
+        previous = get_check(before, survivor.template_version)
+    elif is_same_check and _is_restart(_build_template(before), _build_template(after)):
+        previous = get_check(before, before.template_version)
+    if check is not None and previous != check:
+        return replace(after, kept_checks={_CURRENT: previous, **kept})
+    return _without_trial(after, kept)
+
+
+def _build_template(service: Service) -> Template:
+    return build_task_template(service.spec, service.extensions)
+
+
+def _collect_outdated_checks(
+    snapshot: Snapshot, before: Service, after: Service
+) -> dict[int, Readiness | None]:
+    template = _build_template(after)
+    return {
+        version: get_check(before, version)
+        for version in snapshot.template_versions.get(before.id) or ()
+        if not are_equivalent_templates(snapshot.templates[before.id, version], template)
+    }
+
+
+def _without_trial(service: Service, kept: dict[int, Readiness | None]) -> Service:
+    own = service.extensions.readiness
+    return replace(service, kept_checks={version: check for version, check in kept.items() if check != own})
+
+
+def _find_survivor(snapshot: Snapshot, service: Service) -> Task | None:
+    """Return a serving task that the service's new spec doesn't replace."""
+    template, reloads = _build_template(service), bool(get_hot_reload_option(service))
+    tasks = snapshot.tasks_of(service.id).values()
+    serving = {task.template_version: task for task in tasks if task.is_desired and task.is_ready}
+    for _, task in sorted(serving.items(), reverse=True):
+        own = snapshot.template_of(task)
+        is_reloaded = reloads and own.spec.force_update == template.spec.force_update
+        if are_equivalent_templates(own, template) or (is_reloaded and _is_restart(own, template)):
+            return task
+    return None
+
+
+def _is_restart(old: Template, new: Template) -> bool:
+    """Return True if the templates differ at most by a forced update, or by secret and config versions."""
+    old, new = (
+        replace(each, spec=replace(with_data_versions(each.spec, {}), force_update=0)) for each in (old, new)
+    )
+    return are_equivalent_templates(old, new)
+
+
+# -- trials --------------------------------------------------------------------------------------------------
+def has_trial(service: Service) -> bool:
+    """Return True if the service's check has yet to pass before it takes effect."""
+    return _CURRENT in service.kept_checks
+
+
+def get_trial_check(snapshot: Snapshot, service: Service, task: Task) -> Readiness | None:
+    """Return the check that the task's node must try out, if any."""
+    if has_trial(service) and are_equivalent_templates(snapshot.template_of(task), _build_template(service)):
+        return service.extensions.readiness
+    return None
+
+
+def get_trial_result(service: Service, task: Task) -> TrialResult | None:
+    """Return the task's result, unless it belongs to an earlier check."""
+    result = task.status.trial
+    return result if result is not None and result.check == service.extensions.readiness else None
+
+
+def finish_trial(snapshot: Snapshot, service: Service) -> Service | None:
+    """Return the service with its check in effect, or None if it has no trial or must continue it."""
+    if not (tasks := _list_trial_tasks(snapshot, service)):
+        return None
+    # If no node can try the check, waiting would keep it from ever taking effect.
+    if any(_can_try(snapshot, task) for task in tasks):
+        errors = _collect_errors(snapshot, service, tasks)
+        if all(error for _, error in errors):
+            return None
+    return _without_trial(service, _collect_outdated_checks(snapshot, service, service))
+
+
+def find_trial_failure(snapshot: Snapshot, service: Service) -> tuple[Task, str] | None:
+    """Return a task and its error if the new check has failed on every serving task."""
+    errors = _collect_errors(snapshot, service, _list_trial_tasks(snapshot, service))
+    return errors[0] if errors and all(error for _, error in errors) else None
+
+
+def _list_trial_tasks(snapshot: Snapshot, service: Service) -> list[Task]:
+    if not has_trial(service):
+        return []
+    return [
+        task
+        for _, task in sorted(snapshot.tasks_of(service.id).items())
+        if task.is_desired
+        and task.state is TaskState.RUNNING
+        and (node := snapshot.nodes.get(task.node_id)) is not None
+        and node.status.state is not NodeState.DOWN
+        and get_trial_check(snapshot, service, task) is not None
+    ]
+
+
+def _collect_errors(snapshot: Snapshot, service: Service, tasks: list[Task]) -> list[tuple[Task, str]]:
+    """Return each task's error, or "" if it passed. Return nothing until all serving tasks have a result."""
+    errors = []
+    for task in tasks:
+        if (result := get_trial_result(service, task)) is not None:
+            errors.append((task, result.error))
+        elif task.is_ready and _can_try(snapshot, task):
+            return []
+    return errors
+
+
+def _can_try(snapshot: Snapshot, task: Task) -> bool:
+    return snapshot.nodes[task.node_id].description.feature_level >= KEPT_CHECKS.level

@@ -1,0 +1,133 @@
+"""A task keeps the readiness check of its version, and a changed check takes effect once it has passed."""
+
+from asyncio import sleep
+
+import pytest
+from msgspec.structs import replace
+
+from manager.dispatcher.assign import build_assigned_task
+from shoal_common.api.changes import TaskChange
+from shoal_common.api.features import KEPT_CHECKS
+from shoal_common.api.reports import TrialResult
+from shoal_common.api.services.extensions import Readiness
+from shoal_common.api.services.progress import ProgressCode
+from shoal_common.api.specs import UpdateConfig
+from tests.remedies.admission import of_service, status
+from tests.unit.manager.deployments.rig import service, with_rig
+
+OLD, NEW, TYPO = (Readiness(test=("HTTP", f"80/{path}")) for path in ("old", "new", "typo"))
+ROLLS_BACK = UpdateConfig(parallelism=1, order="start-first", failure_action="rollback")
+
+
+async def deploy(rig, image, check, *, rollback_on_failure=False, **fields):
+    web = service("web", image, readiness=check, update_config=ROLLS_BACK, **fields)
+    await rig.deploy(web, rollback_on_failure=rollback_on_failure)
+    await sleep(2)
+
+
+def list_tasks(rig):
+    return [task for _, task in sorted(rig.snapshot.tasks.items()) if task.is_desired]
+
+
+def list_checks(rig):
+    """Return the check in effect and the trial check of each task, oldest first."""
+    assigned = (build_assigned_task(rig.snapshot, task, previous=None, version=1) for task in list_tasks(rig))
+    return [(task.readiness, task.trial_check) for task in assigned]
+
+
+async def report_trial(rig, check, error="", *, index=0):
+    task = list_tasks(rig)[index]
+    reported = replace(task.status, trial=TrialResult(check=check, error=error))
+    await rig.proposer.propose([TaskChange(id=task.id, status=reported)])
+    await sleep(10)
+
+
+@pytest.mark.parametrize("case", [(None, NEW), (OLD, NEW), (OLD, None)])
+@with_rig
+async def test_old_task_keeps_its_check_through_any_number_of_updates(rig, case):
+    old, new = case
+    await deploy(rig, "v1", old)
+    for retries in range(12):
+        await deploy(rig, "unready", replace(TYPO, retries=retries))
+    await deploy(rig, "unready", new)
+    assert list_checks(rig) == [(old, None), (new, None)]
+
+
+@with_rig
+async def test_release_keeps_its_check_during_an_automatic_rollback(rig):
+    options = {"replicas": 2, "rollback_config": replace(ROLLS_BACK, failure_action="pause")}
+    await deploy(rig, "v1", OLD, **options)
+    await deploy(rig, "v2", NEW, **options)
+    rig.held.add("v1")
+    await rig.report("web")
+    await sleep(3)
+    assert set(list_checks(rig)) == {(NEW, None), (OLD, None)}
+
+
+@pytest.mark.parametrize("case", [None, OLD])
+@with_rig
+async def test_mistyped_check_fails_the_deployment_until_it_is_corrected(rig, case):
+    await deploy(rig, "v1", case)
+    await deploy(rig, "v2", case)
+    (task,) = list_tasks(rig)
+    await deploy(rig, "v2", TYPO, labels={"note": "changed"})
+    await rig.change_leader()
+    await report_trial(rig, TYPO, "404 Not Found")
+    await sleep(100)
+    assert (rig.deployment.code, list_checks(rig)) == (ProgressCode.CHECK_FAILED, [(case, TYPO)])
+    problems = status(rig.snapshot, at=rig.clock.wall()).problems
+    assert [problem.code for problem in problems] == ["readiness_check_failed"]
+    assert "404 Not Found" in str(of_service(rig.snapshot, rig.get("web")))
+
+    await deploy(rig, "v2", NEW)
+    assert (rig.states[-1], list_checks(rig)) == ("running", [(case, NEW)])
+    await report_trial(rig, NEW)
+    assert (rig.states[-1], list_checks(rig)) == ("successful", [(NEW, None)])
+    assert list_tasks(rig)[0].id == task.id
+
+
+@with_rig
+async def test_unproven_check_reaches_neither_restarted_tasks_nor_the_rollback_target(rig):
+    await deploy(rig, "v1", OLD)
+    await deploy(rig, "v1", TYPO)
+    await rig.report("web")
+    await sleep(20)
+    await rig.execute(rig.build_restart("web"))
+    await sleep(20)
+    assert list_checks(rig) == [(OLD, TYPO)]
+    await deploy(rig, "unready", TYPO)
+    assert list_checks(rig) == [(OLD, None), (TYPO, None)]
+    assert rig.get("web").previous_extensions.readiness == OLD
+
+
+@with_rig
+async def test_rollback_on_failure_undoes_only_the_check(rig):
+    await deploy(rig, "v1", OLD)
+    await deploy(rig, "v2", OLD)
+    await deploy(rig, "v2", TYPO, rollback_on_failure=True)
+    await report_trial(rig, TYPO, "404")
+    assert (rig.states[-2:], rig.serving("web")) == (["failed", "successful"], ["v2"])
+    assert list_checks(rig) == [(OLD, None)]
+
+
+@with_rig
+async def test_check_that_only_some_replicas_pass_takes_effect_but_is_no_success(rig):
+    await deploy(rig, "v1", OLD, replicas=2)
+    await deploy(rig, "v1", NEW, replicas=2)
+    await report_trial(rig, NEW)
+    assert list_checks(rig) == [(OLD, NEW)] * 2
+    await report_trial(rig, NEW, "503", index=1)
+    assert (rig.states[-1], list_checks(rig)) == ("running", [(NEW, None)] * 2)
+
+
+@pytest.mark.parametrize("case", ["removed", "older workers", "older managers"])
+@with_rig
+async def test_change_without_a_trial_applies_at_once(rig, case):
+    level, check = KEPT_CHECKS.level - 1, None if case == "removed" else NEW
+    if case == "older managers":
+        await rig.put(rig.snapshot.cluster, feature_level=level)
+    for node in rig.snapshot.nodes.values() if case == "older workers" else ():
+        await rig.put(node, description=replace(node.description, feature_level=level))
+    await deploy(rig, "v1", OLD)
+    await deploy(rig, "v1", check)
+    assert (rig.states[-1], list_checks(rig)) == ("successful", [(check, None)])
