@@ -297,6 +297,14 @@ class MemoryEngine:
         container.state = replace(container.state, running=False, pid=0, exit_code=code, oom_killed=oom)
         self._publish("die", container_id, exit_code=code)
 
+    def signal_externally(self, container_id: str, signal: int) -> None:
+        """Report a signal that the worker did not request. The process keeps running until `exit`."""
+        self._publish("kill", container_id, signal=signal)
+
+    def refuse_calls(self) -> None:
+        """Simulate an engine that is shutting down: calls fail, but events continue until `die`."""
+        self._alive = False
+
     def health(self, container_id: str, status: str, *, log: str = "") -> None:
         """Set the container's health status."""
         container = self._get(container_id)
@@ -406,11 +414,15 @@ class MemoryEngine:
     def _find_by_name(self, name: str) -> _Container | None:
         return next((c for c in self._containers.values() if c.plan.name == name), None)
 
-    def _publish(self, kind: str, container_id: str, *, exit_code: int | None = None) -> None:
+    def _publish(
+        self, kind: str, container_id: str, *, exit_code: int | None = None, signal: int = 0
+    ) -> None:
         labels = self._containers[container_id].state.labels
         for queue in self._subscribers:
             queue.put_nowait(
-                EngineEvent(container_id=container_id, kind=kind, labels=labels, exit_code=exit_code)
+                EngineEvent(
+                    container_id=container_id, kind=kind, labels=labels, exit_code=exit_code, signal=signal
+                )
             )
         self._changes.set(self._changes.value + 1)
 

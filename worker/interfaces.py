@@ -131,6 +131,10 @@ class ContainerState(Value, frozen=True, kw_only=True):
     """True if the container has never been started."""
     is_lost: bool = False
     """True if the container runs, but the engine lost control of it during an engine restart."""
+    was_stopped_by_engine: bool = False
+    """True if the engine stopped the container during a restart, when no events could be received."""
+    stop_signal: int = 15
+    """The signal that the engine sends to stop the container."""
     pid: int = 0
     exit_code: int = 0
     oom_killed: bool = False
@@ -165,13 +169,15 @@ class Process(Value, frozen=True, kw_only=True):
 class EngineEvent(Value, frozen=True, kw_only=True):
     """An engine event for a managed container.
 
-    `kind` is the engine's action name: start, die, oom, destroy or health_status.
+    `kind` is the engine's action name: start, kill, die, oom, destroy or health_status.
     """
 
     container_id: str
     kind: str
     labels: Mapping[str, str] = {}
     exit_code: int | None = None
+    signal: int = 0
+    """For `kill`, the signal that the engine sent, or 0 if unknown."""
 
 
 SUBSCRIBED_EVENT = "listening"
@@ -328,7 +334,7 @@ class Engine(Protocol):
         """Wait for the process to exit. Works even while the engine is unavailable."""
 
     async def ping(self) -> None:
-        """Return as soon as the engine responds."""
+        """Return as soon as the engine responds. An engine that is shutting down must not pass."""
 
     def events(self) -> AsyncGenerator[EngineEvent, None]:
         """Stream container events. Raises EngineUnavailable on disconnect; the caller must resubscribe.

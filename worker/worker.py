@@ -118,6 +118,8 @@ class Worker:
             leader_reachable=self._leader_reachable,
             is_disconnected=lambda: self._is_disconnected,
             should_stop_for_shutdown=self._should_stop_for_shutdown,
+            ensure_engine_not_stopping=self._engine_watcher.ensure_not_stopping,
+            is_engine_down=lambda: self.engine_reachable.value is False,
             has_synced=lambda: self._assignments.synced,
             get_main_task=self._get_main_task,
             wake_sidecars=self._wake_sidecars,
@@ -357,6 +359,11 @@ class Worker:
         match event.kind:
             case "die":
                 runner.on_exit_event(event.exit_code)
+            case "kill":
+                if runner.on_signal_event(event.signal):
+                    self._engine_watcher.check_stopping(
+                        lambda result: runner.on_signal_cause(is_engine_stopping=result)
+                    )
             case "start":
                 runner.on_start_event()
             case _:

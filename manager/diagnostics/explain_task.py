@@ -15,7 +15,7 @@ from manager.jobs.states import get_effective_mode
 from manager.orchestrator import policies
 from manager.orchestrator.dependencies import creation_order, get_wait_reason
 from manager.orchestrator.drift import is_node_down
-from manager.orchestrator.working_version import has_quit
+from manager.orchestrator.working_version import has_left_port_unserved, has_quit
 from manager.scheduler.explain import lacks_generic_resources
 from manager.scheduler.volume_affinity import VolumeAffinityResolver, format_primary_node
 from manager.store.image_versions import omit_unusable_hint
@@ -401,7 +401,7 @@ def _get_mounts(snapshot: Snapshot, task: Task) -> Sequence[Mount]:
 # -- terminated tasks ----------------------------------------------------------------------------------------
 def describe_task_exit(snapshot: Snapshot, task: Task) -> str:
     """Describe a task's terminal state, including its exit code and error."""
-    if has_quit(snapshot, task):
+    if has_quit(snapshot, task) or has_left_port_unserved(snapshot, task):
         return "exited with code 0, although its service takes traffic"
     text = task.state.api_name
     details = omit_unusable_hint(snapshot, task, format_task_error(task.status.err)) or task.status.message

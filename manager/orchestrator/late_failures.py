@@ -202,7 +202,8 @@ def _follows_crash(snapshot: Snapshot, tasks: Sequence[Task]) -> bool:
     *earlier, last = tasks
     if not earlier or has_crashed(snapshot, earlier[-1]):
         return True
-    return earlier[-1].state is TaskState.COMPLETE and last.quick_failures > 0
+    has_finished = earlier[-1].state is TaskState.COMPLETE and not earlier[-1].was_stopped_by_operator
+    return has_finished and last.quick_failures > 0
 
 
 def find_crash(

@@ -28,6 +28,7 @@ from manager.web.routes import get_allocated_routes
 from shoal_common.api.features import LATE_FAILURES
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.specs import SECOND
+from shoal_common.api.stacks.project_data import STOPPED_REPLICAS
 from shoal_common.api.states import TaskState, UpdateState
 from shoal_common.api.update_codes import UpdateCode, get_update_code
 
@@ -35,12 +36,17 @@ PROBATION_PERIOD = 60.0
 """Seconds after its rollout within which a failure is blamed on the new version."""
 
 _KILLED = ("task: non-zero exit (137)", "task: non-zero exit (143)")
-"""Docker's errors for SIGKILL and SIGTERM. A kill by the OOM killer or a health check appends its cause."""
+"""Docker's errors for SIGKILL and SIGTERM. A kill by the OOM killer or a health check appends its cause.
+
+They cover signals for which the node has no `end_cause`, such as those that bypass the engine.
+"""
 
 
 # -- tasks ---------------------------------------------------------------------------------------------------
 def has_crashed(snapshot: Snapshot, task: Task) -> bool:
     """Return True if the task's process failed or quit, and no node, user or main task caused that."""
+    if task.was_stopped_by_operator:
+        return False
     if task.state is TaskState.COMPLETE:
         return has_quit(snapshot, task)
     return task.state is TaskState.FAILED and not (
@@ -61,6 +67,21 @@ def has_quit(snapshot: Snapshot, task: Task) -> bool:
     # A process that publishes a port may still be meant to finish, such as a test run with a debugger.
     is_restarted = not allows_clean_exit(get_restart_policy(snapshot.template_of(task).spec, service))
     return bool(get_allocated_routes(service)) or (is_restarted and takes_traffic(service))
+
+
+def has_left_port_unserved(snapshot: Snapshot, task: Task) -> bool:
+    """Return True if the task served a port and exited with 0, and its service has no task left.
+
+    That may be intended, so it is reported, but never causes a rollback.
+    """
+    if task.state is not TaskState.COMPLETE or not task.status.open_ports:
+        return False
+    service = snapshot.services.get(task.service_id)
+    if service is None or service.job_status is not None or STOPPED_REPLICAS in service.spec.labels:
+        return False
+    return takes_traffic(service) and not any(
+        other.is_desired for other in snapshot.tasks_of(service.id).values()
+    )
 
 
 def takes_traffic(service: Service) -> bool:

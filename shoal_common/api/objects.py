@@ -27,7 +27,13 @@ from shoal_common.api.operations.notifications import NotificationState
 from shoal_common.api.operations.recoveries import Outage, Recovery
 from shoal_common.api.reports import NodeDescription, TaskStatus
 from shoal_common.api.services.canaries import CanaryState
-from shoal_common.api.services.exit_reasons import NODE_INITIATED_EXITS, START_FAILED, UNHEALTHY
+from shoal_common.api.services.exit_reasons import (
+    ENDED_BY_ENGINE,
+    ENDED_BY_OPERATOR,
+    NODE_INITIATED_EXITS,
+    START_FAILED,
+    UNHEALTHY,
+)
 from shoal_common.api.services.extensions import Device, DeviceRequest, Extensions, Readiness
 from shoal_common.api.services.fencing import NodeOutage
 from shoal_common.api.services.hooks import Hook, HookRun
@@ -444,8 +450,15 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
 
     @property
     def was_stopped_by_node(self) -> bool:
-        """True if the node stopped the task through no fault of the task, as on a host shutdown."""
-        return self.state is TaskState.FAILED and self.status.err in NODE_INITIATED_EXITS
+        """True if the node stopped the task through no fault of its own, as on a host or engine shutdown."""
+        return self.state is TaskState.FAILED and (
+            self.status.end_cause == ENDED_BY_ENGINE or self.status.err in NODE_INITIATED_EXITS
+        )
+
+    @property
+    def was_stopped_by_operator(self) -> bool:
+        """True if someone stopped, killed or restarted the container. The restart policy still applies."""
+        return self.status.end_cause == ENDED_BY_OPERATOR
 
     def advance(self, status: TaskStatus) -> "Task":
         """Return a copy with a new status. Raises InvalidTransition if the state would regress."""

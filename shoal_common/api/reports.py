@@ -191,6 +191,10 @@ class TaskStatus(Value, frozen=True, kw_only=True):
     """Shoal extension: set by the leader if another task passes the primary check and this task's node has
     stopped confirming `primary`. The node's next report clears it.
     """
+    end_cause: str = ""
+    """Shoal extension: who ended the task, if the node has evidence (see `exit_reasons`). Not feature gated:
+    older managers drop it, and apply the restart policy as after a crash.
+    """
 
 
 def is_ssh_conflict(port: str, program: str) -> bool:

@@ -20,6 +20,7 @@ class Report(Value, frozen=True, kw_only=True, tag="report"):
     """Whether the task can receive traffic."""
     is_node_fault: bool = msgspec.field(default=False, name="Refused")
     """Whether the failure is specific to this node, so that another node may succeed."""
+    end_cause: str = ""
 
 
 # -- startup -------------------------------------------------------------------------------------------------
@@ -76,6 +77,7 @@ class SetFinalState(Value, frozen=True, kw_only=True, tag="doom"):
 
     state: TaskState
     err: str
+    end_cause: str = ""
 
 
 class Deregister(Value, frozen=True, kw_only=True, tag="withdraw"):

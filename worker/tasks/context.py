@@ -1,7 +1,7 @@
 """Dependencies and node-wide state shared by all task runners."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from random import Random
 
 from msgspec import Struct, field
@@ -66,6 +66,9 @@ class RunnerContext(WorkerDependencies, frozen=True, kw_only=True):
     """Returns True if the node has been without a leader long enough for its tasks to be rescheduled."""
     should_stop_for_shutdown: Callable[[AssignedTask], bool]
     """Returns True if the task must stop because the host is shutting down."""
+    ensure_engine_not_stopping: Callable[[], Awaitable[None]]
+    """Called before a task is blamed for an error. Raises EngineUnavailable, so that the step is retried."""
+    is_engine_down: Callable[[], bool]
     has_synced: Callable[[], bool]
     """Returns True if assignments have been received since the daemon started."""
     get_main_task: Callable[[AssignedTask], MainTask]

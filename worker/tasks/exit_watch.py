@@ -36,6 +36,11 @@ class ExitWatcher:
         """Exit code from the engine's `die` event, if one was received."""
 
     @property
+    def has_exited(self) -> bool:
+        """Whether the kernel has reported the exit."""
+        return self._has_exited.value
+
+    @property
     def is_exit_code_unknown(self) -> bool:
         """Whether the process has exited but the engine has not yet reported its exit code."""
         return self._has_exited.value and not self._is_exit_confirmed

@@ -15,6 +15,8 @@ import msgspec
 
 from shoal_common.api.assignment import AssignedTask
 from shoal_common.api.services.exit_reasons import (
+    ENDED_BY_ENGINE,
+    ENDED_BY_OPERATOR,
     HOST_SHUTDOWN,
     MAIN_TASK_EXITED,
     NODE_DISCONNECTED,
@@ -56,6 +58,7 @@ from worker.tasks.sidecars import MainState
 from worker.tasks.status_messages import (
     CONTAINER_REMOVED_ERROR,
     ENGINE_LOST_CONTAINER_ERROR,
+    ENGINE_STOPPED_ERROR,
     EXIT_CODE_UNKNOWN_ERROR,
     EXTERNAL_RESTART_ERROR,
     EXTERNAL_START_ERROR,
@@ -67,6 +70,8 @@ from worker.tasks.status_messages import (
 )
 
 SIGKILL_EXIT_CODE = 137
+_INTERRUPTED_EXIT_CODE = 255
+"""Replaces the exit code of an interrupted task if it is 0 or unknown, so that no client reports success."""
 _POWER_LOSS_EXIT_CODES = (255, -1, SIGKILL_EXIT_CODE)
 """Exit codes that engines record for containers found dead after a power failure."""
 
@@ -100,6 +105,10 @@ class Observations(Value, frozen=True, kw_only=True):
     """Whether the process has exited but the engine has not yet reported its exit code."""
     engine_unresponsive: bool = msgspec.field(default=False, name="EngineSilent")
     """Whether the engine failed to report the exit code within the timeout."""
+    is_engine_down: bool = False
+    """Whether the engine is stopped or hung, and not merely slow."""
+    has_pending_signal: bool = False
+    """Whether the container received a stop signal whose cause is not known yet (see `engine_watch`)."""
     passed_early_probes: bool = False
     """Whether the early health probes have passed (see `worker.tasks.health`)."""
     main_state: MainState = msgspec.field(default=MainState.RUNNING, name="Main")
@@ -130,6 +139,9 @@ def next_action(
     # A terminal task never runs again, whatever its desired state.
     if record.state.is_terminal:
         return _next_cleanup_action(task, record, container, unassigned=unassigned)
+    has_stopped = container is None or not container.running
+    if has_stopped and observations.has_pending_signal and not observations.is_exit_code_unknown:
+        return Wait()  # the cause determines what the exit code means
     if unassigned or task.desired_state >= TaskState.SHUTDOWN or record.final_status is not None:
         return _next_shutdown_action(task, record, container, observations)
 
@@ -213,6 +225,16 @@ def _next_run_action(
             err=NODE_DISCONNECTED,
             exit_code=SIGKILL_EXIT_CODE,
         )
+    if _was_stopped_by_engine(record, container, observations):
+        return Report(
+            state=TaskState.FAILED,
+            message=record.status.message,
+            err=ENGINE_STOPPED_ERROR,
+            exit_code=observations.exit_code
+            or (container.exit_code if container else 0)
+            or _INTERRUPTED_EXIT_CODE,
+            end_cause=ENDED_BY_ENGINE,
+        )
     # The engine has not seen the exit yet, so its container state is stale.
     if observations.is_exit_code_unknown:
         return _next_unknown_exit_action(task, record, observations)
@@ -221,11 +243,11 @@ def _next_run_action(
     if container is None:
         return _next_create_action(record, container, observations)
     if container.created_only:
-        return Start() if observations.has_synced else Wait()
+        return Start() if observations.has_synced and not observations.is_engine_down else Wait()
 
     # A different start time means that the container was restarted externally.
     if record.started_at and container.started_at != record.started_at:
-        return SetFinalState(state=TaskState.FAILED, err=EXTERNAL_RESTART_ERROR)
+        return SetFinalState(state=TaskState.FAILED, err=EXTERNAL_RESTART_ERROR, end_cause=ENDED_BY_OPERATOR)
     if not container.running:
         return _build_exit_report(task, record, container)
     if container.health == "unhealthy" and _should_fail_when_unhealthy(task, record):
@@ -333,6 +355,20 @@ def _was_killed_by_reboot(
     )
 
 
+def _was_stopped_by_engine(
+    record: TaskRecord, container: ContainerState | None, observations: Observations
+) -> bool:
+    """Return True if the process has exited because its engine stopped, so its exit code means nothing."""
+    if container is not None and container.running:
+        return False  # it may still write to its volumes
+    return (
+        record.end_cause == ENDED_BY_ENGINE
+        or (container is not None and container.was_stopped_by_engine)
+        # With socket activation, a stopping engine does not refuse connections but leaves them unanswered.
+        or (observations.has_pending_signal and observations.engine_unresponsive)
+    )
+
+
 def _was_killed(task: AssignedTask, container: ContainerState | None, observations: Observations) -> bool:
     """Return True if the process was killed by SIGKILL, or its exit code is unknown and not needed."""
     if observations.is_exit_code_unknown:
@@ -344,9 +380,11 @@ def _next_unknown_exit_action(task: AssignedTask, record: TaskRecord, observatio
     """Return the next action for a process that has exited with an unknown exit code.
 
     Stop traffic first, then wait for the engine. After a timeout, fail the task so that it is replaced,
-    unless replacement depends on the exit code. In that case, keep waiting.
+    unless replacement depends on the exit code. In that case, keep waiting. A server is not expected to
+    finish, so it waits for a slow engine, but not for one that is down.
     """
-    must_wait = observations.engine_unresponsive and _needs_exit_code(task)
+    can_move = observations.is_engine_down and _is_restartable_server(task, record)
+    must_wait = observations.engine_unresponsive and _needs_exit_code(task) and not can_move
     has_traffic = record.status.ready and can_receive_traffic(task)
     err = EXIT_CODE_UNKNOWN_ERROR if observations.engine_unresponsive else PROCESS_EXITED_ERROR
     if record.state is TaskState.RUNNING and record.status.err != err and (must_wait or has_traffic):
@@ -356,6 +394,13 @@ def _next_unknown_exit_action(task: AssignedTask, record: TaskRecord, observatio
     return Report(
         state=TaskState.FAILED, message=record.status.message, err=EXIT_CODE_UNKNOWN_ERROR, is_node_fault=True
     )
+
+
+def _is_restartable_server(task: AssignedTask, record: TaskRecord) -> bool:
+    """Return True if the task has served a port, is not a job, and is replaced after a failure."""
+    policy = task.spec.restart_policy
+    is_restarted = policy is None or policy.condition != "none"
+    return bool(record.status.open_ports) and task.desired_state is not TaskState.COMPLETE and is_restarted
 
 
 def _needs_exit_code(task: AssignedTask) -> bool:

@@ -50,6 +50,8 @@ class TaskRecord(Value, frozen=True, kw_only=True):
     stop_stage: StopStage = field(default=StopStage.NOT_STARTED, name="Winding")
     final_status: TaskStatus | None = field(default=None, name="Ending")
     """The terminal status to report once the container has stopped."""
+    end_cause: str = ""
+    """Who stopped the container, or has begun to, if that was not this daemon."""
     has_post_started: bool = False
     """Whether the post-start hooks have succeeded."""
     has_pre_stopped: bool = False
@@ -165,6 +167,7 @@ def build_task_status(
         ports=ports,
         ready=report.ready,
         rejected=report.is_node_fault,
+        end_cause=(report.end_cause or record.end_cause) if report.state.is_terminal else "",
         files_version=record.status.files_version,
         files_error=record.status.files_error,
         warning=record.status.warning,

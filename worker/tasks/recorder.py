@@ -132,13 +132,10 @@ class TaskRecorder:
             Report(state=state, message=self.record.status.message, err=err, is_node_fault=is_node_fault)
         )
 
-    def set_final_state(self, state: TaskState, err: str) -> None:
+    def set_final_state(self, state: TaskState, err: str, end_cause: str = "") -> None:
         """Record the terminal state to report once the container has stopped."""
-        self.save(
-            replace(
-                self.record, final_status=TaskStatus(state=state, message=self.record.status.message, err=err)
-            )
-        )
+        status = TaskStatus(state=state, message=self.record.status.message, err=err)
+        self.save(replace(self.record, final_status=status, end_cause=self.record.end_cause or end_cause))
 
     def reject(self, err: str) -> None:
         """Report the task as REJECTED."""

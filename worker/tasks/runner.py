@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
+from signal import SIGKILL
 from typing import assert_never
 
 from msgspec.structs import replace
@@ -18,6 +19,7 @@ from shoal_common.aio.supervise import background, wait_first
 from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.api.assignment import AssignedTask
 from shoal_common.api.reports import TaskStatus
+from shoal_common.api.services.exit_reasons import ENDED_BY_ENGINE, ENDED_BY_OPERATOR
 from shoal_common.api.services.start_on_attach import START_ON_ATTACH
 from shoal_common.api.services.templates import TemplateError
 from shoal_common.api.specs import SECOND
@@ -127,6 +129,10 @@ class TaskRunner:
         self._exit_watcher = ExitWatcher(
             context.engine, context.clock, record.process, wake=lambda: wakeups.set(wakeups.value + 1)
         )
+        self._stop_signal = 0
+        """The container's stop signal, or 0 until it has been inspected."""
+        self._pending_signals = 0
+        """Number of stop signals from outside whose cause is not known yet."""
         self._recreate_attempts = 0
         """Consecutive external removals of the container, image or network before the task ran."""
 
@@ -214,6 +220,24 @@ class TaskRunner:
         self._exit_watcher.exit_code = exit_code
         self.wake()
 
+    def on_signal_event(self, signal: int) -> bool:
+        """Handle the engine's `kill` event. If this returns True, the caller must call `on_signal_cause`."""
+        is_own = self._is_stop_requested or self.record.final_status is not None
+        # Other signals, such as the SIGHUP of a reload, do not explain a later exit.
+        is_stop_signal = signal == SIGKILL or self._stop_signal in (0, signal)
+        if is_own or not is_stop_signal or not self.has_process:
+            return False
+        self._pending_signals += 1
+        return True
+
+    def on_signal_cause(self, *, is_engine_stopping: bool) -> None:
+        """Record who is stopping the container."""
+        self._pending_signals -= 1
+        if self.has_process and self.record.end_cause != ENDED_BY_ENGINE:
+            cause = ENDED_BY_ENGINE if is_engine_stopping else ENDED_BY_OPERATOR
+            self._recorder.save(replace(self.record, end_cause=cause))
+        self.wake()
+
     def on_start_event(self) -> None:
         """Handle the engine's `start` event, unless this runner is starting the container itself."""
         if not self._is_starting:
@@ -291,8 +315,10 @@ class TaskRunner:
         record = self.record
         if not record.container_id or record.removed:
             return None
-        if self._exit_watcher.is_exit_code_unknown and not record.cleaned:
-            # Skip the inspect, because the engine may still report the exited process as running.
+        may_be_stopping = self._pending_signals or record.end_cause == ENDED_BY_ENGINE
+        watcher = self._exit_watcher
+        if (watcher.is_exit_code_unknown or (watcher.has_exited and may_be_stopping)) and not record.cleaned:
+            # Skip the inspect, because the engine may report the exited process as running, or never answer.
             return ContainerState(id=record.container_id, started_at=record.started_at)
 
         revision = self._wakeups.revision
@@ -302,6 +328,8 @@ class TaskRunner:
                 container = await self._context.engine.inspect(record.container_id)
                 self._inspect_cache = revision, self._mask_freeze_failure(container)
                 self._exit_watcher.observe(container)
+                if container is not None:
+                    self._stop_signal = container.stop_signal
 
             await self._exit_watcher.call_until_exit(inspect)
         return None if self._inspect_cache is None else self._inspect_cache[1]
@@ -330,6 +358,8 @@ class TaskRunner:
             exit_code=self._exit_watcher.exit_code,
             is_exit_code_unknown=self._exit_watcher.is_exit_code_unknown and not self.record.cleaned,
             engine_unresponsive=self._exit_watcher.engine_unresponsive,
+            is_engine_down=self._context.is_engine_down(),
+            has_pending_signal=self._pending_signals > 0,
             passed_early_probes=self._early_prober.has_passed,
             main_state=self._context.get_main_task(self.task).state
             if self.task.main_task_id
@@ -398,7 +428,7 @@ class TaskRunner:
                     await self._exit_watcher.poll_exit_status(self.record.container_id),
                 )
             case do.SetFinalState():
-                self._recorder.set_final_state(action.state, action.err)
+                self._recorder.set_final_state(action.state, action.err, action.end_cause)
             case do.Deregister():
                 with self._best_effort("block new connections"):
                     await context.sandbox.deregister(self.task.id)
@@ -466,6 +496,7 @@ class TaskRunner:
             # Not an image error. The pull is retried when the engine recovers.
             raise
         except EngineError as error:
+            await self._context.ensure_engine_not_stopping()
             self._recorder.reject(format_image_error(str(error), self._context.host.hostname, self.task))
 
     def _report_pull_progress(self, progress: str) -> None:
@@ -490,6 +521,7 @@ class TaskRunner:
             if not self._try_schedule_recreate():
                 self._recorder.reject(str(error))
         except (EngineError, SandboxError, InvalidTaskError, TemplateError, OSError) as error:
+            await context.ensure_engine_not_stopping()
             self._recorder.reject(str(error))
         else:
             self._recorder.save(
@@ -579,6 +611,7 @@ class TaskRunner:
         except EngineUnavailable:
             raise
         except (EngineError, SandboxError, InvalidTaskError, TemplateError, OSError) as error:
+            await context.ensure_engine_not_stopping()
             self._recorder.report_terminal(
                 TaskState.FAILED, format_start_error(str(error)), is_node_fault=True
             )
@@ -600,6 +633,7 @@ class TaskRunner:
             except EngineUnavailable:
                 raise
             except EngineError as error:
+                await context.ensure_engine_not_stopping()
                 if isinstance(error, RemovedExternally):
                     await context.sandbox.repair()
                     if self._try_schedule_recreate():

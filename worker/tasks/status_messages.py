@@ -25,6 +25,7 @@ CONTAINER_REMOVED_ERROR = "task: container was removed outside of Shoal"
 EXTERNAL_START_ERROR = "task: container was started outside of Shoal"
 EXTERNAL_RESTART_ERROR = "task: container was restarted outside of Shoal"
 ENGINE_LOST_CONTAINER_ERROR = "task: the engine lost control of the container during an engine restart"
+ENGINE_STOPPED_ERROR = "task: the container engine was stopped or restarted"
 PROCESS_EXITED_ERROR = PROCESS_EXITED
 EXIT_CODE_UNKNOWN_ERROR = (
     f"{PROCESS_EXITED}; its exit code is unknown, because the engine of the node does not answer"

@@ -13,7 +13,7 @@ from manager.diagnostics.explain_task import (
 from manager.orchestrator.dependencies import creation_order
 from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD, is_updating
 from manager.orchestrator.update_deadline import get_progress_timeout
-from manager.orchestrator.working_version import has_crashed, has_quit, takes_traffic
+from manager.orchestrator.working_version import has_crashed, has_left_port_unserved, has_quit, takes_traffic
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import get_pinned_volumes, is_volume_blocked
@@ -127,7 +127,7 @@ def has_crash_loop(snapshot: Snapshot, service: Service, now: int) -> bool:
 
 
 def is_failure(snapshot: Snapshot, task: Task) -> bool:
-    return task.state in _FAILED_STATES or has_quit(snapshot, task)
+    return task.state in _FAILED_STATES or has_quit(snapshot, task) or has_left_port_unserved(snapshot, task)
 
 
 def _rank_mismatch(task: Task) -> tuple[object, ...]:

@@ -1,7 +1,12 @@
-"""Task error strings from which managers determine why a task exited.
+"""The codes and task error strings from which managers determine why a task exited.
 
 These strings are part of the cross-version protocol and must not change.
 """
+
+ENDED_BY_ENGINE = "engine"
+"""`TaskStatus.end_cause` of a task that its engine stopped while shutting down or restarting."""
+ENDED_BY_OPERATOR = "operator"
+"""`TaskStatus.end_cause` of a task whose container was stopped, killed or restarted outside of Shoal."""
 
 HOST_SHUTDOWN = "task: its host was shut down"
 NODE_DISCONNECTED = (

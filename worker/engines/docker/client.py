@@ -134,9 +134,16 @@ class EngineClient:
             yield response
 
     async def ping(self) -> None:
-        """Return when the engine responds, with any status. Raises EngineDown."""
-        async with self._send_request("GET", "/_ping"):
-            return
+        """Return when the engine responds, with any status. Raises EngineDown.
+
+        Uses a new connection, because an older dockerd serves the existing ones while it shuts down.
+        """
+        connection = await self.connect()
+        try:
+            connection.write(encode_request("GET", "/_ping", [("Host", "docker")]))
+            await self.read_response(connection, method="GET")
+        finally:
+            connection.abort()
 
     @asynccontextmanager
     async def open_request(

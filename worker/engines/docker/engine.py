@@ -35,6 +35,7 @@ from worker.engines.docker.images import DockerImages, inspect_image
 from worker.engines.docker.log_limit import LogDriverSelector
 from worker.engines.docker.logs import ATTRIBUTE_OPTIONS, MultiplexedLogParser, TtyLogParser, build_log_query
 from worker.engines.docker.lost_containers import LostContainers
+from worker.engines.docker.missed_stops import MissedStops
 from worker.engines.docker.podman import adapt_body_for_podman, build_volume_requests, check_bind_sources
 from worker.engines.docker.read_ahead import MIN_ROTATION_INTERVAL, estimate_rotation_interval, read_ahead
 from worker.engines.docker.responses import EngineApiError
@@ -44,6 +45,7 @@ from worker.engines.docker.states import (
     parse_container_inspect,
     parse_container_summary,
     parse_engine_info,
+    parse_engine_time,
 )
 from worker.engines.docker.subpaths import SubpathEmulator
 from worker.engines.image_pulls import ImagePuller
@@ -101,6 +103,7 @@ class DockerEngine:
         self._exec_runner = ExecRunner(self._client, clock)
         self._log_limit = LogDriverSelector(self._client)
         self._lost_containers = LostContainers(self._client, clock)
+        self._missed_stops = MissedStops(self._client, clock)
         self._subpaths = SubpathEmulator(self._client)
         self._selinux_enabled = False
         """Cached from the most recent `EngineInfo`."""
@@ -341,6 +344,10 @@ class DockerEngine:
                 self._health_checks.monitor(details)
         elif container.running and await self._lost_containers.is_lost(details):
             return replace(container, is_lost=True)
+        elif not container.running:
+            finished_at = parse_engine_time((details.get("State") or {}).get("FinishedAt") or "")
+            if await self._missed_stops.fetch_was_stopped(container.id, finished_at):
+                return replace(container, was_stopped_by_engine=True)
         return container
 
     def find_process(self, container: ContainerState) -> Process | None:
@@ -371,14 +378,18 @@ class DockerEngine:
         async with self._client.stream("GET", "/events", query={"filters": filters}) as response:
             self._log_limit.reset()
             self._lost_containers.reset()
-            yield EngineEvent(container_id="", kind=SUBSCRIBED_EVENT)
-            while data := await response.read_chunk():
-                for event in stream.feed(data):
-                    if CLUSTER_LABEL not in event.labels:
-                        continue
-                    if is_podman and event.kind == "health_status":
-                        self._health_event_times[event.container_id] = self._clock.monotonic()
-                    yield event
+            self._missed_stops.record_stream_resumed()
+            try:
+                yield EngineEvent(container_id="", kind=SUBSCRIBED_EVENT)
+                while data := await response.read_chunk():
+                    for event in stream.feed(data):
+                        if CLUSTER_LABEL not in event.labels:
+                            continue
+                        if is_podman and event.kind == "health_status":
+                            self._health_event_times[event.container_id] = self._clock.monotonic()
+                        yield event
+            finally:
+                self._missed_stops.record_stream_lost()
         raise self._client.mark_down("event stream closed")
 
     async def logs(self, container_id: str, log_range: LogRange) -> AsyncGenerator[Sequence[LogLine], None]:

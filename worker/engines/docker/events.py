@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 
 from worker.interfaces import CLUSTER_LABEL, EngineEvent
 
-EVENT_KINDS = frozenset({"start", "die", "oom", "destroy", "pause", "unpause", "health_status"})
+EVENT_KINDS = frozenset({"start", "kill", "die", "oom", "destroy", "pause", "unpause", "health_status"})
 """Events that can change a container's state. Excludes the frequent exec and attach events."""
 PODMAN_EVENT_KINDS = {"died": "die", "remove": "destroy"}
 """Maps Podman's event names to Docker's. Podman uses them in filters and in some responses.
@@ -80,11 +80,13 @@ def parse_engine_event(message: Mapping[str, object]) -> EngineEvent:
     code = attributes.get("exitCode")
     if isinstance(code, str) and code.lstrip("-").isdigit():
         exit_code = int(code)
+    signal = str(attributes.get("signal"))
     return EngineEvent(
         container_id=str(actor.get("ID") or message.get("id") or ""),
         kind=PODMAN_EVENT_KINDS.get(kind, kind),
         labels={str(key): str(value) for key, value in attributes.items()},
         exit_code=exit_code,
+        signal=int(signal) if kind == "kill" and signal.isdecimal() else 0,
     )
 
 

@@ -8,6 +8,7 @@ from typing import Any
 from shoal_common.api.specs import HealthConfig
 from worker.engines.docker.create import parse_published_ports
 from worker.engines.docker.versions import is_podman_response
+from worker.engines.signals import parse_stop_signal
 from worker.interfaces import ContainerState, EngineInfo
 
 JsonObject = Mapping[str, Any]
@@ -47,6 +48,7 @@ def parse_container_inspect(container: JsonObject) -> ContainerState:
         created_only=status in _CREATED_STATES or (status in _REMOVING_STATES and not started_at),
         pid=int(state.get("Pid") or 0),
         exit_code=int(state.get("ExitCode") or 0),
+        stop_signal=int(parse_stop_signal("", (container.get("Config") or {}).get("StopSignal") or "")),
         oom_killed=bool(state.get("OOMKilled")),
         error=str(state.get("Error") or ""),
         health=_parse_health_status(health, (container.get("Config") or {}).get("Healthcheck") or {}),
@@ -100,10 +102,15 @@ def _last_failure_output(health: JsonObject) -> str:
 def _last_check_time(health: JsonObject) -> int:
     """Return the start time of the last health check in Unix nanoseconds, or 0 if none has run."""
     checks: Sequence[JsonObject] = health.get("Log") or []
+    return parse_engine_time(checks[-1].get("Start") or "") if checks else 0
+
+
+def parse_engine_time(text: str) -> int:
+    """Parse an RFC 3339 time to Unix nanoseconds. Returns 0 if it is invalid."""
     try:
         # A float timestamp has only microsecond precision.
-        return int(datetime.fromisoformat(checks[-1]["Start"]).timestamp() * 1_000_000) * 1000
-    except (LookupError, ValueError):
+        return int(datetime.fromisoformat(text).timestamp() * 1_000_000) * 1000
+    except ValueError:
         return 0
 
 

@@ -8,7 +8,12 @@ from msgspec.structs import replace
 from manager.store.revisions import find_rollback_cause
 from shoal_common.api.commands import RollbackStack
 from shoal_common.api.objects import NodeStatus
-from shoal_common.api.services.exit_reasons import HOST_SHUTDOWN, UNHEALTHY
+from shoal_common.api.services.exit_reasons import (
+    ENDED_BY_ENGINE,
+    ENDED_BY_OPERATOR,
+    HOST_SHUTDOWN,
+    UNHEALTHY,
+)
 from shoal_common.api.specs import Placement, UpdateConfig
 from shoal_common.api.states import Availability, NodeState, TaskState
 from testkit.assertions import mentions
@@ -190,6 +195,26 @@ async def test_failures_with_another_cause_leave_the_revision_successful(rig, ca
     for _ in range(4):
         await sleep(5)
         await rig.report("app", err=errors.get(case, "task: non-zero exit (1)"))
+    await sleep(100)
+    assert (rig.states[-1], rig.deployment.probation) == ("successful", ())
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        (ENDED_BY_ENGINE, TaskState.FAILED),
+        (ENDED_BY_OPERATOR, TaskState.FAILED),
+        (ENDED_BY_OPERATOR, TaskState.COMPLETE),
+    ],
+)
+@with_rig
+async def test_tasks_stopped_from_outside_leave_the_revision_successful(rig, case):
+    cause, state = case
+    await release(rig, service("app", "v2"))
+    await sleep(6)
+    for _ in range(4):
+        await sleep(5)
+        await rig.report("app", state, err="", end_cause=cause)
     await sleep(100)
     assert (rig.states[-1], rig.deployment.probation) == ("successful", ())
 

@@ -1,0 +1,141 @@
+"""Tasks that dockerd stops are replaced, and jobs that finish during its outage do not run again."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from testkit.api_client import send_request
+from testkit.cluster_rig import Cluster, Daemon
+from testkit.engine_choice import skip_without_dockerd
+from testkit.netlab import Engine, engine_skip_reason
+from testkit.waits import wait_until
+
+pytestmark = [pytest.mark.root, pytest.mark.engine]
+IMAGE = "localhost/busybox"
+JOB = ("--mode", "replicated-job")
+SCRIPT = """
+trap 'exit 0' TERM
+echo started >>/data/$0
+until [ -e /data/$0.finish ]; do sleep 0.2; done
+"""
+
+
+@pytest.fixture(scope="module")
+def node(archive: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
+    """A manager on an engine that the tests start and stop, with Docker's default settings."""
+    skip_without_dockerd()
+    if reason := engine_skip_reason():
+        pytest.skip(reason)
+    with Cluster("restart", tmp_path_factory.mktemp("restart")) as cluster:
+        daemon = cluster.add("m1")
+        daemon.host_engine = daemon.host.engine(cluster.folder / "engine")
+        daemon.start("--engine", f"unix://{daemon.host_engine.socket}")
+        daemon.import_image(IMAGE, archive, "ENV PATH=/bin")
+        daemon.enter_by_api("init", AdvertiseAddr=daemon.address)
+        daemon.set_heartbeat("30s")
+        yield daemon
+
+
+@pytest.fixture
+def engine(node: Daemon) -> Iterator[Engine]:
+    assert node.host_engine is not None
+    yield node.host_engine
+    node.remove_services()
+
+
+def create(node: Daemon, data: Path, name: str, *flags: str) -> None:
+    (data / name).touch()
+    node.shoal(
+        *("service", "create", "--detach", "--no-resolve-image", "--name", name, *flags),
+        *("--mount", f"type=bind,source={data},target=/data", IMAGE, "sh", "-c", SCRIPT, name),
+    )
+
+
+def list_statuses(node: Daemon, service: str) -> list[dict]:
+    service_id = node.get(f"/services/{service}")["ID"]
+    return [task["Status"] for task in node.get("/tasks") if task["ServiceID"] == service_id]
+
+
+def wait_state(node: Daemon, service: str, state: str) -> dict:
+    return wait_until(
+        lambda: next((status for status in list_statuses(node, service) if status["State"] == state), None),
+        what=f"a task of {service} is {state}",
+    )
+
+
+def wait_starts(data: Path, **counts: int) -> None:
+    wait_until(
+        lambda: {name: len((data / name).read_text().split()) for name in counts} == counts,
+        what=f"the programs have started this often: {counts}",
+    )
+
+
+def finish(data: Path, name: str, status: dict) -> None:
+    (data / f"{name}.finish").touch()
+    process = Path(f"/proc/{status['ContainerStatus']['PID']}")
+    wait_until(lambda: not process.exists(), what=f"{name} has exited")
+
+
+@pytest.mark.parametrize("has_crashed", [False, True])
+def test_tasks_are_replaced_without_live_restore(node, engine, tmp_path, has_crashed):
+    create(node, tmp_path, "app", "--restart-condition", "on-failure")
+    create(node, tmp_path, "job", *JOB)
+    create(node, tmp_path, "after", "--depends-on", "job:service_completed_successfully")
+    wait_starts(tmp_path, app=1, job=1, after=0)
+    for name, state in (("app", "running"), ("job", "running"), ("after", "ready")):
+        wait_state(node, name, state)
+
+    if has_crashed:
+        engine.kill()
+    else:
+        engine.stop()
+        wait_state(node, "app", "failed")  # another node could take over now
+    engine.start()
+    wait_starts(tmp_path, app=2, job=2, after=0)
+    (tmp_path / "job.finish").touch()
+    wait_starts(tmp_path, app=2, job=2, after=1)
+
+
+def test_nothing_runs_twice_with_live_restore(node, engine, tmp_path):
+    engine.restart("--live-restore")
+    try:
+        create(node, tmp_path, "app", "--restart-condition", "on-failure")
+        create(node, tmp_path, "job", *JOB)
+        wait_state(node, "app", "running")
+        job = wait_state(node, "job", "running")
+        engine.stop()
+        finish(tmp_path, "job", job)
+        engine.start("--live-restore")
+        wait_state(node, "job", "complete")
+        wait_starts(tmp_path, app=1, job=1)
+        assert [status["State"] for status in list_statuses(node, "app")] == ["running"]
+    finally:
+        engine.restart()
+
+
+def test_restarts_of_container_and_engine_do_not_roll_back(node, engine, tmp_path):
+    watched = ("--update-failure-action", "rollback", "--update-monitor", "1h", "--restart-delay", "0s")
+    create(node, tmp_path, "app", *watched)
+    tasks = node.wait_running("app", 1)
+
+    def wait_replaced() -> str:
+        seen = {task["ID"] for task in tasks}
+        tasks.extend(
+            wait_until(
+                lambda: [task for task in node.tasks("app") if task["ID"] not in seen], what="a new task"
+            )
+        )
+        container = tasks[-1]["Status"]["ContainerStatus"]["ContainerID"]
+        assert engine.docker("exec", container, "sh", "-c", "echo $VERSION") == "2", node.shoal(
+            "service", "ps", "--no-trunc", "app"
+        )
+        return container
+
+    node.shoal("service", "update", "--detach", "--env-add", "VERSION=2", "app")
+    # The start fails if the worker has already cleaned up after the exit, so the status is ignored.
+    send_request(engine.socket, "POST", f"/containers/{wait_replaced()}/restart", timeout=120)
+    wait_replaced()
+    engine.restart()
+    wait_replaced()
+    assert node.get("/services/app")["UpdateStatus"]["State"] == "updating"
