@@ -409,13 +409,14 @@ async def test_outage_that_predates_the_release_is_no_excuse(rig, case):
 @with_rig
 async def test_dependency_remains_an_excuse_after_the_history_loses_its_first_crash(rig):
     await rig.limit_history(2)
-    await release(rig, "project", "close-10", service("db"), depends_on=NEEDS_DATABASE)
+    await release(rig, "project", "close-10", service("db", "db-v1"), depends_on=NEEDS_DATABASE)
     await sleep(15)
     for _ in range(4):
         await rig.report("db")
         await rig.store.latest.wait_until(lambda _: bool(rig.serving("db")))
         await make_database_unready(rig)
         await sleep(2)
+    await crash_database(rig)
     await sleep(60)
     assert rig.image("web") == "close-10"
 
