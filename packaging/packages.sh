@@ -2,7 +2,7 @@
 # Install missing Debian or Ubuntu packages. Never removes a package, and never replaces a container engine.
 #
 #     packaging/packages.sh             what a node needs, with Docker if the host has no engine
-#     packaging/packages.sh GROUP...    what a make target needs: python, demo, smoke, browser, test, apps, bench, postgres or vm
+#     packaging/packages.sh GROUP...    what a make target needs: python, git, demo, smoke, browser, test, apps, bench, postgres or vm
 set -eu
 PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin:/snap/bin
 export DEBIAN_FRONTEND=noninteractive
@@ -173,6 +173,7 @@ for group in ${groups:-node}; do
     case $group in
         node) install_python; install_features; install_engine ;;
         python) install_python ;;
+        git) install git ;;
         demo) install $NETWORK busybox-static; install_docker ;;
         smoke) install $NETWORK $FEATURES busybox-static; install_docker ;;
         browser) install chromium-headless-shell ;;
@@ -195,6 +196,6 @@ for group in ${groups:-node}; do
             ;;
         postgres) TEST_SERVERS=postgresql; install_test_servers ;;
         vm) install $NETWORK busybox-static pebble mmdebstrap qemu-system-x86 e2fsprogs openssh-client ;;
-        *) fail "unknown group $group: use python, demo, smoke, browser, test, apps, bench, postgres or vm" ;;
+        *) fail "unknown group $group: use python, git, demo, smoke, browser, test, apps, bench, postgres or vm" ;;
     esac
 done

@@ -21,6 +21,10 @@ needs_tools=yes
 case $* in
     demo | smoke)
         needs_tools=""
+        if [ "$1" = smoke ] && ! command -v git >/dev/null; then
+            packaging/packages.sh git
+            command -v git >/dev/null || { echo "The tests need Git. Install it, and try again." >&2; exit 1; }
+        fi
         # Where containers can't run, tasks are plain processes, which need no system packages.
         [ -z "$("$python" -I testkit/privileges.py)" ] || set --
         ;;

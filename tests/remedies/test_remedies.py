@@ -30,6 +30,7 @@ def test_every_recommended_command_parses():
     assert errors == []
 
 
+@pytest.mark.slow
 def test_paths_and_user_names_are_quoted_for_the_shell():
     """A volume can be a host path, and a user name can be an email address with an apostrophe."""
     unquoted = re.compile(rf"shoal (volume|user|team) (?!update)[a-z]+ .*{COMPUTED}|-path {COMPUTED}")

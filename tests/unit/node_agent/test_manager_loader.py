@@ -86,6 +86,7 @@ async def test_upgrade_during_the_import_is_detected(role, ending):
     assert not loader.is_loaded
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_node", [False, True])
 async def test_objects_are_frozen_only_without_a_node(role, has_node):
     loader, _ = create_loader(role)

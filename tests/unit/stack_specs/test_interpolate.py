@@ -135,6 +135,7 @@ def test_doubled_dollars_always_give_the_text_back(text: str) -> None:
     assert filled(text.replace("$", "$$")) == text
 
 
+@pytest.mark.slow
 @given(st.text(max_size=30), st.dictionaries(st.sampled_from(["A", "B"]), st.text(max_size=3)))
 def test_any_text_is_filled_or_refused(template: str, env: dict[str, str]) -> None:
     try:

@@ -547,6 +547,7 @@ def _content(path: str) -> str | None:
 SECRET = AssignedSecret(id="x1", version=1, name="db", data=b"hush")
 
 
+@pytest.mark.root
 async def test_a_secret_is_on_the_node_as_long_as_a_task_uses_it(stage: Stage) -> None:
     async with stage.daemon() as daemon:
         await daemon.complete(with_secret(), secrets=[SECRET])
@@ -558,6 +559,7 @@ async def test_a_secret_is_on_the_node_as_long_as_a_task_uses_it(stage: Stage) -
     assert b"hush" not in (stage.directory / "worker" / "tasks.journal").read_bytes()
 
 
+@pytest.mark.root
 async def test_a_restarted_daemon_keeps_the_files_of_what_runs_and_creates_nothing_without_its_secret(
     stage: Stage,
 ) -> None:
@@ -574,6 +576,7 @@ async def test_a_restarted_daemon_keeps_the_files_of_what_runs_and_creates_nothi
 
 
 # -- reboots and optional steps ------------------------------------------------------------------------------
+@pytest.mark.root
 async def test_a_prepared_task_gets_its_runtime_files_again_after_a_reboot(stage: Stage) -> None:
     async with stage.daemon() as daemon:
         await daemon.complete(with_secret(desired=READY), secrets=[SECRET])

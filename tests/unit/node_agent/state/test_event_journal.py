@@ -3,6 +3,7 @@
 from contextlib import asynccontextmanager
 from random import Random
 
+import pytest
 from msgspec.structs import replace
 
 from manager.raft.encryption import RecordCipher
@@ -85,6 +86,7 @@ async def test_failed_write_is_repeated(tmp_path):
         assert list_names(events) == ["a", "b"]
 
 
+@pytest.mark.slow
 async def test_file_size_is_bounded(tmp_path):
     rng, sizes = Random(0), []
     async with recording(tmp_path, store := Store()) as (events, journal):

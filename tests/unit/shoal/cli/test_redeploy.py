@@ -48,6 +48,7 @@ def test_up_warns_about_reverting_a_change_that_was_written_to_the_stored_file(s
     assert "HAND" not in shoal("service inspect --format {{.Spec}} hand_web")
 
 
+@pytest.mark.slow
 def test_up_does_not_warn_for_replicas_or_a_change_that_the_local_file_has(shoal):
     write_file("web")
     shoal("up -d -p kept")
@@ -78,6 +79,7 @@ def test_unchanged_deploy_of_a_broken_file_fails_again(shoal):
         assert f"revision {revision} of stack again failed" in shoal("stack status --wait again", 2)
 
 
+@pytest.mark.slow
 def test_unchanged_deploy_succeeds_after_a_manual_rollback(shoal, monkeypatch):
     for image in ("web:1", "web:2"):
         write_file(image)

@@ -113,6 +113,7 @@ def test_up_promises_a_rollback_only_if_one_would_happen(shoal, name):
     assert "restores" not in shoal("up -d")
 
 
+@pytest.mark.slow
 def test_earlier_revision_is_live_after_a_service_rolled_itself_back(shoal, swarm, name):
     for image, code in (("web:1", 0), ("broken", 2)):
         write_file(name, image, update_config={"failure_action": "rollback"})
@@ -127,6 +128,7 @@ def test_earlier_revision_is_live_after_a_service_rolled_itself_back(shoal, swar
     assert "history" in shoal("down")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("selector", ["COMPOSE_PROJECT_NAME", "STAGE", ".env", "--env-file"])
 def test_advice_rolls_back_only_the_selected_project(shoal, swarm, name, monkeypatch, selector):
     staging, flags = f"{name}-staging", "--env-file vars" if selector == "--env-file" else ""

@@ -1,11 +1,14 @@
 """Commands that restart tasks without an update end with a real manager's verdict."""
 
+import pytest
+
 from testkit.assertions import mentions
 from tests.unit.shoal.cli import test_waiting
 
 swarm, shoal = test_waiting.swarm, test_waiting.shoal
 
 
+@pytest.mark.slow
 def test_drain_blames_only_the_services_that_it_broke(shoal):
     pinned = "--update-progress-deadline 1s --constraint node.hostname==w1"
     shoal(f"{test_waiting.CREATE} broken -d {pinned} unready")

@@ -54,6 +54,7 @@ def write_file(**images):
     Path("compose.yaml").write_text(json.dumps({"services": services}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("image", "cause"), [("unready", "readiness"), ("broken", "exit")])
 def test_service_commands_fail_until_the_service_works(shoal, name, image, cause):
     deadline = "1s" if image == "unready" else "10m"
@@ -79,6 +80,7 @@ def test_repeated_deploy_fails_again(shoal, name, deploy, image, cause):
     shoal(f"stack rm {name}")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("either_daemon")
 def test_repeated_up_waits_for_the_unfinished_deployment(shoal, name):
     test_redeploy.write_file("unready")
@@ -86,6 +88,7 @@ def test_repeated_up_waits_for_the_unfinished_deployment(shoal, name):
         assert "timed out" in shoal(f"up -d --wait --wait-timeout 1 -p {name}", code=2)
 
 
+@pytest.mark.slow
 def test_wait_timeout_ends_the_wait_but_not_the_rollout(shoal, name):
     test_redeploy.write_file("unready")
     for command in (
@@ -121,6 +124,7 @@ def test_up_ignores_a_broken_service_that_it_did_not_select(shoal, name):
     shoal(f"up -d -p {name} worker", code=2)
 
 
+@pytest.mark.slow
 def test_failed_up_names_the_rollback(shoal, name):
     test_redeploy.write_file("web")
     shoal(f"up -d -p {name}")
@@ -168,6 +172,7 @@ def test_up_waits_for_the_rollback_at_a_deadline_and_offers_to_undo_only_what_is
     assert ("undo the rest" in output) == (other != "web")
 
 
+@pytest.mark.slow
 def test_up_shows_the_logs_if_it_first_sees_the_rollback_of_the_stack(shoal, name, monkeypatch):
     test_redeploy.write_file("web")
     shoal(f"up -d -p {name}")

@@ -2,6 +2,8 @@
 
 import ast
 
+import pytest
+
 from shoal.cli.framework.command import Command, Waits
 from testkit.call_graph import MODULES, find_reachable, parse
 from testkit.command_tree import iter_commands
@@ -15,6 +17,7 @@ def derive_waits(command: Command) -> Waits | None:
     return Waits.SERVICES if reached & VERDICTS else Waits.OTHER if WAITER in reached else None
 
 
+@pytest.mark.slow
 def test_command_table_says_what_each_command_waits_for():
     commands = dict(iter_commands())
     wrong = {

@@ -26,6 +26,7 @@ async def join(port: int, identity: Identity) -> str:
     ).node_id
 
 
+@pytest.mark.slow
 async def test_a_node_joins_past_hundreds_who_say_nothing_and_they_are_sent_away() -> None:
     identity = manager_identity()
     async with serve_bootstrap(identity) as port:

@@ -243,6 +243,7 @@ async def test_a_message_beyond_the_limit_ends_only_its_session(way: str) -> Non
         await other.leave()
 
 
+@pytest.mark.slow
 async def test_a_frozen_manager_is_noticed_and_a_quiet_one_is_not_taken_for_it() -> None:
     """What a stopped process was sent, its kernel still takes."""
 

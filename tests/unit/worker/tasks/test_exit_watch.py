@@ -176,6 +176,7 @@ async def test_a_container_that_was_never_started_is_made_again_as_often_as_some
     assert "failed" not in stage.states("t1")
 
 
+@pytest.mark.root
 async def test_a_container_that_is_made_again_has_its_secrets(stage: Stage) -> None:
     reference = SecretReference(secret_id="x1", secret_name="db", file=FileTarget(name="pw", mode=0o400))
     spec = ContainerSpec(image="app", secrets=(reference,))

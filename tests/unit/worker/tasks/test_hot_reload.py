@@ -29,6 +29,7 @@ def having(secret: AssignedSecret, **fields: object) -> AssignedTask:
     return replace(assigned(spec=ContainerSpec(image="app", secrets=(reference,))), **fields)
 
 
+@pytest.mark.root
 async def test_it_runs_on_with_the_new_file_and_its_program_gets_the_signal_once(tmp_path: Path) -> None:
     stage = Stage(tmp_path)
     told = having(TWO, files_version=9, reload_action=("SIGNAL", "SIGHUP"))
@@ -51,6 +52,7 @@ async def test_it_runs_on_with_the_new_file_and_its_program_gets_the_signal_once
     )
 
 
+@pytest.mark.root
 async def test_a_daemon_that_comes_late_gives_the_files_when_it_has_them(tmp_path: Path) -> None:
     stage = Stage(tmp_path)
     async with stage.daemon() as daemon:
@@ -71,6 +73,7 @@ async def test_a_daemon_that_comes_late_gives_the_files_when_it_has_them(tmp_pat
         ),
     ],
 )
+@pytest.mark.root
 async def test_what_the_command_says_is_told(
     tmp_path: Path, behaviour: ContainerBehavior, error: str
 ) -> None:
@@ -85,6 +88,7 @@ async def test_what_the_command_says_is_told(
     assert re.fullmatch(error, stage.last("t1").files_error)
 
 
+@pytest.mark.root
 async def test_a_task_that_shall_stop_does_not_wait_for_the_command(tmp_path: Path) -> None:
     stage = Stage(tmp_path, behave=lambda _: ContainerBehavior(silent=True))
     told = having(TWO, files_version=9, reload_action=("CMD", "reload"))

@@ -196,6 +196,7 @@ async def test_a_new_file_has_the_label_by_which_its_container_may_read(tmp_path
 
 
 @pytest.mark.parametrize("process", [PROCESS, None])
+@pytest.mark.root
 async def test_where_that_cannot_be_the_file_that_it_has_is_written(
     tmp_path: Path, process: Process | None
 ) -> None:

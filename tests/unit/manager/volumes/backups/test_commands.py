@@ -39,7 +39,7 @@ def test_the_first_part_of_a_pipe_counts(image: tuple[str, Path]) -> None:
     works = run(build_dump_command(WORKS), folder)
     loads = run(build_load_command(WORKS), folder)
     assert (loads.returncode, loads.stdout) == (0, "it's | here\n")
-    if shell == "dash":
+    if shell == "dash" and run(("/bin/sh", "-o", "pipefail"), folder).returncode:  # Debian 13's dash has it
         GOLDEN.check("pipe in a dump command", works.stderr)
     else:
         assert (works.returncode, works.stdout) == (0, "it's | here\n")

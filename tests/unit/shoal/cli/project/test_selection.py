@@ -10,6 +10,8 @@ from shoal.deploy.project import lifecycle
 from testkit.command_tree import iter_commands
 from tests.unit.shoal.cli import test_redeploy
 
+pytestmark = pytest.mark.slow
+
 swarm, shoal = test_redeploy.swarm, test_redeploy.shoal
 NAMES = map("selection{}".format, count())
 COMPOSE = """

@@ -22,6 +22,7 @@ def echo(sock, context):
                 peer.sendall(encode_frame(DATA, payload or b"bye"))
                 if not payload:
                     peer.sendall(encode_frame(DATA) + encode_frame(CLOSE))
+                    return
 
 
 def test_a_transfer_larger_than_all_buffers_is_echoed_over_tls(tmp_path):

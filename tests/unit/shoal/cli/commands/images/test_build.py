@@ -56,6 +56,7 @@ def test_a_pattern_that_is_none_is_refused(line: str) -> None:
         IgnoreMatcher([line])
 
 
+@pytest.mark.slow
 @given(st.lists(st.text("ab*?/!.[]\\-# ", max_size=8), max_size=4), st.text("ab./-", max_size=8))
 def test_any_pattern_is_read_or_refused(lines: list[str], path: str) -> None:
     try:

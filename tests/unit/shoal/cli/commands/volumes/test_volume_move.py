@@ -108,6 +108,7 @@ def test_who_creates_a_volume_with_a_label_of_shoal_hears_where_it_counts() -> N
     assert warning.count("volume-label=io.shoal.sticky=true") == 1
 
 
+@pytest.mark.slow
 def test_each_phase_is_a_line_and_a_daemon_may_restart() -> None:
     here = Here(
         at(0, size=0),
