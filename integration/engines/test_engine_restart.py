@@ -108,8 +108,11 @@ def test_nothing_runs_twice_with_live_restore(node, engine, tmp_path):
         finish(tmp_path, "job", job)
         engine.start("--live-restore")
         wait_state(node, "job", "complete")
-        wait_starts(tmp_path, app=1, job=1)
         assert [status["State"] for status in list_statuses(node, "app")] == ["running"]
+        container = job["ContainerStatus"]["ContainerID"]
+        if engine.docker("inspect", "--format", "{{.State.ExitCode}}", container) == "255":
+            pytest.xfail("this dockerd lost the job's exit code, so the job is retried")
+        wait_starts(tmp_path, app=1, job=1)
     finally:
         engine.restart()
 
