@@ -114,6 +114,9 @@ def test_service_starts_again_after_its_dependency_has_finished(shop: Path, shoa
     wait_until(lambda: count_starts() == 2, what="web has restarted")
     shoal("run", "--rm", "web", "touch", "/data/crash")
     wait_until(lambda: count_starts() == 3, what="web has restarted after its crash")
+    shoal("rm", "--force", "setup")
+    shoal("exec", "-d", "web", "touch", "/data/crash")
+    wait_until(lambda: count_starts() == 4, what="web has restarted without its dependency")
 
 
 def test_host_port_answers_on_every_node_while_its_container_port_changes(

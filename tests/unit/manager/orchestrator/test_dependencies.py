@@ -169,7 +169,11 @@ def test_a_removed_dependency_holds_only_what_starts_anew(world, make_web, at_on
     assert len(world.running()) == 1
     world.report(world.running()[0].id, TaskState.FAILED)
     world.settle()
-    assert world.running() == []
+    assert len(world.running()) == 1, "a version that has run restarts after a crash"
+    world.remove("s1")
+    world.create(make_web(), "s3", extensions=after("db"))
+    world.settle()
+    assert world.running("s3") == []
 
 
 # -- updates -------------------------------------------------------------------------------------------------
