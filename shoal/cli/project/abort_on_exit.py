@@ -128,6 +128,12 @@ class Run:
                 raise ConvergenceError(describe_exit(task))
             if task.exit_code:
                 return task.exit_code
+        # Many programs exit with 0 on SIGTERM, which says nothing about the work that they had left.
+        stopped = [task for task in deciding if task.state not in TERMINAL_STATES]
+        if stopped and (failures := [task for task in self.list_exits() if task.exit_code]):
+            raise ConvergenceError(
+                f"{stopped[0].service} was stopped before its end, because {describe_exit(failures[0])}"
+            )
         return 0
 
     def _has_started(self, name: str) -> bool:

@@ -88,6 +88,15 @@ def test_exit_of_another_service_returns_the_code_of_the_stopped_tests():
     assert run.get_exit_code(deciding) == 143
 
 
+def test_tests_that_a_crash_interrupts_do_not_pass():
+    run = start(names=("db", "tests"))
+    assert poll(run, task("failed", 5, service="db"), task("running"))
+    deciding = run.list_deciding_tasks()
+    poll(run, task("shutdown", 0))
+    with pytest.raises(ConvergenceError, match="db"):
+        run.get_exit_code(deciding)
+
+
 def test_unhealthy_dependency_ends_only_a_run_that_waits_for_its_health():
     tasks = task("running", service="db"), task("ready")
     assert not poll(start(), *tasks, tests="waiting", db="failed")
