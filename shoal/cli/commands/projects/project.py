@@ -188,7 +188,13 @@ def select_targets(
     """Resolve the arguments. The default is the services of the selected files and active profiles."""
     targets = project.resolve_targets(parsed.args)
     outline = load_outline(session, parsed.flags, project) if targets and not parsed.args else None
-    return [target for target in targets if outline is None or target.service in outline.active]
+    selected = [target for target in targets if outline is None or target.service in outline.active]
+    if targets and not selected:
+        session.warn(
+            "The selected files and profiles have none of the deployed services "
+            f"({', '.join(project.services)}). To include a service, name it"
+        )
+    return selected
 
 
 def resolve_removal_targets(

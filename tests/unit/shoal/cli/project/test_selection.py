@@ -101,3 +101,11 @@ def test_invalid_files_never_widen_the_selection(name, affected):
         assert not affected(f"-p {name} -f compose.yaml {command}", 1)
         assert not affected(f"-p {name} -f missing.yaml {command}", 1)
     assert affected(f"-p {name} stop") == ALL
+
+
+@pytest.mark.parametrize("command", ["stop", "restart"])
+def test_empty_selection_names_the_deployed_services(shoal, name, affected, command):
+    Path("compose.yaml").write_text(f"name: {name}\nservices: {{renamed: {{image: db}}}}")
+    assert not affected(command)
+    output = str(shoal(f"project {command}"))
+    assert all(service in output for service in ALL)
