@@ -115,6 +115,7 @@ def test_a_stack_follows_its_repository(repository: Repository, ask: Shoal) -> N
     with serve_repository(repository, "bob:swordfish"):
         assert ask("stack", "sync", "shop") == f"shop is synced to commit {third[:7]}: Third\n"
         ask("stack", "pause", "shop")
+        assert b"stack unpause shop" in shoal("-H", f"unix://{ask.socket}", *follow, "--every", "11s").stderr
         assert "paused by root on m1" in ask("stack", "ls")
         ask("stack", "unpause", "shop")
         assert "paused" not in ask("stack", "ls")

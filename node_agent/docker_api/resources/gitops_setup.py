@@ -93,10 +93,11 @@ def plan_sync(snapshot: Snapshot, name: str, update: RepositoryUpdate) -> GitOps
     if get_git_server(stored.url) != get_git_server(update.url):
         kept.pop("credential", None)
     repository = replace(repository, **kept, variables={**stored.variables, **update.variables})
+    sync = GitOpsState(repository=repository, paused_by=previous.paused_by)
     if _source_settings(stored) != _source_settings(repository):
-        return GitOpsState(repository=repository)
+        return sync
     # Only settings such as the interval changed, so the deployed revision is still valid.
-    return GitOpsState(repository=repository, deployed=previous.deployed, warnings=previous.warnings)
+    return replace(sync, deployed=previous.deployed, warnings=previous.warnings)
 
 
 def _source_settings(repository: Repository) -> Repository:

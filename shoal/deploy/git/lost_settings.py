@@ -52,8 +52,9 @@ def describe_lost_settings(
         lost |= {*_iter_lost_environment(manifest, running, job.variables, lost)}
     if lost:
         yield (
-            f"the sync would drop the current value of {', '.join(sorted(lost))}. To keep a variable that "
-            "the file refers to, pass it with --env NAME=VALUE"
+            f"the sync would drop the current value of {', '.join(sorted(lost))}. To keep a variable, "
+            "pass it with --env NAME=VALUE. If it comes from an env_file, also list its name under "
+            "`environment`"
         )
     read = {posixpath.basename(job.path), *list_source_names(text)}
     dropped = [name for name in list_source_names(running.text) if name not in read]

@@ -137,7 +137,9 @@ def _parse_variables(env: Mapping[str, str], entries: list[str]) -> dict[str, st
     variables = {}
     for text in entries:
         name, equals, value = text.partition("=")
-        if not name or (not equals and name not in env):
+        if name and not equals and name not in env:
+            raise CliError(f'invalid argument "{text}" for --env: the variable is not set. Use KEY=VALUE')
+        if not name:
             raise CliError(f'invalid argument "{text}" for --env: expected KEY=VALUE')
         variables[name] = value if equals else env[name]
     return variables
@@ -165,6 +167,8 @@ def _sync_and_wait(session: Session, stack: str, request: Callable[[], object]) 
         raise CliError(f"{stack}: {describe_sync_problem(repository)}")
     for warning in repository["Warnings"]:
         session.warn(warning)
+    if repository["PausedBy"]:
+        session.warn(f"Later commits are not deployed until you run `shoal stack unpause {stack}`")
     commit = repository["Runs"]
     session.print_line(f"{stack} is synced to commit {commit['ID'][:7]}: {commit['Subject']}")
     return int(deployment.get("Revision", 0))
