@@ -320,6 +320,8 @@ def extract_rsync_error(stderr_lines: Sequence[str], exit_code: int) -> str:
 
     The first line names the file and the cause. The last only gives a location in rsync's source.
     """
+    # Without CAP_SYS_NICE, `nice` prints a warning and still runs rsync.
+    stderr_lines = [line for line in stderr_lines if not line.startswith("nice: cannot set niceness")]
     errors = [line for line in stderr_lines if line and not line.startswith("rsync error:")]
     if errors:
         return errors[0]
