@@ -5,6 +5,7 @@ from __future__ import annotations
 import http.server
 import json
 import socketserver
+from contextlib import suppress
 from typing import Any
 
 from shoal.cli.formatting import template_types
@@ -373,8 +374,9 @@ class HostileDaemon(http.server.BaseHTTPRequestHandler):
         body = found if isinstance(found, bytes) else json.dumps(found).encode()
         self.send_response(500 if self.refuses else 200)
         self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
+        with suppress(ConnectionError):  # the command may have ended
+            self.end_headers()
+            self.wfile.write(body)
 
     do_GET = do_POST = do_DELETE = _answer  # noqa: N815 - the names that http.server calls
 

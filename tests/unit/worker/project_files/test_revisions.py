@@ -13,6 +13,7 @@ from shoal_common.api.errors import ShoalError
 from shoal_common.api.storage.file_deliveries import VERSION_MISSING, DeliveryRequest
 from stack_specs.errors import FieldError
 from testkit.assertions import mentions, raises_code
+from testkit.privileges import privilege_skip_reason
 from tests.soak import seeds
 from tests.unit.worker.project_files.rig import Site, git, read, write
 from worker.project_files import merge
@@ -148,7 +149,7 @@ def test_umask_and_owner_of_a_checkout_change_nothing(site, umasks):
     site.up()
     site.clone("ci", umasks[1])
     site.local.chmod(0o700)
-    if os.geteuid() == 0:
+    if not privilege_skip_reason():
         git(site.local, "chown -R 1234:1234 .")
     assert not site.up(checkout="ci").needs_revision
     assert [mode(site.data / name) for name in (".", "main.py", "lib", "lib/a")] == [

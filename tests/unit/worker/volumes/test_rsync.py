@@ -13,6 +13,7 @@ from shoal_common.aio.json_lines import encode_json_line
 from shoal_common.aio.memory_stream import MemoryStream, memory_stream_pair
 from shoal_common.api.errors import Unavailable
 from shoal_common.api.storage.volume_transfer import SenderGreeting
+from testkit.privileges import privilege_skip_reason
 from worker.interfaces import CopyOptions, EngineError
 from worker.subprocesses import check_installed
 from worker.volumes.rsync import RsyncCopier, build_receiver_command, extract_rsync_error, parse_capabilities
@@ -79,7 +80,7 @@ async def test_a_folder_is_the_same_after_each_pass(tmp_path: Path) -> None:
     os.link(source / "table", source / "same table")
     (source / "folder").mkdir(mode=0o700)
     (source / "folder" / "empty").touch(mode=0o640)
-    if os.geteuid() == 0:
+    if not privilege_skip_reason():
         os.chown(source / "folder" / "empty", 12345, 54321)
         os.setxattr(source / "table", "trusted.shoal", b"1")
     told = await copied(source, target)

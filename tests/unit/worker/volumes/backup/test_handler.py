@@ -196,7 +196,7 @@ def fill(volume: Path) -> None:
     (volume / "folder" / "empty").touch(mode=0o640)
     os.mkfifo(volume / "pipe")
     os.setxattr(volume / "table", "user.shoal", b"1")
-    if os.geteuid() == 0:
+    if not privilege_skip_reason():
         os.chown(volume / "folder" / "empty", 12345, 54321)
         os.chown(volume, 999, 999)
     volume.chmod(0o750)
