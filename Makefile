@@ -63,7 +63,8 @@ check: check-tools  ## Run everything that CI runs: `make test`, lint, types, th
 check-rest: check-tools  ## Run the part of `make check` that `make test` leaves out
 	@$(PY) -m testkit.suites $(REST_PARTS)
 
-check-tools: other-engines  # lint reports it if its JavaScript tools can't be installed
+check-tools: other-engines  # Tests need these too. If one can't be installed, check-static reports it.
+	@$(PY) -m testkit.newest_python --install >/dev/null 2>&1 || true
 	@$(PY) packaging/lint_js.py --install 2>/dev/null || true
 
 check-static: setup  # the manual isn't built in build/, because the tests of install.sh remove that directory

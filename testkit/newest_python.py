@@ -85,6 +85,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description="Run tests on another Python version.")
     parser.add_argument("--version", default=VERSION)
     parser.add_argument("--all", action="store_true", help="run all fast tests")
+    parser.add_argument("--install", action="store_true", help="only create the environment")
     options = parser.parse_args()
     if not options.all and sys.version_info[:2] == tuple(map(int, options.version.split("."))):
         print(f"All tests run on Python {options.version} here.")
@@ -95,6 +96,8 @@ def main() -> int:
         return int(options.all)
     venv = REPOSITORY / ".venv" / f"python{options.version}"
     _install(interpreter, venv, everything=options.all)
+    if options.install:
+        return 0
     tests = ("-n", "auto", "-m", "not soak", "tests") if options.all else DEFAULT_TESTS
     command = (str(venv / "bin" / "python"), "-m", "pytest", "-q", "-p", "no:cacheprovider", *tests)
     return subprocess.run(command, cwd=REPOSITORY, check=False).returncode
