@@ -33,7 +33,7 @@ from manager.image_updates.reasons import explain_image_updates
 from manager.jobs.messages import explain_schedule
 from manager.jobs.states import get_effective_mode
 from manager.orchestrator.budget_waits import find_update_wait
-from manager.orchestrator.dependencies import count_completions, get_wait_reason
+from manager.orchestrator.dependencies import count_completions, describe_missing_dependency, get_wait_reason
 from manager.orchestrator.drift import get_placement_constraints, is_node_schedulable
 from manager.orchestrator.peer_discovery import explain_discovery_deadlock
 from manager.orchestrator.policies import is_updating
@@ -329,6 +329,10 @@ def _collect_service_causes(
         # A failed dependency does not stop running tasks.
         message = dependency if has_unready_tasks else f"any new tasks will be {dependency}"
         yield Cause("dependency_not_ready", "start order", message, {"blocking": has_unready_tasks})
+    elif missing := describe_missing_dependency(snapshot, service):
+        yield Cause(
+            "dependency_not_ready", "start order", f"an update will be {missing}", {"blocking": False}
+        )
     for code, replica, message in explain_waiting_replicas(snapshot, service):
         yield Cause(code, f"replica {replica}", message, {"replica": replica})
     main_service_problem = explain_missing_sidecar_tasks(snapshot, service)

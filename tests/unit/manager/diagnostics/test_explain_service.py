@@ -438,6 +438,7 @@ def test_a_dependency_that_is_gone_holds_back_only_what_starts_from_now_on() -> 
         "dependency missing, tasks running",
         of_service(snapshot, snapshot.services["s1"]).reasons,
     )
+    snapshot = after(node("n1"), service(extensions=extensions))
     snapshot = task(snapshot, "t2", TaskState.READY, desired_state=TaskState.READY, node_id="n1")
     (cause,) = of_service(snapshot, snapshot.services["s1"]).causes
     assert_problem(cause, "dependency_not_ready", blocking=True)
