@@ -530,6 +530,7 @@ async def _serve(port: int, names: Sequence[str]) -> None:
     guards, stop_requested = AccessGuard(lambda: secrets.token_urlsafe(24)), asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop_requested.set)
     with tempfile.TemporaryDirectory() as directory:
+        os.environ.setdefault("DOCKER_CONFIG", directory)  # a Git sync would read root's registry logins
         async with run_fake_swarm(Path(directory), names, pace=0.3) as swarm:
             daemon = DaemonClient(parse_endpoint(f"unix://{swarm.socket}"))
             session = Session(

@@ -4,6 +4,7 @@ the newest.
 The managers and the API are real; tasks only say that they run.
 """
 
+import os
 import re
 import subprocess
 import sys
@@ -116,7 +117,8 @@ def test_a_stack_follows_its_repository(repository: Repository, ask: Shoal) -> N
         assert ask("stack", "sync", "shop") == f"shop is synced to commit {third[:7]}: Third\n"
         ask("stack", "pause", "shop")
         assert b"stack unpause shop" in shoal("-H", f"unix://{ask.socket}", *follow, "--every", "11s").stderr
-        assert "paused by root on m1" in ask("stack", "ls")
+        user = "root" if os.getuid() == 0 else f"user {os.getuid()}"
+        assert f"paused by {user} on m1" in ask("stack", "ls")
         ask("stack", "unpause", "shop")
         assert "paused" not in ask("stack", "ls")
         empty = repository.push("A merge went wrong", stack__yml="services: {}")
