@@ -47,6 +47,7 @@ async def test_nobody_to_end_it_is_said_too(tmp_path: Path) -> None:
         await OrphanReaper(tmp_path / "runc", "shoal", runtime_binaries=(str(tmp_path / "none"),)).reap("c1")
 
 
-async def test_a_program_that_is_not_here_is_named() -> None:
+async def test_a_program_that_is_not_here_is_named(tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))  # an unreadable directory in PATH causes another error
     with raises_code(EngineError, "program_not_installed"):
         await run_host_command("nonesuch", "-f")
