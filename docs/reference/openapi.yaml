@@ -1019,11 +1019,8 @@ paths:
     parameters: [{$ref: '#/components/parameters/name'}]
     get:
       operationId: getStackFingerprint
-      summary: Get a digest of the cluster state that a stack's plan depends on
-      description: >-
-        While the fingerprint stays the same, so does the plan of a manifest that needs no registry lookup.
-        Fingerprints from different nodes or users are not comparable. Fails with `feature_unavailable` until
-        all managers support it.
+      summary: Tell an older client not to cache the result of a deployment
+      description: Clients up to 1.2.0 plan every deployment again if the fingerprint is empty.
       tags: [stacks]
       x-role: deploy
       responses:
@@ -1037,7 +1034,7 @@ paths:
                 properties:
                   Fingerprint:
                     type: string
-                    description: Empty unless the last deployment succeeded and every service is healthy.
+                    description: Always empty.
         default: {$ref: '#/components/responses/Error'}
   /shoal/stacks/{name}/plan:
     parameters: [{$ref: '#/components/parameters/name'}]

@@ -119,8 +119,7 @@ def test_existing_cluster_opts_in_without_a_failed_request(
 ) -> None:
     manager.shoal("swarm", "update", "--web-defaults=false")
     try:
-        for _ in range(2):  # the second run is cached
-            assert b"start-first" not in up(manager, project, serve("one")).stdout
+        assert b"start-first" not in up(manager, project, serve("one")).stdout
     finally:
         manager.shoal("swarm", "update", "--web-defaults")
     with visit(client, manager, 80) as traffic:

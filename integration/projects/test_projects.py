@@ -2,7 +2,6 @@
 shows its logs, and keeps its data.
 """
 
-import os
 import subprocess
 import sys
 import time
@@ -151,27 +150,6 @@ def test_host_port_answers_on_every_node_while_its_container_port_changes(
         shoal("up", "-d")
         wait_for_answers("81\n")
     assert [item for item in traffic.failures if item.at > started] == []
-
-
-@pytest.mark.soak
-def test_an_unchanged_project_skips_the_loader_until_its_image_changes(
-    manager: Daemon, shop: Path, shoal: Shoal, tmp_path: Path
-) -> None:
-    def up() -> tuple[str, bool]:
-        """Return the output, and whether the command loaded the Compose file."""
-        command = (sys.executable, "-X", "importtime", "-m", "shoal.cli.main", "-H", manager.url, "up", "-d")
-        env = {**os.environ, "XDG_CACHE_HOME": str(tmp_path / "cache")}
-        done = subprocess.run(command, cwd=shop.parent, env=env, capture_output=True, text=True, check=True)
-        return done.stdout, "stack_specs.compose" in done.stderr
-
-    image = "localhost/pshop-cached"
-    manager.shoal("tag", "shoal-lab", image)
-    shop.write_text(SHOP.replace("shoal-lab", image))
-    up()
-    # The cluster may still be recording that the volume has data.
-    cached = wait_until(lambda: next((text for text, is_loaded in [up()] if not is_loaded), ""), what="a hit")
-    manager.shoal("rmi", image)
-    assert up() == (cached, True)
 
 
 def test_the_old_version_serves_during_a_migration_and_after_one_that_failed(

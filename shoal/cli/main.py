@@ -404,13 +404,6 @@ def run(args: Sequence[str]) -> int:
 
     Raises UsageError for invalid arguments, and CliError if the command fails.
     """
-    # Only the command line of a `shoal up` can have a cache entry.
-    if "up" in args:
-        from shoal.cli import up_cache  # noqa: PLC0415 - lazy import for startup time
-
-        if up_cache.replay(args, create_session):
-            return 0
-
     root = RootCommand()
     global_flags, command_args = _parse_global_flags(root, args)
     if global_flags.is_enabled("version"):

@@ -66,7 +66,7 @@ class Session(ClientContext):
         )
         self.out, self.err, self._stdin = out or sys.stdout, err or sys.stderr, stdin
         self.command_line: CommandLine | None = None
-        """Set by `main`, for `shoal.cli.up_cache`."""
+        """Set by `main`, except during completion."""
         self.project_flags = Flags({})
         """The flags of the command, if it has any that select Compose files."""
         self.piped_files: dict[str, bytes] = {}

@@ -64,10 +64,7 @@ class ProjectFiles(NamedTuple):
 
 
 def chain_env(*layers: Mapping[str, str]) -> Mapping[str, str]:
-    """Return a view of the layers, in which the first that sets a variable wins.
-
-    Unlike a copy, it lets the caller of the loader observe which variables a project uses.
-    """
+    """Return a view of the layers, in which the first that sets a variable wins."""
     return ChainMap(*cast("tuple[dict[str, str], ...]", layers))
 
 

@@ -31,7 +31,6 @@ from node_agent.docker_api.resources.requests import describe_requester
 from node_agent.docker_api.resources.shared_images import SharedImages
 from node_agent.docker_api.resources.stack_check import DeployRequest
 from node_agent.docker_api.resources.stack_deploys import build_deploy_commands
-from node_agent.docker_api.resources.stack_fingerprint import compute_fingerprint
 from node_agent.docker_api.resources.stack_restarts import build_restarts, update_baseline
 from node_agent.docker_api.resources.stack_revisions import require_deployments
 from shoal.deploy.manifest import Manifest
@@ -128,11 +127,6 @@ class StackDeployer:
         """Return the plan for a manifest. A problem with the manifest is the plan's rejection."""
         planned, _ = await self._plan(request, {})
         return planned.plan
-
-    async def fingerprint(self, stack: str) -> str:
-        """Return a digest of the state that a plan depends on, or "" unless the stack is healthy."""
-        caller = (self._swarm.node_id, "" if self._member is None else self._member.scope.user)
-        return await compute_fingerprint(await self.authorize(stack), self._reads, stack, caller)
 
     async def apply(self, request: ApplyRequest, author: str) -> ApplyResult:
         """Plan and commit a manifest. Raises like `prepare`, or with the leader's error."""
@@ -331,7 +325,9 @@ class StackPlanHandlers:
         return json_response(await self._deployer.apply(body, author))
 
     async def fingerprint(self, request: ApiRequest) -> ApiResponse:
-        return json_response({"Fingerprint": await self._deployer.fingerprint(request.params["name"])})
+        """The empty fingerprint tells clients up to 1.2.0 not to repeat a cached result of `up`."""
+        await self._deployer.authorize(request.params["name"])
+        return json_response({"Fingerprint": ""})
 
     async def _read_body(self, request: ApiRequest, body_type: type[RequestT]) -> RequestT:
         stack = request.params["name"]

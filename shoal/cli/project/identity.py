@@ -14,7 +14,6 @@ from collections.abc import Mapping, Set
 
 from shoal.cli.prompts import confirm_destructive_action
 from shoal.cli.session import Session
-from shoal.client import inputs
 from shoal.client.connection.client import Json
 from shoal.deploy.apply import fetch_last_deploy
 from shoal.deploy.deployed import fetch_deployed_project
@@ -49,8 +48,6 @@ def is_other_project(session: Session, project: Project, last_deploy: Json) -> b
     host, _, path = str(last_deploy.get("Directory") or "").partition(":")
     if path == project.directory:
         return False
-    if host == socket.gethostname():
-        inputs.mark_untracked()  # the result depends on the other directory and on Git
     if host == socket.gethostname() and _has_yaml_files(path):
         return not _is_same_source(path, project.directory)
     deployed = {

@@ -43,7 +43,7 @@ def deploy(
     prompts: Collection[str] = ALL_PROMPTS,
     primary_node: str | None = None,
     is_incidental: bool = False,
-    should_apply: Callable[[Plan], bool] = lambda _: True,
+    is_dry_run: bool = False,
 ) -> tuple[PendingDeployment, ApplyResult | None]:
     """Plan, show, confirm and commit a project, without waiting. The result is None if nothing was applied.
 
@@ -62,11 +62,10 @@ def deploy(
                 session.warn_once(f"! {warning}")
             upload(session, pending)  # an older node takes files without a revision
             return pending, None
-        is_wanted = should_apply(plan)
         for line in format_project_plan(plan):
             print_wrapped(session, session.retarget(line), indent=find_text_column(line))
         check_plan(session, plan)
-        if not is_wanted:
+        if is_dry_run:
             return pending, None
         try:
             return pending, _apply(

@@ -13,7 +13,6 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from shoal.client import inputs
 from shoal.client.connection.docker_config import read_config
 from shoal.client.context import ClientContext
 from shoal.client.errors import CliError
@@ -153,7 +152,6 @@ def run_credential_helper(name: str, action: str, stdin: str, server: str) -> st
     """
     import subprocess  # noqa: PLC0415 - lazy import
 
-    inputs.mark_untracked()  # a login can be renewed without a change to any file
     executable = f"docker-credential-{name}"
     try:
         result = subprocess.run(

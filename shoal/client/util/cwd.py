@@ -9,14 +9,12 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 
-from shoal.client import inputs
 from shoal.client.errors import CliError
 
 
 def get_working_directory(env: Mapping[str, str]) -> str:
     """Return $PWD if it is the working directory, as the Docker CLI does, or else the physical path."""
     pwd = env.get("PWD", "")
-    inputs.track(inputs.KIND, pwd)
     try:
         if pwd.startswith("/") and os.path.samefile(pwd, "."):
             return pwd

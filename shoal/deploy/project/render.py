@@ -14,7 +14,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from shoal.client import inputs
 from shoal.client.context import ClientContext
 from shoal.client.services.feature_gate import UNSET_VARIABLES, fetch_feature_level
 from shoal.deploy.apply import with_registry_auth
@@ -51,7 +50,8 @@ COMPOSE_POLICIES = Policies(
 
 
 def read_file(path: str) -> bytes:
-    return inputs.read_file(path)
+    with open(path, "rb") as file:
+        return file.read()
 
 
 class UpOptions(NamedTuple):
@@ -208,7 +208,6 @@ def _build_stack_file(project: Project, converted: ConvertedProject, source: Dep
     if source not in (DeploymentSource.CLI, DeploymentSource.GIT):
         return file
     # With a `.env` file, variables are assumed to be unset on purpose.
-    inputs.track(inputs.KIND, f"{project.directory}/.env")
     if not os.path.exists(f"{project.directory}/.env"):
         file = replace(file, unset_variables=tuple(name for name in used if name not in values))
     if source is DeploymentSource.GIT:

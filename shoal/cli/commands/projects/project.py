@@ -15,7 +15,6 @@ from typing import Any, TypeVar
 from shoal.cli.formatting.json_format import format_compact_json
 from shoal.cli.framework.command import Command, CommandGroup, LazyCommand
 from shoal.cli.session import Session
-from shoal.client import inputs
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import LIST, SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.util.cwd import get_working_directory
@@ -84,16 +83,18 @@ class _LocalFiles:
 
         piped = self._session.piped_files
         if path in piped:
-            inputs.mark_untracked()
             return piped[path]
-        data = read_limited(self._session.stdin) if path == "-" else inputs.read_file(path, read_limited)
+        if path == "-":
+            data = read_limited(self._session.stdin)
+        else:
+            with open(path, "rb") as file:
+                data = read_limited(file)
         # The files are read once for the context, and again for the command.
         if path == "-" or not os.path.isfile(path):
             piped[path] = data
         return data
 
     def is_file(self, path: str) -> bool:
-        inputs.track(inputs.KIND, path)
         return os.path.isfile(path)
 
 

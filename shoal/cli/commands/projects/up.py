@@ -36,7 +36,6 @@ from shoal.cli.project.data_loss import confirm_data_loss
 from shoal.cli.project.external_networks import ensure_external_networks, preview_external_networks
 from shoal.cli.project.follow_logs import ExitCondition, ExitPolicy, follow_until_exit
 from shoal.cli.project.identity import confirm_same_project
-from shoal.cli.project.up_recorder import UpObserver, run_and_record
 from shoal.cli.prompts import YES
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json
@@ -56,7 +55,7 @@ from shoal.deploy.deployed import (
 from shoal.deploy.manifest import ResolveImage
 from shoal.deploy.origin import read_origin
 from shoal.deploy.pending import PendingDeployment, RenderedStack
-from shoal.deploy.plan import ApplyResult, Plan
+from shoal.deploy.plan import ApplyResult
 from shoal.deploy.project import build, built_images, removal
 from shoal.deploy.project.build_tags import Holds, has_build_tag
 from shoal.deploy.project.files.resolve import Selection, prepare_files
@@ -74,15 +73,11 @@ def _up(session: Session, parsed: ParsedArguments) -> None:
     if "git" in parsed.flags:
         _deploy_from_git(session, parsed)
     else:
-        run_and_record(session, parsed, _deploy)
+        with closing(Holds(session)) as holds:
+            _build_and_deploy(session, parsed, holds)
 
 
-def _deploy(session: Session, parsed: ParsedArguments, observer: UpObserver) -> None:
-    with closing(Holds(session)) as holds:
-        _build_and_deploy(session, parsed, observer, holds)
-
-
-def _build_and_deploy(session: Session, parsed: ParsedArguments, observer: UpObserver, holds: Holds) -> None:
+def _build_and_deploy(session: Session, parsed: ParsedArguments, holds: Holds) -> None:
     """Deploy the project, wait for its services to start, and follow their logs."""
     flags = parsed.flags
     project = load_project(session, flags, parsed.args)
@@ -99,7 +94,6 @@ def _build_and_deploy(session: Session, parsed: ParsedArguments, observer: UpObs
     warn_timeout_ignored(session, flags)
     check_manager(session)
     _announce(session, project.model.name, flags)
-    observer.on_loaded(project)
     if not flags.is_enabled("dry-run"):
         confirm_same_project(session, project)
         ensure_external_networks(
@@ -110,7 +104,7 @@ def _build_and_deploy(session: Session, parsed: ParsedArguments, observer: UpObs
     # Use the cluster's clock, which timestamps the logs and may differ from the local one.
     started_at = str(session.client.get("/info").get("SystemTime") or "") if is_attached else ""
     earlier = abort_on_exit.fetch_all_tasks(session, project.model.name) if exit_condition.aborts else []
-    pending, result = _build_and_commit(session, project, parsed, observer, holds)
+    pending, result = _build_and_commit(session, project, parsed, holds)
     if result is None:
         return
 
@@ -120,7 +114,6 @@ def _build_and_deploy(session: Session, parsed: ParsedArguments, observer: UpObs
         try:
             rollout.wait_for_rollout(session, pending, result)
             rollout.print_outcome(session, pending, result)
-            observer.on_running()
         except failures.ServicesNotRunning as error:
             if not flags.is_enabled("watch"):
                 raise
@@ -143,7 +136,7 @@ def _announce(session: Session, project: str, flags: Flags) -> None:
 
 
 def _build_and_commit(
-    session: Session, project: Project, parsed: ParsedArguments, observer: UpObserver, holds: Holds
+    session: Session, project: Project, parsed: ParsedArguments, holds: Holds
 ) -> tuple[PendingDeployment, ApplyResult | None]:
     """The result is None for a dry run."""
     flags = parsed.flags
@@ -174,16 +167,12 @@ def _build_and_commit(
         files = prepared.pop() if prepared else prepare_files(session, project, selection)
         return render_project(session, deployed, images, options, files=files)
 
-    def should_apply(plan: Plan) -> bool:
-        observer.on_planned(plan)
-        return not is_dry_run
-
     return rollout.deploy(
         session,
         render,
         prompts=() if assume_yes else ALL_PROMPTS,
         primary_node=options.preferred_node,
-        should_apply=should_apply,
+        is_dry_run=is_dry_run,
     )
 
 

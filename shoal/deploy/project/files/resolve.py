@@ -17,7 +17,6 @@ from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
-from shoal.client import inputs
 from shoal.client.context import ClientContext
 from shoal.client.errors import ApiError, CliError
 from shoal.deploy.manifest import Manifest
@@ -367,7 +366,8 @@ class ProjectFiles:
     # -- reading ---------------------------------------------------------------------------------------------
     def _embed(self, bind: Bind, *, is_recreated: bool) -> None:
         try:
-            status, data = os.stat(bind.source.absolute), inputs.read_file(bind.source.absolute)
+            with open(bind.source.absolute, "rb") as file:
+                status, data = os.fstat(file.fileno()), file.read()
         except OSError as error:
             raise bind.make_error(f"cannot be read: {error.strerror}", "check its permissions") from error
         flags = OWNED * (status.st_uid == self._checkout.owner)
@@ -418,8 +418,6 @@ class ProjectFiles:
             is_same = other.source == source and self._cluster.get_mount(other).source == deployed.source
             if is_same and self._is_selected(other):
                 return image
-        if source.kind == "file":
-            inputs.track(inputs.TREE, source.absolute)
         places = self._layout.mounts.items()
         # Compose creates missing sources, which may be mount points in this directory.
         missing = {
@@ -449,8 +447,6 @@ class ProjectFiles:
         if store.name in self.volumes or not (exists or self._cluster.can_upload):
             return
         self.volumes[store.name] = source
-        if exists:
-            inputs.mark_untracked()  # the result depends on the files in the volume
         mounts = {bind: os.fsencode(place.subpath) for bind, place in own.items()}
         selected = {bind: path for bind, path in mounts.items() if self._is_selected(bind)}
         is_live, is_run = self._has_data(store.name), self._selection.purpose == "run"

@@ -9,7 +9,6 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Literal, NamedTuple
 
-from shoal.client import inputs
 from shoal.client.builder.dockerignore import IgnoreMatcher
 from shoal.deploy.project.mount_sources import is_global
 from shoal.deploy.stack_source import find_used_variables
@@ -138,7 +137,6 @@ class Checkout:
 
     @cached_property
     def owner(self) -> int:
-        inputs.track(inputs.ENTRY, self.project.directory)
         with suppress(OSError):
             return os.stat(self.project.directory).st_uid
         return -1
@@ -169,7 +167,6 @@ class Checkout:
     def _examine(self, path: str, absolute: str, *, measure: bool = False) -> Source:
         if not self.root or not is_subpath(real := os.path.realpath(absolute), self.root):
             return Source(path, absolute, absolute, "unknown")
-        inputs.track(inputs.ENTRY if measure else inputs.KIND, absolute)
         try:
             status = os.stat(real)
         except OSError:
@@ -181,8 +178,6 @@ class Checkout:
             return Source(path, absolute, real, "file", is_empty=False, is_small=0 < status.st_size <= limit)
         if not stat.S_ISDIR(status.st_mode):
             return Source(path, absolute, real, "special")
-        if measure:
-            inputs.track(inputs.TREE, absolute)
         return Source(path, absolute, real, "directory", _is_empty(real), measure and _is_small(real))
 
 

@@ -8,9 +8,9 @@ import pytest
 from shoal.cli import main
 from shoal.client.waiting import Waiter
 from testkit.assertions import mentions
-from tests.unit.shoal.cli import test_up_cache
+from tests.unit.shoal.cli import test_repeated_up
 
-swarm = test_up_cache.swarm
+swarm = test_repeated_up.swarm
 STACK_DEPLOY = "stack deploy --detach=false -c compose.yaml"
 
 

@@ -16,7 +16,7 @@ from shoal.client.errors import ApiError
 from testkit.api_client import send_request
 from testkit.command_tree import iter_commands
 from tests.remedies.commands import commands_in, parse
-from tests.unit.shoal.cli.test_up_cache import swarm  # noqa: F401 - a fixture
+from tests.unit.shoal.cli.test_repeated_up import swarm  # noqa: F401 - a fixture
 
 COMPOSE = """
 services: {web: {image: web}, db: {image: db}, later: {image: later, profiles: [later]}}

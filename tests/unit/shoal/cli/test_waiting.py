@@ -14,7 +14,7 @@ from shoal.deploy.wait import wait_for_outcome
 from shoal_common.api.assignment import LogChunk
 from testkit.api_client import send_request
 from testkit.assertions import mentions
-from tests.unit.shoal.cli import test_redeploy, test_up_cache
+from tests.unit.shoal.cli import test_redeploy, test_repeated_up
 
 swarm, shoal = test_redeploy.swarm, test_redeploy.shoal
 CREATE = "service create --update-monitor 100ms --rollback-monitor 100ms --restart-delay 10ms --name"
@@ -188,7 +188,7 @@ def test_up_shows_the_logs_if_it_first_sees_the_rollback_of_the_stack(shoal, nam
         wait_for_outcome(session, options)
 
     monkeypatch.setattr(failures, "wait_for_services", wait_late)
-    monkeypatch.setattr(test_up_cache.Swarm, "logs", logs)
+    monkeypatch.setattr(test_repeated_up.Swarm, "logs", logs)
     assert "web-1  | output of a failed task" in shoal(f"up -d --rollback-on-failure -p {name}", code=2)
 
 
