@@ -52,7 +52,7 @@ _SHUTDOWN_POLL_INTERVAL = 0.1
 DISCONNECT_TIMEOUT = 10.0
 """Seconds without a leader before the node considers itself disconnected.
 
-This is longer than an election, and the managers have marked the node as down by then.
+This is longer than an election, and the managers have moved traffic away from the node by then.
 """
 _log = logging.getLogger(__name__)
 

@@ -174,7 +174,7 @@ def _reclaim_identity(snapshot: Snapshot, node: Node, token_role: Role) -> Issua
 
 
 def is_node_online(node: Node) -> bool:
-    return node.status.state is NodeState.READY and not node.status.restart_window
+    return node.is_responsive and not node.status.restart_window
 
 
 # -- expired certificates ------------------------------------------------------------------------------------

@@ -77,7 +77,7 @@ def _require_node(snapshot: Snapshot, node_id: Id) -> Node:
 
 
 def _check_quorum(snapshot: Snapshot, node: Node, managers: set[Id], prefix: str) -> None:
-    available = {other for other in managers if snapshot.nodes[other].status.state is NodeState.READY}
+    available = {other for other in managers if snapshot.nodes[other].is_responsive}
     if risk := rolling.find_quorum_risk(snapshot, node.id, managers, available):
         raise FailedPrecondition(f"{prefix}: {risk}", code="quorum_at_risk", node=node.called)
 

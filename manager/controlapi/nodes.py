@@ -77,7 +77,7 @@ def _check_demotion_quorum(snapshot: Snapshot, demoted: Node) -> tuple[Expect, .
     if not other_managers:
         raise FailedPrecondition("attempting to demote the last manager of the swarm", code="last_manager")
     # The demoted node leaves Raft whether or not it is up, so exclude it.
-    available = sum(node.status.state is not NodeState.DOWN for node in other_managers)
+    available = sum(node.status.state is not NodeState.DOWN and not node.is_silent for node in other_managers)
     if available < len(other_managers) // 2 + 1:
         raise FailedPrecondition(
             f"can't remove member {demoted.id} from the raft: this would result in a loss of quorum "

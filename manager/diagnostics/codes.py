@@ -48,6 +48,7 @@ PROBLEM_CODES: Mapping[str, str] = {
     "node-left": "node_left",
     "node-never-connected": "node_never_connected",
     "node-awaited": "node_not_reconnected",
+    "node-silent": "node_silent",
     "node-stopped": "node_stopped",
     "reboot-required": "reboot_required",
     "restart-required": "restart_required",

@@ -126,6 +126,8 @@ def _describe_node_failure(snapshot: Snapshot, task: Task) -> str:
             f"node: {name} is down; the task's current state is "
             f"unknown{_format_reconnect_note(snapshot, task)}"
         )
+    if node.is_silent:
+        return f"node: {name} is not responding; the task is kept unless the node is marked as down"
     if _is_engine_unavailable(node):
         effect = "tasks cannot be started or stopped"
         return f"engine: the container engine on {name} is not responding; {effect}"
@@ -232,6 +234,8 @@ def _describe_unassigned(snapshot: Snapshot, task: Task) -> str:
     service = snapshot.services.get(task.service_id)
     if service is not None and service.pending_reason:
         return service.pending_reason
+    if task.state is TaskState.PENDING and any(node.is_silent for node in snapshot.nodes.values()):
+        return f"pending: {task.status.message}"  # it names the node that the task is waiting for
     controller = "allocator" if task.state is TaskState.NEW else "scheduler"
     return f"{task.state.api_name}: waiting for the {controller}"
 

@@ -197,4 +197,6 @@ def _assignment_fields(service: Service | None) -> object:
 
 def _backend_fields(node: Node | None) -> object:
     """Return the facts about a node that its tasks' backend entries depend on, for comparison."""
-    return node is None or node.status.state is NodeState.DOWN, is_node_lost(node)
+    if node is None:
+        return None
+    return node.status.state is NodeState.DOWN, is_node_lost(node), node.is_silent, node.has_left

@@ -4,6 +4,9 @@ A node expires after one heartbeat timeout without a message. A new leader allow
 must first detect the loss of the old leader. A node that announces a restart gets the announced time, even
 across a leader change.
 
+An expired node is silent. It is down once it has also been away for the cluster's `--node-down-after`. That
+time runs in parallel with every grace period, and counts only while this leader is able to listen.
+
 Expiry is also deferred in three cases:
 
 - Reconnect storm: many nodes are connecting or most are overdue, as after a leader change or network failure.
@@ -35,9 +38,7 @@ NAT_TIMEOUT_FACTOR = 5.0
 GROUP_RECONNECT_FACTOR = 2
 """For this many timeouts after a node reconnects, nodes that went silent with it do not expire."""
 ISOLATION_GRACE = 12.0
-"""Extra seconds before expiry if all other nodes are silent. With the default heartbeat period the total is
-15 s, matching Docker's timeout.
-"""
+"""Extra seconds before expiry if all other nodes are silent."""
 
 
 class LivenessTracker:
@@ -47,6 +48,8 @@ class LivenessTracker:
         self._is_behind_nat = is_behind_nat
         self._deadlines: dict[Id, float] = {}
         self._last_seen: dict[Id, float] = {}
+        self._away_since: dict[Id, float] = {}
+        """Like `_last_seen`, but also set by a node's first check, and advanced by the leader's stalls."""
         self._recent_connects: deque[float] = deque(maxlen=RECONNECT_STORM_THRESHOLD)
         self._last_reconnect_by_period: dict[int, float] = {}
         """Time of the latest reconnect, keyed by the heartbeat period in which that node went silent."""
@@ -62,7 +65,7 @@ class LivenessTracker:
         Never shortens an announced absence, because a departing node's last messages may follow the
         announcement.
         """
-        self._last_seen[node_id] = at
+        self._last_seen[node_id] = self._away_since[node_id] = at
         self._deadlines[node_id] = max(self._deadlines.get(node_id, 0.0), at + self._timeout_for(node_id))
 
     def has_heartbeat(self, node_id: Id, *, since: float) -> bool:
@@ -72,7 +75,7 @@ class LivenessTracker:
         """Record a new session, which ends any announced absence."""
         if node_id in self._last_seen:
             self._last_reconnect_by_period[self._period_index(self._last_seen[node_id])] = at
-        self._last_seen[node_id] = at
+        self._last_seen[node_id] = self._away_since[node_id] = at
         self._deadlines[node_id] = at + self._timeout_for(node_id)
         self._recent_connects.append(at)
 
@@ -87,6 +90,13 @@ class LivenessTracker:
             for node_id, deadline in self._deadlines.items()
         }
 
+    def discount_stall(self, seconds: float, *, at: float) -> None:
+        """Don't count the time for which the leader was stalled as time that its nodes were away."""
+        self._away_since = {node_id: min(at, since + seconds) for node_id, since in self._away_since.items()}
+
+    def get_time_away(self, node_id: Id, *, at: float) -> float:
+        return at - self._away_since.get(node_id, at)
+
     def find_expired(self, node_ids: Collection[Id], *, at: float) -> list[Id]:
         """Return the nodes whose heartbeat has expired.
 
@@ -95,6 +105,7 @@ class LivenessTracker:
         """
         overdue = []
         for node_id in node_ids:
+            self._away_since.setdefault(node_id, at)
             deadline = self._deadlines.setdefault(
                 node_id, at + RECONNECT_GRACE_FACTOR * self._timeout_for(node_id)
             )

@@ -1,7 +1,8 @@
 """Builds a service's endpoint: its DNS names, VIPs, published ports and backends.
 
 A task is a backend from assignment until termination, but is marked ready only while it should receive
-traffic. In a Compose project, a started task that is not ready is a fallback backend.
+traffic. In a Compose project, a started task that is not ready is a fallback backend. So is any ready
+task whose node has stopped responding, until the task is replaced.
 """
 
 from collections.abc import Iterable
@@ -17,6 +18,7 @@ from manager.store.readiness_checks import get_check
 from manager.store.replicas import expand_for_task, format_replica_name, get_project_id
 from manager.store.roles import get_role
 from manager.store.snapshot import Snapshot
+from manager.store.unconfirmed_tasks import has_writable_mounts
 from manager.web.port_moves import get_backend_ports
 from shoal_common.api.ids import Id
 from shoal_common.api.network.endpoint import (
@@ -176,16 +178,15 @@ def task_to_backend(snapshot: Snapshot, task: Task, service_name: str) -> Backen
     is_started = task.state >= TaskState.STARTING
     is_available = is_started and _is_available(snapshot, task)
     is_lost = is_started and is_node_lost(snapshot.nodes.get(task.node_id))
+    is_unconfirmed = not is_available and _may_still_serve(snapshot, task)
     return Backend(
         task_id=task.id,
         node_id=task.node_id,
         slot=task.slot,
         affinity_index=task.affinity_index,
         ready=is_available and task.is_ready,
-        fallback=is_available
-        and not task.is_ready
-        and bool(project)
-        and not _has_readiness_check(snapshot, task),
+        fallback=is_unconfirmed or (is_available and _serves_while_unready(snapshot, task)),
+        unconfirmed=is_unconfirmed and task.is_ready,
         role=get_role(snapshot, task),
         names=names,
         reverse_name=names[0] if project and names else "",
@@ -196,6 +197,7 @@ def task_to_backend(snapshot: Snapshot, task: Task, service_name: str) -> Backen
         target_ports={} if service is None else get_backend_ports(snapshot, service, task),
         node_lost=is_lost,
         abandoned=is_lost and task.desired_state >= TaskState.SHUTDOWN,
+        stateless=is_lost and not template.stateful and not has_writable_mounts(template),
     )
 
 
@@ -220,6 +222,29 @@ def _container_names(snapshot: Snapshot, task: Task, template: Template, project
     return tuple(dict.fromkeys(name.lower() for name in names if name))
 
 
+def _serves_while_unready(snapshot: Snapshot, task: Task) -> bool:
+    """Return True for a project's started task that is not ready, to which Compose would send traffic."""
+    return (
+        not task.is_ready
+        and task.state >= TaskState.STARTING
+        and bool(get_project_id(snapshot, snapshot.template_of(task)))
+        and not _has_readiness_check(snapshot, task)
+    )
+
+
+def _may_still_serve(snapshot: Snapshot, task: Task) -> bool:
+    """Return True if the task was serving when its node stopped responding, and has not been replaced.
+
+    The node may have lost only its daemon. A primary is excluded, because it may have a successor.
+    """
+    node = snapshot.nodes.get(task.node_id)
+    if node is None or not task.is_desired or task.status.primary:
+        return False
+    if node.is_silent:
+        return task.is_ready or _serves_while_unready(snapshot, task)
+    return task.is_ready and is_node_lost(node) and not node.has_left and not task.status.fence_timeout
+
+
 def _has_readiness_check(snapshot: Snapshot, task: Task) -> bool:
     """Return True if the task has a readiness check, which is an explicit request to withhold traffic."""
     service = snapshot.services.get(task.service_id)
@@ -227,10 +252,9 @@ def _has_readiness_check(snapshot: Snapshot, task: Task) -> bool:
 
 
 def _is_available(snapshot: Snapshot, task: Task) -> bool:
-    """Return True if the task is not stopping and its node is not down."""
+    """Return True if the task is not stopping and its node is neither silent nor down."""
     node = snapshot.nodes.get(task.node_id)
-    # The last reported task status is stale if the node is down.
-    is_node_up = node is not None and node.status.state is not NodeState.DOWN
+    is_node_up = node is not None and node.status.state is not NodeState.DOWN and not node.is_silent
     return is_node_up and task.desired_state < TaskState.SHUTDOWN
 
 

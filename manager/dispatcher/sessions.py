@@ -172,7 +172,7 @@ class SessionRegistry:
 
     def _update_node_state(self, node_id: Id, node: Node | None) -> None:
         """Update the sets of ready nodes after a change to a node or its session."""
-        if node is not None and node.status.state is NodeState.READY:
+        if node is not None and node.is_responsive:
             self._ready.add(node_id)
             if node_id not in self._open:
                 self._ready_without_session.add(node_id)
@@ -248,4 +248,4 @@ class SessionRegistry:
 
 
 def _ready_nodes(snapshot: Snapshot) -> set[Id]:
-    return {node.id for node in snapshot.nodes.values() if node.status.state is NodeState.READY}
+    return {node.id for node in snapshot.nodes.values() if node.is_responsive}

@@ -26,7 +26,6 @@ from shoal_common.api.ids import Id
 from shoal_common.api.objects import Cluster
 from shoal_common.api.operations.recoveries import Outage, Recovery
 from shoal_common.api.specs import SECOND
-from shoal_common.api.states import NodeState
 
 MIN_OUTAGE_DURATION = 3_000_000_000
 """Nanoseconds. A shorter leaderless period is treated as a normal election."""
@@ -102,7 +101,7 @@ def _has_lost_quorum(snapshot: Snapshot, claim: SplitBrainClaim) -> bool:
 
 def _has_rejoined(snapshot: Snapshot, node_id: Id) -> bool:
     node = snapshot.nodes.get(node_id)
-    return node is not None and node.status.state is NodeState.READY and not node.status.restart_window
+    return node is not None and node.is_responsive and not node.status.restart_window
 
 
 def _recovery_precedence(recovery: Recovery) -> tuple[bool, int, str]:

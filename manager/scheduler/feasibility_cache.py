@@ -36,6 +36,8 @@ class FeasibilityCache:
         self._schedulable = FeasibleNodes(
             self._schedulable_ids, Counter({Filter.READY: len(nodes) - len(self._schedulable_ids)})
         )
+        self.silent = frozenset(node.id for node in nodes.values() if node.is_silent)
+        """These nodes remain feasible, but a task that needs one of them waits."""
         self._cache: dict[NodeRequirements, FeasibleNodes] = {}
 
     @classmethod

@@ -304,20 +304,19 @@ class _SchedulingPass:
         A rollback prefers the node that has run the restored image, because visitors may be waiting.
         """
         planned = affinity.planned_node or self._host_affinities.resolve(task)
+        silent = self._node_set.feasibility_cache.silent
         if not planned and (node_id := _find_restored_image(self._snapshot, task)) not in affinity.avoided:
-            planned = node_id
+            planned = "" if node_id in silent else node_id
         if planned and self._check_node(planned, task, requirements.exclude_nodes(affinity.fenced)) is None:
             self._assign(
                 task, affinity, planned, self._node_set.add_task(task.service_id, planned, requirements)
             )
             return
-        selection = picker.assign_next(affinity.fenced | affinity.avoided)
-        if selection is None and affinity.avoided:
-            selection = picker.assign_next(affinity.fenced)
-        if selection is not None:
-            node_id, named_resources = selection
-            self._assign(task, affinity, node_id, named_resources)
-            return
+        # A replica waits for a silent node rather than share one, because its volume would keep it there.
+        for excluded in (affinity.fenced | affinity.avoided, affinity.fenced):
+            if selection := picker.assign_next(excluded | silent) or picker.assign_next(excluded):
+                self._assign(task, affinity, *selection)
+                return
         # No node has spare capacity. Fall back to the capacity that the task's predecessor will release.
         if not self._try_predecessor_node(task, requirements, affinity):
             self._mark_unschedulable(task, picker.get_error(affinity.fenced))
@@ -367,6 +366,8 @@ class _SchedulingPass:
         self, task: Task, affinity: VolumeAffinity, node_id: Id, named_resources: tuple[NamedResource, ...]
     ) -> None:
         """Assign the task to a node, which also becomes the primary node of its new volumes."""
+        if self._wait_if_silent(task, node_id):
+            return
         self.volume_affinities.record_assignment(task, affinity, node_id)
         self.changes.append(
             TaskChange(id=task.id, node_id=node_id, status=ASSIGNED, resources=named_resources or UNSET)
@@ -446,6 +447,8 @@ class _SchedulingPass:
         if failed_filter is not None:
             self._mark_unschedulable(task, format_scheduling_error({failed_filter: 1}))
             return
+        if self._wait_if_silent(task, task.node_id):
+            return
         named_resources = self._node_set.add_task(task.service_id, task.node_id, requirements)
         self.changes.append(TaskChange(id=task.id, status=CONFIRMED, resources=named_resources or UNSET))
 
@@ -467,6 +470,20 @@ class _SchedulingPass:
                     requirements, build_requirements(self._snapshot.template_of(predecessor))
                 )
         return self._node_set.get_capacity(node_id).check_fit(requirements, replica_count)
+
+    def _wait_if_silent(self, task: Task, node_id: Id) -> bool:
+        """Leave the task pending until its node is back or down. Return False if the node is not silent.
+
+        The task gets no error, because drains and rollouts give up on a task that has no suitable node.
+        """
+        if node_id not in self._node_set.feasibility_cache.silent:
+            return False
+        self.unschedulable.append(task.id)
+        message = f"waiting for node {self._snapshot.nodes[node_id].called}, which is not responding"
+        if task.status.message != message:
+            status = replace(task.status, timestamp=0, message=message, err="")
+            self.changes.append(TaskChange(id=task.id, status=status))
+        return True
 
     def _mark_unschedulable(self, task: Task, reason: str) -> None:
         """Leave the task PENDING and record the user-visible reason, unless the reason is unchanged."""

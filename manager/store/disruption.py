@@ -309,7 +309,7 @@ def is_forced_drain(snapshot: Snapshot, node_id: Id) -> bool:
 
 def _describe_doubt(snapshot: Snapshot, node: Node) -> str:
     """Return why the statuses of the node's tasks may be stale, or are about to be, or an empty string."""
-    if node.status.state is not NodeState.READY or node.status.restart_window:
+    if not node.is_responsive or node.status.restart_window:
         return f"node {node.called} is disconnected"
     if node.description.engine_unavailable:
         return f"the engine on node {node.called} is not responding"

@@ -1,8 +1,8 @@
 """Queries for the roles of a service's tasks: which is the primary, and whether several claim to be. Pure.
 
 A task that passes the primary check claims the role. Its claim counts while it is running on a node that is
-not down, unless the leader has marked the claim as stale (`manager.dispatcher.primary_claims`). A stopping
-task keeps its role, because it may still accept writes.
+neither silent nor down, unless the leader has marked it as stale (`manager.dispatcher.primary_claims`). A
+stopping task keeps its role, because it may still accept writes.
 """
 
 from manager.store.snapshot import Snapshot
@@ -21,7 +21,7 @@ def get_role(snapshot: Snapshot, task: Task) -> str:
     service, node = snapshot.services.get(task.service_id), snapshot.nodes.get(task.node_id)
     if service is None or service.extensions.primary is None:
         return ""
-    if node is None or node.status.state is NodeState.DOWN:
+    if node is None or node.status.state is NodeState.DOWN or node.is_silent:
         return ""
     return role
 

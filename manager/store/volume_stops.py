@@ -17,7 +17,6 @@ from shoal_common.api.changes import Change, Put
 from shoal_common.api.features import BACKUP_MAINTENANCE
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Task, Volume
-from shoal_common.api.states import NodeState
 from shoal_common.api.storage.volumes import MovePhase, RestorePhase
 
 
@@ -103,7 +102,7 @@ def _can_continue(snapshot: Snapshot, volume: Volume) -> bool:
 
 def _is_ready(snapshot: Snapshot, node_id: Id) -> bool:
     node = snapshot.nodes.get(node_id)
-    return node is not None and node.status.state is NodeState.READY
+    return node is not None and node.is_responsive
 
 
 def plan_stop_tasks(snapshot: Snapshot, volumes: Iterable[Volume]) -> Sequence[Change]:

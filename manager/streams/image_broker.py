@@ -144,7 +144,7 @@ class ImageBroker:
         while True:
             # Read the revision first, so as not to miss a source that frees up during the attempts.
             revision, reason = self._changes.revision, ""
-            for node_id in self._rank_sources(request, receiver_id):
+            for node_id in self._rank_sources(request, receiver_id, allow_silent=has_searched):
                 if self._is_busy(node_id):
                     reason = (
                         reason
@@ -180,10 +180,12 @@ class ImageBroker:
             return True
         return self._busy_until.get(node_id, 0.0) > self._clock.monotonic()
 
-    def _rank_sources(self, request: ImageRequest, receiver_id: Id) -> list[Id]:
-        """Return the candidate source nodes, best first."""
+    def _rank_sources(
+        self, request: ImageRequest, receiver_id: Id, *, allow_silent: bool = False
+    ) -> list[Id]:
+        """Return the candidate source nodes, best first. Silent nodes are a last resort."""
         known_sources, snapshot = self._known_sources.get(request.reference, ()), self._store.snapshot
-        return rank_image_sources(
+        ranked = rank_image_sources(
             snapshot,
             request.reference,
             task_id=request.task_id,
@@ -192,6 +194,8 @@ class ImageBroker:
             known_sources=known_sources,
             local_node_id=self._local_node_id,
         )
+        responsive = [node_id for node_id in ranked if not snapshot.nodes[node_id].is_silent]
+        return ranked if allow_silent and not responsive else responsive
 
     async def _discover_sources(self, request: ImageRequest, receiver_id: Id) -> None:
         """Query the nodes for the image. Concurrent receivers of the same image share one search."""
@@ -263,8 +267,13 @@ class ImageBroker:
         if node_ids is not None:
             nodes = [node_id for node_id in nodes if node_id in node_ids]
         images: list[ImageLocation] = []
-        for start in range(0, len(nodes), MAX_CONCURRENT_QUERIES):
-            batch = nodes[start : start + MAX_CONCURRENT_QUERIES]
+        silent = {node_id for node_id in nodes if self._store.snapshot.nodes[node_id].is_silent}
+        batches = (
+            group[start : start + MAX_CONCURRENT_QUERIES]
+            for group in ([node_id for node_id in nodes if node_id not in silent], sorted(silent))
+            for start in range(0, len(group), MAX_CONCURRENT_QUERIES)
+        )
+        for batch in batches:
             responses = await asyncio.gather(*(self._query_node(reference, node_id) for node_id in batch))
             images += [image for image in responses if image is not None]
             if min_results and len(images) >= min_results:

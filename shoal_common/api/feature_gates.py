@@ -93,6 +93,7 @@ from shoal_common.api.ingress.web import CONSOLE_LABEL, TRUSTED_PROXIES_LABEL, W
 from shoal_common.api.network.address_pools import ADDRESS_POOL_LABEL
 from shoal_common.api.network.endpoint import is_encrypted
 from shoal_common.api.network.wireguard import WIREGUARD_LABEL, WIREGUARD_MTU_LABEL
+from shoal_common.api.node_timeouts import NODE_DOWN_AFTER_LABEL
 from shoal_common.api.objects import (
     Certificate,
     Cluster,
@@ -143,6 +144,7 @@ LABEL_FEATURES: Mapping[str, Feature] = {
     PROTECT_REVISIONS_LABEL: features.PROTECTED_REVISIONS,
     IMAGE_GC_LABEL: features.IMAGE_GC,
     WEB_DEFAULTS_LABEL: features.WEB_DEFAULTS,
+    NODE_DOWN_AFTER_LABEL: features.SILENT_NODES,
     KEEP_LOGS: features.RETAINED_LOGS,
     OIDC_PROVIDER_LABEL: features.OIDC_LOGIN,
 }
@@ -331,8 +333,8 @@ def _feature_for_change(change: Change) -> Feature | None:  # noqa: PLR0912
             return _feature_for_service(service)
         case Put(object=Task() as task):
             return _feature_for_task(task)
-        case Put(object=Node(status=status)) if status.restart_window or status.outage is not None:
-            return features.ANNOUNCED_DOWNTIME if status.outage is None else features.FENCING
+        case Put(object=Node() as node):
+            return _feature_for_node(node)
         case Put(object=Cluster() as cluster):
             return _feature_for_cluster(cluster)
         case Put(object=Certificate()) | Remove(kind=Kind.CERTIFICATE):
@@ -365,7 +367,17 @@ def _feature_for_certificate(change: Change) -> Feature:
             return features.CERTIFICATES
 
 
+def _feature_for_node(node: Node) -> Feature | None:
+    if node.is_silent:
+        return features.SILENT_NODES
+    if node.status.outage is not None:
+        return features.FENCING
+    return features.ANNOUNCED_DOWNTIME if node.status.restart_window else None
+
+
 def _feature_for_task(task: Task) -> Feature | None:
+    if task.stands_in_for:
+        return features.SILENT_NODES
     if task.affinity_index:
         return features.AFFINITY_INDEXES
     if task.port_history:

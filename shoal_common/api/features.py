@@ -354,6 +354,10 @@ SYNC_ADMINISTRATORS = Feature(15, "recording who set up a Git sync")
 """GitOpsState.administrator. Implicit: below this level, it is not set."""
 REVISION_ORIGINS = Feature(15, "recording the commit and the local user of a revision")
 """DeploymentOptions.origin and Alert.origin. Implicit: below this level, they are not set."""
+SILENT_NODES = Feature(16, "keeping the tasks of a silent node")
+"""NodeStatus.silent_since, Task.stands_in_for and the `NODE_DOWN_AFTER_LABEL` label. Below this level, a node
+is down as soon as it has missed its heartbeats.
+"""
 KEPT_CHECKS = Feature(16, "keeping the readiness check of a running task")
 """Service.kept_checks. Implicit: below this level, a changed check applies to all tasks at once."""
 

@@ -97,6 +97,8 @@ class NodeStatus(Value, frozen=True, kw_only=True):
     """Duration of an announced restart in ns; 0 once the node is back. Each new leader restarts the timer."""
     outage: NodeOutage | None = None
     """Set while the node is down, if it is the primary node of a replicated volume."""
+    silent_since: int = 0
+    """Unix time in ns at which a ready node had missed its heartbeats; 0 once it is back or down."""
 
 
 class RaftMember(Value, frozen=True, kw_only=True):
@@ -130,6 +132,16 @@ class Node(Value, frozen=True, kw_only=True, tag="node", tag_field="t"):
     def called(self) -> str:
         """The user-assigned name, falling back to the hostname and then the ID."""
         return self.spec.name or self.description.hostname or self.id
+
+    @property
+    def is_silent(self) -> bool:
+        """True if the node has missed its heartbeats, but keeps its tasks. Its state is still READY."""
+        return bool(self.status.silent_since)
+
+    @property
+    def is_responsive(self) -> bool:
+        """True if the node is ready and not silent."""
+        return self.status.state is NodeState.READY and not self.status.silent_since
 
     @property
     def has_left(self) -> bool:
@@ -398,6 +410,8 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
     """Shoal extension: see `manager.orchestrator.port_history`."""
     affinity_index: int = 0
     """Distinguishes tasks that share a slot, such as a canary and its predecessor, for session affinity."""
+    stands_in_for: Id = ""
+    """The task on a silent node of which this is an extra copy. See `manager.orchestrator.extra_copies`."""
     unchanged_since: int = 0
     """`state_since` of a running task, if that is earlier than `updated_at`. Set by the store."""
 

@@ -95,10 +95,12 @@ def find_unreachable_nodes(
     return frozenset(node for node, replied_at in last_replies.items() if now - replied_at > PING_TIMEOUT)
 
 
-def get_backend_node_addresses(state: NodeNetworkState, node_id: Id) -> dict[Id, str]:
+def get_backend_node_addresses(
+    state: NodeNetworkState, node_id: Id, *, unconfirmed: bool = False
+) -> dict[Id, str]:
     """Return the routing mesh addresses of the peers that have ready backends.
 
-    This excludes down nodes, because the managers do not list their tasks as ready.
+    With `unconfirmed`, this includes the silent and down nodes whose tasks are a last resort.
     """
     peers, subnet = state.view.peers, state.view.ingress_subnet
     local_peer = peers.get(node_id)
@@ -106,7 +108,11 @@ def get_backend_node_addresses(state: NodeNetworkState, node_id: Id) -> dict[Id,
         return {}
     backend_nodes = set[Id]()
     for service in state.view.services.values():
-        backend_nodes.update(backend.node_id for backend in service.backends if backend.ready)
+        backend_nodes.update(
+            backend.node_id
+            for backend in service.backends
+            if backend.ready or (unconfirmed and backend.unconfirmed)
+        )
     others = [peers[key] for key in sorted(backend_nodes - {node_id}) if key in peers]
     return {
         peer.node_id: routing_mesh_address(subnet, peer.number) for peer in others if peer.in_routing_mesh
@@ -194,11 +200,15 @@ class PeerMonitor:
     async def _probe_loop(self) -> None:
         """Probe the nodes that have backends until canceled."""
         while True:
-            unreachable = await self._probe_all()
+            before = self._plane.state
+            unreachable = away = await self._probe_all()
             if unreachable:
-                # Drop nodes that were marked down during the pass.
-                unreachable &= get_backend_node_addresses(self._plane.state, self._node_id).keys()
-            await self._set_unreachable(unreachable)
+                # Report only the nodes that the managers could reach both before and after the pass.
+                state, node_id = self._plane.state, self._node_id
+                ready = get_backend_node_addresses(state, node_id).keys()
+                away &= get_backend_node_addresses(state, node_id, unconfirmed=True).keys() - ready
+                unreachable &= ready & get_backend_node_addresses(before, node_id).keys()
+            await self._set_unreachable(unreachable | away)
             if unreachable != self._reported:
                 self._reported = unreachable
                 self._report(unreachable)
@@ -211,7 +221,7 @@ class PeerMonitor:
         async def attempt(batch: Iterable[str]) -> None:
             silent.update(await self._probe(batch))
 
-        nodes = get_backend_node_addresses(self._plane.state, self._node_id)
+        nodes = get_backend_node_addresses(self._plane.state, self._node_id, unconfirmed=True)
         addresses = list(nodes.values())
         async with asyncio.TaskGroup() as group:
             for start in range(0, len(addresses), PROBES_PER_BATCH):

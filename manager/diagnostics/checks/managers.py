@@ -11,7 +11,7 @@ from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Node
 from shoal_common.api.reports import MANAGER_FAILURE_PREFIX
-from shoal_common.api.states import Kind, NodeState
+from shoal_common.api.states import Kind
 
 UNREACHABLE_MANAGERS_PREFIX = "this leader does not reach the managers at "
 """Prefix of the leader's report, followed by the managers' addresses."""
@@ -25,7 +25,7 @@ def list_unreachable_managers(snapshot: Snapshot, unreachable_ids: Collection[Id
 
 def _should_be_reachable(node: Node) -> bool:
     """Return True if the node is connected and has not reported that its manager is stopped."""
-    is_connected = node.status.state is NodeState.READY and not node.status.restart_window
+    is_connected = node.is_responsive and not node.status.restart_window
     return is_connected and not any(
         text.startswith(MANAGER_FAILURE_PREFIX) for text in node.description.problems
     )
@@ -39,7 +39,7 @@ def find_reported_unreachable(snapshot: Snapshot) -> set[Id]:
 def check_manager_reachability(snapshot: Snapshot) -> Iterator[Problem]:
     for leader in snapshot.nodes.values():
         # Ignore stale reports from a former leader that is down.
-        if leader.status.state is not NodeState.READY:
+        if not leader.is_responsive:
             continue
         for message in leader.description.problems:
             if message.startswith(UNREACHABLE_MANAGERS_PREFIX):

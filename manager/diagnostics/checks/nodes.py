@@ -17,6 +17,7 @@ from manager.diagnostics.checks.managers import UNREACHABLE_MANAGERS_PREFIX, fin
 from manager.diagnostics.problem import Problem, Remediation, RemediationAction, format_name_list
 from manager.store.indexes import slot_of
 from manager.store.maintenance import is_rebooting, is_upgrading
+from manager.store.silence import get_down_after
 from manager.store.snapshot import Snapshot
 from manager.store.unconfirmed_tasks import AWAITING_RECONNECT_MESSAGE
 from shoal_common.api.ingress.web import INGRESS_UNAVAILABLE_PREFIX
@@ -79,7 +80,7 @@ def check_nodes(snapshot: Snapshot) -> Iterator[Problem]:
         # Until a node reconnects after a recovery, its last report may describe a different cluster.
         if node.status.message == AWAITING_RECONNECT_MESSAGE:
             not_reconnected.append(node)
-        else:
+        elif not node.is_silent:
             connected.append(node)
 
     if outdated:
@@ -92,6 +93,7 @@ def check_nodes(snapshot: Snapshot) -> Iterator[Problem]:
         yield _never_connected_problem(snapshot, never_connected)
     if not_reconnected:
         yield _not_reconnected_problem(snapshot, not_reconnected)
+    yield from _check_silence(snapshot)
     if stopped := [
         node for node in connected if node.status.restart_window and not is_upgrading(snapshot, node.id)
     ]:
@@ -403,6 +405,28 @@ def _not_reconnected_problem(snapshot: Snapshot, nodes: Sequence[Node]) -> Probl
         ),
         remediation=_suggest_token_rejoin(snapshot, nodes) or _suggest_recover(snapshot, nodes),
         details={"nodes": _list_hostnames(nodes)},
+    )
+
+
+def _check_silence(snapshot: Snapshot) -> Iterator[Problem]:
+    """Yield a note for nodes that have missed their heartbeats. Most return before they are down."""
+    nodes = sorted((node for node in snapshot.nodes.values() if node.is_silent), key=attrgetter("called"))
+    if not nodes:
+        return
+    seconds = ceil(get_down_after(snapshot))
+    yield Problem(
+        type_key="node-silent",
+        kind=Kind.NODE,
+        ids=_list_ids(nodes),
+        title=f"No recent heartbeat from {_format_names(nodes)}",
+        reason=f"traffic prefers other nodes, and tasks will be rescheduled after {seconds} s of silence",
+        remediation=Remediation(
+            code="run_doctor",
+            text="If this recurs, run diagnostics on each affected node",
+            command="shoal doctor",
+        ),
+        is_note=True,
+        details={"nodes": _list_hostnames(nodes), "down_after_seconds": seconds},
     )
 
 

@@ -86,7 +86,7 @@ def find_failover_blocker(snapshot: Snapshot, volume: Volume, evidence: NodeOuta
         replica = member.replica
         if target is None or replica is None or not replica.at or replica.node_id != target.id:
             return FailoverBlocker(BlockerCause.NO_REPLICA, member)
-        if target.status.state is not NodeState.READY:
+        if not target.is_responsive:
             return FailoverBlocker(BlockerCause.REPLICA_NODE_DOWN, member)
         if member.restore is not None:
             return FailoverBlocker(BlockerCause.RESTORING, member)
@@ -115,14 +115,18 @@ def get_failover_group(snapshot: Snapshot, volume: Volume) -> Sequence[Volume]:
 def track_outages(
     snapshot: Snapshot, previous: Mapping[Id, OutageObservation], now: float
 ) -> Mapping[Id, OutageObservation]:
-    """Return an observation for each down node that has a failover-enabled volume. `now` is monotonic."""
+    """Return an observation for each silent or down node that has a failover-enabled volume.
+
+    An outage begins with the silence, because that is when the node's leases stop. `now` is monotonic.
+    """
     lost = {}
     for volume in snapshot.volumes.values():
         node = snapshot.nodes.get(volume.primary_node)
-        if node is None or node.status.state is not NodeState.DOWN:
+        if node is None or (node.status.state is not NodeState.DOWN and not node.is_silent):
             continue
         if volume.replica is not None and volume.replica.failover_after:
             at = node.updated_at if node.status.outage is None else node.status.outage.at
+            at = node.status.silent_since or at
             observation = previous.get(node.id)
             lost[node.id] = (
                 observation
@@ -139,6 +143,8 @@ def plan_failover(
 
     `outage_duration` is how long this leader has observed the outage, in nanoseconds.
     """
+    if node.is_silent:
+        return ()
     evidence = get_outage_evidence(snapshot, node)
     for volume in snapshot.volumes.values():
         if (

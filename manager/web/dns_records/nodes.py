@@ -74,7 +74,7 @@ def map_ingress_addresses(snapshot: Snapshot) -> dict[Id, tuple[str, ...]]:
 
 def find_working_nodes(snapshot: Snapshot) -> set[Id]:
     failed = {node.id for nodes in group_failed_ingress_nodes(snapshot).values() for node in nodes}
-    return {node.id for node in list_ingress_nodes(snapshot)} - failed
+    return {node.id for node in list_ingress_nodes(snapshot) if not node.is_silent} - failed
 
 
 def _get_rebooting_node(snapshot: Snapshot) -> Id:

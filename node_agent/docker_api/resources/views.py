@@ -357,7 +357,9 @@ def _node_status_to_json(node: Node) -> Json:
     """Return a node's state, with a message describing any problem."""
     status, message = node.status, node.status.message
     state = status.state.value
-    if status.restart_window and status.state is NodeState.READY:
+    if node.is_silent:
+        state, message = "disconnected", message or "no recent heartbeat; its tasks are kept for now"
+    elif status.restart_window and status.state is NodeState.READY:
         state = "disconnected"
         message = message or f"daemon is restarting (grace period: {status.restart_window // SECOND} s)"
     result: Json = {"State": state, "Addr": status.addr}
@@ -367,7 +369,7 @@ def _node_status_to_json(node: Node) -> Json:
 
 
 def _manager_status_to_json(node: Node, view: ManagerView) -> Json:
-    is_reachable = view.reachable and node.status.state is not NodeState.DOWN
+    is_reachable = view.reachable and not node.is_silent and node.status.state is not NodeState.DOWN
     result: Json = {"Leader": True} if view.leader else {}
     result["Reachability"] = "reachable" if is_reachable else "unreachable"
     result["Addr"] = view.addr

@@ -66,6 +66,7 @@ STRING_LABELS = {
         "dns-failover",
         "dns-provider",
         "keep-logs",
+        "node-down-after",
         "web-address",
         "backup-keys",
         "backup-repository",
@@ -298,6 +299,12 @@ SETTINGS = (
         "Retention period and per-node size limit for logs of removed tasks (e.g. 14d,5GB)",
     ),
     Flag("max-snapshots", UINT, "Number of old Raft snapshots to retain"),
+    Flag(
+        "node-down-after",
+        TEXT_DURATION,
+        "Time without a heartbeat before a node's tasks are replaced (s|m|h)",
+        default="20s",
+    ),
     Flag(
         "notify",
         RECEIVER,

@@ -60,6 +60,7 @@ SETTING_LEVELS = {
     "web-defaults": 14,
     "default-addr-pool": 14,
     "keep-logs": 10,
+    "node-down-after": 16,
     "backup-repository": 7,
     "backup-keys": 7,
     "backup-ssh-key": 7,

@@ -161,7 +161,7 @@ class Backend(Value, frozen=True, kw_only=True):
     started: bool = False
     """Set only with `names`. A started task takes precedence over a prepared task with the same names."""
     fallback: bool = False
-    """Not ready, but receives traffic while the service has no ready task. Compose projects only."""
+    """Not ready, but receives traffic while the service has no ready task."""
     role: str = ""
     """See `shoal_common.api.services.roles`. Several backends can claim to be the primary."""
     affinity_index: int = 0
@@ -170,11 +170,15 @@ class Backend(Value, frozen=True, kw_only=True):
     """The container ports of an outdated task that differ from the service's, keyed by `format_port_key`.
     Only the task's own node needs them. An older one uses the service's ports.
     """
-    # Older nodes ignore the next two fields, and reset no connections.
+    # Older nodes ignore the next four fields, and reset no connections.
     node_lost: bool = False
     """True if the task has started and its node was lost, so it may be unable to close its connections."""
     abandoned: bool = False
     """Set only with `node_lost`. The task was replaced or given up, and stops if its node comes back."""
+    stateless: bool = False
+    """Set only with `node_lost`. Any other task of the service can serve this task's clients."""
+    unconfirmed: bool = False
+    """Set only with `fallback`. The task was ready when its node stopped responding to the managers."""
 
 
 class ServiceNetwork(Value, frozen=True, kw_only=True):

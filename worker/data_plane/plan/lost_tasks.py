@@ -3,11 +3,12 @@
 A dead node closes nothing, so its clients would wait for a reply until TCP gives up, or forever. Each node
 therefore tracks the remote tasks whose node it has seen down, and resets their connections exactly once:
 
-- After a grace period, if the managers have replaced the task or given it up.
+- After a grace period, if the managers have replaced the task or given it up, or if it is stateless and
+  its service has a ready task.
 - At once if the task is no longer listed, because another task may get its address. This includes a task
   that is found to have ended when its node comes back.
 
-A task that is neither keeps its connections, however long its node is down.
+Any other task keeps its connections, however long its node is down.
 """
 
 from collections.abc import Collection, Mapping
@@ -66,10 +67,14 @@ def track_lost_tasks(
                     tasks[backend.task_id] = _spare_successors(task, neighbors, listed, is_resync=is_resync)
         if new is None:
             continue
-        for backend in new.backends if is_resync else change.backends:
+        # A change to one task can give the clients of a lost one somewhere else to go.
+        watched = (backend for backend in map(new.find_backend, tasks) if backend and backend.stateless)
+        backends = new.backends if is_resync else (*change.backends, *watched)
+        has_ready_task = any(backend.ready for backend in new.backends)
+        for backend in backends:
             if (backend.node_lost or backend.task_id in tasks) and backend.node_id != node_id:
                 known = tasks.get(backend.task_id)
-                stage = _get_stage(backend, known)
+                stage = _get_stage(backend, known, has_ready_task=has_ready_task)
                 peers_view = view if backend.node_id in view.peers else before
                 tasks[backend.task_id] = _build_lost_task(backend, new, peers_view, known, stage)
     return tasks
@@ -83,9 +88,9 @@ def _group_by_node(view: EndpointView) -> dict[Id, list[Backend]]:
     return by_node
 
 
-def _get_stage(backend: Backend, known: LostTask | None) -> LostStage:
+def _get_stage(backend: Backend, known: LostTask | None, *, has_ready_task: bool) -> LostStage:
     """Return the stage of a listed task. If its node is back, a replaced task drains as usual."""
-    if not backend.abandoned:
+    if not backend.abandoned and not (backend.stateless and has_ready_task):
         return LostStage.WATCHED
     return LostStage.ABANDONED if known is None or known.stage is LostStage.WATCHED else known.stage
 

@@ -214,7 +214,13 @@ def rank_backend(
         or (local is not None and local.deregistered)
     ):
         return None, None, None
-    rank = 4 * (not backend.ready) + 2 * (backend.node_id in nodes.unreachable)
+    is_unreachable = backend.node_id in nodes.unreachable
+    if is_unreachable and backend.node_lost:
+        return None, None, None  # the managers agree that the node is gone, so refuse clients at once
+    # A node that catches up after a pause must not turn away the connections that others forward to it.
+    is_ready = backend.ready or (backend.unconfirmed and local is not None)
+    # Among fallbacks, a task that was ready until its node fell silent beats one that is known not to be.
+    rank = 2 * is_unreachable if is_ready else 4 + 4 * is_unreachable + 2 * (not backend.unconfirmed)
     peer = nodes.peers.get(backend.node_id)
     is_firewalled = peer is not None and peer.firewalled
     return rank, rank + is_firewalled, rank if backend.ready and backend.role == REPLICA else None

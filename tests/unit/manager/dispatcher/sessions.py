@@ -114,7 +114,9 @@ class Swarm:
             await self.clock.advance(0.5)
 
     def node_state(self, node_id: str) -> NodeState:
-        return self.store.snapshot.nodes[node_id].status.state
+        """Return DISCONNECTED for a silent node, as the API does."""
+        node = self.store.snapshot.nodes[node_id]
+        return NodeState.DISCONNECTED if node.is_silent else node.status.state
 
 
 HELLO = Hello(description=NodeDescription(hostname="host"), addr="10.0.0.9")

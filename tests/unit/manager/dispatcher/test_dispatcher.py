@@ -244,7 +244,7 @@ async def test_a_node_that_was_taken_for_lost_hears_everything(swarm: Swarm) -> 
         assert isinstance(told, Assignments)
         assert isinstance(endpoints, Endpoints)
         first.say(None)
-        await swarm.pass_time(5, other)
+        await swarm.pass_time(22, other)
         assert swarm.node_state("n1") is NodeState.DOWN
         second.say(replace(HELLO, assignment_version=told.version, endpoint_version=endpoints.update.version))
         await swarm.clock.advance(0.1)

@@ -26,12 +26,12 @@ from tests.unit.manager.dispatcher.sessions import HELLO, Line, Swarm, task
 from tests.unit.manager.rejecting_proposer import NarrowProposer
 
 
-async def test_a_silent_node_is_down_after_three_missed_beats(swarm: Swarm) -> None:
+async def test_a_node_is_silent_after_three_missed_beats(swarm: Swarm) -> None:
     async with swarm.dispatching("n1", "n2") as [_, other]:
         await swarm.pass_time(2.5, other)
         assert swarm.node_state("n1") is NodeState.READY
         await swarm.pass_time(1.0, other)
-        assert (swarm.node_state("n1"), swarm.node_state("n2")) == (NodeState.DOWN, NodeState.READY)
+        assert (swarm.node_state("n1"), swarm.node_state("n2")) == (NodeState.DISCONNECTED, NodeState.READY)
 
 
 async def test_nodes_that_follow_another_swarm_of_this_id_are_waited_for(swarm: Swarm) -> None:
@@ -56,7 +56,7 @@ async def test_nodes_that_are_missed_together_need_not_fit_into_one_entry(swarm:
     swarm.proposer = NarrowProposer(swarm.memory, 4)
     async with swarm.dispatching("n1") as [line]:
         await swarm.pass_time(6, line)
-        assert {swarm.node_state(name) for name in names} == {NodeState.DOWN}
+        assert {swarm.node_state(name) for name in names} == {NodeState.DISCONNECTED}
         assert swarm.node_state("n1") is NodeState.READY
 
 
@@ -74,7 +74,7 @@ async def test_heartbeats_are_not_written(swarm: Swarm) -> None:
         assert swarm.store.snapshot.version == version
 
 
-async def test_a_node_that_was_silent_on_an_open_session_comes_back_by_a_new_one(swarm: Swarm) -> None:
+async def test_a_node_that_was_down_on_an_open_session_comes_back_by_a_new_one(swarm: Swarm) -> None:
     """A machine that stood still has missed nothing: its connection is as it was, but its tasks have been
     given to others.
     """
@@ -83,7 +83,7 @@ async def test_a_node_that_was_silent_on_an_open_session_comes_back_by_a_new_one
     async with background(dispatcher.run, line.run, again.run, other.run):
         for one in (line, other):
             one.say(HELLO)
-        await swarm.pass_time(4, other)
+        await swarm.pass_time(22, other)
         assert swarm.node_state("n1") is NodeState.DOWN
         line.say(NodeHeartbeat())
         await swarm.pass_time(1, other)
@@ -102,7 +102,7 @@ async def test_a_new_leader_counts_every_node_as_present_until_it_had_time_to_co
         await swarm.pass_time(4.0, line)
         assert swarm.node_state("n2") is NodeState.READY
         await swarm.pass_time(1.0, line)
-        assert (swarm.node_state("n1"), swarm.node_state("n2")) == (NodeState.READY, NodeState.DOWN)
+        assert (swarm.node_state("n1"), swarm.node_state("n2")) == (NodeState.READY, NodeState.DISCONNECTED)
 
 
 async def test_an_announced_restart_costs_nothing(swarm: Swarm) -> None:
@@ -118,7 +118,7 @@ async def test_an_announced_restart_costs_nothing(swarm: Swarm) -> None:
         await swarm.pass_time(2, other)
         assert swarm.node_state("n1") is NodeState.READY
         await swarm.pass_time(2, other)
-        assert swarm.node_state("n1") is NodeState.DOWN
+        assert swarm.node_state("n1") is NodeState.DISCONNECTED
 
 
 async def test_an_announced_restart_is_known_to_the_next_leader_when_the_session_has_ended(
@@ -154,7 +154,7 @@ async def test_an_announced_restart_is_over_for_the_next_leader_too_once_the_nod
         await swarm.pass_time(1, back)
     async with swarm.dispatching("n2") as [other]:
         await swarm.pass_time(5, other)
-        assert swarm.node_state("n1") is NodeState.DOWN
+        assert swarm.node_state("n1") is NodeState.DISCONNECTED
 
 
 async def set_upgrading(swarm: Swarm, node_id: str) -> None:
@@ -176,7 +176,7 @@ async def test_a_new_daemon_that_connects_and_crashes_keeps_its_tasks_until_the_
         await swarm.pass_time(7, other)
         assert swarm.node_state("n1") is NodeState.READY
         await swarm.pass_time(3, other)
-        assert swarm.node_state("n1") is NodeState.DOWN
+        assert swarm.node_state("n1") is NodeState.DISCONNECTED
 
 
 async def test_failure_detection_returns_to_normal_after_a_nodes_upgrade(swarm):
@@ -185,7 +185,7 @@ async def test_failure_detection_returns_to_normal_after_a_nodes_upgrade(swarm):
         await swarm.pass_time(1, line, other)
         await set_upgrading(swarm, "")
         await swarm.pass_time(4, other)
-        assert swarm.node_state("n1") is NodeState.DOWN
+        assert swarm.node_state("n1") is NodeState.DISCONNECTED
 
 
 async def test_nobody_is_waited_for_longer_than_a_restart_can_take(swarm: Swarm) -> None:
@@ -270,4 +270,4 @@ async def test_a_leader_that_hears_nobody_at_all_takes_that_for_its_own_networks
         await swarm.clock.advance(3 + ISOLATION_GRACE - 1.5)
         assert {swarm.node_state("n1"), swarm.node_state("n2")} == {NodeState.READY}
         await swarm.clock.advance(3)
-        assert {swarm.node_state("n1"), swarm.node_state("n2")} == {NodeState.DOWN}
+        assert {swarm.node_state("n1"), swarm.node_state("n2")} == {NodeState.DISCONNECTED}

@@ -1,0 +1,26 @@
+"""Queries about silent nodes, which have missed their heartbeats but are not down yet. Pure.
+
+Silence justifies only reversible steps, such as moving traffic. The node's tasks are probably still running,
+so they are not replaced, but their reported status proves nothing.
+"""
+
+from contextlib import suppress
+
+from manager.store.snapshot import Snapshot
+from shoal_common.api.features import SILENT_NODES
+from shoal_common.api.node_timeouts import DEFAULT_DOWN_AFTER, parse_down_after
+from shoal_common.api.objects import Task
+
+
+def is_on_silent_node(snapshot: Snapshot, task: Task) -> bool:
+    node = snapshot.nodes.get(task.node_id)
+    return node is not None and node.is_silent
+
+
+def get_down_after(snapshot: Snapshot) -> float:
+    """Return the minimum number of seconds without a heartbeat before a node is down."""
+    if snapshot.feature_level < SILENT_NODES.level:
+        return 0.0  # silence can't be stored, so only marking the node as down moves its traffic
+    with suppress(ValueError):  # older versions did not validate the label
+        return parse_down_after(snapshot.settings)
+    return DEFAULT_DOWN_AFTER
