@@ -162,9 +162,14 @@ async def _serve(
         socket=config.socket_path if config.socket_rewrite else "",
         feature_level=config.feature_level,
     )
-    build, cleanup = partial(SwarmNode, dependencies), partial(clean_up_after_leave, dependencies)
+    get_role = startup.manager_loader.get_role
     lifecycle = NodeLifecycle(
-        state, build=memory.collect_before_rebuilding(build), clean_up=cleanup, clock=clock, rng=rng
+        state,
+        build=memory.collect_before_rebuilding(partial(SwarmNode, dependencies, get_role=get_role)),
+        clean_up=partial(clean_up_after_leave, dependencies),
+        get_role=get_role,
+        clock=clock,
+        rng=rng,
     )
     startup.manager_loader.has_node = lambda: lifecycle.node is not None
 

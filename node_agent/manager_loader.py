@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 from shoal_common.aio.lazy_import import load_modules
 from shoal_common.api.errors import Unavailable
@@ -56,6 +57,10 @@ class ManagerLoader:
     @property
     def is_restart_requested(self) -> bool:
         return self.is_outdated and self.request_restart is not None
+
+    def get_role(self) -> Any:
+        """Return the role, which must be loaded. Its interface is `listeners.node_api.ManagerRole`."""
+        return sys.modules[self._module].ROLE
 
     async def check_can_join(self) -> None:
         """Raise Unavailable if `load` would find a changed installation. Does not restart the daemon."""

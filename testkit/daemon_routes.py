@@ -7,6 +7,7 @@ from node_agent.docker_api.http import server
 from node_agent.docker_api.http.routing import Route, Router
 from node_agent.listeners import manager_api
 from node_agent.listeners.node_api import NodeApi
+from node_agent.manager_role import ROLE
 
 
 def daemon_routes(swarm: Any, clock: Any) -> list[Route]:
@@ -18,6 +19,7 @@ def daemon_routes(swarm: Any, clock: Any) -> list[Route]:
         return Router(listener_routes)
 
     mock = MagicMock(hostname="n1", hosts=())
+    mock.manager_loader.get_role = lambda: ROLE
     with patch.object(server, "Router", record), patch.object(manager_api, "Router", record):
         NodeApi(mock, swarm, mock, clock, lifecycle=mock, product=mock, dependencies=mock).build_loops(mock)
     return routes

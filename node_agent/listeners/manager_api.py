@@ -51,9 +51,10 @@ from node_agent.docker_api.teams.gateway import TeamGateway
 from node_agent.docker_api.teams.handlers import SharedDependencies, build_team_routes
 from node_agent.docker_api.teams.sessions import SessionManager
 from node_agent.gitops.on_demand import OnDemandGitOps
+from node_agent.listeners.manager_requests import LocalManagerRequests
 from node_agent.listeners.node_api import Loop, NodeApi
 from node_agent.process import system as machine
-from node_agent.upgrade.storage import UpgradeStorage
+from node_agent.upgrade.snapshots import ManagerUpgradeStorage
 from shoal_common.api.states import Kind
 from shoal_common.version import VERSION
 
@@ -62,6 +63,7 @@ def install_manager_api(api: NodeApi) -> tuple[Loop, ...]:
     """Add the manager's handlers to the API's servers, and return their background loops."""
     config, swarm, client, dependencies = api.config, api.swarm, api.client, api.dependencies
     clock, events = api.clock, dependencies.events
+    swarm.requests = LocalManagerRequests(swarm, api.lifecycle, config, clock)
     status = StatusHandlers(swarm, clock)
     problems = ProblemMonitor(status.fetch_status, swarm.local_snapshot, events, clock)
     api.metrics.get_problem_counts = lambda: problems.counts
@@ -104,7 +106,7 @@ def install_manager_api(api: NodeApi) -> tuple[Loop, ...]:
         status,
         NodeHandlers(swarm),
         RebootHandlers(swarm),
-        UpgradeHandlers(swarm, UpgradeStorage(config.data, clock)),
+        UpgradeHandlers(swarm, ManagerUpgradeStorage(config.data, clock)),
         UsageHandlers(swarm, clock),
         SecretConfigHandlers(swarm, Kind.SECRET),
         SecretConfigHandlers(swarm, Kind.CONFIG),

@@ -118,15 +118,13 @@ class SwarmNetworkMapper:
         """Remove unused swarm networks and return their names. A no-op on workers."""
         if self._swarm.state is not LocalState.ACTIVE or not self._swarm.is_manager:
             return ()
-        from node_agent.manager_role import commands  # noqa: PLC0415
-
         await self.refresh_attachments()  # release the attachments of containers that were just pruned
         names = []
         # Without a leader, skip swarm networks. The engine still prunes local ones.
         with suppress(Unavailable):
             for network in select_prunable_networks(await self._swarm.read(), request):
                 with suppress(FailedPrecondition, NotFound):  # in use, or removed concurrently
-                    await self._swarm.execute(commands.RemoveNetwork(id=network.id))
+                    await self._swarm.requests.remove_network(network.id)
                     names.append(network.spec.name)
         return names
 

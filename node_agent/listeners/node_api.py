@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from node_agent.config import Config, parse_host
 from node_agent.dependencies import NodeDependencies
@@ -28,7 +28,7 @@ from node_agent.listeners.sockets import DaemonSockets
 from node_agent.listeners.swarm_backend import SwarmBackend
 from node_agent.listeners.team_listener import list_wireguard_hosts
 from node_agent.membership.lifecycle import NodeLifecycle
-from node_agent.process import system as machine
+from node_agent.membership.swarm_node import MemberRole
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.supervise import background
 from shoal_common.aio.watched_value import WatchedValue
@@ -38,6 +38,12 @@ from worker.engines.docker.client import EngineClient
 METRICS_IDLE_TIMEOUT = 300.0
 """Seconds that a metrics connection may stay idle between scrapes."""
 Loop = Callable[[], Coroutine[Any, Any, None]]
+
+
+class ManagerRole(MemberRole, Protocol):
+    """The interface of `node_agent.manager_role`, which workers don't load."""
+
+    def install_api(self, api: "NodeApi") -> tuple[Loop, ...]: ...
 
 
 class NodeApi:
@@ -53,7 +59,7 @@ class NodeApi:
         dependencies: NodeDependencies,
     ) -> None:
         self.config, self.swarm, self.client, self.clock = config, swarm, client, clock
-        self.dependencies, self._product = dependencies, product
+        self.lifecycle, self.dependencies, self._product = lifecycle, dependencies, product
         events, mapper = dependencies.events, SwarmNetworkMapper(swarm, dependencies.networks)
         # Bind mounts of the engine's socket are rewritten to this socket.
         shoal_socket = config.socket_path if config.socket_rewrite else None
@@ -103,9 +109,8 @@ class NodeApi:
             StandIns(self.webhook_server, lifecycle, loader).install((), WEBHOOK_ROUTES)
 
     def _add_manager_handlers(self) -> None:
-        from node_agent.manager_role import install_manager_api  # noqa: PLC0415
-
-        self._manager_loops.set(install_manager_api(self))
+        role: ManagerRole = self.dependencies.manager_loader.get_role()
+        self._manager_loops.set(role.install_api(self))
 
     async def _run_manager_loops(self) -> None:
         async for loops in self._manager_loops.values():
@@ -131,7 +136,7 @@ class NodeApi:
                 *list_wireguard_hosts(swarm.local_snapshot(), swarm.node_id),
             ),
             self.clock,
-            machine.generate_serial,
+            lambda snapshot, names: swarm.requests.issue_team_certificate(snapshot, names),  # noqa: PLW0108 - set later
         )
         console_server = ApiServer([], self.console_gateway, product=product, reserved_paths=frozenset())
         metrics_server = ApiServer(

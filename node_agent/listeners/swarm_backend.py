@@ -1,16 +1,14 @@
 """Swarm backend for the Docker API.
 
 Implements the `docker_api` interfaces `resources.interfaces.AdminSwarm` and `resources.system.SwarmStatus` on
-top of the node lifecycle. It imports `manager_role` only where a manager runs, or in the requests that
-`manager_routes` passes on after loading it.
+top of the node lifecycle. It leaves the work that needs the manager's code to `manager_requests`.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, Protocol
 
-from node_agent.docker_api.http.audit_context import AUDIT_ACTOR, TEAM_USER
 from node_agent.docker_api.manager_types import (
     Command,
     ImageLocation,
@@ -23,7 +21,6 @@ from node_agent.docker_api.resources.errors import with_grpc_prefix
 from node_agent.docker_api.resources.event_log import EventLog
 from node_agent.host.addresses import split_port
 from node_agent.manager_types import Manager, RaftStatus
-from node_agent.membership.autolock import desired_unlock_key
 from node_agent.membership.join import join_cluster
 from node_agent.membership.leave import leave_cluster
 from node_agent.membership.lifecycle import NodeLifecycle
@@ -39,7 +36,7 @@ from shoal_common.api.assignment import LogChunk
 from shoal_common.api.contracts import ImageRetention, VolumeNames, Volumes
 from shoal_common.api.errors import Conflict, ManagerStopped, ShoalError, Unavailable
 from shoal_common.api.external_addresses import select_external_address
-from shoal_common.api.features import AUDIT, FEATURE_LEVEL, REVISION_ADMINISTRATORS
+from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.ids import Id
 from shoal_common.api.images.image_gc import NodeImage, RetentionRequest, RetentionResponse
 from shoal_common.api.images.images import ImageProgress
@@ -47,6 +44,7 @@ from shoal_common.api.network.wireguard import is_hostname, is_mesh_address, par
 from shoal_common.api.operations.membership import InitRequest, JoinRequest, LocalState, ManagerView
 from shoal_common.api.outcome import Outcome
 from shoal_common.api.storage.cluster_backups import RecoveryFile
+from shoal_common.rpc.identity import Identity
 from worker.data_plane.web.metrics import SiteMetrics
 
 UNLOCK_TIMEOUT = 5.0
@@ -55,8 +53,26 @@ _SNAPSHOT_DEBOUNCE_DELAY = 0.1
 """Seconds between the checks of `wait_for_local_snapshot`, which would otherwise follow every write."""
 
 
+class ManagerRequests(Protocol):
+    """The requests that need the manager's code."""
+
+    def list_warnings(self, snapshot: Snapshot) -> Iterable[str]: ...
+    def describe_cluster(self, snapshot: Snapshot) -> Mapping[str, Any]: ...
+    def filter_sticky_volumes(self, snapshot: Snapshot, names: Sequence[str]) -> Sequence[str]: ...
+    def filter_needed_images(self, snapshot: Snapshot, images: Sequence[NodeImage]) -> Sequence[str]: ...
+    def issue_team_certificate(self, snapshot: Snapshot, names: Sequence[str]) -> Identity: ...
+    async def execute(self, manager: Manager, command: Command) -> Outcome: ...
+    async def remove_network(self, network_id: Id) -> None: ...
+    async def init(self, request: InitRequest) -> Id: ...
+    async def preview_restore(self, request: InitRequest) -> Snapshot: ...
+    async def list_cluster_backups(self, recovery: RecoveryFile) -> Sequence[RepositoryBackup]: ...
+
+
 class SwarmBackend:
     """Serves swarm requests on a manager, a worker or a node that is not in a swarm."""
+
+    requests: ManagerRequests
+    """Set when the manager role is loaded, and so before a manager runs or one of its routes is served."""
 
     def __init__(
         self,
@@ -69,7 +85,7 @@ class SwarmBackend:
         get_previous_node_ids: Callable[[], Awaitable[Sequence[Id]]] | None = None,
         check_can_join: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """`advertise` is the default advertise address or interface for init and join.
+        """`advertise` is the default advertise address or interface for a join.
 
         For `get_previous_node_ids`, see `membership.join`.
         """
@@ -150,9 +166,7 @@ class SwarmBackend:
     def warnings(self) -> Sequence[str]:
         warnings, snapshot = [*self._get_host_problems()], self.local_snapshot()
         if snapshot is not None:
-            from node_agent.manager_role import iter_utilization_warnings  # noqa: PLC0415
-
-            warnings += iter_utilization_warnings(snapshot)
+            warnings += self.requests.list_warnings(snapshot)
         for path in list_quarantined_logs(self._lifecycle.state.root):
             warnings.append(
                 f"this node has a quarantined Raft log in {path}. Run `shoald quarantine` for details"
@@ -177,12 +191,8 @@ class SwarmBackend:
             "Error": self.error,
             "RemoteManagers": managers or None,
         }
-        if snapshot is not None and snapshot.cluster is not None:
-            from node_agent.manager_role import cluster_to_json, issuer_info  # noqa: PLC0415
-
-            swarm_info["Nodes"] = len(snapshot.nodes)
-            swarm_info["Managers"] = sum(node.member is not None for node in snapshot.nodes.values())
-            swarm_info["Cluster"] = cluster_to_json(snapshot.cluster, tls_info=issuer_info(snapshot.cluster))
+        if snapshot is not None:
+            swarm_info |= self.requests.describe_cluster(snapshot)
         return swarm_info
 
     # -- local worker ----------------------------------------------------------------------------------------
@@ -232,9 +242,7 @@ class SwarmBackend:
             return ()
         worker_side = self._require_worker_side()
         if self.is_manager:
-            from node_agent.manager_role import filter_sticky_volumes  # noqa: PLC0415
-
-            return filter_sticky_volumes(await self.read(), names)
+            return self.requests.filter_sticky_volumes(await self.read(), names)
         response: VolumeNames = await worker_side.call_leader(Volumes.sticky, VolumeNames(names=tuple(names)))
         return response.names
 
@@ -243,10 +251,7 @@ class SwarmBackend:
             return ()
         # A manager with a full disk may have lost its quorum, and must still be able to free space.
         if (snapshot := self.local_snapshot()) is not None:
-            from node_agent.manager_role import ImageIndex  # noqa: PLC0415
-
-            index = await asyncio.to_thread(ImageIndex, snapshot)
-            return [image.id for image in images if index.is_needed(image)]
+            return await asyncio.to_thread(self.requests.filter_needed_images, snapshot, images)
         request = RetentionRequest(images=tuple(images), is_manual=True)
         response: RetentionResponse = await self._require_worker_side().call_leader(
             ImageRetention.check, request
@@ -317,44 +322,9 @@ class SwarmBackend:
     async def execute(self, command: Command) -> Outcome:
         try:
             manager = await self._lifecycle.wait_for_manager()
-            outcome = await manager.execute(self._with_audit_identity(command))
+            return await self.requests.execute(manager, command)
         except ShoalError as error:
             raise with_grpc_prefix(error) from error
-        from node_agent.manager_role import commands  # noqa: PLC0415
-
-        if isinstance(command, commands.UpdateCluster):
-            await self._wait_autolock_applied()
-        return outcome
-
-    def _with_audit_identity(self, command: Command) -> Command:
-        """Attach the requester's identity to the command, if the feature level supports auditing."""
-        from node_agent.manager_role import commands  # noqa: PLC0415
-
-        requester = AUDIT_ACTOR.get()
-        exempt = commands.AttributedCommand, commands.AttachContainer, commands.DetachContainer
-        if not requester or isinstance(command, exempt):
-            return command
-        snapshot = self.local_snapshot()
-        if snapshot is None or snapshot.feature_level < AUDIT.level:
-            return command
-        return commands.AttributedCommand(
-            by=f"{requester} on {snapshot.get_node_name(self.node_id)}",
-            command=command,
-            user=TEAM_USER.get() if snapshot.feature_level >= REVISION_ADMINISTRATORS.level else "",
-        )
-
-    async def _wait_autolock_applied(self) -> None:
-        """Wait until an autolock change has been applied to this manager's key files.
-
-        The update must not be reported as successful before then.
-        """
-        keys = self._lifecycle.state.keys
-        with suppress(TimeoutError):
-            async with self._clock.timeout(UNLOCK_TIMEOUT):
-                while (snapshot := self.local_snapshot()) is not None:
-                    if keys.is_locked_with(desired_unlock_key(snapshot) or ""):
-                        return
-                    await self._clock.sleep(0.02)
 
     def logs(self, request: LogRequest) -> AsyncIterator[LogChunk]:
         return self._lifecycle.require_manager().log_broker.subscribe(request)
@@ -387,30 +357,14 @@ class SwarmBackend:
 
     # -- membership ------------------------------------------------------------------------------------------
     async def init(self, request: InitRequest) -> Id:
-        from node_agent.manager_role import force_new_cluster, init_cluster  # noqa: PLC0415
-
         async with self._membership_lock:
-            is_member = self._lifecycle.enrollment is not None or self._lifecycle.state.keys.is_locked
-            # --force-new-cluster has no effect outside a swarm.
-            if request.force_new_cluster and is_member:
-                return await force_new_cluster(self._lifecycle, request, clock=self._clock)
-            return await init_cluster(
-                self._lifecycle,
-                request,
-                advertise=self._advertise,
-                clock=self._clock,
-                feature_level=self._feature_level,
-            )
+            return await self.requests.init(request)
 
     async def preview_restore(self, request: InitRequest) -> Snapshot:
-        from node_agent.manager_role import preview_restore  # noqa: PLC0415
-
-        return await preview_restore(request, clock=self._clock, feature_level=self._feature_level)
+        return await self.requests.preview_restore(request)
 
     async def list_cluster_backups(self, recovery: RecoveryFile) -> Sequence[RepositoryBackup]:
-        from node_agent.manager_role import list_saved_states  # noqa: PLC0415
-
-        return await list_saved_states(recovery, self._clock)
+        return await self.requests.list_cluster_backups(recovery)
 
     async def join(self, request: JoinRequest) -> Sequence[str]:
         async with self._membership_lock:

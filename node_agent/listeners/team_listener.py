@@ -14,7 +14,7 @@ from node_agent.docker_api.http.listeners import ApiListener, bind_tcp, bind_uni
 from node_agent.docker_api.manager_types import Snapshot
 from shoal_common.aio.clock import Clock
 from shoal_common.api.external_addresses import list_lan_addresses, list_public_addresses
-from shoal_common.api.specs import SECOND
+from shoal_common.rpc.identity import Identity
 from shoal_common.rpc.tls import load_identity
 
 log = logging.getLogger(__name__)
@@ -63,7 +63,7 @@ class TeamSockets:
         get_snapshot: Callable[[], Snapshot | None],
         get_hostnames: Callable[[], Iterable[str]],
         clock: Clock,
-        generate_serial: Callable[[], int],
+        issue_certificate: Callable[[Snapshot, Sequence[str]], Identity],
     ) -> list[ApiListener]:
         """Return listeners that renew the server certificate when it is due, or the CA or a name changes.
 
@@ -72,23 +72,13 @@ class TeamSockets:
 
         def refresh_tls() -> None:
             snapshot = get_snapshot()
-            if snapshot is None:
+            if snapshot is None or snapshot.cluster is None or (teams := snapshot.cluster.teams) is None:
                 return
-            from node_agent.manager_role import get_teams, get_user_ca, issue_server_certificate  # noqa: PLC0415
-
-            teams = get_teams(snapshot.cluster)
             names = (socket.gethostname(), "localhost", "127.0.0.1", *get_hostnames(), *self._names)
             wanted = (teams.certificate, *names)
             if not teams.certificate or (wanted == self._loaded and clock.monotonic() < self._renew_at):
                 return
-            identity = issue_server_certificate(
-                get_user_ca(teams),
-                names,
-                now=clock.wall() / SECOND,
-                lifetime=CERTIFICATE_LIFETIME,
-                serial=generate_serial(),
-            )
-            load_identity(self._tls, identity)
+            load_identity(self._tls, issue_certificate(snapshot, names))
             self._tls.load_verify_locations(cadata=teams.certificate)
             self._tls.verify_mode = ssl.CERT_OPTIONAL  # clients may use a token instead
             self._loaded, self._renew_at = wanted, clock.monotonic() + RENEW_AFTER

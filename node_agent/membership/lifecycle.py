@@ -14,7 +14,7 @@ from typing import assert_never
 
 from node_agent.manager_types import Manager
 from node_agent.membership.retry import RetryTracker
-from node_agent.membership.swarm_node import Enrollment, ExitReason, SwarmNode
+from node_agent.membership.swarm_node import Enrollment, ExitReason, MemberRole, SwarmNode
 from node_agent.state.damage import CorruptFileError
 from node_agent.state.directory import StateDirectory
 from node_agent.state.key_files import SwarmLocked
@@ -71,6 +71,7 @@ class NodeLifecycle:
         *,
         build: NodeFactory,
         clean_up: CleanupCallback,
+        get_role: Callable[[], MemberRole],
         clock: Clock,
         rng: Random,
     ) -> None:
@@ -78,6 +79,7 @@ class NodeLifecycle:
         self.state = state
         self._build = build
         self._clean_up = clean_up
+        self._get_role = get_role
         self._clock = clock
         self._started_at = 0.0
         self._retries = RetryTracker(clock, rng)
@@ -107,9 +109,8 @@ class NodeLifecycle:
         except CorruptFileError as error:
             if not has_log(self.state.raft_dir):
                 raise
-            from node_agent.manager_role import rebuild_identity  # noqa: PLC0415 - loaded with the log
-
-            loaded = rebuild_identity(self.state.swarm_dir, self.state.keys, now=self._clock.wall())
+            role = self._get_role()  # loaded with the log
+            loaded = role.rebuild_identity(self.state.swarm_dir, self.state.keys, now=self._clock.wall())
             if loaded is None:
                 raise
             self.state.replace_identity(*loaded)

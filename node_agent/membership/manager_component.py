@@ -2,8 +2,8 @@
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 
 from manager.ca.external import CfsslSigner
@@ -11,6 +11,7 @@ from manager.diagnostics.checks.managers import UNREACHABLE_MANAGERS_PREFIX
 from manager.image_updates.controller import RegistriesFactory
 from manager.manager import Manager, ManagerDependencies
 from manager.raft.core.configuration import MemberId
+from manager.raft.core.log import LogRolledBack
 from manager.raft.driver import Raft
 from manager.raft.encryption import RecordCipher
 from manager.raft.errors import LogLost
@@ -44,6 +45,7 @@ from node_agent.membership.split_brain_detector import (
 )
 from node_agent.membership.split_brain_rejoin import SplitBrainRejoiner
 from node_agent.process import system
+from node_agent.process.log_setup import flatten_exceptions
 from node_agent.snapshots.controller import SnapshotController
 from node_agent.state.directory import NodeMetadata, StateDirectory
 from node_agent.state.durable import AsyncFile
@@ -181,6 +183,18 @@ async def run_manager(
     finally:
         # close() blocks on disk I/O.
         await asyncio.to_thread(storage.close)
+
+
+@contextmanager
+def quarantine_rolled_back_log(deps: NodeDependencies) -> Iterator[None]:
+    """End the block without an error if its manager finds that the log lacks confirmed entries."""
+    try:
+        yield
+    except* LogRolledBack as error:
+        # The leader believes that this member has the missing entries, so the log must be reported as lost.
+        path = deps.state.quarantine_raft_log(now=deps.clock.wall(), still_member=True)
+        reason = flatten_exceptions(error)[0]
+        log.warning("%s. Quarantined the log in %s, rejoining with an empty log", reason, path)
 
 
 def _build_manager(

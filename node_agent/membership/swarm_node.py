@@ -8,9 +8,10 @@ import asyncio
 import enum
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, suppress
 from functools import partial
-from typing import Any, NamedTuple
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -26,8 +27,8 @@ from node_agent.membership.session_diagnostics import SessionDiagnostics
 from node_agent.membership.split_brain_rejoin import SplitBrainRejoiner
 from node_agent.membership.wireguard import NodeWireGuard, apply_wireguard_assignment
 from node_agent.membership.worker_component import WorkerSide, run_worker
-from node_agent.process.log_setup import flatten_exceptions
 from node_agent.state.directory import NodeMetadata
+from node_agent.state.key_files import KeyFiles
 from shoal_common.aio.supervise import background, wait_first
 from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.api.assignment import (
@@ -89,11 +90,36 @@ class ExitReason(enum.Enum):
     LEFT = "left"
 
 
+class MemberRole(Protocol):
+    """The part of the manager role that runs a Raft member. See `manager_component` and `rebuild`."""
+
+    def run_manager(
+        self,
+        deps: NodeDependencies,
+        node: NodeMetadata,
+        *,
+        identity: WatchedValue[Identity],
+        pool: ConnectionPool,
+        managers: Callable[[], Sequence[ManagerAddr]],
+        rejoiner: SplitBrainRejoiner,
+        on_demoted: Callable[[], None],
+        on_unknown_node: Callable[[NodeRemoved], None],
+    ) -> AbstractAsyncContextManager[Manager]: ...
+
+    def quarantine_rolled_back_log(self, deps: NodeDependencies) -> AbstractContextManager[None]: ...
+
+    def rebuild_identity(
+        self, swarm_dir: Path, keys: KeyFiles, *, now: int
+    ) -> tuple[NodeMetadata, Identity] | None: ...
+
+
 class SwarmNode:
     """Runs a node's manager and worker components. Implements `worker.session.SessionListener`."""
 
-    def __init__(self, deps: NodeDependencies, enrollment: Enrollment) -> None:
-        self._deps = deps
+    def __init__(
+        self, deps: NodeDependencies, enrollment: Enrollment, get_role: Callable[[], MemberRole]
+    ) -> None:
+        self._deps, self._get_role = deps, get_role
         self._metadata = enrollment.metadata
         """Node metadata, including the latest manager addresses. Every change is persisted."""
         self._availability = enrollment.availability
@@ -346,7 +372,8 @@ class SwarmNode:
             self._manager_retries.record_start()
             try:
                 await self._deps.manager_loader.load()
-                await self._run_manager_until_rollback(on_attempted)
+                with self._get_role().quarantine_rolled_back_log(self._deps):
+                    await self._run_manager_once(on_attempted)
             except* (ShoalError, OSError) as error:
                 delay = self._manager_retries.record_failure(error)
                 log.error(
@@ -360,26 +387,9 @@ class SwarmNode:
             on_attempted()
             await self._deps.clock.sleep(delay)
 
-    async def _run_manager_until_rollback(self, on_attempted: Callable[[], None]) -> None:
-        from node_agent.manager_role import LogRolledBack  # noqa: PLC0415
-
-        try:
-            await self._run_manager_once(on_attempted)
-        except* LogRolledBack as rollback_error:
-            # The leader believes that this member has the missing entries, so the log must be reported as
-            # lost.
-            path = self._deps.state.quarantine_raft_log(now=self._deps.clock.wall(), still_member=True)
-            log.warning(
-                "%s. Quarantined the log in %s, rejoining with an empty log",
-                flatten_exceptions(rollback_error)[0],
-                path,
-            )
-
     async def _run_manager_once(self, on_attempted: Callable[[], None]) -> None:
-        from node_agent.manager_role import run_manager  # noqa: PLC0415
-
         try:
-            async with run_manager(
+            async with self._get_role().run_manager(
                 self._deps,
                 self._metadata,
                 identity=self._identity,

@@ -1,37 +1,31 @@
-"""Keeps the package of an upgrade and the snapshot taken before it, and transfers packages between nodes.
+"""Keeps the package of an upgrade, and transfers packages between nodes.
 
 Nodes download from the managers, so a node behind NAT needs no inbound connection.
 """
 
 import asyncio
-import datetime
 import hashlib
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
-from node_agent.docker_api.manager_types import Snapshot
 from node_agent.state.durable import write_file
 from node_agent.upgrade.installation import UPGRADE_DIR
 from shoal_common.aio.clock import Clock
 from shoal_common.api.contracts import Caller, PackageChunk, PackageRequest
 from shoal_common.api.errors import Internal, NotFound, ShoalError, Unavailable
 from shoal_common.api.operations.upgrades import MAX_PACKAGE_SIZE
-from shoal_common.api.storage.snapshot_settings import SNAPSHOT_KEY_LABEL, SnapshotSettings
-from shoal_common.version import VERSION
 
 CHUNK_SIZE = 256 * 1024
 CHUNK_ATTEMPTS = 3
 RETRY_DELAY = 1.0
-KEPT_SNAPSHOTS = 3
-"""More than one, so that starting again after a cancellation keeps the state from before the first start."""
 
 ReadChunk = Callable[[str, PackageRequest], Awaitable[PackageChunk]]
 """Calls `Packages.read` on the manager at an address."""
 
 
 class UpgradeStorage:
-    """Implements `contracts.Packages`, and the API's `UpgradeStorage`."""
+    """Implements `contracts.Packages`."""
 
     def __init__(self, data_root: Path, clock: Clock) -> None:
         self.directory = data_root / UPGRADE_DIR
@@ -103,20 +97,3 @@ class UpgradeStorage:
             except Unavailable:
                 await self._clock.sleep(RETRY_DELAY)
         return await read_chunk(address, request)
-
-    async def save_snapshot(self, snapshot: Snapshot) -> str:
-        """Save a snapshot, encrypted like the automatic ones, and return its path."""
-        from node_agent.manager_role import SnapshotDirectory, build_manifest, encode_archive, snapshot_frames  # noqa: PLC0415
-
-        assert snapshot.cluster is not None
-        at = datetime.datetime.fromtimestamp(self._clock.wall() / 1e9, datetime.UTC)
-        manifest = build_manifest(snapshot, snapshot.cluster, product=VERSION, created_at=at)
-        settings = SnapshotSettings(
-            every=0, keep=KEPT_SNAPSHOTS, key=snapshot.settings.get(SNAPSHOT_KEY_LABEL, "")
-        )
-        files = SnapshotDirectory(self.directory, "before-upgrade-")
-        chunks = encode_archive(manifest, snapshot_frames(snapshot))
-        try:
-            return str(await asyncio.to_thread(files.add, chunks, settings, at=at))
-        except (OSError, ValueError) as error:
-            raise Internal(f"cannot save a snapshot: {error}", code="upgrade_storage_failed") from error

@@ -52,7 +52,7 @@ from node_agent.docker_api.resources.volume_moves import VolumeMoveHandlers
 from node_agent.docker_api.resources.volume_replicas import VolumeReplicaHandlers
 from node_agent.docker_api.resources.volumes import VolumeHandlers
 from node_agent.process import system
-from node_agent.upgrade.storage import UpgradeStorage
+from node_agent.upgrade.snapshots import ManagerUpgradeStorage
 from shoal.cli import main as cli
 from shoal.client.errors import CliError, SilentExit
 from shoal_common.aio.clock import SystemClock
@@ -163,7 +163,7 @@ def _serve():
             ServiceRestoreHandlers(swarm, swarm.backups),
         ),
         StackRevisionHandlers(swarm),
-        UpgradeHandlers(swarm, UpgradeStorage(directory, clock)),
+        UpgradeHandlers(swarm, ManagerUpgradeStorage(directory, clock)),
         VolumeHandlers(swarm, lambda *_: no_engine),
         NetworksResource(swarm, no_engine, clock, _NoBridges()),
         SecretConfigHandlers(swarm, Kind.SECRET),

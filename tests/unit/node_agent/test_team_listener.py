@@ -10,8 +10,10 @@ import pytest
 
 from manager.ca.user_ca import create_user_ca
 from node_agent.docker_api.http.server import ApiServer
+from node_agent.listeners.manager_requests import LocalManagerRequests
 from node_agent.listeners.metrics_endpoint import NotFoundUpstream
 from node_agent.listeners.team_listener import RENEW_AFTER, TeamSockets, list_wireguard_hosts
+from node_agent.process import system
 from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.supervise import background
 from shoal_common.api.access.teams import Teams
@@ -22,13 +24,14 @@ from testkit.ports import free_port
 from testkit.snapshots import snapshot_with
 
 
-async def test_certificate_is_issued_and_renewed_for_the_next_connection():
+async def test_certificate_is_issued_and_renewed_for_the_next_connection(monkeypatch):
     authority = create_user_ca(cluster_id="c", now=time.time(), serial=1)
     trust = ssl.create_default_context(cadata=authority.certificate)
     snapshot, clock = None, ManualClock()
     clock.wall = time.time_ns
+    monkeypatch.setattr(system, "generate_serial", count(2).__next__)
     (listener,) = TeamSockets([f"tcp://127.0.0.1:{free_port('127.0.0.1')}"]).build_listeners(
-        lambda: snapshot, tuple, clock, count(2).__next__
+        lambda: snapshot, tuple, clock, LocalManagerRequests(None, None, None, clock).issue_team_certificate
     )
 
     async def fetch_serial():

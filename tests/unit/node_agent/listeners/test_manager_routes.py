@@ -4,12 +4,14 @@ from unittest.mock import MagicMock, patch
 
 from node_agent.listeners import manager_api, manager_routes
 from node_agent.listeners.node_api import NodeApi
+from node_agent.manager_role import ROLE
 from shoal_common.aio.clock import ManualClock
 
 
 def list_routes(module, *, is_loaded):
     """Return the methods and patterns of each router that `module` builds."""
     mock = MagicMock(hostname="n1", hosts=(), **{"manager_loader.is_loaded": is_loaded})
+    mock.manager_loader.get_role = lambda: ROLE
     with patch.object(module, "Router", lambda routes: {route[:2] for route in routes}):
         api = NodeApi(mock, mock, mock, ManualClock(), lifecycle=mock, product=mock, dependencies=mock)
     return api.server.router, api.webhook_server.router

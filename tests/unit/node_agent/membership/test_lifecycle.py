@@ -12,6 +12,7 @@ import pytest
 
 from manager.ca.authority import create_root_ca, issue_node_certificate
 from manager.manager import Manager
+from node_agent.manager_role import ROLE
 from node_agent.membership.lifecycle import (
     ACTIVATION_TIMEOUT,
     ALREADY_IN_SWARM,
@@ -104,7 +105,12 @@ class Host:
 
     def started(self) -> NodeLifecycle:
         return NodeLifecycle(
-            self.state, build=self._build, clean_up=self._clean_up, clock=self.clock, rng=Random(1)
+            self.state,
+            build=self._build,
+            get_role=lambda: ROLE,
+            clean_up=self._clean_up,
+            clock=self.clock,
+            rng=Random(1),
         )
 
     async def started_again(self) -> None:

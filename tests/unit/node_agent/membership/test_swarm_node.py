@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from node_agent.dependencies import NodeDependencies
 from node_agent.manager_loader import ManagerLoader
+from node_agent.manager_role import ROLE
 from node_agent.membership.swarm_node import Enrollment, SwarmNode
 from node_agent.membership.worker_component import WorkerSide
 from node_agent.state.directory import ADDRESS_HISTORY_FILE, NodeMetadata, StateDirectory
@@ -47,7 +48,7 @@ def member(state: StateDirectory, facts: NodeMetadata, role: Role = Role.WORKER)
     parts = SimpleNamespace(
         state=state, clock=ManualClock(wall=1_700_000_001 * 10**9), rng=Random(1), feature_level=FEATURE_LEVEL
     )
-    return SwarmNode(cast("NodeDependencies", parts), Enrollment(facts, certified(role)))
+    return SwarmNode(cast("NodeDependencies", parts), Enrollment(facts, certified(role)), lambda: ROLE)
 
 
 async def test_a_welcome_says_where_the_managers_are_at_the_next_start(state: StateDirectory) -> None:

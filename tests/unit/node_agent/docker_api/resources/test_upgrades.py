@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from node_agent.docker_api.http.messages import Query
 from node_agent.docker_api.resources.upgrades import UpgradeHandlers
-from node_agent.upgrade.storage import UpgradeStorage
+from node_agent.upgrade.snapshots import ManagerUpgradeStorage
 from shoal_common.aio.clock import SystemClock
 from shoal_common.api.changes import Put
 from shoal_common.api.commands import UpgradeCluster
@@ -43,7 +43,7 @@ async def test_autolock_skips_a_manually_upgraded_manager_and_the_snapshot(
     swarm.do(Put(object=replace(cluster, spec=spec), base=cluster.version))
     saved = []
 
-    class Storage(UpgradeStorage):
+    class Storage(ManagerUpgradeStorage):
         async def save_snapshot(self, snapshot):
             saved.append(snapshot)
             return "path"

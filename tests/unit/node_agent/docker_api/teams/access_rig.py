@@ -35,6 +35,7 @@ from node_agent.docker_api.resources.extensions import resolve_extensions
 from node_agent.docker_api.resources.requests import convert_json
 from node_agent.docker_api.resources.system import ProductInfo
 from node_agent.listeners.node_api import NodeApi
+from node_agent.manager_role import ROLE
 from shoal_common.aio.clock import SystemClock
 from shoal_common.aio.supervise import background
 from shoal_common.api import commands
@@ -503,7 +504,9 @@ async def access_rig(directory):
         SystemClock(),
         lifecycle=MagicMock(),
         product=ProductInfo(version="1"),
-        dependencies=MagicMock(events=events, standstills=None, start_gate=None),
+        dependencies=MagicMock(
+            events=events, standstills=None, start_gate=None, manager_loader=MagicMock(get_role=lambda: ROLE)
+        ),
     ).build_loops(sockets)
     (serve_teams,) = (loop for loop in loops if getattr(loop, "args", ()) == (listeners,))
     node_listeners = [bind_unix(f"{directory}/n.sock", group=None, mode=0o600)]

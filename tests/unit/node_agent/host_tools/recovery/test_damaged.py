@@ -7,6 +7,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
+from node_agent.manager_role import ROLE
 from node_agent.membership.lifecycle import NodeLifecycle
 from node_agent.state.damage import CorruptFileError
 from node_agent.state.directory import StateDirectory
@@ -26,7 +27,9 @@ def start(root: Path) -> NodeLifecycle:
     """Do what the daemon does with its state directory when it starts."""
     state = StateDirectory(root)
     try:
-        return NodeLifecycle(state, build=None, clean_up=None, clock=ManualClock(), rng=Random(1))
+        return NodeLifecycle(
+            state, build=None, clean_up=None, get_role=lambda: ROLE, clock=ManualClock(), rng=Random(1)
+        )
     finally:
         state.close()
 
