@@ -3245,6 +3245,7 @@ components:
           description: After a cluster recovery, tasks wait until a user sets the primary node.
         Missing: {type: boolean, description: The data is missing on the primary node.}
         Beside: {type: string, description: 'Project and relative path of a bind mount, as in `shop/data`, or `shop:data` for a volume.'}
+        Project: {type: string, description: 'The project that owns the volume, or empty if it has made the volume external.'}
         Owner: {$ref: '#/components/schemas/VolumeOwner'}
         Claim: {$ref: '#/components/schemas/VolumeClaim'}
         OldCopies: {type: array, items: {$ref: '#/components/schemas/StaleCopy'}}

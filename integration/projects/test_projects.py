@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from shoal_common.api.stacks.project_data import STOPPED_REPLICAS
 from testkit.assertions import fails_with, mentions
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.commands import CommandFailed
@@ -87,6 +88,47 @@ def test_a_project_lives_as_on_one_host(shop: Path, shoal: Shoal) -> None:
     shop.write_text(SHOP)
     shoal("up", "-d")
     assert shoal("exec", "web", "cat", "/data/file") == "kept"
+
+
+def test_scaling_a_stopped_service_starts_it(manager: Daemon, shoal: Shoal) -> None:
+    shoal("up", "-d", "db")
+    shoal("stop")
+    manager.shoal("service", "scale", "-d", "pshop_db=2")
+    assert STOPPED_REPLICAS not in manager.get("/services/pshop_db")["Spec"]["Labels"]
+    shoal("restart", "db")
+    assert len(shoal("ps", "-q", "db").split()) == 2
+    shoal("stop")
+    assert shoal("ps", "-q") == ""
+    shoal("start", "db")
+    assert len(shoal("ps", "-q", "db").split()) == 2
+
+
+def test_down_deletes_a_volume_only_while_the_project_owns_it(
+    manager: Daemon, shop: Path, shoal: Shoal
+) -> None:
+    def deploy(text: str, owner: str) -> None:
+        shop.write_text(text)
+        shoal("up", "-d")
+        wait_until(
+            lambda: (
+                [row.get("Project") for row in manager.get("/shoal/volumes") if row["Name"] == "pshop_data"]
+                == [owner]
+            ),
+            what="the owner is recorded",
+        )
+
+    def remove_without_files() -> None:
+        shoal("down")
+        manager.shoal("-p", "pshop", "down", "--volumes", "--yes")
+
+    deploy(SHOP, "pshop")
+    shoal("exec", "web", "touch", "/data/kept")
+    deploy(SHOP.replace("{data: {}}", "{data: {external: true, name: pshop_data}}"), "")
+    remove_without_files()
+    deploy(SHOP, "pshop")
+    assert shoal("exec", "web", "ls", "/data") == "kept"
+    remove_without_files()
+    assert "pshop_data" not in manager.shoal("volume", "ls", "--all-nodes")
 
 
 def test_service_starts_again_after_its_dependency_has_finished(shop: Path, shoal: Shoal) -> None:

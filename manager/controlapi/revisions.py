@@ -22,6 +22,7 @@ from manager.store.revisions import RevisionContent, has_failed, is_revisioned, 
 from manager.store.secret_versions import get_file_references, with_latest_versions
 from manager.store.snapshot import DataKey, Snapshot
 from manager.store.stack_compression import decompress_services
+from manager.store.stopped import as_started
 from manager.store.update_order import is_rolling_back
 from shoal_common.api.changes import Change, Expect, Put, Remove
 from shoal_common.api.commands import DeployStack
@@ -30,7 +31,7 @@ from shoal_common.api.images.images import split_tag
 from shoal_common.api.objects import DeployedService, Network, Service
 from shoal_common.api.registry_logins import format_logins, get_registry, get_saved_login
 from shoal_common.api.services.progress import ProgressState
-from shoal_common.api.specs import STACK_LABEL, Placement, ReplicatedMode, ServiceMode, ServiceSpec, StackSpec
+from shoal_common.api.specs import STACK_LABEL, Placement, ServiceSpec, StackSpec
 from shoal_common.api.stacks.deployments import (
     ChangeSummary,
     Deployment,
@@ -42,7 +43,6 @@ from shoal_common.api.stacks.deployments import (
     revision_id,
 )
 from shoal_common.api.stacks.origins import Origin, clean_origin
-from shoal_common.api.stacks.project_data import STOP_CONSTRAINT, STOPPED_REPLICAS
 from shoal_common.api.states import Kind, UpdateState
 
 MAX_REVISIONS = 10
@@ -261,22 +261,6 @@ def with_network_names(snapshot: Snapshot, spec: ServiceSpec) -> ServiceSpec:
         network = snapshot.networks.get(attachment.target)  # engine-local networks are already named
         networks.append(attachment if network is None else replace(attachment, target=network.spec.name))
     return replace(spec, task_template=replace(spec.task_template, networks=tuple(networks)))
-
-
-def as_started(spec: ServiceSpec) -> ServiceSpec:
-    """Undo a project's `stop`, which is not a state that anyone would roll back to."""
-    labels = dict(spec.labels)
-    replicas = labels.pop(STOPPED_REPLICAS, "")
-    if replicas.isdecimal() and len(replicas) < 10 and spec.mode.replicated is not None:
-        return replace(
-            spec, labels=labels, mode=ServiceMode(replicated=ReplicatedMode(replicas=int(replicas)))
-        )
-    placement = spec.task_template.placement
-    if not replicas or placement is None or STOP_CONSTRAINT not in placement.constraints:
-        return spec
-    constraints = tuple(constraint for constraint in placement.constraints if constraint != STOP_CONSTRAINT)
-    template = replace(spec.task_template, placement=replace(placement, constraints=constraints))
-    return replace(spec, labels=labels, task_template=template)
 
 
 def _build_revision(

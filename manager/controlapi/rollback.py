@@ -34,6 +34,7 @@ from manager.store.revisions import RevisionContent, require_revision, unpack_co
 from manager.store.secret_history import get_version_data
 from manager.store.secret_versions import get_file_references, with_data_versions
 from manager.store.snapshot import Snapshot
+from manager.store.stopped import is_stopped
 from manager.web.routes import get_traefik_config_names
 from shoal_common.api.commands import (
     CreateNetwork,
@@ -62,7 +63,6 @@ from shoal_common.api.stacks.deployments import (
     Revision,
 )
 from shoal_common.api.stacks.gitops import IMAGE_MISSING, Commit, GitOpsState
-from shoal_common.api.stacks.project_data import STOPPED_REPLICAS
 from shoal_common.api.states import Kind
 
 
@@ -132,7 +132,7 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
 def _can_restart(snapshot: Snapshot, name: str) -> bool:
     """Return False for a stopped service, and for a job, which would run again."""
     service = snapshot.get_by_name(Kind.SERVICE, name)
-    if not isinstance(service, Service) or STOPPED_REPLICAS in service.spec.labels:
+    if not isinstance(service, Service) or is_stopped(service.spec):
         return False
     return service.job_status is None and service.runs is None
 

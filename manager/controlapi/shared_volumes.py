@@ -11,11 +11,11 @@ from typing import NamedTuple
 
 from manager.store.replicas import has_replica_volumes
 from manager.store.snapshot import Snapshot
+from manager.store.stopped import as_started
 from manager.store.templates import build_task_template
 from manager.store.volumes import get_slot_pinned_volumes, resolve_volume_name
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import STACK_LABEL, Mode, Mount, replica_count, service_mode
-from shoal_common.api.stacks.project_data import STOPPED_REPLICAS
 from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path, sticky_path_error
 from shoal_common.api.storage.volume_options import is_local_volume
 
@@ -95,10 +95,7 @@ def _max_concurrent_tasks(service: Service) -> int:
     if service_mode(spec) is not Mode.REPLICATED:
         return 1
     # Use the replica count saved at stop, so that starting the service does not count as adding writers.
-    stopped_replicas = spec.labels.get(STOPPED_REPLICAS, "")
-    replicas = replica_count(spec) or (
-        int(stopped_replicas) if stopped_replicas.isdecimal() and len(stopped_replicas) < 10 else 0
-    )
+    replicas = replica_count(as_started(spec))
     return max(replicas, autoscale.max) if replicas and autoscale is not None else replicas
 
 

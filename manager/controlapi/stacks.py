@@ -14,7 +14,6 @@ from manager.controlapi.admission import Admission, admit_update
 from manager.controlapi.handovers import admit_with_handovers, find_handovers
 from manager.controlapi.revisions import (
     Author,
-    as_started,
     list_changed_services,
     record_revisions,
     retain_registry_auth,
@@ -31,6 +30,7 @@ from manager.store.revisions import unpack_content
 from manager.store.secret_versions import list_held_back_files
 from manager.store.snapshot import Snapshot
 from manager.store.stack_compression import compress_services, decompress_services
+from manager.store.stopped import as_started
 from shoal_common.api.changes import Change, ChangeSet, Expect, ExpectPorts, Put, RecordRequest, Remove
 from shoal_common.api.commands import (
     Command,

@@ -46,6 +46,7 @@ from manager.store.readiness_checks import find_trial_failure, get_trial_result,
 from manager.store.secret_versions import with_latest_versions
 from manager.store.sidecars import find_main_service, is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
+from manager.store.stopped import is_stopped
 from manager.store.update_order import is_rolling_back
 from shoal_common.api.constraints import matches_constraints
 from shoal_common.api.ids import Id
@@ -54,7 +55,6 @@ from shoal_common.api.services.exit_reasons import PROCESS_EXITED, format_task_e
 from shoal_common.api.services.progress import STABILITY_PERIOD_AFTER_FAILURE, ProgressCode, ProgressState
 from shoal_common.api.services.schedules import RunState
 from shoal_common.api.specs import Mode, replica_count
-from shoal_common.api.stacks.project_data import STOPPED_REPLICAS
 from shoal_common.api.states import Availability, TaskState, UpdateState
 from shoal_common.api.update_codes import UpdateCode, get_update_failure
 from shoal_common.text.humanize import format_count
@@ -184,11 +184,7 @@ def get_service_progress(
             snapshot, service, progress, _describe_healthy(service, healthy, skipped)
         )
     is_unplaced = get_effective_mode(service) in _GLOBAL_MODES and not any(map(_may_fit, replicas))
-    if (
-        is_unplaced
-        and progress.state is not ProgressState.WAITING
-        and STOPPED_REPLICAS not in service.spec.labels
-    ):
+    if is_unplaced and progress.state is not ProgressState.WAITING and not is_stopped(service.spec):
         return replace(progress, code=str(ProgressCode.NO_TASKS))
     return progress
 
@@ -536,6 +532,6 @@ def _describe_healthy(service: Service, healthy: Sequence[_Replica], skipped: in
     if get_effective_mode(service) in _JOB_MODES:
         return "done"
     if not healthy:
-        return "stopped" if STOPPED_REPLICAS in service.spec.labels else "no replicas"
+        return "stopped" if is_stopped(service.spec) else "no replicas"
     text = "running" if any(map(_has_desired_task, healthy)) else "exited"
     return f"{text} (skipped on {format_count(skipped, 'node')})" if skipped else text

@@ -23,12 +23,12 @@ from manager.store.indexes import Slot, slot_of
 from manager.store.readiness_checks import has_trial
 from manager.store.sidecars import is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
+from manager.store.stopped import is_stopped
 from manager.store.templates import build_task_template
 from manager.web.routes import get_allocated_routes
 from shoal_common.api.features import LATE_FAILURES
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.specs import SECOND
-from shoal_common.api.stacks.project_data import STOPPED_REPLICAS
 from shoal_common.api.states import TaskState, UpdateState
 from shoal_common.api.update_codes import UpdateCode, get_update_code
 
@@ -77,7 +77,7 @@ def has_left_port_unserved(snapshot: Snapshot, task: Task) -> bool:
     if task.state is not TaskState.COMPLETE or not task.status.open_ports:
         return False
     service = snapshot.services.get(task.service_id)
-    if service is None or service.job_status is not None or STOPPED_REPLICAS in service.spec.labels:
+    if service is None or service.job_status is not None or is_stopped(service.spec):
         return False
     return takes_traffic(service) and not any(
         other.is_desired for other in snapshot.tasks_of(service.id).values()

@@ -23,14 +23,15 @@ from manager.store.replicas import (
     keeps_anonymous_volumes,
 )
 from manager.store.snapshot import Snapshot
-from manager.store.volume_stacks import record_volume_stacks
-from manager.store.volumes import VolumeUsers, get_pinned_volumes, may_be_pinned
+from manager.store.volume_stacks import get_volume_stacks, record_volume_stacks
+from manager.store.volumes import VolumeUsers, get_pinned_volumes, may_be_pinned, resolve_volume_name
 from shoal_common.api.changes import Put
-from shoal_common.api.features import REPLICA_IDENTITY
+from shoal_common.api.features import REPLICA_IDENTITY, VOLUME_PROJECTS
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Task, Volume
 from shoal_common.api.services.replicas import RUN_OF
 from shoal_common.api.specs import STACK_LABEL
+from shoal_common.api.stacks.volume_stacks import get_implied_stack
 from shoal_common.api.storage.volumes import VolumeOwner
 
 
@@ -82,7 +83,28 @@ def _record_stack(snapshot: Snapshot, volume: Volume, task: Task) -> Volume:
     """Record the volume's stacks. An unlabeled `shop_eu_db` belongs to `shop_eu` once that stack uses it."""
     stack = snapshot.template_of(task).service_labels.get(STACK_LABEL, "")
     is_owner = "_" in stack and volume.id.startswith(f"{stack}_")
+    volume = replace(volume, project=_find_project(snapshot, volume, task))
     return record_volume_stacks(snapshot, volume, [stack] if is_owner else [])
+
+
+def _find_project(snapshot: Snapshot, volume: Volume, task: Task) -> str | None:
+    """A project owns a volume while it doesn't mount it as external. It never takes over another's."""
+    template = snapshot.template_of(task)
+    stack = template.service_labels.get(STACK_LABEL, "")
+    if not stack or not task.is_desired or snapshot.feature_level < VOLUME_PROJECTS.level:
+        return volume.project
+    declared = {
+        mount.labels.get(STACK_LABEL) == stack
+        for mount in template.spec.container.mounts
+        if mount.type == "volume"
+        and resolve_volume_name(mount, template, task.service_id, task.slot) == volume.id
+    }
+    if False in declared and volume.project == stack:
+        return ""
+    if declared != {True} or volume.project:
+        return volume.project
+    owners = {*get_volume_stacks(snapshot, volume.id), get_implied_stack(volume.id)}
+    return stack if owners <= {"", stack} else volume.project
 
 
 def _record_hostname(snapshot: Snapshot, volume: Volume, task: Task) -> Mapping[str, str]:

@@ -21,9 +21,9 @@ from shoal.deploy.revisions import format_commit, get_outcome, name_revision
 from shoal_common.api.services.exit_reasons import format_task_error
 from shoal_common.api.stacks.deployments import RevisionOutcome
 from shoal_common.api.stacks.project_data import (
-    STOPPED_REPLICAS,
     format_tree_claim,
     is_file_volume,
+    is_stopped_json,
     is_tree_volume,
 )
 from shoal_common.text.humanize import join_names
@@ -173,7 +173,7 @@ def _is_job(service: Json) -> bool:
 
 def _format_replicas(service: Json, ready: int | str) -> str:
     status = defaultdict(int, service.get("ServiceStatus") or {})
-    if STOPPED_REPLICAS in (service["Spec"].get("Labels") or {}):
+    if is_stopped_json(service["Spec"]):
         return STOPPED
     if _is_job(service):
         counts = (status["RunningTasks"], "running"), (status["CompletedTasks"], "completed")

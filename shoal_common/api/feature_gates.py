@@ -488,6 +488,8 @@ def _feature_for_stack(stack: Stack) -> Feature:
 
 def _feature_for_volume(volume: Volume) -> Feature:
     # Check in descending level order, because only the first match is returned.
+    if volume.project is not None:
+        return features.VOLUME_PROJECTS
     if volume.skipped_backup is not None:
         return features.SKIPPED_BACKUPS
     if (volume.restore and volume.restore.skips_damaged) or (

@@ -358,6 +358,8 @@ SILENT_NODES = Feature(16, "keeping the tasks of a silent node")
 """NodeStatus.silent_since, Task.stands_in_for and the `NODE_DOWN_AFTER_LABEL` label. Below this level, a node
 is down as soon as it has missed its heartbeats.
 """
+VOLUME_PROJECTS = Feature(16, "recording the project that owns a volume")
+"""Volume.project. Implicit: below this level, only the engine's label tells the owner."""
 KEPT_CHECKS = Feature(16, "keeping the readiness check of a running task")
 """Service.kept_checks. Implicit: below this level, a changed check applies to all tasks at once."""
 

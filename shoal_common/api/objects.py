@@ -637,6 +637,8 @@ class Volume(Value, frozen=True, kw_only=True, tag="volume", tag_field="t"):
     """Set once a replica of a stateful service is scheduled with the volume."""
     stacks: tuple[str, ...] = ()
     """Stacks whose data the volume holds. Read it through `manager.store.volume_stacks`."""
+    project: str | None = None
+    """The project whose `down --volumes` deletes it. Empty once that project has made it external."""
     task_hostnames: Mapping[str, str] = {}
     """The stable hostname under which each service last used the data, by service name."""
     backup_policy: BackupPolicy | None = None

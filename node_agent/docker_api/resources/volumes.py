@@ -162,6 +162,8 @@ def _volume_state_to_json(snapshot: Snapshot, volume: Volume) -> Json:
             "AsOf": format_rfc3339(failover.as_of),
             "Lost": failover.failed_node,
         }
+    if volume.project is not None:
+        view["Project"] = volume.project
     if volume.project_path:
         view["Beside"] = volume.project_path
     if volume.missing_since:

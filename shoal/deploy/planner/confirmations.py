@@ -12,7 +12,7 @@ from shoal.deploy.plan import Confirmation, PlanStep
 from shoal.deploy.planner.existing import ExistingStack
 from shoal.deploy.planner.policies import find_omitted_backup_options
 from shoal_common.api.stacks.deployments import DeploymentSource
-from shoal_common.api.stacks.project_data import STOPPED_REPLICAS
+from shoal_common.api.stacks.project_data import is_stopped_json
 from shoal_common.api.storage.volume_backups import BACKUP_OPTIONS
 
 
@@ -62,7 +62,7 @@ def confirm_drift(
         if (name := difference["Service"]) in changed
         and difference.get("Path") != "Mode.Replicated.Replicas"
         and (name, difference.get("Path")) not in kept
-        and STOPPED_REPLICAS not in (existing.services[name]["Spec"].get("Labels") or {})
+        and not is_stopped_json(existing.services[name]["Spec"])
     )
     if drifted:
         message = f"this will revert manual changes made to {', '.join(drifted)} since the last deploy"

@@ -19,7 +19,7 @@ from shoal.deploy.deployed import (
     select_current_tasks,
 )
 from shoal.deploy.planner.api import PlannerApi
-from shoal_common.api.stacks.project_data import STOPPED_REPLICAS
+from shoal_common.api.stacks.project_data import is_stopped_json
 
 _EXITED_STATES = ("complete", "failed", "rejected")
 _HOOK_FAILURES = ("pre_start_failed", "pre_start_timeout")
@@ -34,7 +34,10 @@ def find_exited_services(api: PlannerApi, services: Mapping[str, Json], *, jobs_
         service["ID"]: key
         for key, service in services.items()
         if _is_job(service)
-        or (not jobs_only and (_is_global(service) or _is_missing_tasks(service) or _is_stopped(service)))
+        or (
+            not jobs_only
+            and (_is_global(service) or _is_missing_tasks(service) or is_stopped_json(service["Spec"]))
+        )
     }
     if not keys:
         return set()
@@ -48,7 +51,7 @@ def find_exited_services(api: PlannerApi, services: Mapping[str, Json], *, jobs_
 def _should_restart(api: PlannerApi, service: Json, tasks: Sequence[ProjectTask]) -> bool:
     if not needs_restart(service, tasks):
         return False
-    if _is_stopped(service) or not (_is_global(service) or _is_job(service)):
+    if is_stopped_json(service["Spec"]) or not (_is_global(service) or _is_job(service)):
         return True
     # An ended task remains the newest in its slot if the service no longer runs there.
     current = api.list("/tasks", {"service": [service["ID"]], "_up-to-date": ["true"]})
@@ -88,10 +91,6 @@ def _is_global(service: Json) -> bool:
     return bool((service["Spec"].get("Mode") or {}).keys() & {"Global", "GlobalJob"})
 
 
-def _is_stopped(service: Json) -> bool:
-    return STOPPED_REPLICAS in (service["Spec"].get("Labels") or {})
-
-
 def filter_services_to_restart(
     session: ClientContext, project: DeployedProject, names: Iterable[str]
 ) -> set[str]:
@@ -116,7 +115,7 @@ def needs_restart(service: Json, tasks: Sequence[ProjectTask]) -> bool:
         if is_scheduled or "Last" not in runs or not _is_job(service):
             return False
     # Starting the service restores its replicas, except those that exited before the stop.
-    if _is_stopped(service):
+    if is_stopped_json(service["Spec"]):
         return any(task.state in _EXITED_STATES for task in tasks)
     update_state = str((service.get("UpdateStatus") or {}).get("State") or "")
     if update_state.endswith("paused") and not shoal.get("Canaries"):

@@ -16,7 +16,7 @@ from shoal.deploy.plan import KEEP, OTHER_SERVICES, UPDATE, Confirmation, Planne
 from shoal.deploy.planner.steps import get_desired_task_count, list_rotation_changes
 from shoal_common.api.services.replicas import RUN_OF
 from shoal_common.api.stacks.deployments import DeploymentSource
-from shoal_common.api.stacks.project_data import STOPPED_REPLICAS
+from shoal_common.api.stacks.project_data import is_stopped_json
 from stack_specs.difference import FieldChange
 from stack_specs.names import NAMESPACE_LABEL
 from stack_specs.requests import ServiceRequest
@@ -129,11 +129,7 @@ def _is_running(service: Json) -> bool:
     if (service.get("Shoal") or {}).get("Runs"):
         return True
     is_job = any("Job" in mode for mode in spec["Mode"])
-    return (
-        not is_job
-        and STOPPED_REPLICAS not in (spec.get("Labels") or {})
-        and get_desired_task_count(service) > 0
-    )
+    return not is_job and not is_stopped_json(spec) and get_desired_task_count(service) > 0
 
 
 def _confirm(keys: Sequence[str]) -> Iterator[Confirmation]:

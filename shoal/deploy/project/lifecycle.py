@@ -27,7 +27,12 @@ from shoal.deploy.deployed import (
     fetch_project_tasks,
 )
 from shoal_common.api.features import REMOTE_SIGNALS
-from shoal_common.api.stacks.project_data import RESTARTS_AFTER_LABEL, STOP_CONSTRAINT, STOPPED_REPLICAS
+from shoal_common.api.stacks.project_data import (
+    RESTARTS_AFTER_LABEL,
+    STOP_CONSTRAINT,
+    STOPPED_REPLICAS,
+    is_stopped_json,
+)
 from stack_specs.compose.project import Project
 
 # Specs
@@ -35,7 +40,7 @@ from stack_specs.compose.project import Project
 
 def is_stopped(service: Json) -> bool:
     """Return True if the service was stopped with `stop`."""
-    return STOPPED_REPLICAS in (service["Spec"].get("Labels") or {})
+    return is_stopped_json(service["Spec"])
 
 
 def build_stopped_spec(spec: Mapping[str, Any]) -> dict[str, Any]:
@@ -44,7 +49,7 @@ def build_stopped_spec(spec: Mapping[str, Any]) -> dict[str, Any]:
     labels = updated["Labels"] = dict(updated.get("Labels") or {})
     mode = updated.get("Mode") or {}
     # Already stopped: do not overwrite the saved replica count with 0.
-    if STOPPED_REPLICAS in labels:
+    if is_stopped_json(spec):
         return updated
     if mode.get("Replicated") is not None:
         labels[STOPPED_REPLICAS] = str(mode["Replicated"].get("Replicas", 1))
@@ -60,6 +65,8 @@ def build_started_spec(spec: Mapping[str, Any]) -> dict[str, Any]:
     """Return a copy of the spec with `build_stopped_spec` undone."""
     updated = copy.deepcopy(dict(spec))
     replicas = (updated.get("Labels") or {}).pop(STOPPED_REPLICAS, None)
+    if not is_stopped_json(spec):
+        return updated
     if replicas == "global":
         placement = updated["TaskTemplate"]["Placement"]
         placement["Constraints"] = [text for text in placement["Constraints"] if text != STOP_CONSTRAINT]

@@ -110,21 +110,20 @@ def fetch_project_volumes(
 ) -> list[NodeVolume]:
     """Return the project's volumes on all nodes. `names` lists unlabeled volumes to include.
 
-    A volume keeps its label when it becomes external. The result therefore omits those that were deployed as
-    external. A caller that has read the local files passes their `external` volumes. These files are newer
-    than the deployment, so they decide for both `names` and `external`.
+    The managers' record of the owner decides. The engine's label counts only for volumes without one, such as
+    those of global services. A caller that has read the local files passes their `external` volumes. These
+    files are newer than the deployment, so they decide for both `names` and `external`.
     """
-    kept = _fetch_external_volume_names(session, project)
+    records = session.client.list("/shoal/volumes")
+    owners = {
+        row["Name"]: row.get("Project", (row.get("Owner") or {}).get("Project") or None) for row in records
+    }
+    kept = {name for name, owner in owners.items() if owner not in (None, project)}
+    kept |= _fetch_external_volume_names(session, project)
     if external is not None:
         kept = kept.difference(names).union(external)
-    # Anonymous volumes also lose their label when they are adopted, moved or restored.
-    records = session.client.list("/shoal/volumes")
     trees = _find_tree_volumes(project, records)
-    names = {
-        *names,
-        *trees,
-        *(record["Name"] for record in records if (record.get("Owner") or {}).get("Project") == project),
-    }
+    names = {*names, *trees, *(name for name, owner in owners.items() if owner == project)}
     names |= _expand_slots(names, [record["Name"] for record in records]) | find_replica_volumes(
         names, records
     )

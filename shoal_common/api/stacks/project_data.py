@@ -1,6 +1,7 @@
 """Compose project types: the label of stopped services, and the responses of the `/shoal/data` routes."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from typing import Any
 
 import msgspec
 from msgspec import Struct
@@ -8,13 +9,30 @@ from msgspec import Struct
 from shoal_common.api.ids import Id
 
 STOPPED_REPLICAS = "shoal.stopped-replicas"
-"""Label that `project stop` sets on a service to record its previous replica count."""
+"""Label that `project stop` sets on a service to record its previous replica count. See `means_stopped`."""
 RESTARTS_AFTER_LABEL = "shoal.restarts-after"
 """Service label listing the dependencies that have `restart: true` in `depends_on`."""
 STOP_CONSTRAINT = "node.hostname == stopped-by-project"
 """Constraint that stops a global service. A node ID would be mistaken for a data placement constraint."""
 DIRECTORY_LABEL = "shoal.folder"
 """Label of a volume that holds a tree of project files. Its value is the tree's path in the project."""
+
+
+def means_stopped(labels: Mapping[str, str], replicas: int | None, constraints: Collection[str]) -> bool:
+    """Return True for the spec of a stopped service. `replicas` is None unless the service is replicated.
+
+    The managers drop the label from a service that runs, but versions up to 1.2.0 left it there.
+    """
+    return STOPPED_REPLICAS in labels and (
+        STOP_CONSTRAINT in constraints if replicas is None else not replicas
+    )
+
+
+def is_stopped_json(spec: Mapping[str, Any]) -> bool:
+    replicated = (spec.get("Mode") or {}).get("Replicated")
+    replicas = None if replicated is None else replicated.get("Replicas", 1)
+    placement = (spec.get("TaskTemplate") or {}).get("Placement") or {}
+    return means_stopped(spec.get("Labels") or {}, replicas, placement.get("Constraints") or ())
 
 
 def format_tree_claim(project: str, path: str) -> str:
