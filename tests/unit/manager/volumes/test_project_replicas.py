@@ -443,3 +443,21 @@ def test_an_update_fails_if_its_new_task_keeps_running_unhealthy():
     world.settle()
     assert world.now.services["s1"].update_status.state is UpdateState.PAUSED
     assert world.images() == ["plain", "postgres"]
+
+
+@pytest.mark.parametrize(
+    ("name", "is_external", "level", "project"),
+    [
+        ("shop_data", False, FEATURE_LEVEL, "shop"),
+        ("data", False, FEATURE_LEVEL, "shop"),
+        ("shop_data", True, FEATURE_LEVEL, None),
+        ("blog_data", False, FEATURE_LEVEL, None),
+        ("shop_data", False, 15, None),
+    ],
+)
+def test_a_project_owns_only_the_volumes_that_it_declares(name, is_external, level, project):
+    labels = {STICKY_LABEL: "true"} | ({} if is_external else {STACK_LABEL: "shop"})
+    world = Project(level=level)
+    world.create(db(mounts=(replace(volume(name)[0], volume_options=VolumeOptions(labels=labels)),)))
+    world.replicas()
+    assert world.now.volumes[name].project == project
