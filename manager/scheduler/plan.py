@@ -169,7 +169,8 @@ def _find_overlapping(snapshot: Snapshot, pending: Iterable[Task]) -> list[Task]
     }
     overlapping: list[Task] = []
     for service_id in updating:
-        tasks = [task for task in snapshot.tasks_of(service_id).values() if task.is_desired]
+        slots = snapshot.indexes.shared_slots.get(service_id) or ()
+        tasks = [task for slot in slots for task in snapshot.tasks_of_slot(*slot) if task.is_desired]
         newest = {task.slot: task for task in sorted(tasks, key=attrgetter("created_at", "template_version"))}
         overlapping += (task for task in tasks if _is_superseded(task, newest[task.slot]))
     return overlapping

@@ -3,7 +3,7 @@
 The indexes are part of the snapshot and are modified only by the pure `apply` function.
 
 They hold IDs or counts, never objects, so a task status update touches only the task table and the state
-index. A property test checks the indexes against full table scans after random change sequences.
+indexes. A property test checks them against full table scans after random change sequences.
 """
 
 from collections.abc import Callable
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, get_origin, get_type_hints
 from msgspec import Struct
 from msgspec.structs import replace
 
+from manager.store.cohorts import Cohorts, CohortsDraft
 from manager.store.service_keys import ServiceKey, iter_service_keys
 from manager.store.tables import ClaimsDraft, CountsDraft, GroupsDraft, Map, TableDraft
 from manager.store.usage import Usage, UsageDraft, counts_as_replica, holds_resources
@@ -48,6 +49,10 @@ class Indexes(Struct, frozen=True, kw_only=True, gc=False):
     """Usually one task, or two during a start-first update, plus the slot's task history."""
     by_state: Map[TaskState, Map[Id, bool]] = Map()
     """Non-terminal tasks by observed state."""
+    cohorts: Cohorts = Map()
+    desired_counts: Map[Slot, int] = Map()
+    shared_slots: Map[Id, Map[Slot, bool]] = Map()
+    """Service ID -> slots with several desired tasks, such as a task and its replacement."""
     usage: Map[Id, Usage] = Map()
     """Node ID -> resources used by its tasks."""
     addresses: Map[Id, Map[int, int]] = Map()
@@ -123,6 +128,9 @@ class IndexDraft:
     _by_node: GroupsDraft[Id, Id, bool]
     _by_slot: ClaimsDraft[Slot]
     _by_state: GroupsDraft[TaskState, Id, bool]
+    _cohorts: CohortsDraft
+    _desired_counts: TableDraft[Slot, int]
+    _shared_slots: GroupsDraft[Id, Slot, bool]
     _usage: UsageDraft
     _addresses: CountsDraft[Id, int]
     _on_network: CountsDraft[Id, Id]
@@ -177,6 +185,8 @@ class IndexDraft:
         """Index a new task. `template` is required because a task stores only its template version."""
         self._by_service.set(task.service_id, task.id, True)
         self._by_slot.add(slot_of(task), task.id)
+        self._cohorts.add(task)
+        self._count_desired(task, 1)
         if task.node_id:
             self._by_node.set(task.node_id, task.id, True)
         if not task.state.is_terminal:
@@ -190,6 +200,8 @@ class IndexDraft:
         """Remove a task, terminal or not, from all indexes."""
         self._by_service.discard(task.service_id, task.id)
         self._by_slot.remove(slot_of(task), task.id)
+        self._cohorts.remove(task)
+        self._count_desired(task, -1)
         if task.node_id:
             self._by_node.discard(task.node_id, task.id)
         if not task.state.is_terminal:
@@ -208,9 +220,14 @@ class IndexDraft:
 
         Its service, slot number and template must be unchanged.
         """
+        self._cohorts.remove(old)
+        self._cohorts.add(new)
         # Most updates change only the state, so touch each index only if its own input changed.
         if old.node_id != new.node_id:
             self._update_task_node(old, new)
+        if old.desired_state is not new.desired_state or (not old.slot and old.node_id != new.node_id):
+            self._count_desired(old, -1)
+            self._count_desired(new, 1)
         if old.status.state is not new.status.state:
             if not old.state.is_terminal:
                 self._by_state.discard(old.state, old.id)
@@ -230,6 +247,20 @@ class IndexDraft:
         ):
             self._usage.subtract(old, template)
             self._usage.add(new, template)
+
+    def _count_desired(self, task: Task, step: int) -> None:
+        if not task.is_desired:
+            return
+        slot = slot_of(task)
+        before = self._desired_counts.get(slot) or 0
+        if count := before + step:
+            self._desired_counts.set(slot, count)
+        else:
+            self._desired_counts.discard(slot)
+        if count > 1:
+            self._shared_slots.set(task.service_id, slot, True)
+        elif before > 1:
+            self._shared_slots.discard(task.service_id, slot)
 
     def _update_task_node(self, old: Task, new: Task) -> None:
         """Reindex a task after node assignment.

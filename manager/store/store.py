@@ -62,7 +62,8 @@ class Store:
                 else:
                     revision = await self._latest.wait_change(revision)
         finally:
-            self._watch_queues.remove(queue)
+            # Queues with the same content are equal, so `remove` could take another consumer's.
+            self._watch_queues = [other for other in self._watch_queues if other is not queue]
 
     def _publish(self, snapshot: Snapshot) -> None:
         for queue in self._watch_queues:

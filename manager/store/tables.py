@@ -62,8 +62,7 @@ class IndexView(Mapping[str, V]):
 
     def iter_values(self) -> Iterator[V]:
         """Iterate over the objects without a membership check for each ID."""
-        objects = self._objects
-        return (objects[key] for key in self._ids)
+        return map(self._objects.__getitem__, self._ids)
 
     def __repr__(self) -> str:
         return f"Selected({dict(self)!r})"

@@ -1,5 +1,6 @@
 """After any changes, the indexes say what a reading of all tables says."""
 
+from collections import Counter
 from random import Random
 
 import pytest
@@ -7,6 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from manager.store.apply import apply_change_set
+from manager.store.cohorts import get_cohort_key
 from manager.store.frames import SnapshotRestorer, encode
 from manager.store.indexes import Indexes, address_offset, get_spec_references, slot_of
 from manager.store.service_keys import iter_service_keys
@@ -198,6 +200,7 @@ histories = st.lists(SEEDS, min_size=15, max_size=80).map(lived)
 def rebuilt(snapshot: Snapshot) -> Indexes:
     """The indexes by the simplest reading of the tables."""
     tasks = list(snapshot.tasks.values())
+    desired = Counter(slot_of(task) for task in tasks if task.is_desired)
     return Indexes(
         names=Map(
             {(Kind.SERVICE, one.spec.name.lower()): one.id for one in snapshot.services.values()}
@@ -208,6 +211,12 @@ def rebuilt(snapshot: Snapshot) -> Indexes:
         by_node=grouped((task.node_id, task.id) for task in tasks if task.node_id),
         by_state=grouped((task.state, task.id) for task in tasks if not task.state.is_terminal),
         by_slot=claimed((slot_of(task), task.id) for task in tasks),
+        cohorts=Map(
+            (key, grouped((get_cohort_key(task), task.id) for task in tasks if task.service_id == key))
+            for key in {task.service_id for task in tasks}
+        ),
+        desired_counts=Map(desired),
+        shared_slots=grouped((slot[0], slot) for slot, count in desired.items() if count > 1),
         usage=used(snapshot),
         addresses=addressed(snapshot),
         on_network=placed(snapshot),
