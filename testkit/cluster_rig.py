@@ -218,12 +218,12 @@ class Daemon:
         return self._pid()
 
     def set_heartbeat(self, period: str) -> None:
-        """Set the swarm's heartbeat period.
-
-        A node is marked down after three periods. On a loaded machine, the default of one second is too short
-        for a killed daemon to restart.
-        """
+        """Set the heartbeat period, for releases up to 1.2, which give up on a node after three periods."""
         self.docker("swarm", "update", "--dispatcher-heartbeat", period)
+
+    def set_down_after(self, duration: str = "") -> None:
+        """Wait less for a node that the test takes away for good. No argument restores the default."""
+        self.shoal("swarm", "update", "--node-down-after", duration)
 
     # -- clients ---------------------------------------------------------------------------------------------
     def docker(self, *arguments: str, stdin: bytes | None = None, timeout: float = 300) -> str:

@@ -73,6 +73,14 @@ def iter_task_reasons(snapshot: Snapshot, task: Task) -> Iterator[str]:
     if stranded is not None:
         data_node = stranded.node.called
         yield f"started with empty volume {', '.join(stranded.volumes)}; the existing data is on {data_node}"
+    yield from _describe_overlap(snapshot, task)
+
+
+def _describe_overlap(snapshot: Snapshot, task: Task) -> Iterator[str]:
+    """Yield why the task's slot has another desired task."""
+    if (original := snapshot.tasks.get(task.stands_in_for)) is not None and original.is_desired:
+        yield f"extra copy of task {original.id[:12]}; it will be removed if that task's node responds again"
+        return
     predecessor = snapshot.tasks.get(task.replaces)
     if predecessor is not None and predecessor.is_desired:
         yield f"replaces task {task.replaces}, which will stop when this task is ready"

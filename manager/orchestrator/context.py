@@ -114,6 +114,8 @@ class ReconcileContext:
         self.visits = 0
         self.recovering: dict[Id, Task] = {}
         """The visited tasks that are running after a quick failure."""
+        self.needs_copy: dict[tuple[Id, Id], bool] = {}
+        """The decisions of `extra_copies`, by service and silent node."""
         self._guarded_services: set[Id] = set()
         # Per-pass caches, since many tasks share a template or node.
         self._constraints_cache: dict[TemplateKey, tuple[Constraint, ...]] = {}
@@ -144,6 +146,7 @@ class ReconcileContext:
         quick_failures: int = 0,
         iteration: int = 0,
         replaces: Id = "",
+        stands_in_for: Id = "",
     ) -> None:
         """Create a task from the service's current template.
 
@@ -177,6 +180,7 @@ class ReconcileContext:
             start_after=start_after,
             quick_failures=quick_failures,
             replaces=replaces,
+            stands_in_for=stands_in_for,
             canary_of=0 if service.canaries is None else service.canaries.base_version,
             may_start=self._is_cleared_to_start(service),
             main_task_id=main_task_id,

@@ -14,6 +14,7 @@ from manager.orchestrator.drift import is_task_unreachable, is_task_unschedulabl
 from manager.orchestrator.working_version import has_crashed
 from manager.store.indexes import Slot, slot_of
 from manager.store.revisions import unpack_content
+from manager.store.silence import is_on_silent_node
 from manager.store.snapshot import Snapshot
 from manager.store.unconfirmed_tasks import has_writable_mounts
 from manager.store.volumes import get_pinned_volumes, is_volume_blocked
@@ -104,7 +105,7 @@ class Outages:
         return ""
 
     def list_nodes(self, service: Service) -> set[Id]:
-        """Return the nodes whose loss could turn out to be an excuse, but that are not marked as down."""
+        """Return the nodes whose loss could turn out to be an excuse, but that are not silent or down."""
         snapshot = self._snapshot
         others = self._list_related(service)
         tasks = (task for other in others for task in snapshot.tasks_of(other.id).values())
@@ -173,7 +174,11 @@ def _has_data(snapshot: Snapshot, service: Service) -> bool:
 
 
 def _is_serving(snapshot: Snapshot, task: Task) -> bool:
-    return task.is_desired and task.is_ready and not is_task_unreachable(snapshot, task)
+    return task.is_desired and task.is_ready and not _is_cut_off(snapshot, task)
+
+
+def _is_cut_off(snapshot: Snapshot, task: Task) -> bool:
+    return is_task_unreachable(snapshot, task) or is_on_silent_node(snapshot, task)
 
 
 def _find_outage(snapshot: Snapshot, service: Service) -> _Outage | None:
@@ -203,7 +208,7 @@ def _explain_slot(snapshot: Snapshot, service: Service, tasks: Sequence[Task]) -
         began_at = 0 if is_task_unschedulable(tasks[-1]) else tasks[0].created_at
         return _Outage(service, began_at, is_own_fault=False)
     last = started[-1]
-    if is_task_unreachable(snapshot, last):
+    if _is_cut_off(snapshot, last):
         node = snapshot.nodes.get(last.node_id)
         return _Outage(service, (node or tasks[-1]).updated_at, is_own_fault=False)
     is_unready = last.state is TaskState.RUNNING and last.is_desired

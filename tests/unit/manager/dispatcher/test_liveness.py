@@ -2,25 +2,30 @@
 lost node's tasks.
 """
 
+import asyncio
+
 import pytest
 from msgspec.structs import replace
 
-from manager.dispatcher.liveness import ISOLATION_GRACE
+from manager.dispatcher.liveness import ISOLATION_GRACE, LivenessTracker
 from manager.dispatcher.nodes import MAX_RESTART_GRACE, MIN_RESTART_GRACE, restart_grace_period
 from shoal_common.aio.supervise import background
 from shoal_common.api.assignment import (
     SHUTDOWN_AWAY_MS,
     DescriptionChanged,
+    EndpointsApplied,
     NodeHeartbeat,
     Welcome,
 )
 from shoal_common.api.changes import Put
 from shoal_common.api.cluster_spec import ClusterSpec, DispatcherConfig, EncryptionConfig
 from shoal_common.api.errors import Unavailable
+from shoal_common.api.node_timeouts import NODE_DOWN_AFTER_LABEL, parse_down_after
 from shoal_common.api.objects import Cluster, Node, NodeStatus, RaftMember
 from shoal_common.api.operations.maintenance import Maintenance, Upgrade
 from shoal_common.api.operations.upgrades import Package
 from shoal_common.api.reports import NodeDescription
+from shoal_common.api.specs import SECOND
 from shoal_common.api.states import NodeState, TaskState
 from tests.unit.manager.dispatcher.sessions import HELLO, Line, Swarm, task
 from tests.unit.manager.rejecting_proposer import NarrowProposer
@@ -271,3 +276,69 @@ async def test_a_leader_that_hears_nobody_at_all_takes_that_for_its_own_networks
         assert {swarm.node_state("n1"), swarm.node_state("n2")} == {NodeState.READY}
         await swarm.clock.advance(3)
         assert {swarm.node_state("n1"), swarm.node_state("n2")} == {NodeState.DISCONNECTED}
+
+
+@pytest.mark.parametrize(
+    ("fields", "seconds"),
+    [
+        ({}, 20),
+        ({"spec": ClusterSpec(labels={NODE_DOWN_AFTER_LABEL: "1m5s"})}, 65),
+        ({"spec": ClusterSpec(labels={NODE_DOWN_AFTER_LABEL: "1s"})}, 3),
+        ({"spec": ClusterSpec(dispatcher=DispatcherConfig(heartbeat_period=10 * SECOND))}, 30),
+        ({"feature_level": 15}, 3),
+    ],
+)
+async def test_node_is_down_after_the_longer_of_the_two_timeouts(swarm, fields, seconds):
+    cluster = swarm.store.snapshot.cluster
+    await swarm.put(Put(object=replace(cluster, **fields), base=cluster.version))
+    async with swarm.dispatching("n1", "n2") as [_, other]:
+        await swarm.pass_time(seconds - 0.5, other)
+        assert swarm.node_state("n1") is not NodeState.DOWN
+        await swarm.pass_time(1.5, other)
+        assert swarm.node_state("n1") is NodeState.DOWN
+
+
+@pytest.mark.parametrize("text", ["0s", "-5s", "20", "soon", "25h", "1e9s", "9" * 5000 + "s"], ids=range(7))
+def test_invalid_timeout_is_rejected(text):
+    with pytest.raises(ValueError, match=NODE_DOWN_AFTER_LABEL):
+        parse_down_after({NODE_DOWN_AFTER_LABEL: text})
+
+
+async def test_one_heartbeat_ends_the_silence(swarm):
+    async with swarm.dispatching("n1", "n2") as [line, other]:
+        for _ in range(2):
+            await swarm.pass_time(18, other)
+            assert swarm.node_state("n1") is NodeState.DISCONNECTED
+            await swarm.pass_time(0.5, line, other)
+            assert (swarm.node_state("n1"), line.ended) == (NodeState.READY, False)
+
+
+async def test_grace_periods_do_not_add_to_the_timeout(swarm):
+    """The leader is both new and isolated."""
+    async with swarm.dispatching("n1", "n2"):
+        pass
+    async with swarm.dispatching():
+        await swarm.pass_time(19.5)
+        assert swarm.node_state("n1") is NodeState.DISCONNECTED
+        await swarm.pass_time(1.5)
+        assert swarm.node_state("n1") is NodeState.DOWN
+
+
+def test_stall_of_the_leader_is_not_held_against_a_node():
+    liveness = LivenessTracker(timeout=3)
+    liveness.record_heartbeat("n1", at=0)
+    liveness.discount_stall(30, at=35)
+    assert liveness.get_time_away("n1", at=36) == 6
+
+
+async def test_silent_node_holds_up_no_drain(swarm):
+    async with swarm.dispatching("n1", "n2") as [line, other]:
+        line.say(None)
+        await swarm.pass_time(1, other)
+        await swarm.put(task("t1", "n2"))
+        settled = asyncio.create_task(swarm.dispatcher.wait_settled(swarm.store.snapshot.version))
+        other.say(EndpointsApplied(version=swarm.store.snapshot.version))
+        await swarm.pass_time(1, other)
+        assert not settled.done()
+        await swarm.pass_time(2, other)
+        assert settled.done()
