@@ -7,8 +7,8 @@ that has backends, over the routing mesh like real traffic, to a port that all n
 Results are also reported to the managers. Probes are rate-limited, so a thousand nodes cost no more than
 twenty.
 
-**Without a manager**, dead nodes remain in the endpoints, so this node pings all peers every second (ICMP
-echo, RFC 792) over the routing mesh.
+**Without a manager**, dead nodes remain in the endpoints, so this node pings its peers in turn (ICMP echo,
+RFC 792) over the routing mesh. That rate is limited too, because an overload may be why the manager is gone.
 """
 
 import asyncio
@@ -34,7 +34,8 @@ from worker.data_plane.plan.published_ports import PROBE_PORT
 
 log = logging.getLogger(__name__)
 PING_INTERVAL = 1.0
-PING_TIMEOUT = 3.0
+PINGS_PER_INTERVAL = 20
+MAX_MISSED_PINGS = 3
 PROBE_TIMEOUT = 8.0
 """Long enough for the kernel to send the SYN at least four times."""
 PROBES_PER_BATCH = 20
@@ -82,17 +83,41 @@ def get_ping_addresses(state: NodeNetworkState, node_id: Id) -> dict[Id, str]:
     return direct | via_mesh
 
 
-def find_unreachable_nodes(
-    addresses: Mapping[Id, str], last_reply_at: Mapping[str, float], *, since: float, now: float
-) -> frozenset[Id]:
-    """Return the nodes that have not replied within `PING_TIMEOUT`.
+class PingSchedule:
+    """Chooses the peers to ping in each interval, and counts their consecutive missed pings."""
 
-    `since` is the time that pinging started, which counts as a reply from every node.
-    """
-    last_replies = {
-        node: max(since, last_reply_at.get(address, since)) for node, address in addresses.items()
-    }
-    return frozenset(node for node, replied_at in last_replies.items() if now - replied_at > PING_TIMEOUT)
+    def __init__(self, node_id: Id, unreachable: Iterable[Id]) -> None:
+        """The `unreachable` nodes stay so until they reply."""
+        self._node_id = node_id
+        self._pinged_at: dict[Id, float] = {}
+        self._misses = dict.fromkeys(unreachable, MAX_MISSED_PINGS)
+        self._unanswered_since: dict[Id, float] = {}
+
+    def take_batch(self, peers: Iterable[Id], now: float) -> list[Id]:
+        """Return the peers to ping now: those in doubt, then those that have waited longest."""
+
+        def rank(peer: Id) -> tuple[bool, float, bool, Id]:
+            is_in_doubt = 0 < self._misses.get(peer, 0) < MAX_MISSED_PINGS
+            # Each node starts after its own ID, so that they don't all ping the same peers at once.
+            return not is_in_doubt, self._pinged_at.get(peer, float("-inf")), peer < self._node_id, peer
+
+        batch = sorted(peers, key=rank)[:PINGS_PER_INTERVAL]
+        for peer in batch:
+            self._pinged_at[peer] = now
+            self._unanswered_since.setdefault(peer, now)
+            self._misses[peer] = self._misses.get(peer, 0) + 1
+        return batch
+
+    def record_replies(
+        self, addresses: Mapping[Id, str], last_reply_at: Mapping[str, float]
+    ) -> frozenset[Id]:
+        """Clear the misses of the peers that have replied, and return the unreachable ones."""
+        for peer, since in list(self._unanswered_since.items()):
+            if peer not in addresses or last_reply_at.get(addresses[peer], float("-inf")) >= since:
+                del self._unanswered_since[peer], self._misses[peer]
+        return frozenset(
+            peer for peer, misses in self._misses.items() if misses >= MAX_MISSED_PINGS and peer in addresses
+        )
 
 
 def get_backend_node_addresses(
@@ -231,19 +256,14 @@ class PeerMonitor:
         return frozenset(node for node, address in nodes.items() if address in silent)
 
     async def _ping_loop(self) -> None:
-        """Ping all peers until canceled.
-
-        Nodes that were already unreachable stay so until the first `PING_TIMEOUT` has elapsed.
-        """
-        since, previous = self._clock.monotonic(), self._plane.state.unreachable
+        """Ping the peers in turn until canceled."""
+        schedule = PingSchedule(self._node_id, self._plane.state.unreachable)
         while True:
             addresses = get_ping_addresses(self._plane.state, self._node_id)
-            self._pinger.ping(addresses.values())
-            # Judge replies as of the planned wakeup, so that a local stall does not count as their silence.
-            now = self._clock.monotonic() + PING_INTERVAL
+            batch = schedule.take_batch(addresses, self._clock.monotonic())
+            self._pinger.ping([addresses[peer] for peer in batch])
             await self._clock.sleep(PING_INTERVAL)
-            unreachable = find_unreachable_nodes(addresses, self._pinger.last_reply_at, since=since, now=now)
-            await self._set_unreachable(unreachable if now - since > PING_TIMEOUT else unreachable | previous)
+            await self._set_unreachable(schedule.record_replies(addresses, self._pinger.last_reply_at))
 
     async def _set_unreachable(self, unreachable: frozenset[Id]) -> None:
         """Stop sending new connections to these nodes. Established connections are unaffected."""

@@ -17,13 +17,14 @@ from shoal_common.api.ids import Id
 from shoal_common.api.network.endpoint import Backend, EndpointUpdate, Peer, ServiceEndpoint, ServiceNetwork
 from shoal_common.api.specs import PortConfig
 from worker.data_plane.peer_monitor import (
+    PINGS_PER_INTERVAL,
     PROBE_INTERVAL,
     PROBE_TIMEOUT,
     PROBES_PER_BATCH,
     PeerMonitor,
+    PingSchedule,
     build_echo_request,
     find_silent_nodes,
-    find_unreachable_nodes,
     get_ping_addresses,
     is_echo_reply,
     probe_node,
@@ -106,15 +107,17 @@ def test_one_that_is_not_on_the_link_is_asked_at_its_own_address_and_asks_there(
     assert get_ping_addresses(mixed, "node3") == {"node1": "192.0.2.1", "node2": "192.0.2.2"}
 
 
-def test_a_node_is_silent_three_seconds_after_its_last_answer_or_after_the_first_question() -> None:
-    addresses = {"node2": "10.96.0.2", "node3": "10.96.0.3"}
-    heard = {"10.96.0.2": 12.0, "10.96.0.9": 1.0}
-    assert find_unreachable_nodes(addresses, heard, since=10.0, now=13.0) == frozenset()
-    assert find_unreachable_nodes(addresses, heard, since=10.0, now=13.1) == {"node3"}
-    assert find_unreachable_nodes(addresses, heard, since=10.0, now=15.1) == {"node2", "node3"}
-    assert find_unreachable_nodes(addresses, heard, since=14.0, now=15.1) == frozenset(), (
-        "what was heard long ago says nothing about now"
-    )
+def test_large_cluster_is_pinged_at_a_bounded_rate_and_dead_peers_are_found() -> None:
+    addresses = {f"node{n:03}": f"address{n}" for n in range(200)}
+    schedule, replies = PingSchedule("node100", ["node050"]), dict[str, float]()
+    for start, dead in ((0, {"node007", "node099"}), (13, {"node150"})):
+        for now in range(start, start + 13):
+            batch = schedule.take_batch(addresses, now)
+            assert len(batch) == PINGS_PER_INTERVAL
+            replies |= {addresses[peer]: now for peer in batch if peer not in dead}
+            unreachable = schedule.record_replies(addresses, replies)
+            assert now or unreachable == {"node050"}, "a peer that awaits its turn keeps its state"
+        assert unreachable == dead
 
 
 class Net:
@@ -164,7 +167,7 @@ async def test_all_nodes_are_pinged_only_while_no_manager_is_in_reach() -> None:
         await clock.advance(60)
         assert net.asked == 0
         manager.set(None)
-        await clock.advance(3)
+        await clock.advance(2.5)
         assert net.state.unreachable == frozenset()
         manager.set(None)  # another one was asked in vain
         await clock.advance(2)
@@ -265,7 +268,7 @@ async def test_a_local_stall_between_pings_excludes_no_node() -> None:
     clock = StallingClock()
     net = Net(clock, routing_mesh_address(LINK, 2))
     async with background(monitor(net, WatchedValue[ManagerAddr | None](None)).run):
-        await clock.advance(30)
+        await clock.advance(35)  # three pings
         assert net.state.unreachable == {"node3"}
 
 
