@@ -219,6 +219,9 @@ def _build_manager(
         storage=storage,
         machine=StoreMachine(store, level=deps.feature_level),
         transport=peers,
+        get_election_ticks=lambda: (
+            cluster.spec.raft.election_tick if (cluster := store.snapshot.cluster) else 0
+        ),
         rng=deps.rng,
     )
     peers.set_drop_handler(raft.report_unreachable)

@@ -13,6 +13,8 @@ from manager.raft.core.state import Candidate, Follower, Leader, PreCandidate, S
 def tick(state: State) -> None:
     """Advance the election timer, and start a pre-vote when it expires."""
     state.elapsed += 1
+    if state.leader is not None:
+        state.backoff.record_silence((state.leader, state.term), state.elapsed)
     if state.elapsed >= state.timeout:
         if state.is_voter:
             start_pre_vote(state)

@@ -10,6 +10,9 @@ from manager.raft.core.messages import Message
 class Tick(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """One logical clock tick, 50 ms by default."""
 
+    election_ticks: int = 0
+    """The cluster's `ElectionTick` setting. It can only extend a follower's timeout."""
+
 
 class Received(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A message was received from a peer."""

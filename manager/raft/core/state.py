@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from manager.raft.core.backoff import ElectionBackoff
 from manager.raft.core.configuration import MemberId
 from manager.raft.core.effects import Effect, Install, Persist, RoleName, Send
 from manager.raft.core.entries import HardState, SnapshotMeta, StoredState
@@ -157,6 +158,7 @@ class State:
         """Ticks since the election timer was reset or, on a leader, since the last quorum check."""
         self.timeout = 0
         """Randomized election timeout, in ticks."""
+        self.backoff = ElectionBackoff(settings.election_ticks)
         self.election_attempts = 0
         """Number of elections that this member has started since it last had a leader."""
         self.effects: list[Effect] = []
@@ -178,10 +180,13 @@ class State:
         """Reset the election timer to a random timeout of one to two times `election_ticks` (paper 5.2).
 
         The first retry uses a third of that: there is no leader to disrupt, and the candidates only need to
-        be staggered. Later retries use the full timeout, in case disks are slow.
+        be staggered. Later retries use the full timeout, in case disks are slow. Only the wait for a known
+        leader backs off.
         """
         min_ticks = self.settings.election_ticks
-        if self.election_attempts == 1:
+        if self.leader is not None:
+            min_ticks = self.backoff.timeout
+        elif self.election_attempts == 1:
             min_ticks = max(min_ticks // 3, 1)
         self.elapsed = 0
         self.timeout = min_ticks + self.randrange(min_ticks)
