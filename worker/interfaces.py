@@ -133,6 +133,8 @@ class ContainerState(Value, frozen=True, kw_only=True):
     """True if the container runs, but the engine lost control of it during an engine restart."""
     was_stopped_by_engine: bool = False
     """True if the engine stopped the container during a restart, when no events could be received."""
+    reports_signals: bool = False
+    """For a stopped container, whether the engine had an event for each signal that a client sent to it."""
     stop_signal: int = 15
     """The signal that the engine sends to stop the container."""
     pid: int = 0

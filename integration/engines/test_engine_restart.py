@@ -142,3 +142,18 @@ def test_restarts_of_container_and_engine_do_not_roll_back(node, engine, tmp_pat
     engine.restart()
     wait_replaced()
     assert node.get("/services/app")["UpdateStatus"]["State"] == "updating"
+
+
+def test_restarted_container_goes_on_and_stopped_job_is_not_complete(node, engine, tmp_path):
+    create(node, tmp_path, "app", "--restart-condition", "none")
+    create(node, tmp_path, "job", *JOB, "--restart-condition", "none")
+    wait_starts(tmp_path, app=1, job=1)
+    app, job = (
+        wait_state(node, name, "running")["ContainerStatus"]["ContainerID"] for name in ("app", "job")
+    )
+    engine.docker("stop", job)
+    engine.docker("restart", app)
+    wait_state(node, "job", "failed")
+    wait_state(node, "app", "failed")
+    engine.docker("exec", wait_state(node, "app", "running")["ContainerStatus"]["ContainerID"], "true")
+    assert len(list_statuses(node, "job")) == 1

@@ -38,7 +38,7 @@ from manager.orchestrator.policies import (
 )
 from manager.orchestrator.sidecars import explain_missing_sidecar_tasks, get_sidecar_template
 from manager.orchestrator.volatile_state import QUICK_FAILURE_WINDOW
-from manager.orchestrator.working_version import describe_exit, has_quit
+from manager.orchestrator.working_version import describe_exit, has_quit, is_routine_exit
 from manager.store.disruption import describe_decision
 from manager.store.file_deliveries import is_awaiting_files, iter_tree_mounts
 from manager.store.indexes import Slot, slot_of
@@ -332,7 +332,7 @@ def _is_healthy(snapshot: Snapshot, service: Service, replica: _Replica) -> bool
         return True
     if get_effective_mode(service) in _JOB_MODES or any(task.is_desired for task in replica.others):
         return False
-    return any(
+    return _is_polling(snapshot, replica) or any(
         task.is_desired
         and task.is_ready
         # A node reports a process exit immediately, but updates the state only after querying the engine.
@@ -340,6 +340,15 @@ def _is_healthy(snapshot: Snapshot, service: Service, replica: _Replica) -> bool
         and not is_orphaned_sidecar(snapshot, task)
         for task in replica.current
     )
+
+
+def _is_polling(snapshot: Snapshot, replica: _Replica) -> bool:
+    """Return True for a worker whose last run ended as usual, and whose next one is on its way."""
+    ended = next((task for task in reversed(replica.current) if task.state.is_terminal), None)
+    if ended is None or not is_routine_exit(snapshot, ended):
+        return False
+    last = replica.current[-1]
+    return last.is_desired and (not last.status.err or last.status.err.startswith(PROCESS_EXITED))
 
 
 def _has_completed(snapshot: Snapshot, service: Service, replica: _Replica) -> bool:
@@ -421,7 +430,7 @@ def _check_replica(
         return None
     # A version that is deployed again, or whose update is resumed, gets another attempt.
     attempted_at = last.updated_at if _is_failure(snapshot, last) else last.created_at
-    if not last.is_desired or attempted_at < service.update_started_at:
+    if not last.is_desired or attempted_at < service.update_started_at or _is_polling(snapshot, replica):
         return None
     failed = [task for task in replica.current if task.version > since and _is_failure(snapshot, task)]
     # The task history may be too short to hold the failures.
@@ -435,9 +444,7 @@ def _check_replica(
 def _is_failure(snapshot: Snapshot, task: Task) -> bool:
     """Return True if the task failed or quit, and neither its node nor its main task caused that."""
     return has_quit(snapshot, task) or (
-        task.state in _FAILED_STATES
-        and not task.was_stopped_by_node
-        and not is_orphaned_sidecar(snapshot, task)
+        task.state in _FAILED_STATES and not task.was_interrupted and not is_orphaned_sidecar(snapshot, task)
     )
 
 

@@ -24,7 +24,7 @@ from manager.store.snapshot import Snapshot
 from manager.store.volumes import format_node_name, is_same_host
 from shoal_common.api.network.port_mismatch import format_port_list
 from shoal_common.api.objects import Node, Task, Volume
-from shoal_common.api.services.exit_reasons import format_task_error
+from shoal_common.api.services.exit_reasons import PROCESS_EXITED, format_task_error
 from shoal_common.api.specs import SECOND, Mode, Mount
 from shoal_common.api.states import Availability, NodeState, TaskState
 from shoal_common.text.humanize import format_utc_time
@@ -228,6 +228,8 @@ def _describe_progress(snapshot: Snapshot, task: Task, node: Node | None) -> Ite
     elif task.state < TaskState.RUNNING:
         details = task.status.err or _describe_startup(snapshot, task)
         yield f"{task.state.api_name}{_format_node_suffix(node)}" + (f": {details}" if details else "")
+    elif task.status.err.startswith(PROCESS_EXITED):
+        yield f"waiting for the exit code{_format_node_suffix(node)}: {format_task_error(task.status.err)}"
     elif not task.status.ready:
         yield (
             f"running{_format_node_suffix(node)}, but not ready for traffic: "

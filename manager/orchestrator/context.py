@@ -29,6 +29,7 @@ from manager.orchestrator.drift import (
 )
 from manager.orchestrator.identity import StartGate
 from manager.orchestrator.late_failures import HeartbeatCheck, Judge
+from manager.orchestrator.policies import is_successor
 from manager.orchestrator.port_history import build_port_history
 from manager.orchestrator.sidecars import find_main_task, get_sidecar_template
 from manager.orchestrator.volatile_state import ClockReading, VolatileState
@@ -183,6 +184,7 @@ class ReconcileContext:
             stands_in_for=stands_in_for,
             canary_of=0 if service.canaries is None else service.canaries.base_version,
             may_start=self._is_cleared_to_start(service),
+            is_successor=is_successor(self.snapshot, service, slot),
             main_task_id=main_task_id,
             hostname=choose_replica_hostname(self.snapshot, service, slot),
             peer_count=replica_count(service.spec) if self._is_stateful(service) else 0,

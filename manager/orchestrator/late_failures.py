@@ -20,6 +20,7 @@ from manager.orchestrator.working_version import (
     group_current_tasks,
     has_crashed,
     is_recovering,
+    is_routine_exit,
 )
 from manager.store.indexes import Slot
 from manager.store.snapshot import Snapshot
@@ -203,7 +204,7 @@ def _follows_crash(snapshot: Snapshot, tasks: Sequence[Task]) -> bool:
     if not earlier or has_crashed(snapshot, earlier[-1]):
         return True
     has_finished = earlier[-1].state is TaskState.COMPLETE and not earlier[-1].was_stopped_by_operator
-    return has_finished and last.quick_failures > 0
+    return has_finished and last.quick_failures > 0 and not is_routine_exit(snapshot, earlier[-1])
 
 
 def find_crash(

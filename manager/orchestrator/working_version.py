@@ -28,33 +28,58 @@ from manager.store.templates import build_task_template
 from manager.web.routes import get_allocated_routes
 from shoal_common.api.features import LATE_FAILURES
 from shoal_common.api.objects import Service, Task
+from shoal_common.api.services.exit_reasons import ENDED_BY_ITSELF, ENDED_OUT_OF_MEMORY, ENDED_UNSTARTED
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import TaskState, UpdateState
 from shoal_common.api.update_codes import UpdateCode, get_update_code
 
 PROBATION_PERIOD = 60.0
 """Seconds after its rollout within which a failure is blamed on the new version."""
-
-_KILLED = ("task: non-zero exit (137)", "task: non-zero exit (143)")
-"""Docker's errors for SIGKILL and SIGTERM. A kill by the OOM killer or a health check appends its cause.
-
-They cover signals for which the node has no `end_cause`, such as those that bypass the engine.
-"""
+MIN_POLL_TIME = SECOND
+"""A process that exits sooner has probably done no work, for example because it went to the background."""
 
 
 # -- tasks ---------------------------------------------------------------------------------------------------
 def has_crashed(snapshot: Snapshot, task: Task) -> bool:
     """Return True if the task's process failed or quit, and no node, user or main task caused that."""
-    if task.was_stopped_by_operator:
+    if task.end_cause not in (ENDED_BY_ITSELF, ENDED_OUT_OF_MEMORY, ENDED_UNSTARTED):
         return False
     if task.state is TaskState.COMPLETE:
         return has_quit(snapshot, task)
-    return task.state is TaskState.FAILED and not (
-        task.was_rejected
-        or task.was_stopped_by_node
-        or task.status.err in _KILLED
-        or is_orphaned_sidecar(snapshot, task)
+    return not (task.was_rejected or is_orphaned_sidecar(snapshot, task))
+
+
+def is_routine_exit(snapshot: Snapshot, task: Task) -> bool:
+    """Return True for the clean exit of a worker that polls, exits and relies on being restarted.
+
+    The slot's earlier versions show whether the service is meant to stay up.
+    """
+    service = snapshot.services.get(task.service_id)
+    if not _has_finished(task) or service is None or service.job_status is not None or takes_traffic(service):
+        return False
+    earlier = [
+        other
+        for other in snapshot.tasks_of_slot(*slot_of(task))
+        if other.template_version != task.template_version and other.has_run
+    ]
+    # The history may have only the last task of that version, which was stopped between two exits.
+    kept_exiting = any(other.quick_failures and not other.has_recovered for other in earlier)
+    has_failed = any(other.state is TaskState.FAILED for other in earlier)
+    if any(map(_has_finished, earlier)) or (kept_exiting and not has_failed):
+        return True
+    return (task.status.uptime or 0) >= MIN_POLL_TIME and not any(
+        _has_outlasted(other, task) for other in earlier
     )
+
+
+def _has_finished(task: Task) -> bool:
+    return task.state is TaskState.COMPLETE and task.end_cause == ENDED_BY_ITSELF
+
+
+def _has_outlasted(earlier: Task, task: Task) -> bool:
+    uptime = earlier.uptime if earlier.state.is_terminal else task.updated_at - earlier.state_since
+    # A task that was itself a restart may have been just one long poll.
+    return uptime > max(2 * task.uptime, PROBATION_PERIOD * SECOND if earlier.restarts else 0)
 
 
 def has_quit(snapshot: Snapshot, task: Task) -> bool:

@@ -360,6 +360,8 @@ is down as soon as it has missed its heartbeats.
 """
 VOLUME_PROJECTS = Feature(16, "recording the project that owns a volume")
 """Volume.project. Implicit: below this level, only the engine's label tells the owner."""
+SUCCESSOR_TASKS = Feature(16, "retrying a replacement task that never started")
+"""Task.is_successor. Implicit: below this level, the restart policy applies to such a task."""
 KEPT_CHECKS = Feature(16, "keeping the readiness check of a running task")
 """Service.kept_checks. Implicit: below this level, a changed check applies to all tasks at once."""
 

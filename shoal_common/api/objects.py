@@ -29,10 +29,12 @@ from shoal_common.api.reports import NodeDescription, TaskStatus
 from shoal_common.api.services.canaries import CanaryState
 from shoal_common.api.services.exit_reasons import (
     ENDED_BY_ENGINE,
+    ENDED_BY_NODE,
     ENDED_BY_OPERATOR,
-    NODE_INITIATED_EXITS,
-    START_FAILED,
+    ENDED_BY_RESTART,
+    ENDED_UNSTARTED,
     UNHEALTHY,
+    translate_legacy_error,
 )
 from shoal_common.api.services.extensions import Device, DeviceRequest, Extensions, Readiness
 from shoal_common.api.services.fencing import NodeOutage
@@ -422,6 +424,8 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
 
     has_recovered: bool = False
     """True once a task with `quick_failures` has run for too long to become another one."""
+    is_successor: bool = False
+    """True if the task takes over from one of its version that ran. Set only if restarts are limited."""
 
     @property
     def state(self) -> TaskState:
@@ -456,23 +460,47 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
         return self.state is TaskState.REJECTED or (self.state is TaskState.FAILED and self.status.rejected)
 
     @property
+    def end_cause(self) -> str:
+        """Why the task completed, failed or was rejected, as a code from `exit_reasons`. Otherwise empty."""
+        if self.state is TaskState.REJECTED:
+            return ENDED_UNSTARTED
+        if self.state not in (TaskState.COMPLETE, TaskState.FAILED):
+            return ""
+        return self.status.end_cause or translate_legacy_error(self.status.err)
+
+    @property
     def never_ran(self) -> bool:
         """True if the process never started: the task was rejected, or its command does not exist."""
-        if self.was_rejected:
-            return True
-        return self.state is TaskState.FAILED and self.status.err.startswith(START_FAILED)
+        return self.end_cause == ENDED_UNSTARTED or (self.was_rejected and not self.status.end_cause)
+
+    @property
+    def has_run(self) -> bool:
+        """True if the task is running, or got as far as having a container and did not fail to start."""
+        return self.state is TaskState.RUNNING or (
+            self.state.is_terminal and self.status.container is not None and not self.never_ran
+        )
+
+    @property
+    def uptime(self) -> int:
+        """How long an ended task was running, in ns. Without its node's report, this includes its start."""
+        if self.status.uptime is not None:
+            return self.status.uptime
+        return max(0, self.updated_at - self.created_at - self.start_after)
 
     @property
     def was_stopped_by_node(self) -> bool:
         """True if the node stopped the task through no fault of its own, as on a host or engine shutdown."""
-        return self.state is TaskState.FAILED and (
-            self.status.end_cause == ENDED_BY_ENGINE or self.status.err in NODE_INITIATED_EXITS
-        )
+        return self.state is TaskState.FAILED and self.end_cause in (ENDED_BY_ENGINE, ENDED_BY_NODE)
 
     @property
     def was_stopped_by_operator(self) -> bool:
-        """True if someone stopped, killed or restarted the container. The restart policy still applies."""
-        return self.status.end_cause == ENDED_BY_OPERATOR
+        """True if someone stopped, killed, removed or restarted the container."""
+        return self.end_cause in (ENDED_BY_OPERATOR, ENDED_BY_RESTART)
+
+    @property
+    def was_interrupted(self) -> bool:
+        """True if the task is meant to go on, so it is replaced at once, whatever its restart policy."""
+        return self.was_stopped_by_node or self.end_cause == ENDED_BY_RESTART
 
     def advance(self, status: TaskStatus) -> "Task":
         """Return a copy with a new status. Raises InvalidTransition if the state would regress."""

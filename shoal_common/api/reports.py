@@ -192,9 +192,12 @@ class TaskStatus(Value, frozen=True, kw_only=True):
     stopped confirming `primary`. The node's next report clears it.
     """
     end_cause: str = ""
-    """Shoal extension: who ended the task, if the node has evidence (see `exit_reasons`). Not feature gated:
-    older managers drop it, and apply the restart policy as after a crash.
+    """Shoal extension: why the task ended (see `exit_reasons`). Read it through `Task.end_cause`.
+
+    Not feature gated: older managers drop it, and go by the error.
     """
+    uptime: int | None = None
+    """Shoal extension: how long an ended task was running, in ns. Older managers drop it."""
 
 
 def is_ssh_conflict(port: str, program: str) -> bool:

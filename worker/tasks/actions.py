@@ -72,6 +72,10 @@ class AwaitExit(Value, frozen=True, kw_only=True, tag="hear"):
     """Poll the engine, with a timeout, for the exit code of a process that has exited."""
 
 
+class AwaitRestart(Value, frozen=True, kw_only=True, tag="await-restart"):
+    """Wait briefly for a container that an operator stopped to start again."""
+
+
 class SetFinalState(Value, frozen=True, kw_only=True, tag="doom"):
     """Record the task's final state, to be reported once the container has stopped."""
 
@@ -136,6 +140,7 @@ Action = (
     | ProbeReadiness
     | ReloadFiles
     | AwaitExit
+    | AwaitRestart
     | SetFinalState
     | Deregister
     | WaitForPropagation

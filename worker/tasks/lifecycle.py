@@ -16,13 +16,16 @@ import msgspec
 from shoal_common.api.assignment import AssignedTask
 from shoal_common.api.services.exit_reasons import (
     ENDED_BY_ENGINE,
+    ENDED_BY_NODE,
     ENDED_BY_OPERATOR,
+    ENDED_BY_RESTART,
     HOST_SHUTDOWN,
     MAIN_TASK_EXITED,
     NODE_DISCONNECTED,
     UNHEALTHY,
 )
 from shoal_common.api.services.fencing import ON_DISCONNECT_STOP
+from shoal_common.api.services.replicas import RUN_OF
 from shoal_common.api.specs import STACK_LABEL
 from shoal_common.api.states import TaskState
 from shoal_common.api.values import Value
@@ -32,6 +35,7 @@ from worker.tasks.actions import (
     AdoptVolumes,
     Attach,
     AwaitExit,
+    AwaitRestart,
     Cleanup,
     Create,
     DeleteRecord,
@@ -62,6 +66,7 @@ from worker.tasks.status_messages import (
     EXIT_CODE_UNKNOWN_ERROR,
     EXTERNAL_RESTART_ERROR,
     EXTERNAL_START_ERROR,
+    EXTERNAL_STOP_ERROR,
     PROCESS_EXITED_ERROR,
     format_exit_error,
     format_late_exit,
@@ -109,6 +114,8 @@ class Observations(Value, frozen=True, kw_only=True):
     """Whether the engine is stopped or hung, and not merely slow."""
     has_pending_signal: bool = False
     """Whether the container received a stop signal whose cause is not known yet (see `engine_watch`)."""
+    has_awaited_restart: bool = False
+    """Whether a container that an operator stopped has had the time to start again."""
     passed_early_probes: bool = False
     """Whether the early health probes have passed (see `worker.tasks.health`)."""
     main_state: MainState = msgspec.field(default=MainState.RUNNING, name="Main")
@@ -148,7 +155,7 @@ def next_action(
     # A container that has already exited falls through and is reported with its own exit code.
     reason = _get_local_stop_reason(task, observations)
     if reason and container is not None and container.running:
-        return SetFinalState(state=TaskState.FAILED, err=reason)
+        return SetFinalState(state=TaskState.FAILED, err=reason, end_cause=ENDED_BY_NODE)
     # The task has not started, so wait for the condition to clear instead of failing it.
     if reason and (container is None or container.created_only):
         return Wait()
@@ -184,7 +191,7 @@ def _next_setup_action(
     if record.state < TaskState.PREPARING:
         return Report(state=TaskState.PREPARING, message="preparing")
     if container is not None and not container.created_only and not record.start_requested:
-        return SetFinalState(state=TaskState.FAILED, err=EXTERNAL_START_ERROR)
+        return SetFinalState(state=TaskState.FAILED, err=EXTERNAL_START_ERROR, end_cause=ENDED_BY_OPERATOR)
 
     # Recreate a container that was removed externally before it started.
     if record.state < TaskState.READY or container is None:
@@ -217,13 +224,16 @@ def _next_run_action(
 ) -> Action:
     """Return the next action for a STARTING or RUNNING task."""
     if observations.host_restarted and _was_killed_by_reboot(task, container, observations):
-        return Report(state=TaskState.FAILED, message=record.status.message, err=HOST_SHUTDOWN)
+        return Report(
+            state=TaskState.FAILED, message=record.status.message, err=HOST_SHUTDOWN, end_cause=ENDED_BY_NODE
+        )
     if observations.lease_expired and _was_killed(task, container, observations):
         return Report(
             state=TaskState.FAILED,
             message=record.status.message,
             err=NODE_DISCONNECTED,
             exit_code=SIGKILL_EXIT_CODE,
+            end_cause=ENDED_BY_NODE,
         )
     if _was_stopped_by_engine(record, container, observations):
         return Report(
@@ -247,13 +257,21 @@ def _next_run_action(
 
     # A different start time means that the container was restarted externally.
     if record.started_at and container.started_at != record.started_at:
-        return SetFinalState(state=TaskState.FAILED, err=EXTERNAL_RESTART_ERROR, end_cause=ENDED_BY_OPERATOR)
+        return SetFinalState(state=TaskState.FAILED, err=EXTERNAL_RESTART_ERROR, end_cause=ENDED_BY_RESTART)
     if not container.running:
-        return _build_exit_report(task, record, container)
+        # A restart begins like a stop, and the difference matters if the task might not be replaced.
+        may_restart = record.end_cause == ENDED_BY_OPERATOR and not observations.has_awaited_restart
+        return (
+            AwaitRestart()
+            if may_restart and _needs_exit_code(task) and not _is_one_off(task)
+            else _build_exit_report(task, record, container)
+        )
     if container.health == "unhealthy" and _should_fail_when_unhealthy(task, record):
         return SetFinalState(state=TaskState.FAILED, err=format_unhealthy_error(container))
     if container.is_lost:
-        return SetFinalState(state=TaskState.FAILED, err=ENGINE_LOST_CONTAINER_ERROR)
+        return SetFinalState(
+            state=TaskState.FAILED, err=ENGINE_LOST_CONTAINER_ERROR, end_cause=ENDED_BY_ENGINE
+        )
 
     # Also true after a daemon restart, which repeats the network setup.
     if container.pid != observations.attached_pid:
@@ -403,6 +421,11 @@ def _is_restartable_server(task: AssignedTask, record: TaskRecord) -> bool:
     return bool(record.status.open_ports) and task.desired_state is not TaskState.COMPLETE and is_restarted
 
 
+def _is_one_off(task: AssignedTask) -> bool:
+    """Return True for a user's command, whose client forwards signals and expects the real exit code."""
+    return RUN_OF in task.service_labels
+
+
 def _needs_exit_code(task: AssignedTask) -> bool:
     """Return True if the exit code determines whether the task is restarted."""
     if task.desired_state is TaskState.COMPLETE:
@@ -421,7 +444,13 @@ def _build_removed_report(task: AssignedTask, record: TaskRecord, observations: 
     code = observations.exit_code or 0
     if observations.exit_code is None or code == SIGKILL_EXIT_CODE:
         message = record.status.message
-        return Report(state=TaskState.FAILED, message=message, err=CONTAINER_REMOVED_ERROR, exit_code=code)
+        return Report(
+            state=TaskState.FAILED,
+            message=message,
+            err=CONTAINER_REMOVED_ERROR,
+            exit_code=code,
+            end_cause=ENDED_BY_OPERATOR,
+        )
     return _build_exit_report(task, record, ContainerState(id=record.container_id, exit_code=code))
 
 
@@ -429,6 +458,14 @@ def _build_exit_report(task: AssignedTask, record: TaskRecord, container: Contai
     """Return a COMPLETE or FAILED report based on the exit code."""
     code = container.exit_code
     if code == 0 and not container.error:
+        is_job = task.desired_state is TaskState.COMPLETE and not _is_one_off(task)
+        if is_job and record.end_cause == ENDED_BY_OPERATOR:  # it obeyed the signal, and left its work undone
+            return Report(
+                state=TaskState.FAILED,
+                message=record.status.message,
+                err=EXTERNAL_STOP_ERROR,
+                exit_code=_INTERRUPTED_EXIT_CODE,
+            )
         return Report(state=TaskState.COMPLETE, message="finished")
     err = format_exit_error(container, task.spec.resources)
     return Report(state=TaskState.FAILED, message=record.status.message, err=err, exit_code=code)

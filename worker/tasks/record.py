@@ -11,6 +11,13 @@ from msgspec.structs import replace
 from shoal_common.api.assignment import AssignedTask
 from shoal_common.api.ids import Id
 from shoal_common.api.reports import ContainerStatus, TaskStatus
+from shoal_common.api.services.exit_reasons import (
+    ENDED_BY_ITSELF,
+    ENDED_BY_SIGNAL,
+    ENDED_OUT_OF_MEMORY,
+    ENDED_UNSTARTED,
+    SIGNAL_EXIT_CODES,
+)
 from shoal_common.api.specs import PortConfig
 from shoal_common.api.states import InvalidTransition, TaskState
 from shoal_common.api.storage.volumes import TASK_RECORD_LOST
@@ -51,7 +58,9 @@ class TaskRecord(Value, frozen=True, kw_only=True):
     final_status: TaskStatus | None = field(default=None, name="Ending")
     """The terminal status to report once the container has stopped."""
     end_cause: str = ""
-    """Who stopped the container, or has begun to, if that was not this daemon."""
+    """Who stopped the container, or has begun to, unless the managers asked for it."""
+    running_since: int = 0
+    """Wall-clock time of the first RUNNING report."""
     has_post_started: bool = False
     """Whether the post-start hooks have succeeded."""
     has_pre_stopped: bool = False
@@ -78,7 +87,9 @@ class TaskRecord(Value, frozen=True, kw_only=True):
                 f"{status.state.api_name}"
             )
         ending = None if status.state.is_terminal else self.final_status
-        return replace(self, status=status, final_status=ending)
+        has_started = self.state < TaskState.RUNNING and status.state is TaskState.RUNNING
+        running_since = status.timestamp if has_started else self.running_since
+        return replace(self, status=status, final_status=ending, running_since=running_since)
 
 
 # -- missing and stale records -------------------------------------------------------------------------------
@@ -167,7 +178,8 @@ def build_task_status(
         ports=ports,
         ready=report.ready,
         rejected=report.is_node_fault,
-        end_cause=(report.end_cause or record.end_cause) if report.state.is_terminal else "",
+        end_cause=_get_end_cause(report, record, container),
+        uptime=_measure_uptime(record, now) if report.state.is_terminal else None,
         files_version=record.status.files_version,
         files_error=record.status.files_error,
         warning=record.status.warning,
@@ -185,3 +197,28 @@ def build_task_status(
         primary_error="" if report.state.is_terminal else record.status.primary_error,
         demoted_at=now if record.status.primary and report.state.is_terminal else record.status.demoted_at,
     )
+
+
+def _get_end_cause(report: Report, record: TaskRecord, container: ContainerState | None) -> str:
+    """Return why a task ended. Without evidence of an outside cause, it ended by itself."""
+    if report.state not in (TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED):
+        return ""
+    if cause := report.end_cause or record.end_cause:
+        return cause
+    if report.state is TaskState.REJECTED:
+        return ENDED_UNSTARTED
+    if report.state is TaskState.FAILED and container is not None:
+        if container.oom_killed:
+            return ENDED_OUT_OF_MEMORY
+        is_unexplained = record.final_status is None and not container.reports_signals
+        if is_unexplained and report.exit_code in SIGNAL_EXIT_CODES:
+            return ENDED_BY_SIGNAL
+    return ENDED_BY_ITSELF
+
+
+def _measure_uptime(record: TaskRecord, now: int) -> int | None:
+    if record.state.is_terminal:
+        return record.status.uptime
+    if record.state < TaskState.RUNNING:
+        return 0
+    return max(0, now - record.running_since) if record.running_since else None

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from shoal_common.api.assignment import AssignedTask
 from shoal_common.api.network.port_mismatch import PortMismatch
 from shoal_common.api.reports import TaskStatus, TrialResult
+from shoal_common.api.services.exit_reasons import ENDED_UNSTARTED
 from shoal_common.api.services.roles import PRIMARY, REPLICA
 from shoal_common.api.states import TaskState
 from shoal_common.api.storage.volumes import TASK_ENDED_BEFORE_RECOVERY
@@ -127,15 +128,18 @@ class TaskRecorder:
             self._context.reporter.report(self.task.id, status)
 
     def report_terminal(self, state: TaskState, err: str, *, is_node_fault: bool = False) -> None:
-        """Report a terminal state."""
+        """Report a terminal state that no exit of the process caused."""
+        record = self.record
+        cause = "" if record.started_at or record.state >= TaskState.RUNNING else ENDED_UNSTARTED
+        message = record.status.message
         self.report(
-            Report(state=state, message=self.record.status.message, err=err, is_node_fault=is_node_fault)
+            Report(state=state, message=message, err=err, is_node_fault=is_node_fault, end_cause=cause)
         )
 
     def set_final_state(self, state: TaskState, err: str, end_cause: str = "") -> None:
         """Record the terminal state to report once the container has stopped."""
         status = TaskStatus(state=state, message=self.record.status.message, err=err)
-        self.save(replace(self.record, final_status=status, end_cause=self.record.end_cause or end_cause))
+        self.save(replace(self.record, final_status=status, end_cause=end_cause or self.record.end_cause))
 
     def reject(self, err: str) -> None:
         """Report the task as REJECTED."""

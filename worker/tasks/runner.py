@@ -77,6 +77,8 @@ PERSISTENT_FAILURE_THRESHOLD = 10
 """Consecutive failures after which an operation is logged as an error, and so reported as a problem."""
 LEASE_POLL_INTERVAL = 0.05
 """In seconds."""
+RESTART_TIMEOUT = 2.0
+"""Seconds within which a restart begins to start the stopped container. An inspect then waits for it."""
 DRAIN_POLL_INTERVAL = 0.1
 """In seconds."""
 _log = logging.getLogger(__name__)
@@ -132,6 +134,7 @@ class TaskRunner:
         self._stop_signal = 0
         """The container's stop signal, or 0 until it has been inspected."""
         self._pending_signals = 0
+        self._has_awaited_restart = False
         """Number of stop signals from outside whose cause is not known yet."""
         self._recreate_attempts = 0
         """Consecutive external removals of the container, image or network before the task ran."""
@@ -233,7 +236,7 @@ class TaskRunner:
     def on_signal_cause(self, *, is_engine_stopping: bool) -> None:
         """Record who is stopping the container."""
         self._pending_signals -= 1
-        if self.has_process and self.record.end_cause != ENDED_BY_ENGINE:
+        if self.has_process and self.record.end_cause in ("", ENDED_BY_OPERATOR):
             cause = ENDED_BY_ENGINE if is_engine_stopping else ENDED_BY_OPERATOR
             self._recorder.save(replace(self.record, end_cause=cause))
         self.wake()
@@ -360,6 +363,7 @@ class TaskRunner:
             engine_unresponsive=self._exit_watcher.engine_unresponsive,
             is_engine_down=self._context.is_engine_down(),
             has_pending_signal=self._pending_signals > 0,
+            has_awaited_restart=self._has_awaited_restart,
             passed_early_probes=self._early_prober.has_passed,
             main_state=self._context.get_main_task(self.task).state
             if self.task.main_task_id
@@ -394,6 +398,9 @@ class TaskRunner:
                 await self._wait_for_ports(container)
             case do.ProbeReadiness():
                 await self._probe_readiness(container)
+            case do.AwaitRestart():
+                await self._context.clock.sleep(RESTART_TIMEOUT)
+                self._has_awaited_restart, self._inspect_cache = True, None
             case do.ReloadFiles():
                 await self._reload_files(container)
             case _:

@@ -23,6 +23,7 @@ from worker.interfaces import ContainerState
 
 CONTAINER_REMOVED_ERROR = "task: container was removed outside of Shoal"
 EXTERNAL_START_ERROR = "task: container was started outside of Shoal"
+EXTERNAL_STOP_ERROR = "task: container was stopped outside of Shoal"
 EXTERNAL_RESTART_ERROR = "task: container was restarted outside of Shoal"
 ENGINE_LOST_CONTAINER_ERROR = "task: the engine lost control of the container during an engine restart"
 ENGINE_STOPPED_ERROR = "task: the container engine was stopped or restarted"

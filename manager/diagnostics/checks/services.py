@@ -50,7 +50,7 @@ from shoal_common.api.constraints import Constraint
 from shoal_common.api.ids import Id
 from shoal_common.api.images.images import strip_digest
 from shoal_common.api.objects import Network, Service, Task, UpdateStatus
-from shoal_common.api.services.exit_reasons import OUT_OF_MEMORY, format_task_error
+from shoal_common.api.services.exit_reasons import OUT_OF_MEMORY, PROCESS_EXITED, format_task_error
 from shoal_common.api.specs import SECOND, STACK_LABEL, Mode, ServiceSpec
 from shoal_common.api.stacks.deployments import DeploymentSource, format_rollback_command
 from shoal_common.api.states import Kind, NodeState, TaskState, UpdateState
@@ -336,6 +336,10 @@ def _not_ready_problem(snapshot: Snapshot, service: Service, tasks: Sequence[Tas
     if all(task.is_unhealthy for task in tasks):
         title = _format_title(
             snapshot, service, tasks, "is running but unhealthy", "are running but unhealthy"
+        )
+    elif all(task.status.err.startswith(PROCESS_EXITED) for task in tasks):
+        title = _format_title(
+            snapshot, service, tasks, "has exited with an unknown result", "have exited with unknown results"
         )
     last = max(tasks, key=creation_order)
     return _make_problem(

@@ -249,7 +249,7 @@ def _is_crash_looping(snapshot: Snapshot, desired: Task, failed: list[Task], now
         task
         for task, successor in pairwise([*oldest_first, desired])
         if not successor.quick_failures
-        and not task.was_stopped_by_node
+        and not task.was_interrupted
         and now - task.updated_at < FAILURE_WINDOW
     ]
     if len(slow) < 2:

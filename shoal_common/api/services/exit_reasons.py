@@ -1,23 +1,30 @@
-"""The codes and task error strings from which managers determine why a task exited.
+"""Why a task ended: the codes of `TaskStatus.end_cause`, and the error strings that older versions rely on.
 
-These strings are part of the cross-version protocol and must not change.
+Both are part of the cross-version protocol and must not change. Managers decide by the code.
 """
 
-ENDED_BY_ENGINE = "engine"
-"""`TaskStatus.end_cause` of a task that its engine stopped while shutting down or restarting."""
+ENDED_BY_ITSELF = "itself"
+"""The process exited, or the task failed its own health check or hook."""
 ENDED_BY_OPERATOR = "operator"
-"""`TaskStatus.end_cause` of a task whose container was stopped, killed or restarted outside of Shoal."""
+"""The container was stopped, killed or removed outside of Shoal."""
+ENDED_BY_RESTART = "restart"
+"""An operator restarted the container, and so wants the task to keep running."""
+ENDED_BY_SIGNAL = "signal"
+"""The process died of SIGKILL or SIGTERM on a node that cannot tell who sends signals."""
+ENDED_BY_ENGINE = "engine"
+"""The engine stopped or lost the container while shutting down or restarting."""
+ENDED_BY_NODE = "node"
+"""The host shut down, the node was fenced, or a sidecar's main task ended."""
+ENDED_OUT_OF_MEMORY = "out_of_memory"
+ENDED_UNSTARTED = "never_started"
+
+SIGNAL_EXIT_CODES = (137, 143)
 
 HOST_SHUTDOWN = "task: its host was shut down"
 NODE_DISCONNECTED = (
     "task: its node lost the connection to the managers, and its service has --on-disconnect stop"
 )
 MAIN_TASK_EXITED = "task: the task beside which it ran has ended"
-NODE_INITIATED_EXITS = frozenset((HOST_SHUTDOWN, NODE_DISCONNECTED, MAIN_TASK_EXITED))
-"""Exits caused by the node rather than the process.
-
-They do not count as crashes: the task is replaced immediately, regardless of the restart policy.
-"""
 
 UNHEALTHY = "unhealthy container"
 """Docker's error prefix for failed health checks. In a Compose project, the task may keep running."""
@@ -28,7 +35,7 @@ OUT_OF_MEMORY = "out of memory"
 START_FAILED = "starting container failed: "
 """Docker's error prefix for a container that failed to start."""
 
-# Task statuses have no error code, so clients of all versions match on these strings. Do not reword them.
+# Clients of all versions match on these strings. Do not reword them.
 PROCESS_EXITED = "task: its process has ended"
 """Error prefix of a task that is still reported as running while its node fetches the exit code."""
 WAITING_FOR_SERVICE = "waiting for service "
@@ -37,6 +44,19 @@ IMAGE_COPY_HINT = "; to copy it from another node, run: "
 """Separator between a missing-image error and the suggested command."""
 PROMOTION_COUNTDOWN = ", promoted in "
 """Separator between the status of a canary update and the time left until promotion."""
+
+
+def translate_legacy_error(err: str) -> str:
+    """Return the cause of an exit that has no code, because an older worker or manager recorded it."""
+    if err in (HOST_SHUTDOWN, NODE_DISCONNECTED, MAIN_TASK_EXITED):
+        return ENDED_BY_NODE
+    if err.startswith(START_FAILED):
+        return ENDED_UNSTARTED
+    if err in (f"task: non-zero exit ({code})" for code in SIGNAL_EXIT_CODES):
+        return ENDED_BY_SIGNAL
+    if err.endswith(" outside of Shoal"):
+        return ENDED_BY_OPERATOR
+    return ENDED_OUT_OF_MEMORY if OUT_OF_MEMORY in err else ENDED_BY_ITSELF
 
 
 def format_task_error(text: str) -> str:

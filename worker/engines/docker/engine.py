@@ -348,6 +348,7 @@ class DockerEngine:
             finished_at = parse_engine_time((details.get("State") or {}).get("FinishedAt") or "")
             if await self._missed_stops.fetch_was_stopped(container.id, finished_at):
                 return replace(container, was_stopped_by_engine=True)
+            return replace(container, reports_signals=True)
         return container
 
     def find_process(self, container: ContainerState) -> Process | None:

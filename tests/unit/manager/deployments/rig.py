@@ -264,8 +264,13 @@ class Rig:
                 if status is not None and (status.state > task.state or status.ready < task.status.ready):
                     if task.status.container or TaskState.READY <= status.state <= TaskState.RUNNING:
                         status = replace(status, container=ContainerStatus(container_id=task.id))
+                    if status.state.is_terminal:
+                        status = replace(status, uptime=self._measure_uptime(task))
                     changes.append(TaskChange(id=task.id, status=status))
         return changes
+
+    def _measure_uptime(self, task):
+        return self.clock.wall() - task.status.timestamp if task.state is TaskState.RUNNING else 0
 
     def _next_status(self, task, image):
         if not task.is_desired:

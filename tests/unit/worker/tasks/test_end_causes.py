@@ -7,17 +7,25 @@ import pytest
 from msgspec.structs import replace
 
 from shoal_common.api.reports import TaskStatus
-from shoal_common.api.services.exit_reasons import ENDED_BY_ENGINE, ENDED_BY_OPERATOR
-from shoal_common.api.specs import RestartPolicy
+from shoal_common.api.services.exit_reasons import (
+    ENDED_BY_ENGINE,
+    ENDED_BY_ITSELF,
+    ENDED_BY_OPERATOR,
+    ENDED_BY_RESTART,
+    ENDED_BY_SIGNAL,
+    ENDED_OUT_OF_MEMORY,
+    ENDED_UNSTARTED,
+)
+from shoal_common.api.specs import SECOND, RestartPolicy
 from shoal_common.api.states import TaskState
 from testkit.memory_engine import ContainerBehavior
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Stage
 from worker.interfaces import ContainerState
-from worker.tasks.actions import Wait
+from worker.tasks.actions import Report, Wait
 from worker.tasks.engine_watch import PING_INTERVAL
 from worker.tasks.lifecycle import Observations, next_action
-from worker.tasks.record import TaskRecord
+from worker.tasks.record import TaskRecord, build_task_status
 
 JOB = assigned(desired=TaskState.COMPLETE)
 INTERRUPTED = (TaskState.FAILED, ENDED_BY_ENGINE)
@@ -102,10 +110,10 @@ async def test_job_that_finishes_as_the_engine_stops_is_complete(stage):
         await stage.clock.advance(60)
         stage.engine.revive()
         await stage.clock.advance(10)
-        assert outcome(stage) == (TaskState.COMPLETE, "")
+        assert outcome(stage) == (TaskState.COMPLETE, ENDED_BY_ITSELF)
 
 
-@pytest.mark.parametrize(("signal", "cause"), [(SIGTERM, ENDED_BY_OPERATOR), (SIGHUP, "")])
+@pytest.mark.parametrize(("signal", "cause"), [(SIGTERM, ENDED_BY_OPERATOR), (SIGHUP, ENDED_BY_ITSELF)])
 async def test_stop_signal_from_a_responsive_engine_is_the_operators(stage, signal, cause):
     async with stage.daemon() as daemon:
         await daemon.complete(assigned())
@@ -123,7 +131,7 @@ async def test_workers_own_signal_does_not_excuse_an_unhealthy_task(stage):
         await stage.clock.advance(1)
         stage.engine.signal_externally(container(stage), SIGTERM)
         await stage.clock.advance(60)
-        assert outcome(stage) == (TaskState.FAILED, "")
+        assert outcome(stage) == (TaskState.FAILED, ENDED_BY_ITSELF)
 
 
 def test_exit_is_not_reported_before_its_cause_is_known():
@@ -145,3 +153,38 @@ def test_only_a_server_moves_without_its_exit_code(obstacle):
         ),
     )
     assert action.state is (TaskState.RUNNING if obstacle else TaskState.FAILED)
+
+
+@pytest.mark.parametrize("cause", [ENDED_BY_OPERATOR, ENDED_BY_RESTART])
+async def test_job_that_obeys_an_operators_signal_is_not_complete(stage, cause):
+    async with stage.daemon() as daemon:
+        await daemon.complete(JOB)
+        stage.engine.signal_externally(container(stage), SIGTERM)
+        stage.engine.exit(container(stage), 0)
+        await stage.clock.advance(1)
+        if cause == ENDED_BY_RESTART:
+            stage.engine.start_externally(container(stage))
+        await stage.clock.advance(5)
+        assert outcome(stage) == (TaskState.FAILED, cause)
+
+
+async def test_failed_start_is_recorded(stage):
+    stage.engine.behave = lambda _: ContainerBehavior(start_error="executable file not found")
+    async with stage.daemon() as daemon:
+        await daemon.complete(JOB, settle=10)
+        assert outcome(stage) == (TaskState.FAILED, ENDED_UNSTARTED)
+
+
+@pytest.mark.parametrize(
+    ("evidence", "cause"),
+    [
+        ({"reports_signals": True}, ENDED_BY_ITSELF),
+        ({"oom_killed": True}, ENDED_OUT_OF_MEMORY),
+        ({}, ENDED_BY_SIGNAL),
+    ],
+)
+def test_exit_code_stands_for_a_signal_only_without_better_evidence(evidence, cause):
+    record = TaskRecord(task_id="t1").advance(TaskStatus(state=TaskState.RUNNING, timestamp=SECOND))
+    report = Report(state=TaskState.FAILED, exit_code=137)
+    status = build_task_status(report, record, ContainerState(id="c", **evidence), now=8 * SECOND)
+    assert (status.end_cause, status.uptime) == (cause, 7 * SECOND)

@@ -346,7 +346,7 @@ def test_an_end_is_final_even_if_the_manager_still_wants_it_running() -> None:
 def test_a_task_ends_with_its_host_as_if_it_was_told_to_stop() -> None:
     going = Observations(attached_pid=7, host_shutting_down=True)
     [decided] = {next_action(task, RUNS, RUNNING, going) for task in (assigned(), assigned(connected=True))}
-    assert decided == SetFinalState(state=TaskState.FAILED, err=HOST_SHUTDOWN)
+    assert decided == SetFinalState(state=TaskState.FAILED, err=HOST_SHUTDOWN, end_cause="node")
     ending = replace(RUNS, final_status=TaskStatus(state=decided.state, err=decided.err))
     steps = [
         next_action(assigned(connected=True), replace(ending, stop_stage=stage), RUNNING, going)

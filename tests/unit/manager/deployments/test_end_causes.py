@@ -1,0 +1,78 @@
+"""Restart policies and probation go by why a task ended, whatever its error says."""
+
+from asyncio import sleep
+
+import pytest
+
+from shoal_common.api.changes import TaskChange
+from shoal_common.api.reports import ContainerStatus, TaskStatus
+from shoal_common.api.services import exit_reasons
+from shoal_common.api.specs import RestartPolicy
+from shoal_common.api.states import TaskState
+from tests.unit.manager.deployments.rig import ONE_SHOT, service, with_rig
+
+CAUSES = [code for name, code in vars(exit_reasons).items() if name.startswith("ENDED_")]
+EFFECTS = {
+    # Whether the task is replaced despite `restart: no`, and the state of its revision.
+    "itself": (False, "failed"),
+    "out_of_memory": (False, "failed"),
+    "never_started": (False, "failed"),
+    "operator": (False, "successful"),
+    "signal": (False, "successful"),
+    "restart": (True, "successful"),
+    "engine": (True, "successful"),
+    "node": (True, "successful"),
+}
+
+
+@pytest.mark.parametrize("case", CAUSES)
+@with_rig
+async def test_code_decides_instead_of_the_error(rig, case):
+    await rig.deploy(service("app", restart=ONE_SHOT))
+    await sleep(10)
+    await rig.report("app", err=exit_reasons.HOST_SHUTDOWN, end_cause=case)
+    await sleep(5)
+    assert (bool(rig.serving("app")), rig.states[-1]) == EFFECTS[case]
+
+
+@pytest.mark.parametrize("case", [ONE_SHOT, RestartPolicy(condition="on-failure", max_attempts=1)])
+@with_rig
+async def test_rejected_replacement_does_not_use_up_the_restart_policy(rig, case):
+    await rig.limit_history(1)
+    await rig.deploy(service("app", restart=case))
+    await sleep(100)
+    rig.held.add("v1")
+    await rig.report("app", end_cause="node", container=ContainerStatus(container_id="c"))
+    for _ in range(3):
+        await sleep(20)
+        (task,) = rig.snapshot.tasks.values()
+        await rig.proposer.propose([TaskChange(id=task.id, status=TaskStatus(state=TaskState.REJECTED))])
+    rig.held.clear()
+    await sleep(30)
+    assert rig.serving("app") == ["v1"]
+    await rig.report("app")
+    await sleep(30)
+    assert rig.serving("app") == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", [(7, 2), (7, 70), (2, 70), (0, 20)])
+@with_rig
+async def test_worker_that_polls_and_exits_fails_no_release(rig, case):
+    seconds, pause = case
+    await rig.deploy(service("mailer", f"exit-{seconds}", restart=RestartPolicy()))
+    await sleep(pause)
+    await rig.deploy(service("mailer", f"exit-0{seconds}", restart=RestartPolicy()), rollback_on_failure=True)
+    await sleep(320)
+    assert rig.states[1:] == ["successful"]
+    assert rig.states[0] == "successful" or not seconds
+
+
+@pytest.mark.parametrize("case", ["exit", "exit-7"])
+@with_rig
+async def test_worker_that_used_to_stay_up_fails_its_release_by_exiting(rig, case):
+    await rig.deploy(service("mailer"))
+    await sleep(100)
+    await rig.deploy(service("mailer", case), rollback_on_failure=True)
+    await sleep(70)
+    assert rig.serving("mailer") == ["v1"]
