@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from shoal_common.api.values import wire_name
+from shoal_common.text.suggestion import Suggestion
 from stack_specs.errors import StackError
 
 
@@ -93,7 +94,7 @@ class MissingReferenceError(StackError):
             line=service.line,
             path=("services", service.stack_name),
             problem=f"{kind} not found: {name}",
-            remedy=f"create it first with `shoal {kind} create {name} FILE`",
+            remedy=f"create it first with `{Suggestion(f'{kind} create', name, 'FILE')}`",
         )
         self.kind, self.name = kind, name
 

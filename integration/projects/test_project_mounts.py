@@ -104,7 +104,7 @@ def test_files_are_shared_and_updated_from_two_checkouts(remote):
     command = bob("up", "--dry-run").split("`")[1]
     assert command.startswith(f"shoal --host {bob.program[bob.program.index('-H') + 1]} --tlscacert ")
     assert command.endswith(
-        f"--tlsverify --file {bob.directory}/compose.yaml up -d --overwrite ./conf/b --overwrite ./init.sql"
+        f"--tlsverify up --file {bob.directory}/compose.yaml -d --overwrite ./conf/b --overwrite ./init.sql"
     )
     bob("cp", f"{bob.directory}/init.sql", "app:/init.sql")
     assert bob.shell("app", "cat /init.sql") == "i4"

@@ -7,7 +7,6 @@ Options that are not known to be safe count as host access.
 
 import re
 from collections.abc import Iterator
-from shlex import quote
 
 from manager.store.snapshot import Snapshot
 from shoal_common.api.access.host_paths import (
@@ -22,6 +21,7 @@ from shoal_common.api.objects import Service
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.services.run_options import RunOptions
 from shoal_common.api.specs import Mount, Privileges, ServiceSpec
+from shoal_common.text.suggestion import Suggestion
 
 SAFE_CAPABILITIES = frozenset(
     {
@@ -208,9 +208,11 @@ def check_host_access(
     if not violations:
         return
     access = violations[0]
-    hint = "`shoal swarm update --allow-privileged`"
+    hint = f"`{Suggestion('swarm update --allow-privileged')}`"
     if access.path:
-        hint += f", or allow only this path with `shoal swarm update --allow-host-path {quote(access.path)}`"
+        hint += (
+            f", or allow only this path with `{Suggestion('swarm update --allow-host-path', access.path)}`"
+        )
     raise Forbidden(
         f"service {spec.name}: {access.description} grants host access, which this cluster does not allow. "
         f"An administrator can allow it with {hint}",

@@ -38,6 +38,7 @@ from shoal_common.api.objects import Service, Volume
 from shoal_common.api.states import Kind
 from shoal_common.api.storage.volume_backups import merge_retention
 from shoal_common.api.storage.volumes import SCHEDULE_OFF, BackupPolicy
+from shoal_common.text.suggestion import Suggestion
 
 
 # -- changes to a volume -------------------------------------------------------------------------------------
@@ -108,8 +109,8 @@ def retain_backup_policies(snapshot: Snapshot, command: Command, admission: Admi
             and not _sets_schedule(after, name)
         ):
             warnings.append(
-                f"volume {name} keeps its backup schedule. To end it, run `shoal volume backup --schedule "
-                f"off {quote(name)}`"
+                f"volume {name} keeps its backup schedule. To end it, run "
+                f"`{Suggestion('volume backup --schedule off', name)}`"
             )
     return replace(admission, changes=tuple(changes), warnings=tuple(warnings))
 

@@ -10,8 +10,9 @@ from shoal_common.api.storage.backup_settings import (
     parse_restic_environment,
 )
 from shoal_common.api.storage.volume_backups import BackupStore
+from shoal_common.text.suggestion import Suggestion
 
-BACKUP_SETUP_COMMAND = "shoal cluster backup enable REPOSITORY --credentials FILE --recovery-file FILE"
+BACKUP_SETUP_COMMAND = Suggestion("cluster backup enable REPOSITORY --credentials FILE --recovery-file FILE")
 
 
 def get_backup_settings(snapshot: Snapshot) -> BackupSettings | None:
@@ -58,7 +59,7 @@ def check_cluster_active(snapshot: Snapshot) -> None:
     if snapshot.is_inactive:
         raise FailedPrecondition(
             "a restored cluster does not write to the backup repository until it is active. Once the "
-            "original cluster is shut down, run `shoal cluster activate`",
+            f"original cluster is shut down, run `{Suggestion('cluster activate')}`",
             code="cluster_inactive",
         )
 

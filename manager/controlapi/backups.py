@@ -4,7 +4,6 @@ The backup's existence and the target's free space are checked later, when the o
 """
 
 from collections.abc import Iterator
-from shlex import quote
 
 from msgspec.structs import replace
 
@@ -48,6 +47,7 @@ from shoal_common.api.storage.volumes import (
     VolumeRestore,
     find_previous_files,
 )
+from shoal_common.text.suggestion import Suggestion
 
 
 def back_up(snapshot: Snapshot, command: BackUpVolume) -> Admission:
@@ -168,7 +168,7 @@ def _check_single_replica(snapshot: Snapshot, volume: Volume, backup: VolumeBack
     if backup.is_dump and service is not None and service.extensions.primary is not None:
         raise FailedPrecondition(
             f"cannot load a dump into one replica of {service.spec.name}: it would start as a standby. "
-            f"Restore all replicas with `shoal service restore {quote(service.spec.name)}`",
+            f"Restore all replicas with `{Suggestion('service restore', service.spec.name)}`",
             code="service_restore_required",
             volume=volume.id,
             service=service.spec.name,
@@ -185,7 +185,7 @@ def _check_node_of_service(snapshot: Snapshot, service: Service, volume: Volume)
     raise FailedPrecondition(
         f"cannot restore service {service.spec.name}: node {node_name}, which has "
         f"{describe_volume(volume.id)}, is unavailable. Wait for it, or first restore that volume elsewhere "
-        f"with `shoal volume restore --node NODE {quote(volume.id)}`"
+        f"with `{Suggestion('volume restore --node NODE', volume.id)}`"
         + (". A replica can also be rebuilt" if service.extensions.stateful else ""),
         code="node_unavailable",
         node=node_name,
@@ -233,19 +233,21 @@ def _find_replicated_service(snapshot: Snapshot, volume: Volume) -> Service | No
     return None
 
 
-def format_skipped_restore_command(snapshot: Snapshot, volume: Volume, skipped: SkippedBackup) -> str:
+def format_skipped_restore_command(
+    snapshot: Snapshot, volume: Volume, skipped: SkippedBackup
+) -> Suggestion | str:
     """Return the command that restores a backup that was skipped, or "" if none can."""
     if skipped.is_missing:
         return ""
     has_failed = volume.primary_node == PENDING_RESTORE_NODE and volume.restore_result is not None
     if has_failed or volume.primary_node == LOST_NODE:
-        return f"shoal volume restore --node NODE --backup {quote(skipped.backup.id)} {quote(volume.id)}"
+        return Suggestion("volume restore --node NODE --backup", skipped.backup.id, volume.id)
     # The other replicas would overwrite a single one.
     if (service := _find_replicated_service(snapshot, volume)) is not None:
         if skipped.cluster_id == snapshot.cluster_id:
-            return f"shoal service restore --latest {quote(service.spec.name)}"
-        return f"shoal service restore --latest --swarm {skipped.cluster_id} {quote(service.spec.name)}"
-    return f"shoal volume restore --backup {quote(skipped.backup.id)} {quote(volume.id)}"
+            return Suggestion("service restore --latest", service.spec.name)
+        return Suggestion("service restore --latest --swarm", skipped.cluster_id, service.spec.name)
+    return Suggestion("volume restore --backup", skipped.backup.id, volume.id)
 
 
 def _warn_newer_peers(snapshot: Snapshot, name: str) -> Iterator[str]:
@@ -255,8 +257,8 @@ def _warn_newer_peers(snapshot: Snapshot, name: str) -> Iterator[str]:
     ):
         yield (
             f"the other replicas of {service.spec.name} keep their newer data, and will overwrite this "
-            f"volume if they replicate it. To restore them all, run `shoal service restore "
-            f"{quote(service.spec.name)}`"
+            "volume if they replicate it. To restore them all, run "
+            f"`{Suggestion('service restore', service.spec.name)}`"
         )
 
 
@@ -296,11 +298,12 @@ def _format_restore_hint(snapshot: Snapshot, name: str) -> str:
         if get_restore_command(snapshot, service, name) and service_mounts_volume(snapshot, service, name):
             service_name = service.spec.name
             return (
-                f"service {service_name} has no running task to load the dump. Start one with `shoal "
-                f"service scale {service_name}=1`"
+                f"service {service_name} has no running task to load the dump. Start one with "
+                f"`{Suggestion('service scale', f'{service_name}=1')}`"
             )
     return (
-        "a dump requires a restore command. Set one with `shoal service update --restore-cmd COMMAND SERVICE`"
+        "a dump requires a restore command. Set one with "
+        f"`{Suggestion('service update --restore-cmd COMMAND SERVICE')}`"
     )
 
 
@@ -361,8 +364,8 @@ def _format_failover_hint(snapshot: Snapshot, name: str) -> str:
         return ""
     node_name = format_node_name(snapshot, volume.replica.node_id)
     return (
-        ". The volume replica is usually more recent than the backup. Fail over to it with `shoal volume "
-        f"set-primary {quote(name)} {quote(node_name)}`"
+        ". The volume replica is usually more recent than the backup. Fail over to it with "
+        f"`{Suggestion('volume set-primary', name, node_name)}`"
     )
 
 
@@ -407,8 +410,8 @@ def _check_restore_target(snapshot: Snapshot, volume: Volume, target: Node) -> N
         raise Conflict(
             f"cannot restore on {node_name}: its replica may be the only remaining copy of "
             f"{describe_volume(volume.id)}. Restore on another node, or first fail over to the replica, "
-            f"which is then retained for a day, with `shoal volume set-primary {quote(volume.id)} "
-            f"{quote(node_name)}`",
+            "which is then retained for a day, with "
+            f"`{Suggestion('volume set-primary', volume.id, node_name)}`",
             code="last_volume_copy",
             volume=volume.id,
             node=node_name,
@@ -416,8 +419,7 @@ def _check_restore_target(snapshot: Snapshot, volume: Volume, target: Node) -> N
     if any(copy.node_id == target.id and not copy.until for copy in volume.stale_copies):
         raise Conflict(
             f"cannot restore on {node_name}: the node has a stale copy of volume {volume.id}. Save any data "
-            f"you need, then remove the copy with `shoal volume rm --node {quote(node_name)} "
-            f"{quote(volume.id)}`",
+            f"you need, then remove the copy with `{Suggestion('volume rm --node', node_name, volume.id)}`",
             code="stale_volume_copy",
             volume=volume.id,
             node=node_name,

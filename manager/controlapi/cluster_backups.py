@@ -43,6 +43,7 @@ from shoal_common.api.storage.cluster_backups import (
 from shoal_common.api.storage.volume_backups import BackupStore, merge_retention
 from shoal_common.api.storage.volumes import SCHEDULE_OFF
 from shoal_common.formats.age import parse_recipients
+from shoal_common.text.suggestion import Suggestion
 
 
 def enable(snapshot: Snapshot, command: EnableClusterBackups) -> Admission:
@@ -175,7 +176,7 @@ def _activate(snapshot: Snapshot, cluster: Cluster, command: ControlClusterBacku
     if restore.holds_tasks:
         raise FailedPrecondition(
             "cannot activate the cluster: its data is still being restored. Wait for it with "
-            "`shoal cluster restore FILE`",
+            f"`{Suggestion('cluster restore FILE')}`",
             code="restore_in_progress",
         )
     volumes = (
@@ -184,7 +185,7 @@ def _activate(snapshot: Snapshot, cluster: Cluster, command: ControlClusterBacku
     if (missing := sorted((*volumes, *restore.pending_images))) and not command.force:
         raise FailedPrecondition(
             f"cannot activate the cluster: not restored yet: {', '.join(missing)}. Continue with "
-            "`shoal cluster restore FILE`, or add --force",
+            f"`{Suggestion('cluster restore FILE')}`, or add --force",
             code="restore_incomplete",
             names=missing,
         )

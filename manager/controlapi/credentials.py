@@ -20,6 +20,7 @@ from shoal_common.api.access.teams import (
     is_group,
 )
 from shoal_common.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
+from shoal_common.text.suggestion import Suggestion
 
 MAX_TOKENS, MAX_CERTIFICATES, MAX_PASSKEYS = 2_000, 2_000, 2_000
 MAX_SESSIONS, MAX_SESSIONS_PER_USER = 2_000, 20
@@ -212,7 +213,7 @@ def revoke_credential(teams: Teams, credential_id: str, timestamp: int) -> Teams
     """
     if not any(credential.id == credential_id for credential in teams.credentials):
         raise NotFound(
-            f"credential {credential_id} not found. List credentials with `shoal user credentials`",
+            f"credential {credential_id} not found. List credentials with `{Suggestion('user credentials')}`",
             kind="credential",
             name=credential_id,
         )

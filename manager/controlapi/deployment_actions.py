@@ -22,6 +22,7 @@ from shoal_common.api.ids import IdGenerator
 from shoal_common.api.objects import Service
 from shoal_common.api.stacks.deployments import Deployment
 from shoal_common.api.states import Kind
+from shoal_common.text.suggestion import Suggestion
 
 
 class AdmittedActions:
@@ -45,8 +46,8 @@ class AdmittedActions:
             scope = get_user_scope(snapshot.cluster, user)
             if scope is None or not (scope.is_admin or scope.can_modify(status.stack)):
                 raise Forbidden(
-                    f"{user} may no longer deploy stack {status.stack}. Restart each service with `shoal "
-                    "service update --force`",
+                    f"{user} may no longer deploy stack {status.stack}. Restart each service with "
+                    f"`{Suggestion('service update --force')}`",
                     code="stack_access_denied",
                     stack=status.stack,
                 )

@@ -25,6 +25,7 @@ from shoal_common.api.operations.upgrades import parse_release
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import NodeState
 from shoal_common.text.humanize import join_names
+from shoal_common.text.suggestion import Suggestion
 
 
 def reboot_nodes(snapshot: Snapshot, command: RebootNodes) -> Admission:
@@ -52,14 +53,14 @@ def list_managers(snapshot: Snapshot) -> set[Id]:
 
 def _build_conflict(operation: Maintenance) -> Conflict:
     message = (
-        f"a reboot is {operation.state}. To follow or continue it, run `shoal node reboot --resume`. To end "
-        "it, run `shoal node reboot --cancel`"
+        f"a reboot is {operation.state}. To follow or continue it, run "
+        f"`{Suggestion('node reboot --resume')}`. To end it, run `{Suggestion('node reboot --cancel')}`"
     )
     if operation.upgrade is not None:
         package = operation.upgrade.package
         message = (
             f"an upgrade to {package.version} (build {package.build_id}) is {operation.state}. To end it, "
-            "run `shoal cluster upgrade --cancel`"
+            f"run `{Suggestion('cluster upgrade --cancel')}`"
         )
     return Conflict(message, code="maintenance_in_progress")
 

@@ -23,6 +23,7 @@ from shoal_common.api.objects import Node
 from shoal_common.api.states import Availability, Kind, NodeState, Role, TaskState
 from shoal_common.api.storage.sticky_paths import describe_volume
 from shoal_common.text.humanize import join_names
+from shoal_common.text.suggestion import Suggestion
 
 
 def update(snapshot: Snapshot, command: UpdateNode) -> Admission:
@@ -136,7 +137,8 @@ def _check_safe_to_remove(snapshot: Snapshot, node: Node) -> None:
         raise FailedPrecondition(
             f"cannot remove node {name}: it stores {noun} "
             f"{', '.join(sorted(volume.id for volume in volumes))}, whose tasks cannot run elsewhere. "
-            f"{_suggest_rebuilds(snapshot, node)}To remove it anyway, run `node rm --force {name}`",
+            f"{_suggest_rebuilds(snapshot, node)}To remove it anyway, run "
+            f"`{Suggestion('node rm --force', name)}`",
             code="node_has_volumes",
             node=name,
             volumes=sorted(volume.id for volume in volumes),
@@ -145,8 +147,8 @@ def _check_safe_to_remove(snapshot: Snapshot, node: Node) -> None:
         if has_replica_on(snapshot, volume.id, node.id) and may_be_last_copy(snapshot, volume):
             raise FailedPrecondition(
                 f"cannot remove node {node.called}: its replica may be the only remaining copy of "
-                f"{describe_volume(volume.id)}. To remove the node anyway, run `node rm --force "
-                f"{node.called}`",
+                f"{describe_volume(volume.id)}. To remove the node anyway, run "
+                f"`{Suggestion('node rm --force', node.called)}`",
                 code="last_volume_copy",
                 volume=volume.id,
                 node=node.called,
@@ -157,7 +159,7 @@ def _suggest_rebuilds(snapshot: Snapshot, node: Node) -> str:
     """Return a sentence on rebuilding the node's stateful replicas, or an empty string if none can be."""
     commands = sorted(
         {
-            f"`shoal service rebuild {service.spec.name} {task.slot}`"
+            f"`{Suggestion('service rebuild', service.spec.name, task.slot)}`"
             for service in snapshot.services.values()
             if service.extensions.stateful
             for task, node_id in iter_replica_nodes(snapshot, service.id)

@@ -10,7 +10,6 @@ assignment and removes the container.
 """
 
 from collections.abc import Iterator, Sequence
-from shlex import quote
 
 from msgspec.structs import replace
 
@@ -43,6 +42,7 @@ from shoal_common.api.objects import Service, Task, Volume
 from shoal_common.api.specs import replica_count
 from shoal_common.api.states import Kind
 from shoal_common.api.storage.sticky_paths import is_host_path
+from shoal_common.text.suggestion import Suggestion
 
 
 def rebuild_replica(snapshot: Snapshot, command: RebuildReplica) -> Admission:
@@ -126,7 +126,7 @@ def _require_replica(snapshot: Snapshot, command: RebuildReplica) -> Service:
     if not service.extensions.stateful:
         raise InvalidArgument(
             f"cannot rebuild {name}: only the replicas of a stateful service have an identity and data of "
-            "their own. To start a task with an empty volume, use `shoal volume forget VOLUME`",
+            f"their own. To start a task with an empty volume, use `{Suggestion('volume forget VOLUME')}`",
             code="not_stateful",
             service=name,
         )
@@ -192,8 +192,8 @@ def _warn_no_free_node(
     if not stale or not all(stale.values()):
         return
     node, names = min(stale.items())
-    removals = ", ".join(f"`shoal volume rm --node {quote(node)} {quote(name)}`" for name in names)
+    removals = ", ".join(f"`{Suggestion('volume rm --node', node, name)}`" for name in names)
     yield (
         f"the replica cannot use {node} while the stale copy is there, and no other node is free. To bring "
-        f"it back afterwards, run {removals}, then `shoal volume move {quote(names[0])} {quote(node)}`"
+        f"it back afterwards, run {removals}, then `{Suggestion('volume move', names[0], node)}`"
     )

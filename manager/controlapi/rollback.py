@@ -64,6 +64,7 @@ from shoal_common.api.stacks.deployments import (
 )
 from shoal_common.api.stacks.gitops import IMAGE_MISSING, Commit, GitOpsState
 from shoal_common.api.states import Kind
+from shoal_common.text.suggestion import Suggestion
 
 
 class Rollback(NamedTuple):
@@ -97,7 +98,7 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
     if snapshot.stacks[request.name].spec.is_project and not content.spec.is_project:
         warnings.append(
             f"revision {target.number} of stack {request.name} is not a Compose project, so new tasks start "
-            "with empty anonymous volumes. To use the existing ones again, run `shoal up`"
+            f"with empty anonymous volumes. To use the existing ones again, run `{Suggestion('up')}`"
         )
     gitops, commit, following = snapshot.stacks[request.name].gitops, _get_commit(snapshot, target), None
     if gitops is not None and commit.id != _get_commit(snapshot, current).id:
@@ -107,7 +108,7 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
     if following is not None and following.rejected.id and not following.rejection_code:
         warnings.append(
             f"stack {request.name} skips commit {following.rejected.short_id} until its branch moves. To "
-            f"deploy that commit again, run `shoal stack sync {request.name}`"
+            f"deploy that commit again, run `{Suggestion('stack sync', request.name)}`"
         )
     command = DeployStack(
         request_id=request.request_id,
@@ -275,8 +276,8 @@ def _restore_files(
         if version.id in rotated:
             warnings.append(
                 f"external secret {version.name} was rotated after revision {target.number}, and the "
-                f"services keep its current version. To restore the old data, run `shoal secret update --to "
-                f"{version.number} {version.name}`"
+                "services keep its current version. To restore the old data, run "
+                f"`{Suggestion('secret update --to', version.number, version.name)}`"
             )
         elif _is_shared(snapshot, target.stack, version.kind, file):
             warnings.append(
@@ -357,7 +358,7 @@ def _restore_services(
         if name in skipped:
             warnings.append(
                 f"job {name} is restored without running, because a migration only works forward. If the "
-                f"services need it, run `shoal service update --force {name}`"
+                f"services need it, run `{Suggestion('service update --force', name)}`"
             )
         elif name in one_shots:
             note = "" if should_migrate(snapshot, target) else ". The rollback does not wait for it"

@@ -52,6 +52,7 @@ from shoal_common.api.services.secret_versions import DataVersions
 from shoal_common.api.specs import ConfigSpec, DriverConfig, SecretSpec
 from shoal_common.api.stacks.deployments import PROTECT_REVISIONS_LABEL
 from shoal_common.api.states import Kind
+from shoal_common.text.suggestion import Suggestion
 
 DATA_SIZE_LIMITS = {Kind.SECRET: 500 * 1024, Kind.CONFIG: 1000 * 1024}
 """In bytes."""
@@ -112,7 +113,10 @@ def update(snapshot: Snapshot, kind: Kind, command: UpdateSecret | UpdateConfigO
         after.spec
     )
     if requested.name not in ("", name) or not is_same_data:
-        hint = f"`shoal {kind} update {name} FILE`, or set `x-shoal: {{rotate: true}}` in a stack file"
+        hint = (
+            f"`{Suggestion(f'{kind} update', name, 'FILE')}`, or set `x-shoal: {{rotate: true}}` in a stack "
+            "file"
+        )
         raise InvalidArgument(
             f"only updates to Labels are allowed. To replace the data, run {hint}",
             code="immutable_field",
@@ -146,7 +150,7 @@ def remove(snapshot: Snapshot, kind: Kind, command: RemoveSecret | RemoveConfig)
     check_not_needed_for_rollback(snapshot, kind, file.id, name)
     if consumers:
         consumer_names = ", ".join(dict.fromkeys(consumer.owner for consumer in consumers))
-        hint = f"To replace its data, run `shoal secret update {name} FILE`"
+        hint = f"To replace its data, run `{Suggestion('secret update', name, 'FILE')}`"
         raise InvalidArgument(
             f"secret '{name}' is in use by {consumer_names}. {hint}",
             code="used_by_cluster",
@@ -154,7 +158,7 @@ def remove(snapshot: Snapshot, kind: Kind, command: RemoveSecret | RemoveConfig)
             name=name,
         )
     if _is_middleware_config(snapshot, kind, name):
-        hint = f"To replace its data, run `shoal config update {name} FILE`"
+        hint = f"To replace its data, run `{Suggestion('config update', name, 'FILE')}`"
         raise InvalidArgument(
             f"config '{name}' is in use by HTTP ingress for all hostnames (--traefik-files). {hint}",
             code="used_by_cluster",
@@ -177,7 +181,8 @@ def _check_not_in_revisions(snapshot: Snapshot, kind: Kind, file: Secret | Confi
         ):
             raise FailedPrecondition(
                 f"cannot remove {kind} '{name}': a rollback of stack {revision.stack} to revision "
-                f"{revision.number} needs it. To destroy it anyway, run `shoal {kind} rm --force {name}`",
+                f"{revision.number} needs it. To destroy it anyway, run "
+                f"`{Suggestion(f'{kind} rm --force', name)}`",
                 code="needed_for_rollback",
                 kind=kind,
                 name=name,

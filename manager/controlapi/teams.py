@@ -51,6 +51,7 @@ from shoal_common.api.commands import ChangeTeams, RecordFailedLogins
 from shoal_common.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
 from shoal_common.api.operations.notifications import parse_receivers
 from shoal_common.api.specs import Limits, Resources
+from shoal_common.text.suggestion import Suggestion, repeat_flag
 
 MAX_TEAMS, MAX_TEAM_MEMBERS = 500, 1_000
 """Every manager holds all teams in memory, and any change rewrites all of them."""
@@ -101,7 +102,7 @@ def _warn_no_stacks(team: Team) -> Iterator[str]:
     if not team.stacks:
         yield (
             f"team {team.name} has no stacks, so only members with the admin role have any access. Add a "
-            f"stack with `shoal team update --stack-add STACK {team.name}`"
+            f"stack with `{Suggestion('team update --stack-add STACK', team.name)}`"
         )
 
 
@@ -114,10 +115,10 @@ def _warn_lost_stacks(snapshot: Snapshot, before: Teams, after: Teams) -> Iterat
     for team, stacks in old_stacks.items():
         lost = sorted(stacks - new_stacks.get(team, frozenset()))
         if lost:
-            add_flags = " ".join(f"--stack-add {stack}" for stack in lost)
+            add_flags = repeat_flag("--stack-add", lost)
             yield (
-                f"team {team} no longer has access to {', '.join(lost)}, so the affected services are "
-                f"hidden from its members. To restore access, run `shoal team update {add_flags} {team}`"
+                f"team {team} no longer has access to {', '.join(lost)}, so the affected services are hidden "
+                f"from its members. To restore access, run `{Suggestion('team update', *add_flags, team)}`"
             )
 
 
@@ -154,7 +155,7 @@ def check_lockout(snapshot: Snapshot, change: TeamChange, user: str) -> None:
     if not any(_is_administrator(after, other) for other in (user, *after.users)):
         raise FailedPrecondition(
             f"cannot remove the admin role from {user}: there is no other administrator. Add one first with "
-            "`shoal user invite --role admin NAME`, or make this change as root on a manager",
+            f"`{Suggestion('user invite --role admin NAME')}`, or make this change as root on a manager",
             code="last_admin",
             user=user,
         )
@@ -405,5 +406,7 @@ def _check_user_exists(teams: Teams, user: str) -> None:
     if user in teams.users or any(user in team.members for team in teams.teams):
         return
     case_variant = teams.find_case_variant(user)
-    hint = f"Did you mean {case_variant}?" if case_variant else "To list users, run `shoal user ls`"
+    hint = (
+        f"Did you mean {case_variant}?" if case_variant else f"To list users, run `{Suggestion('user ls')}`"
+    )
     raise NotFound(f"{user} is not a member of any team. {hint}", kind="user", name=user)

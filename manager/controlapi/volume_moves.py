@@ -4,8 +4,6 @@ Only the request itself is validated here. Whether the target has enough free sp
 checked when the move starts.
 """
 
-from shlex import quote
-
 from msgspec.structs import replace
 
 from manager.controlapi.admission import Admission
@@ -27,6 +25,7 @@ from shoal_common.api.storage.sticky_paths import (
 )
 from shoal_common.api.storage.volumes import VolumeMove
 from shoal_common.text.humanize import join_names
+from shoal_common.text.suggestion import Suggestion
 
 
 def start_move(snapshot: Snapshot, command: MoveVolume) -> Admission:
@@ -109,7 +108,7 @@ def resolve_pinned_volume(snapshot: Snapshot, name: str) -> Volume:
                 )
         raise NotFound(
             f"cannot locate {describe_volume(name)}: no task has used it. If it exists on a node, set its "
-            f"primary node with `shoal volume set-primary {quote(name)} NODE`",
+            f"primary node with `{Suggestion('volume set-primary', name, 'NODE')}`",
             kind="volume",
             name=name,
         )
@@ -141,7 +140,7 @@ def check_target_node(snapshot: Snapshot, volume: Volume, target: Node) -> None:
         node_name = format_node_name(snapshot, volume.move.target)
         raise Conflict(
             f"{describe_volume(volume.id)} is being moved to {node_name}. Wait for the move to finish, or "
-            f"cancel it with `shoal volume move --stop {quote(volume.id)}`",
+            f"cancel it with `{Suggestion('volume move --stop', volume.id)}`",
             code="volume_move_in_progress",
             volume=volume.id,
             node=node_name,
@@ -188,7 +187,7 @@ def check_target_node(snapshot: Snapshot, volume: Volume, target: Node) -> None:
     for other in find_overlapping_paths(volume.id, pinned_volumes):
         raise FailedPrecondition(
             f"cannot copy {describe_volume(volume.id)}: it overlaps {other}, which is pinned separately. If "
-            f"no service needs {other}, unpin it with `shoal volume forget {quote(other)}`",
+            f"no service needs {other}, unpin it with `{Suggestion('volume forget', other)}`",
             code="nested_volume",
             volume=volume.id,
             other=other,
@@ -202,7 +201,7 @@ def check_target_node(snapshot: Snapshot, volume: Volume, target: Node) -> None:
         node_name = format_node_name(snapshot, target.id)
         raise FailedPrecondition(
             f"node {node_name} has a stale copy of {describe_volume(volume.id)}. Remove the copy with "
-            f"`shoal volume rm --node {quote(node_name)} {quote(volume.id)}`",
+            f"`{Suggestion('volume rm --node', node_name, volume.id)}`",
             code="stale_volume_copy",
             volume=volume.id,
             node=node_name,
@@ -223,7 +222,7 @@ def _check_other_writers(snapshot: Snapshot, volume: Volume) -> None:
                 raise FailedPrecondition(
                     f"service {name} also writes to {mount.source} on "
                     f"{format_node_name(snapshot, volume.primary_node)} and would be left behind. Pin it to "
-                    f"the path with `shoal service update --sticky-path {quote(volume.id)} {quote(name)}`",
+                    f"the path with `{Suggestion('service update --sticky-path', volume.id, name)}`",
                     code="volume_in_use",
                     volume=volume.id,
                     users=[name],

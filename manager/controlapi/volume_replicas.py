@@ -4,7 +4,6 @@ The leader selects the replica node and drives the syncs (see `manager.volumes.r
 """
 
 from collections.abc import Sequence
-from shlex import quote
 
 from msgspec.structs import replace
 
@@ -34,6 +33,7 @@ from shoal_common.api.storage.volume_replicas import (
     VolumeReplica,
     validate_replication_duration,
 )
+from shoal_common.text.suggestion import Suggestion
 
 
 def replicate_volume(snapshot: Snapshot, command: ReplicateVolume) -> Admission:
@@ -43,7 +43,7 @@ def replicate_volume(snapshot: Snapshot, command: ReplicateVolume) -> Admission:
     if requested.replica is None and command.every is None:
         raise InvalidArgument(
             f"cannot sync {describe_volume(requested.id)}: replication is not enabled. Enable it with "
-            f"`shoal volume replicate --every 5m {quote(requested.id)}`",
+            f"`{Suggestion('volume replicate --every 5m', requested.id)}`",
             code="missing_field",
             field="Every",
         )
@@ -84,9 +84,9 @@ def replicate_volume(snapshot: Snapshot, command: ReplicateVolume) -> Admission:
             check_replica_node(snapshot, after, command.node_id)
         if command.take_over and (name := find_unfenced_service(snapshot, volume)):
             raise FailedPrecondition(
-                f"cannot enable automatic failover for {describe_volume(volume.id)}: tasks of service "
-                f"{name} keep running on a disconnected node. First enable fencing with `shoal service "
-                f"update --on-disconnect stop {name}`",
+                f"cannot enable automatic failover for {describe_volume(volume.id)}: tasks of service {name} "
+                "keep running on a disconnected node. First enable fencing with "
+                f"`{Suggestion('service update --on-disconnect stop', name)}`",
                 code="failover_requires_fencing",
                 volume=volume.id,
                 service=name,
@@ -185,7 +185,7 @@ def disable_replication(snapshot: Snapshot, command: DisableVolumeReplication) -
         raise FailedPrecondition(
             f"cannot remove the replica of {describe_volume(volume.id)} on {node_name}: it may be the only "
             f"remaining copy. Wait for {volume.hostname or volume.primary_node} to recover, or fail over "
-            f"with `shoal volume set-primary {quote(volume.id)} {quote(node_name)}`",
+            f"with `{Suggestion('volume set-primary', volume.id, node_name)}`",
             code="last_volume_copy",
             volume=volume.id,
             node=node_name,

@@ -8,7 +8,6 @@ would then be in use.
 
 import re
 from collections.abc import Collection, Iterator, Sequence
-from shlex import quote
 
 from msgspec.structs import replace
 
@@ -57,6 +56,7 @@ from shoal_common.api.storage.volume_options import is_local_volume
 from shoal_common.api.storage.volume_replicas import VolumeFailover
 from shoal_common.api.storage.volumes import STICKY_LABEL, StaleCopy
 from shoal_common.text.humanize import format_utc_time
+from shoal_common.text.suggestion import Suggestion
 
 _VOLUME_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+\Z")
 
@@ -136,7 +136,7 @@ def check_primary_node_constraints(snapshot: Snapshot, before: Service, after: S
         if reason not in existing_reasons:
             raise FailedPrecondition(
                 f"cannot update service {after.spec.name}: {reason}, so its task could not be rescheduled. "
-                "First move the volume with `shoal volume move`",
+                f"First move the volume with `{Suggestion('volume move')}`",
                 code="volume_node_excluded",
                 service=after.spec.name,
             )
@@ -333,7 +333,7 @@ def check_volume_idle(snapshot: Snapshot, volume: Volume) -> None:
         node_name = format_node_name(snapshot, volume.move.target)
         raise FailedPrecondition(
             f"{describe_volume(volume.id)} is being moved to {node_name}. Wait for the move to finish, or "
-            f"cancel it with `shoal volume move --stop {quote(volume.id)}`",
+            f"cancel it with `{Suggestion('volume move --stop', volume.id)}`",
             code="volume_move_in_progress",
             volume=volume.id,
             node=node_name,
@@ -341,8 +341,8 @@ def check_volume_idle(snapshot: Snapshot, volume: Volume) -> None:
     if volume.restore is not None:
         node_name = format_node_name(snapshot, volume.restore.target)
         raise FailedPrecondition(
-            f"{describe_volume(volume.id)} is being restored on {node_name}. Wait for the restore to "
-            f"finish, or cancel it with `shoal volume restore --stop {quote(volume.id)}`",
+            f"{describe_volume(volume.id)} is being restored on {node_name}. Wait for the restore to finish, "
+            f"or cancel it with `{Suggestion('volume restore --stop', volume.id)}`",
             code="volume_restore_in_progress",
             volume=volume.id,
             node=node_name,

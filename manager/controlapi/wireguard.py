@@ -23,6 +23,7 @@ from shoal_common.api.network.wireguard import (
     parse_wireguard_port,
 )
 from shoal_common.api.objects import Cluster, Node
+from shoal_common.text.suggestion import Suggestion
 
 
 def apply_wireguard_setting(snapshot: Snapshot, cluster: Cluster, command: UpdateCluster) -> Cluster:
@@ -39,7 +40,7 @@ def apply_wireguard_setting(snapshot: Snapshot, cluster: Cluster, command: Updat
     if cluster.wireguard_phase is not WireGuardPhase.COMPLETE:
         raise Conflict(
             "cannot change the WireGuard setting: a previous change is still in progress. To list the "
-            "pending nodes, run `shoal status`",
+            f"pending nodes, run `{Suggestion('status')}`",
             code="wireguard_change_in_progress",
         )
     nodes = sorted(snapshot.nodes.values(), key=lambda node: node.description.hostname)

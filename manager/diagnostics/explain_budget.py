@@ -1,7 +1,6 @@
 """Explanations of the operations that wait for a disruption budget, and how to override it. Pure."""
 
 from collections.abc import Iterator, Sequence
-from shlex import quote
 
 from msgspec import Struct
 
@@ -16,6 +15,7 @@ from shoal_common.api.errors import Details
 from shoal_common.api.objects import Node, Service, Task
 from shoal_common.api.states import Availability, TaskState
 from shoal_common.api.storage.sticky_paths import describe_volume
+from shoal_common.text.suggestion import Suggestion
 
 
 class BudgetWait(Struct, frozen=True, kw_only=True, gc=False):
@@ -51,7 +51,7 @@ def iter_budget_waits(
     for node_id, decision in by_node.items():
         node = snapshot.nodes[node_id]
         if node.spec.availability is Availability.DRAIN:
-            override = f"shoal node update --availability drain --force {quote(node.called)}"
+            override = str(Suggestion("node update --availability drain --force", node.called))
             yield _make_wait("drain", f"drain of node {node.called}", decision, override)
         else:
             yield _make_wait("eviction", f"eviction from node {node.called}", decision)
@@ -61,7 +61,7 @@ def iter_budget_waits(
             volume, override = request.volumes[0], ""
             if volume.move is not None:
                 target = snapshot.nodes[volume.move.target].called
-                override = f"shoal volume move --force {quote(volume.id)} {quote(target)}"
+                override = str(Suggestion("volume move --force", volume.id, target))
             operation = "restore" if volume.move is None else "move"
             yield _make_wait(operation, f"{operation} of {describe_volume(volume.id)}", decision, override)
 
@@ -69,7 +69,7 @@ def iter_budget_waits(
 def _make_wait(operation: str, subject: str, decision: Decision, override: str = "") -> BudgetWait:
     needed = len(decision.disrupted) + len(decision.waits_for)
     name = decision.budget.main.spec.name
-    override = override or f"shoal service update --max-unavailable {needed} {name}"
+    override = override or str(Suggestion("service update --max-unavailable", needed, name))
     return BudgetWait(operation=operation, subject=subject, decision=decision, override=override)
 
 

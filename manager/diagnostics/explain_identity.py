@@ -11,6 +11,7 @@ from manager.store.volumes import format_node_name
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import replica_count
 from shoal_common.api.states import TaskState
+from shoal_common.text.suggestion import Suggestion
 
 
 class LostReplica(NamedTuple):
@@ -46,8 +47,8 @@ def explain_waiting_replicas(snapshot: Snapshot, service: Service) -> Iterator[t
     name = service.spec.name
     for slot, node, reason, is_rebuildable in find_lost_replicas(snapshot, service):
         fix = (
-            f"If {node} is permanently lost, run `shoal service rebuild {name} {slot}` to start it without "
-            "its data"
+            f"If {node} is permanently lost, run `{Suggestion('service rebuild', name, slot)}` to start it "
+            "without its data"
         )
         yield "replica_node_down", slot, f"{reason}. {fix if is_rebuildable else format_rebuild_delay(node)}"
     gate = StartGate(snapshot, service)

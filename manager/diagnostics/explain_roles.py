@@ -5,6 +5,7 @@ from manager.store.roles import list_primaries
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Service
 from shoal_common.api.states import Kind, TaskState
+from shoal_common.text.suggestion import Suggestion
 
 
 def find_role_problem(snapshot: Snapshot, service: Service) -> Problem | None:
@@ -38,7 +39,7 @@ def find_role_problem(snapshot: Snapshot, service: Service) -> Problem | None:
         reason=reason,
         context=f"{name}-primary refuses new connections until exactly one task passes",
         remediation=Remediation(
-            code="view_logs", text=advice, command=f"shoal service logs {name}", details={"service": name}
+            code="view_logs", text=advice, command=Suggestion("service logs", name), details={"service": name}
         ),
         details={"service": name, "tasks": tasks},
     )

@@ -78,6 +78,7 @@ from shoal_common.api.specs import SECOND, Mode, replica_count, service_mode
 from shoal_common.api.states import NodeState, TaskState, UpdateState
 from shoal_common.api.update_codes import UpdateCode, get_update_code
 from shoal_common.text.humanize import format_count
+from shoal_common.text.suggestion import Suggestion
 
 MAX_EXPLAINED_TASKS = 200
 MAX_EXPLAINED_NODES = 100
@@ -312,8 +313,8 @@ def _collect_service_causes(
         yield Cause(
             "scaled_to_zero",
             "scale",
-            "the service is scaled to 0 replicas. To start a task, run `service scale "
-            f"{service.spec.name}=1`",
+            "the service is scaled to 0 replicas. To start a task, run "
+            f"`{Suggestion('service scale', f'{service.spec.name}=1')}`",
         )
     yield from _to_causes("schedule", explain_schedule(snapshot, service))
     yield from _to_causes("automatic_update", explain_image_updates(snapshot, service, at))
@@ -389,7 +390,7 @@ def _explain_ingress(snapshot: Snapshot, service: Service) -> Iterator[Cause]:
             "hostname_blocked",
             "hostname",
             f"{route.address} is blocked, because Traefik labels restrict access to it. To unblock it, run "
-            f"`service update --web {route.address}=PORT {service.spec.name}`",
+            f"`{Suggestion('service update --web', f'{route.address}=PORT', service.spec.name)}`",
         )
     if get_requested_web(snapshot, service) is None:
         return
@@ -397,8 +398,8 @@ def _explain_ingress(snapshot: Snapshot, service: Service) -> Iterator[Cause]:
         yield Cause("forward_auth_unavailable", "forward auth", f"all requests are denied: {problem}")
     for name in auth_checks.find_unready_auth_services(snapshot, service):
         message = (
-            f"all requests are denied, because {name} has no ready tasks. For details, run `service why "
-            f"{name}`"
+            f"all requests are denied, because {name} has no ready tasks. For details, run "
+            f"`{Suggestion('service why', name)}`"
         )
         yield Cause("forward_auth_not_ready", "forward auth", message)
     for bypass in auth_checks.warn_auth_bypass(snapshot, service):
@@ -517,13 +518,13 @@ def explain_insufficient_capacity(snapshot: Snapshot, service: Service) -> str:
     if service.canaries is not None:
         return (
             f"insufficient capacity to run {subject} alongside the existing tasks ({example}). Free up "
-            "capacity on another node, or skip the canary phase with `service update --update-canary 0 "
-            f"{name}`"
+            "capacity on another node, or skip the canary phase with "
+            f"`{Suggestion('service update --update-canary 0', name)}`"
         )
     return (
         f"insufficient capacity to run {subject} alongside the existing tasks, as start-first requires "
-        f"({example}). Free up capacity on another node, or stop old tasks first with `service update "
-        f"--update-order stop-first {name}`"
+        f"({example}). Free up capacity on another node, or stop old tasks first with "
+        f"`{Suggestion('service update --update-order stop-first', name)}`"
     )
 
 

@@ -6,7 +6,6 @@ conditions. `explain_service` aggregates them per service.
 
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
-from shlex import quote
 from typing import NamedTuple
 
 from manager.controlapi.rebuild import can_rebuild
@@ -28,6 +27,7 @@ from shoal_common.api.services.exit_reasons import PROCESS_EXITED, format_task_e
 from shoal_common.api.specs import SECOND, Mode, Mount
 from shoal_common.api.states import Availability, NodeState, TaskState
 from shoal_common.text.humanize import format_utc_time
+from shoal_common.text.suggestion import Suggestion
 
 _RESTARTABLE_STATES = (TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED)
 """Terminal states that are subject to the restart policy."""
@@ -287,8 +287,9 @@ def suggest_volume_recovery(snapshot: Snapshot, task: Task) -> Iterator[str]:
     # choose.
     if placement.suspect_volume is not None:
         yield (
-            "to recover, make the node that has the newest copy the primary with `shoal volume set-primary "
-            f"{quote(placement.suspect_volume.id)} NODE`. To compare copies, run `shoal volume ls --long`"
+            "to recover, make the node that has the newest copy the primary with "
+            f"`{Suggestion('volume set-primary', placement.suspect_volume.id, 'NODE')}`. To compare copies, "
+            f"run `{Suggestion('volume ls --long')}`"
         )
     volume = placement.pinned_volume
     if volume is None:
@@ -301,9 +302,12 @@ def suggest_volume_recovery(snapshot: Snapshot, task: Task) -> Iterator[str]:
         if affinity.find_blocking_task(task, placement) is not None:
             return  # no action needed
         if node.spec.availability is not Availability.ACTIVE:
-            command = f"shoal node update --availability active {primary_name}"
+            command = Suggestion("node update --availability active", primary_name)
             yield f"to run the task on {primary_name}, reactivate the node with `{command}`"
-        yield f"to run the task on another node, move the volume with `shoal volume move {quote(name)} NODE`"
+        yield (
+            "to run the task on another node, move the volume with "
+            f"`{Suggestion('volume move', name, 'NODE')}`"
+        )
         return
 
     yield from _suggest_lost_volume_recovery(snapshot, task, volume)
@@ -320,10 +324,10 @@ def _suggest_lost_volume_recovery(snapshot: Snapshot, task: Task, volume: Volume
             if is_same_host(snapshot, volume.primary_node, volume.hostname, other)
         ]
         if any(not other.has_left for other in same_host_nodes):
-            command = f"shoal volume set-primary {quote(name)} {quote(primary_name)}"
+            command = Suggestion("volume set-primary", name, primary_name)
             yield f"{primary_name} has rejoined the swarm. To recover its data, run `{command}`"
         else:
-            command = f"shoal volume set-primary {quote(name)} NODE"
+            command = Suggestion("volume set-primary", name, "NODE")
             yield (
                 "to recover the data, rejoin the host to the swarm and make it the primary node with "
                 f"`{command}`"
@@ -337,22 +341,25 @@ def _suggest_lost_volume_recovery(snapshot: Snapshot, task: Task, volume: Volume
         timestamp = format_utc_time(replica.at // SECOND)
         replica_node = format_node_name(snapshot, replica.node_id)
         yield (
-            f"to fail over to the replica on {replica_node} (last synced {timestamp}), run `shoal volume "
-            f"set-primary {quote(name)} {quote(replica_node)}`"
+            f"to fail over to the replica on {replica_node} (last synced {timestamp}), run "
+            f"`{Suggestion('volume set-primary', name, replica_node)}`"
         )
     for stale_copy in volume.stale_copies:
         copy_node = snapshot.nodes.get(stale_copy.node_id)
         if copy_node is None or is_node_down(copy_node) or stale_copy.name:
             continue
         if can_set_primary(snapshot, name, copy_node.id):
-            command = f"shoal volume set-primary {quote(name)} {quote(copy_node.called)}"
+            command = Suggestion("volume set-primary", name, copy_node.called)
             yield (
                 f"to use the stale copy on {copy_node.called}, which may be significantly out of date, run "
                 f"`{command}`"
             )
     if volume.backup is not None:
         timestamp = datetime.fromtimestamp(volume.backup.at // SECOND, UTC).strftime("%Y-%m-%d %H:%M UTC")
-        yield f"to restore the backup from {timestamp}, run `shoal volume restore {quote(name)} --node NODE`"
+        yield (
+            f"to restore the backup from {timestamp}, run "
+            f"`{Suggestion('volume restore', name, '--node', 'NODE')}`"
+        )
     if can_set_primary(snapshot, name, ""):
         yield _suggest_empty_start(snapshot, task, name, primary_name)
 
@@ -361,12 +368,12 @@ def _suggest_empty_start(snapshot: Snapshot, task: Task, volume: str, node: str)
     template = snapshot.template_of(task)
     if template.stateful and can_rebuild(snapshot, task.service_id, task.slot):
         return (
-            "to start the replica empty, so that it copies the data from its peers, run `shoal service "
-            f"rebuild {template.service_name} {task.slot}`"
+            "to start the replica empty, so that it copies the data from its peers, run "
+            f"`{Suggestion('service rebuild', template.service_name, task.slot)}`"
         )
     return (
-        f"to start with an empty volume, run `shoal volume forget {quote(volume)}`. The volume on {node} is "
-        "retained but no longer used"
+        f"to start with an empty volume, run `{Suggestion('volume forget', volume)}`. The volume on {node} "
+        "is retained but no longer used"
     )
 
 

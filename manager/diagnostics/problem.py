@@ -9,6 +9,7 @@ from manager.diagnostics.codes import PROBLEM_CODES
 from shoal_common.api.errors import Details
 from shoal_common.api.ids import Id
 from shoal_common.api.states import Kind
+from shoal_common.text.suggestion import Suggestion
 
 MAX_LISTED_NAMES = 3
 """Number of names shown before a list is truncated."""
@@ -38,8 +39,8 @@ class Remediation(Struct, frozen=True, kw_only=True, gc=False):
     """Stable identifier of the remediation, such as `restore_volume`."""
     text: str
     """Instruction for the user, or a description of the action."""
-    command: str = ""
-    """CLI command that applies the fix or shows more information."""
+    command: Suggestion | str = ""
+    """CLI command that applies the fix or shows more information. Text is a command for another host."""
     action: RemediationAction | None = None
     target: Id = ""
     """ID of the object that `action` applies to."""

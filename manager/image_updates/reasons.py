@@ -17,6 +17,7 @@ from shoal_common.api.images.image_updates import (
 from shoal_common.api.images.images import split_tag, strip_digest
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import SECOND
+from shoal_common.text.suggestion import Suggestion
 
 
 def explain_image_updates(snapshot: Snapshot, service: Service, now: int) -> Iterator[str]:
@@ -81,10 +82,10 @@ def describe_newer_image(service: Service) -> str:
     return f"{newer} is available"
 
 
-def format_update_command(service: Service) -> str:
+def format_update_command(service: Service) -> Suggestion:
     """Return the CLI command that applies the available update."""
     assert service.image_updates is not None
-    return f"shoal service update --image {strip_digest(service.image_updates.newer)} {service.spec.name}"
+    return Suggestion("service update --image", strip_digest(service.image_updates.newer), service.spec.name)
 
 
 def _format_next_update_time(snapshot: Snapshot, now: int) -> str:

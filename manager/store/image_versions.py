@@ -22,6 +22,7 @@ from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.services.hooks import get_hook_owner_name
 from shoal_common.api.specs import Placement, Platform, ServiceSpec
 from shoal_common.api.states import Kind
+from shoal_common.text.suggestion import Suggestion
 
 
 def get_spec_image(spec: ServiceSpec | None) -> str:
@@ -84,7 +85,7 @@ def warn_image_overridden(requested: ServiceSpec, service: Service) -> Iterator[
     elif requested_image != current_image:
         yield (
             f"service {name} stays on {current_image} instead of {requested_image} because of --auto-update "
-            f"{service.extensions.auto_update}. To revert, run `shoal service rollback {name}`"
+            f"{service.extensions.auto_update}. To revert, run `{Suggestion('service rollback', name)}`"
         )
 
 

@@ -6,7 +6,6 @@ would hide data or take over an unrelated volume. Admission and automatic rollba
 
 from collections.abc import Iterator, Mapping
 from posixpath import normpath
-from shlex import quote
 from typing import NamedTuple
 
 from manager.store.indexes import fold_name
@@ -31,6 +30,7 @@ from shoal_common.api.specs import Mode, replica_count, service_mode
 from shoal_common.api.states import TaskState
 from shoal_common.api.storage.volume_options import is_local_volume
 from shoal_common.text.humanize import join_names
+from shoal_common.text.suggestion import Suggestion
 
 
 class DataConflict(NamedTuple):
@@ -137,7 +137,7 @@ def _find_unadoptable_volumes(snapshot: Snapshot, service: Service) -> Iterator[
             if len({task.slot for task in writers}) < 2:
                 continue
             nodes = sorted({format_node_name(snapshot, task.node_id) for task in writers})
-            scale = f"`shoal service scale {quote(service.spec.name)}=1`"
+            scale = f"`{Suggestion('service scale', f'{service.spec.name}=1')}`"
             if len(nodes) == 1:
                 reason = f"its replicas share volume {name} on {nodes[0]}"
                 remedy = f"Run {scale} first. Replica 1 then keeps the data, and new replicas start empty"
@@ -146,8 +146,8 @@ def _find_unadoptable_volumes(snapshot: Snapshot, service: Service) -> Iterator[
                     f"its replicas have written to separate copies of volume {name} on {join_names(nodes)}"
                 )
                 remedy = (
-                    f"Stop them with `shoal service scale {quote(service.spec.name)}=0`, then choose replica "
-                    f"1's copy with `shoal volume set-primary {quote(name)} NODE`"
+                    f"Stop them with `{Suggestion('service scale', f'{service.spec.name}=0')}`, then choose "
+                    f"replica 1's copy with `{Suggestion('volume set-primary', name, 'NODE')}`"
                 )
             yield DataConflict(name, reason, remedy, code="volume_has_multiple_writers")
 
@@ -163,8 +163,8 @@ def _find_unlocated_volumes(snapshot: Snapshot, before: Service, after: Service)
             yield DataConflict(
                 name,
                 f"it is not known which node has the data of volume {name}, so replica 1 could start empty",
-                f"Name the node with `shoal volume set-primary {quote(name)} NODE`. If there is no data, "
-                "remove the service and create it again",
+                f"Name the node with `{Suggestion('volume set-primary', name, 'NODE')}`. If there is no "
+                "data, remove the service and create it again",
                 code="replica_data_hidden",
             )
 
@@ -240,8 +240,8 @@ def describe_unrelated_volume(base: str, slot: int, node: str) -> DataConflict:
     return DataConflict(
         name,
         f"replica {slot} would use volume {name}, which already has other data on {node}",
-        f"Use another name than {base}, or give the replica that data with `shoal volume set-primary "
-        f"{quote(name)} {quote(node)}`",
+        f"Use another name than {base}, or give the replica that data with "
+        f"`{Suggestion('volume set-primary', name, node)}`",
         code="volume_name_taken",
     )
 
@@ -265,9 +265,9 @@ def _find_hidden_named_volumes(
     )
     if not hidden:
         return
-    forget = join_names([f"`shoal volume forget {quote(name)}`" for name in hidden])
+    forget = join_names([f"`{Suggestion('volume forget', name)}`" for name in hidden])
     is_scaled_up = before is not None and replica_count(before.spec) > 1
-    scale = f"run `shoal service scale {quote(service.spec.name)}=1` and " if is_scaled_up else ""
+    scale = f"run `{Suggestion('service scale', f'{service.spec.name}=1')}` and " if is_scaled_up else ""
     yield DataConflict(
         hidden[0],
         f"without `stateful`, no task would mount the other replicas' data in {join_names(hidden)}",
@@ -295,8 +295,8 @@ def _find_hidden_anonymous_volumes(
             volume.id,
             f"without `stateful`, no task would mount replica {owner.slot}'s data at {owner.target}, which "
             f"is in volume {volume.id}",
-            f"Set `stateful`, {by_name}or stop the replica and give up the data with `shoal volume forget "
-            f"{quote(volume.id)}`",
+            f"Set `stateful`, {by_name}or stop the replica and give up the data with "
+            f"`{Suggestion('volume forget', volume.id)}`",
             code="replica_data_hidden",
         )
 

@@ -1,6 +1,5 @@
 """Selects the tasks that a forwarded connection may go to. Pure."""
 
-from shlex import quote
 from typing import NamedTuple
 
 from manager.store.roles import get_primary, get_role
@@ -11,6 +10,7 @@ from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.services.roles import PRIMARY, ROLE_SUFFIXES
 from shoal_common.api.states import TaskState
+from shoal_common.text.suggestion import Suggestion
 
 
 class TaskFilter(NamedTuple):
@@ -50,7 +50,7 @@ def select_port_targets(snapshot: Snapshot, service: Service, wanted: TaskFilter
             f"task {wanted.task_id} is not running" if wanted.task_id else f"{subject} has no {state} task"
         )
         raise Unavailable(
-            f"{problem}. Run `shoal service why {quote(name)}` for details",
+            f"{problem}. Run `{Suggestion('service why', name)}` for details",
             code="no_ready_task",
             service=name,
         )

@@ -22,6 +22,7 @@ from shoal_common.api.ingress.web import WebLogin, WebRoute, WebSite, find_forwa
 from shoal_common.api.objects import Service
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.states import Kind
+from shoal_common.text.suggestion import Suggestion
 
 
 def find_auth_errors(snapshot: Snapshot, service: Service) -> Iterator[str]:
@@ -151,8 +152,8 @@ def warn_auth_bypass(snapshot: Snapshot, service: Service) -> Iterator[str]:
         if port.target_port in protected_ports:
             published = port.published_port or f"for {port.target_port}"
             yield (
-                f"published port {published} bypasses the ingress access rules. Unpublish it with `service "
-                f"update --publish-rm {port.target_port} {service.spec.name}`"
+                f"published port {published} bypasses the ingress access rules. Unpublish it with "
+                f"`{Suggestion('service update --publish-rm', port.target_port, service.spec.name)}`"
             )
 
 

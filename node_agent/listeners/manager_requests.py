@@ -24,7 +24,7 @@ from node_agent.membership.restore_cluster import list_saved_states
 from node_agent.process import system
 from shoal_common.aio.clock import Clock
 from shoal_common.api import commands
-from shoal_common.api.features import AUDIT, REVISION_ADMINISTRATORS
+from shoal_common.api.features import ADDRESSED_ADVICE, AUDIT, REVISION_ADMINISTRATORS
 from shoal_common.api.ids import Id
 from shoal_common.api.images.image_gc import NodeImage
 from shoal_common.api.operations.membership import InitRequest
@@ -32,6 +32,7 @@ from shoal_common.api.outcome import Outcome
 from shoal_common.api.specs import SECOND
 from shoal_common.api.storage.cluster_backups import RecoveryFile
 from shoal_common.rpc.identity import Identity
+from shoal_common.text.suggestion import get_reader
 
 
 class LocalManagerRequests:
@@ -81,6 +82,9 @@ class LocalManagerRequests:
             by=f"{requester} on {snapshot.get_node_name(self._swarm.node_id)}",
             command=command,
             user=TEAM_USER.get() if snapshot.feature_level >= REVISION_ADMINISTRATORS.level else "",
+            selection=get_reader().selection
+            if snapshot.feature_level >= ADDRESSED_ADVICE.level
+            else ("", ""),
         )
 
     async def _wait_autolock_applied(self) -> None:

@@ -1,53 +1,49 @@
-"""Points the commands that a message suggests at the cluster and project that the user selected.
+"""Resolves the flags that select the same cluster and project as the current command, for its suggestions.
 
-Messages say `shoal down`, because their authors, such as the managers, don't know the command line. After
-`shoal --context staging up` or `shoal -p staging up`, that command could remove the production project.
-Variables become flags too, because they may have been set for only one command.
+Variables become flags too, because they may have been set for only one command. What the directory selects
+is omitted, because a suggestion runs in the same directory.
 """
 
 from __future__ import annotations
 
 import os
 import re
-import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from contextlib import suppress
 
-from shoal.cli.project_directory import has_other_tie
+from shoal.cli.framework.command import CommandGroup, find_scope
+from shoal.cli.project_directory import find_project_name, has_other_tie
 from shoal.cli.session import Session
 from shoal.client.connection.endpoint import DEFAULT_HOST
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import Flags
-from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.suggestion import Suggestion, get_reader, repeat_flag
 
-_SUGGESTION = re.compile(r"(?m)(?:`|^ +|(?<!unknown command): |&& )shoal (?=([a-z][^`\n]*))")
-"""The start of a command in backticks, on its own line or after a colon, unless it has global flags."""
-_ELSEWHERE = re.compile(
-    r"(cluster create|commit|context|doctor|swarm (adopt|init|join|leave|unlock))(?![\w-])"
-)
-"""Commands that the user runs on a host that the message names, or that need no cluster."""
-_FOR_SELECTED_PROJECT = re.compile(r"(up|down|rollback|project (?!ls))\b(?!(.* )?(-p|--git)\b)")
 _FILE_FLAGS = ("file", "env-file", "project-directory")
 
 
-def retarget(text: str, session: Session, global_flags: Flags) -> str:
-    """Add the flags that selected the cluster and the project to each command in a message."""
-    command_flags = session.project_flags
+def describe_selection(session: Session, root: CommandGroup) -> str:
+    """Return a line that names the cluster and the project if a printed command lacks their flags, or "".
 
-    def add_flags(match: re.Match[str]) -> str:
-        if _ELSEWHERE.match(match[1]):
-            return match[0]
-        words = _select_cluster(session, global_flags)
-        # The flags of `stack deploy` and `up --git` select no local project.
-        if _FOR_SELECTED_PROJECT.match(match[1]) and not command_flags.has_any("compose-file", "git"):
-            words += _select_project(session)
-        return match[0] + "".join(f"{escape_control_chars(shlex.quote(word))} " for word in words)
+    Such a command comes from an older daemon or from stored text, like a task's error. It may even be a
+    container's output, so it is never completed.
+    """
+    reader = get_reader()
+    for line in re.findall(r"(?m)(?:`|^ +|: )shoal ([a-z][^`\n]*)", "\n".join(session.advice)):
+        command = Suggestion(line)
+        if command.words[0] not in root.entries or find_scope(root, command.path) == "host":
+            continue
+        lacks_project = command.is_for_project and "-p" not in command.words
+        if reader.select_cluster() or (lacks_project and reader.select_project() not in line):
+            flags = " ".join(filter(None, (reader.select_cluster(), reader.select_project())))
+            name = find_project_name(session, session.project_flags)
+            subject = f"{name and f'project {name} on '}cluster {session.cluster_name}"
+            return f"You selected {subject} ({flags}). A command in this output omits these flags"
+    return ""
 
-    return _SUGGESTION.sub(add_flags, text)
 
-
-def _select_cluster(session: Session, global_flags: Flags) -> list[str]:
-    words = _repeat(global_flags, sorted({*global_flags.names()} - {"debug"}))
+def select_cluster(session: Session, global_flags: Flags) -> list[str]:
+    words = repeat_flags(global_flags, sorted({*global_flags.names()} - {"debug"}))
     if global_flags.text("context"):
         return words
     if host := global_flags.text("host") or session.env.get("SHOAL_HOST"):
@@ -74,7 +70,10 @@ def _is_only_daemon(session: Session, host: str) -> bool:
     return not has_context and (path == default or not os.path.exists(default))
 
 
-def _select_project(session: Session) -> list[str]:
+def select_project(session: Session) -> list[str]:
+    # The flags of `stack deploy` and `up --git` select no local project.
+    if session.project_flags.has_any("compose-file", "git"):
+        return []
     from shoal.cli.commands.projects.project import get_explicit_project_name, resolve_project_name  # noqa: PLC0415 - lazy import
 
     env, flags = session.env, session.project_flags
@@ -95,7 +94,7 @@ def _select_project(session: Session) -> list[str]:
         with suppress(CliError):
             name = resolve_project_name(session, flags)
             name = "" if name == resolve_project_name(_without_variables(session), selection) else name
-    return [*_repeat(selection, values), *(("--project-name", name) if name else ())]
+    return [*repeat_flags(selection, values), *(("-p", name) if name else ())]
 
 
 def _without_variables(session: Session) -> Session:
@@ -106,13 +105,13 @@ def _without_variables(session: Session) -> Session:
     return plain
 
 
-def _repeat(flags: Flags, names: Iterable[str]) -> list[str]:
+def repeat_flags(flags: Flags, names: Iterable[str]) -> list[str]:
+    """Return the words that set these flags again. A converted value, such as a timeout, is omitted."""
     words: list[str] = []
     for name in names:
-        value: bool | str | Sequence[str] = flags.value(name) or ()
+        value = flags.value(name)
         if isinstance(value, bool):
-            words.append(f"--{name}")
-        else:
-            for item in [value] if isinstance(value, str) else value:
-                words += (f"--{name}", item)
+            words.append(f"--{name}" if value else f"--{name}=false")
+        elif isinstance(value, str | list):
+            words += repeat_flag(f"--{name}", [value] if isinstance(value, str) else value)
     return words

@@ -33,7 +33,7 @@ _PROMPTS = {
     DRIFT: ("Continue?", "use --yes to confirm"),
     LOST_VARIABLES: (
         "Continue without these variables?",
-        "copy the .env file here, or use --yes to deploy without these variables",
+        "set these variables in the environment or in .env, or use --yes to deploy without them",
     ),
     UNREACHABLE_DATA: (
         "Continue without the existing data?",

@@ -14,23 +14,25 @@ import gc
 import os
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from functools import cache, partial
+from contextlib import closing, suppress
+from functools import cache
 from typing import TYPE_CHECKING
 
 from shoal.cli import output
 from shoal.cli.framework import usage
 from shoal.cli.framework.command import (
     HELP,
+    Command,
     CommandGroup,
     Invocation,
     LazyCommand,
     UnknownCommand,
+    find_scope,
     resolve_command,
     run_invocation,
     to_long_flags,
 )
-from shoal.cli.session import CommandLine, Session
+from shoal.cli.session import Session
 from shoal.client.connection.endpoint import DEFAULT_HOST, TlsConfig
 from shoal.client.errors import (
     CliError,
@@ -43,10 +45,10 @@ from shoal.client.errors import (
 from shoal.client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments, UnknownFlag, parse_args
 from shoal.client.util.environment import Environment
 from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.suggestion import Reader, addressing, join_words
 from shoal_common.version import VERSION
 
 if TYPE_CHECKING:
-    from shoal.cli.name_rules import Rule
     from shoal.cli.project_directory import Tie
 
 PROGRAM = "shoal"
@@ -293,48 +295,24 @@ UNSUPPORTED_COMMANDS = {
 }
 """Docker commands that are not implemented, with the reason."""
 
-_CLUSTER_COMMANDS: Mapping[str, Sequence[str] | None] = {
-    **dict.fromkeys(
-        (
-            "up",
-            "down",
-            "rollback",
-            "project",
-            "stack",
-            "service",
-            "task",
-            "config",
-            "secret",
-            "node",
-            "cluster",
-        )
-    ),
-    **dict.fromkeys(("status", "audit", "team", "user", "whoami", "console", "port-forward", "exec", "logs")),
-    **dict.fromkeys(("events", "info", "inspect", "version")),
-    "network": ("inspect", "ls"),
-    "swarm": ("ca", "join-token", "unlock-key", "update"),
-    "system": ("events", "info"),
-    "volume": ("backup", "backups", "forget", "inspect", "ls", "move", "replicate", "restore", "set-primary"),
-}
-"""Commands that may fail over to another manager, with their subcommands if only some may. Others, such as
-`volume rm` and `swarm leave`, would act on the wrong node.
-"""
-
 
 # -- dispatch ------------------------------------------------------------------------------------------------
 class RootCommand(CommandGroup):
     """The top-level `shoal` command. Its help page groups the subcommands into sections."""
 
     def __init__(self) -> None:
-        super().__init__(PROGRAM, COMMANDS, help="Run and orchestrate containers across a cluster")
+        super().__init__(
+            PROGRAM, COMMANDS, help="Run and orchestrate containers across a cluster", scope="node"
+        )
 
     def format_help(self, path: str) -> str:
         sections = {
             title: {name: SUBCOMMAND_HELP.get(name) or COMMANDS[name].help for name in names}
             for title, names in FIRST_SECTIONS.items()
         }
+        listed = {name for names in FIRST_SECTIONS.values() for name in names}
         for title, commands in SECTIONS.items():
-            sections[title] = {name: entry.help for name, entry in commands.items()}
+            sections[title] = {name: entry.help for name, entry in commands.items() if name not in listed}
         return usage.format_root_help(path, self.help, sections, GLOBAL_FLAGS)
 
 
@@ -364,7 +342,7 @@ def create_session(flags: Flags, *, timeout: float | None = None) -> Session:
 
     @cache  # once for the session and all its clones
     def announce() -> None:
-        if session.command_line is not None:  # completion must print nothing else
+        if session.reader is not None:  # completion must print nothing else
             session.warn(f"Using context {find_tie().context}, selected by {find_tie().path}")
 
     session.announce_project_context = announce
@@ -419,53 +397,67 @@ def run(args: Sequence[str]) -> int:
 
     call = resolve_command(root, PROGRAM, command_args)
     session = create_session(global_flags)
-    session.command_line = CommandLine(args, global_flags)
-    session.is_pinned = not _may_fail_over(call.path, call.args)
-    # SSH runs this command in a server's home directory, which may hold a checkout.
-    if call.path == f"{PROGRAM} system dial-stdio":
-        session.find_project_context = str
-    if call.path in (f"{PROGRAM} up", f"{PROGRAM} project up"):  # it names the cluster itself
-        session.announce_project_context = lambda: None
-    if call.path != f"{PROGRAM} cluster create":  # its advice is about the new cluster
-        session.retarget = partial(_retarget, session, global_flags)
+    scope = find_scope(root, call.path.split()[1:])
+    session.is_pinned, session.reader = scope != "cluster", SessionReader(session, global_flags)
     # The first argument is not a built-in command.
     if call.command is root and call.args and not call.args[0].startswith("-"):
         _explain_or_run_plugin(session, call.args)
-    try:
-        _dispatch(session, root, call)
-    except CliError as error:
-        error.message = session.retarget(error.message)
-        if isinstance(error, UsageError):
+    with addressing(session.reader), closing(session):
+        try:
+            _dispatch(session, root, call)
+        except UsageError as error:
             raise error.with_usage(call.command.format_usage(call.path), call.path) from None
-        raise
-    except Interrupted as interrupt:
-        raise Interrupted(session.retarget(str(interrupt))) from None
-    finally:
-        session.close()
+        except CliError as error:
+            session.check_advice(error.message)
+            raise
+        finally:
+            if session.advice and scope != "host":
+                _print_selection(session, root)
     # Exit nonzero so that scripts do not mistake partial results for complete ones.
     return int(session.is_partial)
 
 
-def _retarget(session: Session, global_flags: Flags, text: str) -> str:
-    if f"{PROGRAM} " not in text:
-        return text
-    from shoal.cli.advice import retarget  # noqa: PLC0415 - lazy import for startup time
+class SessionReader(Reader):
+    """The user of a session. Their selection is resolved on first use, which most commands never reach."""
 
-    return retarget(text, session, global_flags)
+    def __init__(self, session: Session, global_flags: Flags) -> None:
+        super().__init__()
+
+        @cache  # the command's flags are parsed later
+        def select(_command_flags: Flags, *, is_project: bool) -> str:
+            from shoal.cli.advice import select_cluster, select_project  # noqa: PLC0415 - lazy import for startup time
+
+            return join_words(
+                *(select_project(session) if is_project else select_cluster(session, global_flags))
+            )
+
+        self._session, self._select = session, select
+
+    def select_cluster(self) -> str:
+        return self._select(self._session.project_flags, is_project=False)
+
+    def select_project(self) -> str:
+        return self._select(self._session.project_flags, is_project=True)
+
+
+def _print_selection(session: Session, root: RootCommand) -> None:
+    from shoal.cli.advice import describe_selection  # noqa: PLC0415 - lazy import for startup time
+
+    with suppress(CliError):  # the selection itself may be invalid
+        if line := describe_selection(session, root):
+            session.warn(line)
 
 
 def _dispatch(session: Session, root: RootCommand, call: Invocation) -> None:
     """Run a command, and add the command that would work to its error."""
     try:
-        if rule := _find_name_rule(call):
+        rule = call.command.names if isinstance(call.command, Command) else None
+        if rule and not (rule.is_top_level_only and call.path.count(" ") > 1):
             from shoal.cli.short_names import run_with_short_names  # noqa: PLC0415 - lazy import for startup time
 
             run_with_short_names(session, root, call, rule)
         else:
             run_invocation(session, call)
-        # In other tools, `config` shows the application's settings.
-        if call.path == f"{PROGRAM} config" and not call.args:
-            session.warn("\nFor the Compose project's configuration, run `shoal project config`")
     except UnknownCommand as error:
         from shoal.cli.framework.suggestions import suggest  # noqa: PLC0415 - lazy import for startup time
 
@@ -476,23 +468,13 @@ def _dispatch(session: Session, root: RootCommand, call: Invocation) -> None:
     except UsageError as error:
         from shoal.cli.framework.suggestions import advise_on_usage  # noqa: PLC0415 - lazy import for startup time
 
-        if advice := advise_on_usage(session, root, call, error):
+        if advice := advise_on_usage(root, call, error):
             error.message += f"\n{advice}"
         raise
     except DaemonUnavailable as error:
         if error.address == DEFAULT_HOST and not any(map(os.path.exists, _DAEMON_DIRECTORIES)):
             error.message += f"\n{_advise_first_cluster(session)}"
         raise
-
-
-def _find_name_rule(call: Invocation) -> Rule | None:
-    path = call.path.removeprefix(f"{PROGRAM} ")
-    # Spare listings such as `service ls` the import.
-    if not getattr(call.command, "arguments", "") and path not in ("ps", "container ls", "events", "task ls"):
-        return None
-    from shoal.cli.name_rules import RULES  # noqa: PLC0415 - lazy import for startup time
-
-    return RULES.get(path)
 
 
 def _advise_first_cluster(session: Session) -> str:
@@ -502,12 +484,6 @@ def _advise_first_cluster(session: Session) -> str:
     if len([*ContextStore(session.config_dir)]) > 1:
         return "To select a cluster, run `shoal context ls`, then `shoal context use NAME`"
     return "If you have no cluster yet, set up a server with `shoal cluster create USER@HOST`"
-
-
-def _may_fail_over(path: str, args: Sequence[str]) -> bool:
-    _, command, subcommand, *_ = (*path.split(), "", "")
-    subcommands = _CLUSTER_COMMANDS.get(command, ())
-    return "self" not in args and (subcommands is None or subcommand in subcommands)
 
 
 def _explain_or_run_plugin(session: Session, command_args: Sequence[str]) -> None:
@@ -548,7 +524,8 @@ def parse_project_flags(args: Sequence[str]) -> ParsedArguments | None:
         return None
     # `project` is optional: `shoal -f prod.yaml project ps`.
     command_args = command_args[1:] if command_args[:1] == (group.name,) else command_args
-    if not command_args or group.resolve_alias(command_args[0]) is None:
+    # For a command of another kind, the flag is the mistake. The group reports a mistyped command.
+    if not command_args or (command_args[0] in COMMANDS and group.resolve_alias(command_args[0]) is None):
         return None
     project_flag_names = {flag.name for flag in group.flags}
     global_flags = Flags(
@@ -582,14 +559,12 @@ def main() -> None:
 
 def run_and_report(args: Sequence[str]) -> int:
     """Run a command and return its exit code. Errors are printed, or re-raised with `--debug`."""
-    # Check the raw arguments, because flag parsing itself may fail.
-    debug = "-D" in args or "--debug" in args
     try:
         return run(args)
     except SilentExit as silent_exit:
         return silent_exit.code
     except CliError as error:
-        if debug:
+        if _is_debug(args):
             raise
         _print_error(_escape_arguments(error.text, args))
         # A TypographicDash error already explains the character.
@@ -603,19 +578,26 @@ def run_and_report(args: Sequence[str]) -> int:
     except BrokenPipeError:
         return EXIT_BROKEN_PIPE
     except OSError as error:
-        if debug:
+        if _is_debug(args):
             raise
         is_closed = error.errno == errno.EBADF
         _print_error(f"shoal: {'a standard stream is closed' if is_closed else error}")
         return 1
     except Exception as internal_error:
-        if debug:
+        if _is_debug(args):
             raise
         _print_error(
             f"shoal: internal error: {type(internal_error).__name__}: {internal_error}. Rerun with `shoal "
             "-D` for a stack trace"
         )
         return 70  # EX_SOFTWARE from sysexits.h: internal error
+
+
+def _is_debug(args: Sequence[str]) -> bool:
+    """Only the global flag counts. A later -D belongs to the command or its container."""
+    with suppress(UsageError):
+        return _parse_global_flags(RootCommand(), args).flags.is_enabled("debug")
+    return False
 
 
 def _format_interruption(message: str) -> str:

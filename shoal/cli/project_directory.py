@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from shoal.client.errors import ApiError, CliError
 from shoal.client.flags.parser import Flags
+from shoal_common.text.suggestion import Suggestion
 
 if TYPE_CHECKING:
     from shoal.cli.session import Session
@@ -39,19 +40,20 @@ def is_in_project(session: Session) -> bool:
     return bool(session.env.get("COMPOSE_PROJECT_NAME")) or _list_candidates(session.env, Flags({})) != []
 
 
-def find_project_name(session: Session) -> str:
+def find_project_name(session: Session, flags: Flags | None = None) -> str:
     """Return the name of the working directory's project, or "" if there is none or its files are broken."""
-    if not is_in_project(session):
+    flags = flags or Flags({})
+    if not flags.names() and not is_in_project(session):
         return ""
     from shoal.cli.commands.projects.project import resolve_project_name  # noqa: PLC0415 - lazy import for startup time
 
     try:
-        return resolve_project_name(session, Flags({}))
+        return resolve_project_name(session, flags)
     except CliError:
         return ""
 
 
-def describe_node_scope(session: Session, flags: Flags, counterpart: str) -> str:
+def describe_node_scope(session: Session, flags: Flags, counterpart: Suggestion) -> str:
     """Return a notice if a table of one node's containers could be taken for the whole project, or ""."""
     if flags.has_any("quiet", "format", "filter") or not is_in_project(session):
         return ""

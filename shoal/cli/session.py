@@ -15,7 +15,7 @@ output methods escape them:
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from os import PathLike
 from typing import TYPE_CHECKING, BinaryIO, TextIO
 
@@ -25,16 +25,10 @@ from shoal.client.context import ClientContext
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import Flags
 from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.suggestion import SELECTION_HEADER, Reader, Suggestion
 
 if TYPE_CHECKING:
     from shoal.client.connection.client import Client
-
-
-class CommandLine:
-    """The arguments of the process, and the global flags among them."""
-
-    def __init__(self, args: Sequence[str], global_flags: Flags) -> None:
-        self.args, self.global_flags = args, global_flags
 
 
 class Session(ClientContext):
@@ -65,16 +59,20 @@ class Session(ClientContext):
             headers=headers,
         )
         self.out, self.err, self._stdin = out or sys.stdout, err or sys.stderr, stdin
-        self.command_line: CommandLine | None = None
-        """Set by `main`, except during completion."""
         self.project_flags = Flags({})
         """The flags of the command, if it has any that select Compose files."""
         self.piped_files: dict[str, bytes] = {}
         """Compose files that can be read only once, such as standard input, by path."""
+        self.has_format = False
+        """True if the command was given --format. Such output is the same for every reader."""
         self.assume_yes = False
         """True if the command was given --yes. See `shoal.cli.prompts`."""
-        self.retarget: Callable[[str], str] = str
-        """Points the commands in a message at the selected cluster and project. Set by `main`."""
+        self.reader: Reader | None = None
+        """Knows the flags that selected the cluster and the project. Set by `main`."""
+        self.advice = set[str]()
+        """The printed messages that mention a command. See `shoal.cli.advice.describe_selection`."""
+        self.up_command = Suggestion("up -d")
+        """The command that deploys the project again."""
 
     def clone(
         self, *, out: TextIO, err: TextIO, env: Mapping[str, str] | None = None, stdin: BinaryIO | None = None
@@ -97,7 +95,7 @@ class Session(ClientContext):
         )
         session.is_pinned, session.find_project_context = self.is_pinned, self.find_project_context
         session.announce_project_context = self.announce_project_context
-        session.piped_files, session.retarget = self.piped_files, self.retarget
+        session.piped_files, session.reader, session.advice = self.piped_files, self.reader, self.advice
         session.assume_yes, session.wait_limit = self.assume_yes, self.wait_limit
         return session
 
@@ -106,6 +104,21 @@ class Session(ClientContext):
         session = self.clone(out=self.out, err=self.err, stdin=self._stdin)
         session._client, session._context = client, context  # noqa: SLF001 - same class
         return session
+
+    def _create_client(self) -> Client:
+        client = super()._create_client()
+        client.describe_selection = self._describe_selection
+        return client
+
+    def _describe_selection(self, method: str, target: str) -> dict[str, str]:
+        """Resolving the selection can read Compose files, so it is only sent if advice may follow."""
+        if self.reader is None or self.has_format or (method in ("GET", "HEAD") and "/shoal/" not in target):
+            return {}
+        from json import dumps  # noqa: PLC0415 - lazy import for startup time
+
+        is_deployment = method == "POST" and "/shoal/stacks/" in target
+        selection = (self.reader.select_cluster(), self.reader.select_project() if is_deployment else "")
+        return {SELECTION_HEADER: dumps(selection)} if any(selection) else {}
 
     @property
     def stdin(self) -> BinaryIO:
@@ -143,7 +156,12 @@ class Session(ClientContext):
 
     def print_advice(self, text: str) -> None:
         """Print text that can suggest commands. The other methods for stdout also print users' data."""
-        self.print_text(self.retarget(text))
+        self.check_advice(text)
+        self.print_text(text)
+
+    def check_advice(self, text: str) -> None:
+        if "shoal " in text:
+            self.advice.add(text)
 
     def print_raw(self, text: str) -> None:
         """Print a machine-readable document verbatim, or escaped if stdout is a terminal."""
@@ -152,7 +170,8 @@ class Session(ClientContext):
     def warn(self, text: str) -> None:
         """Print a message to stderr, flushing stdout first to preserve ordering on a terminal."""
         self.out.flush()
-        self.err.write(escape_control_chars(self.retarget(text), keep="\n\t") + "\n")
+        self.check_advice(text)
+        self.err.write(escape_control_chars(text, keep="\n\t") + "\n")
         self.err.flush()  # a pipe or file is block-buffered, which would hold the warning until exit
 
     def flush(self) -> None:

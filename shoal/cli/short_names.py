@@ -2,8 +2,12 @@
 
 Names are resolved before the command starts, so it runs only once. An object that has the name as typed
 always wins, and is looked up first, because reading the Compose file takes longer. If a lookup fails, the
-command runs as typed and reports its own error. `shoal.cli.name_rules` says what each command's arguments
-name.
+command runs as typed and reports its own error. Each command's `names` field selects an action:
+
+    resolve  run the `project` command if it accepts the command line, or else substitute the full name
+    confirm  substitute the full name, but first ask if the deployed project seems to be a different one
+    forward  run the `project` command, but never for the whole project: an empty `$(...)` leaves no names
+    advise   fail, and name the command that works; for every command that deletes or kills
 
 Outside a project, a command makes no additional request unless it has failed.
 """
@@ -17,8 +21,7 @@ from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from shoal.cli.framework.command import Command, CommandGroup, Invocation, resolve_command
-from shoal.cli.name_rules import Action, Kind, Rule
+from shoal.cli.framework.command import Command, CommandGroup, Invocation, NameKind, Names, resolve_command
 from shoal.cli.project_directory import find_project_name, is_in_project
 from shoal.cli.session import Session
 from shoal.client.errors import (
@@ -30,6 +33,7 @@ from shoal.client.errors import (
     UsageError,
 )
 from shoal.client.flags.parser import Flags, ParsedArguments, UnknownFlag
+from shoal_common.text.suggestion import Suggestion
 
 if TYPE_CHECKING:
     from shoal.client.connection.client import Json
@@ -40,20 +44,21 @@ _NOT_FOUND_STATUSES = (400, 403, 404, 406, 409, 501, 503)
 _MIN_ID_PREFIX = 6
 """A shorter name that matches the start of an ID, such as `db`, does so by chance."""
 _REPLICA = r"(.+?)(?:[.-](\d+)|\.([^.]+)|(-primary|-replicas))"
-_VOLUME_KINDS = (Kind.VOLUME, Kind.BACKED_UP_VOLUME)
+_VOLUME_KINDS = ("volume", "backed-up volume")
 
 
-def run_with_short_names(session: Session, root: CommandGroup, call: Invocation, rule: Rule) -> None:
+def run_with_short_names(session: Session, root: CommandGroup, call: Invocation, rule: Names) -> None:
     """Run a command once: as typed, with full names, or as its `project` counterpart."""
     assert isinstance(call.command, Command)
     resolver = _Resolver(session, root, call.command, call, rule)
     try:
         command, path, parsed = resolver.resolve()
-        if rule.kind in _VOLUME_KINDS and rule.action is not Action.ADVISE:
+        if rule.kind in _VOLUME_KINDS and rule.action != "advise":
             # The daemon would report that such a volume has no backups, or that no task has used it.
-            for name in filter(_is_relative_path, parsed.args[rule.positions]):
+            for name in filter(_is_relative_path, parsed.args[: rule.limit]):
                 raise CliError(
-                    f"cannot tell which volume {name} is. Use its full name from `shoal volume ls --long`"
+                    f"cannot tell which volume {name} is. Use its full name from "
+                    f"`{Suggestion('volume ls --long')}`"
                 )
         command.execute(session, path, parsed)
     except (SilentExit, DaemonUnavailable, ConvergenceError):
@@ -69,7 +74,7 @@ class _Resolver:
     """Resolves the names of one command line."""
 
     def __init__(
-        self, session: Session, root: CommandGroup, command: Command, call: Invocation, rule: Rule
+        self, session: Session, root: CommandGroup, command: Command, call: Invocation, rule: Names
     ) -> None:
         self._session, self._root, self._command, self._rule = session, root, command, rule
         self._path, self._words = call.path, call.args
@@ -84,9 +89,10 @@ class _Resolver:
         try:
             self._parsed = parsed = command.parse(self._words)
             self._is_parsed = True
+            self._session.is_pinned |= command.names_own_node(parsed)
             if not self._is_in_project or parsed.flags.is_enabled("help"):
                 return command, self._path, parsed
-            if rule.kind is Kind.STACK and not parsed.args and rule.action is not Action.ADVISE:
+            if rule.kind == "stack" and not parsed.args and rule.action != "advise":
                 parsed = parsed._replace(args=(self._project.name,) if self._project.name else ())
                 self._is_resolved = bool(parsed.args)
             command.arity.check(len(parsed.args), self._path)
@@ -95,21 +101,21 @@ class _Resolver:
             if self._is_in_project and (forwarded := self._forward(needs_names=False)):
                 return forwarded
             raise
-        if rule.kind not in (Kind.STACK, Kind.IMAGE, Kind.NOTHING) and (full_names := self._full_names):
+        if rule.kind not in ("stack", "image", "nothing") and (full_names := self._full_names):
             if forwarded := self._forward(needs_names=True):
                 return forwarded
-            if rule.action in (Action.RESOLVE, Action.CONFIRM):
+            if rule.action in ("resolve", "confirm"):
                 parsed, self._is_resolved = self._substitute(full_names), True
             elif taken := [name for name in full_names if self._project.is_id_prefix(rule.kind, name)]:
-                raise CliError(f"No such {rule.kind.value}: {', '.join(taken)}")
-            elif parsed.flags.is_enabled("force") and command.name == "rm":  # succeeds for a missing name
+                raise CliError(f"No such {rule.kind}: {', '.join(taken)}")
+            elif parsed.flags.is_enabled("force") and rule.force_skips_missing:
                 self._session.warn(self._advise_in_project())
                 self._is_resolved = True
             elif full_names.keys() == {*self._list_names(parsed)}:
-                raise CliError(f"No such {rule.kind.value}: {', '.join(full_names)}")
-        if rule.kind is Kind.IMAGE and command.name in ("run", "create"):
+                raise CliError(f"No such {rule.kind}: {', '.join(full_names)}")
+        if rule.pulls:
             self._warn_before_pull(parsed.args[0])
-        if self._is_resolved and rule.action is Action.CONFIRM:
+        if self._is_resolved and rule.action == "confirm":
             from shoal.cli.commands.projects.project import confirm_project  # noqa: PLC0415 - lazy import for startup time
 
             self._session.assume_yes = parsed.flags.is_enabled("yes")
@@ -119,8 +125,8 @@ class _Resolver:
     # -- arguments -------------------------------------------------------------------------------------------
     def _list_names(self, parsed: ParsedArguments) -> list[str]:
         """Return the names in the arguments, without the rest of `web=3` or `web:/path`."""
-        arguments = parsed.args[self._rule.positions]
-        if self._command.name == "cp":
+        arguments = parsed.args[: self._rule.limit]
+        if self._rule.has_paths:
             return [text.partition(":")[0] for text in arguments if re.match(r"[^/.:][^:]*:", text)]
         return [text.partition("=")[0] for text in arguments]
 
@@ -129,13 +135,13 @@ class _Resolver:
         """The full name for each short name among the arguments."""
         flags = self._parsed.flags
         # This restores any backup under a new name.
-        if self._rule.kind is Kind.BACKED_UP_VOLUME and "node" in flags and "backup" in flags:
+        if self._rule.kind == "backed-up volume" and "node" in flags and "backup" in flags:
             return {}
         return self._project.expand(self._rule.kind, self._list_names(self._parsed), flags.text("type"))
 
     def _substitute(self, full_names: Mapping[str, str]) -> ParsedArguments:
-        args, positions = [*self._parsed.args], self._rule.positions
-        pattern = r"^[^:]+(?=:)" if self._command.name == "cp" else r"^[^=]+"
+        args, positions = [*self._parsed.args], slice(self._rule.limit)
+        pattern = r"^[^:]+(?=:)" if self._rule.has_paths else r"^[^=]+"
         args[positions] = [
             re.sub(pattern, lambda match: full_names.get(match[0], match[0]), text)
             for text in args[positions]
@@ -151,15 +157,15 @@ class _Resolver:
             if flag.complete == "service" and flag.name in flags:
                 values = flags.get_list(flag.name) if flag.kind.repeatable else [flags.text(flag.name)]
                 names = [re.split("[:=,]", value)[0] for value in values if value]
-                for name, full_name in self._project.expand(Kind.SERVICE, names).items():
+                for name, full_name in self._project.expand("service", names).items():
                     self._session.warn(
                         f"WARNING: there is no service {name}. For the one in project {self._project.name}, "
                         f"use --{flag.name} {full_name}"
                     )
-        if "filter" not in flags or self._rule.kind not in (Kind.SERVICE, Kind.STACK):
+        if "filter" not in flags or self._rule.kind not in ("service", "stack"):
             return flags
         filters = flags.get_list("filter")
-        full_names = self._project.expand(Kind.SERVICE, [name for key, name in filters if key == "service"])
+        full_names = self._project.expand("service", [name for key, name in filters if key == "service"])
         return flags.with_value(
             "filter",
             [(key, full_names.get(name, name) if key == "service" else name) for key, name in filters],
@@ -181,16 +187,16 @@ class _Resolver:
 
     def _forward(self, *, needs_names: bool) -> tuple[Command, str, ParsedArguments] | None:
         """Return the counterpart if the command line is valid for it and has only short names."""
-        if self._rule.action not in (Action.RESOLVE, Action.FORWARD) or self._counterpart is None:
+        if self._rule.action not in ("resolve", "forward") or self._counterpart is None:
             return None
         parsed = self._counterpart[2]
         names = self._list_names(parsed)
         # With such a flag, the names would belong to another project.
         if parsed.flags.has_any("file", "project-name", "project-directory", "env-file"):
             return None
-        if not names and (self._rule.action is Action.FORWARD or not self._project.name):
+        if not names and (self._rule.action == "forward" or not self._project.name):
             return None
-        full_names = self._full_names if needs_names else self._project.expand(Kind.CONTAINER, names)
+        full_names = self._full_names if needs_names else self._project.expand("container", names)
         if full_names.keys() != {*names}:
             return None
         self._is_resolved = True
@@ -212,7 +218,7 @@ class _Resolver:
             advice := self._advise_in_project(is_usage=isinstance(error, UsageError))
         ):
             return advice
-        if self._rule.kind is not Kind.SERVICE or isinstance(error, UsageError):
+        if self._rule.kind != "service" or isinstance(error, UsageError):
             return ""
         if isinstance(error, ApiError) and error.status != 404:
             return ""
@@ -229,17 +235,12 @@ class _Resolver:
 
     def _advise_in_project(self, *, is_usage: bool = False) -> str:
         rule, project = self._rule, self._project
-        if rule.kind is Kind.STACK:
-            if (
-                not self._is_parsed
-                or self._parsed.args
-                or rule.action is not Action.ADVISE
-                or not project.name
-            ):
+        if rule.kind == "stack":
+            if not self._is_parsed or self._parsed.args or rule.action != "advise" or not project.name:
                 return ""
             words = rule.counterpart.split() or [*self._path.split()[1:], *self._words, project.name]
             return f"For the project in this directory, run {self._format(words)}"
-        if is_usage or rule.kind is Kind.IMAGE:
+        if is_usage or rule.kind == "image":
             return self._advise_counterpart(is_usage=is_usage)
         if not (full_names := self._full_names):
             undeployed = [name for name in self._list_names(self._parsed) if project.is_undeployed(name)]
@@ -261,29 +262,32 @@ class _Resolver:
         counterpart, project = self._rule.counterpart, self._project
         if not counterpart.startswith(("project", "up")) or not project.name:
             return ""
+        target = resolve_command(self._root, "", counterpart.split()).command
+        assert isinstance(target, Command)
+        runs_command = self._rule.pulls and "COMMAND" in target.arguments
         if self._counterpart:
             names, words = self._list_names(self._counterpart[2]), self._words
         elif self._is_parsed:
             names = self._list_names(self._parsed)
-            words = self._parsed.args if counterpart == "project run" else tuple(names)
+            words = self._parsed.args if runs_command else tuple(names)
         else:  # with an unknown flag, any word may be a name
             names = [word for word in self._words if not word.startswith("-")]
             names = [name for name in names if name in project.defined_services] or names
             words = tuple(names)
         if {*names} <= project.defined_services and (names or is_usage):
-            words = () if counterpart == "project history" else words
+            words = words if target.arguments else ()
             return f"For project {project.name}, run {self._format([*counterpart.split(), *words])}"
         # On other platforms, `run` takes only the command.
-        if counterpart == "project run" and not is_usage and re.fullmatch(r"[\w-]+", names[0]):
+        if runs_command and not is_usage and re.fullmatch(r"[\w-]+", names[0]):
             words = ("project", "run", "SERVICE", *self._parsed.args)
             return f"To run a command in a service of project {project.name}, run {self._format(words)}"
         return ""
 
-    def _format(self, words: Iterable[str]) -> str:
+    def _format(self, words: Sequence[str]) -> str:
         """Format a command for the same cluster."""
-        from shoal.cli.framework.suggestions import format_command  # noqa: PLC0415 - lazy import for startup time
+        from shoal.cli.framework.suggestions import suggest_words  # noqa: PLC0415 - lazy import for startup time
 
-        return format_command(self._session, self._root, words)
+        return f"`{suggest_words(self._root, words)}`"
 
 
 def _is_relative_path(name: str) -> bool:
@@ -339,18 +343,18 @@ class _ProjectNames:
         return is_plain and not self._has("/images/{}/json", name) and name in self.defined_services
 
     def is_undeployed(self, name: str) -> bool:
-        if self._exists(Kind.CONTAINER, name):
+        if self._exists("container", name):
             return False
         return name in self.defined_services and name not in self._deployed_services
 
-    def is_id_prefix(self, kind: Kind, name: str) -> bool:
+    def is_id_prefix(self, kind: NameKind, name: str) -> bool:
         """Return True if the daemon would take a short name, such as `db`, for the start of an ID."""
         if kind in _VOLUME_KINDS:
             return False
-        paths = ["/services/{}", *(["/containers/{}/json"] if kind is Kind.CONTAINER else [])]
+        paths = ["/services/{}", *(["/containers/{}/json"] if kind == "container" else [])]
         return any(self._get(path.format(name)) for path in paths)
 
-    def expand(self, kind: Kind, names: Iterable[str], object_type: str = "") -> dict[str, str]:
+    def expand(self, kind: NameKind, names: Iterable[str], object_type: str = "") -> dict[str, str]:
         """Return the full name for each name that belongs to the project and to nothing else."""
         full_names = {}
         for name in dict.fromkeys(names):
@@ -364,7 +368,7 @@ class _ProjectNames:
                 full_name = (
                     "" if kind in _VOLUME_KINDS or object_type == "volume" else self._expand_service(name)
                 )
-                if not full_name and kind in (*_VOLUME_KINDS, Kind.OBJECT):
+                if not full_name and kind in (*_VOLUME_KINDS, "object"):
                     full_name = self._expand_volume(name)
                 if full_name and not self._exists_elsewhere(kind, name):
                     full_names[name] = full_name
@@ -389,7 +393,7 @@ class _ProjectNames:
             if re.fullmatch(rf"{re.escape(key)}(\.\d+)?", name):
                 return "" if volume.name == key else volume.name + name.removeprefix(key)
         full_name = f"{self.name}_{name}"
-        return full_name if self._exists(Kind.VOLUME, full_name) else ""
+        return full_name if self._exists("volume", full_name) else ""
 
     def _expand_path(self, path: str) -> str:
         """Return the volume that `shoal status` lists under a path of the project, or "" unless it is one."""
@@ -410,32 +414,32 @@ class _ProjectNames:
             }
         return str(names.pop()) if len(names) == 1 else ""
 
-    def _exists(self, kind: Kind, name: str, object_type: str = "") -> bool:
+    def _exists(self, kind: NameKind, name: str, object_type: str = "") -> bool:
         """Return True if the command would find something by this name."""
         if not re.fullmatch(r"\w[\w.-]*", name):  # no service or volume of a project has such a name
             return True
         if kind in _VOLUME_KINDS:
             records = self._get("/shoal/volumes") or ()
             return any(record["Name"] == name for record in records) or self._has("/volumes/{}", name)
-        if kind is Kind.OBJECT:
+        if kind == "object":
             from shoal.cli.commands.inspect import OBJECT_KINDS  # noqa: PLC0415 - lazy import for startup time
 
             paths = [item.path for key, item in OBJECT_KINDS.items() if object_type in ("", key)]
         else:
-            paths = ["/services/{}", *(["/containers/{}/json"] if kind is Kind.CONTAINER else [])]
+            paths = ["/services/{}", *(["/containers/{}/json"] if kind == "container" else [])]
             paths += ["/tasks/{}"] if len(name) >= _MIN_ID_PREFIX else []
         if any(self._has(path, name) for path in paths):
             return True
         match = re.fullmatch(_REPLICA, name)
         return match is not None and self._has("/services/{}", match[1])
 
-    def _exists_elsewhere(self, kind: Kind, name: str) -> bool:
+    def _exists_elsewhere(self, kind: NameKind, name: str) -> bool:
         """The rest of `_exists`, which takes longer than reading the Compose file."""
         from shoal.cli.containers.resolve_target import find_compose_target  # noqa: PLC0415 - lazy import
         from shoal.client.all_nodes import query_all_nodes  # noqa: PLC0415 - lazy import
         from shoal.client.connection.client import encode_filters, get_or_none  # noqa: PLC0415 - lazy import
 
-        if kind in (Kind.CONTAINER, Kind.OBJECT):
+        if kind in ("container", "object"):
             with suppress(ApiError):  # raised for a short name
                 return bool(find_compose_target(self._session.client, name))
         if kind not in _VOLUME_KINDS:
@@ -449,7 +453,7 @@ class _ProjectNames:
                         return True
         finally:
             fork.close()
-        if kind is Kind.VOLUME:
+        if kind == "volume":
             return False
         # If the repository fails, a lost volume of this name must not be taken for the project's.
         query = {"volume": name}

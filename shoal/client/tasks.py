@@ -77,7 +77,7 @@ class NameCache:
 
 
 NO_SHELL_HINT = (
-    "To debug an image without a shell, run `shoal service create --name dbg --sidecar-of "
-    "SERVICE:network,pid busybox sleep 600`, open a shell in dbg and look in /proc/1/root. "
+    "To debug an image without a shell, run `<service create --name dbg --sidecar-of "
+    "SERVICE:network,pid busybox sleep 600>`, open a shell in dbg and look in /proc/1/root. "
     "Or copy a static busybox into the task"
 )

@@ -22,6 +22,7 @@ from shoal.client.tasks import NO_SHELL_HINT
 from shoal.console.api_client import DaemonClient, DaemonError, StreamingResponse
 from shoal_common.aio.supervise import wait_first
 from shoal_common.http.connection import PeerDisconnected
+from shoal_common.text.suggestion import fill_template
 
 SHELL_COMMAND = ("sh", "-c", r"printf '\033]7380;%s\007' $$; exec $(command -v bash || echo sh)")
 """Prints the PID in an escape sequence that terminals ignore, then execs bash or sh."""
@@ -81,7 +82,7 @@ class Terminal:
             stream.close()
         code = (await self._daemon.request_json("GET", f"{path}/json")).get("ExitCode")
         if code in _EXEC_FAILED_CODES and not self._pid:
-            return f"Cannot start a shell: `sh` was not found in the image. {NO_SHELL_HINT}."
+            return f"Cannot start a shell: `sh` was not found in the image. {fill_template(NO_SHELL_HINT)}."
         if not code:
             return "Shell exited."
         return f"Shell exited with code {code}."

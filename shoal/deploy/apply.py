@@ -13,7 +13,6 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Collection, Mapping
-from shlex import quote
 
 import msgspec
 from msgspec.structs import replace
@@ -42,6 +41,7 @@ from shoal_common.api.features import DEPLOYMENTS
 from shoal_common.api.registry_logins import format_logins, get_registry
 from shoal_common.api.stacks.deployments import MAX_DEPLOY_BYTES
 from shoal_common.api.stacks.origins import Origin
+from shoal_common.text.suggestion import Suggestion
 from stack_specs.plan_note import PlanNote
 
 RETRY_TIMEOUT = 30.0
@@ -156,7 +156,7 @@ def report_plan_warnings(context: ClientContext, plan: Plan) -> None:
 
 def describe_ambiguous_data(data: AmbiguousData) -> str:
     """Return the error message for a caller that cannot ask the user to choose a node."""
-    return f"{data.message}. Select a node with `shoal volume set-primary {quote(data.source)} NODE`"
+    return f"{data.message}. Select a node with `{Suggestion('volume set-primary', data.source, 'NODE')}`"
 
 
 def describe_conflict(context: ClientContext, stack: str) -> str:
@@ -235,7 +235,7 @@ def _commit(
     stack, body = request.manifest.stack, msgspec.to_builtins(request)
     ongoing = (
         "The deployment was applied either completely or not at all. To find out, run "
-        f"`shoal stack history {stack}`"
+        f"`{Suggestion('stack history', stack)}`"
     )
     poller = None
     with explain_interrupt(ongoing):

@@ -19,6 +19,7 @@ from shoal.client.util.names import natural_sort_key
 from shoal_common.api.services import replicas
 from shoal_common.api.services.replicas import CONTAINER_NAME_LABEL
 from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.suggestion import Suggestion
 from stack_specs.names import NAMESPACE_LABEL
 
 if TYPE_CHECKING:
@@ -62,7 +63,7 @@ class DeployedProject(NamedTuple):
             if _get_container_name(service_json) == name:
                 return ProjectTarget(service)
         if not self.services:
-            raise CliError(f"project {self.name} is not running. Start it with `shoal up`")
+            raise CliError(f"project {self.name} is not running. Start it with `{Suggestion('up')}`")
         available = ", ".join(map(escape_control_chars, self.services))
         raise CliError(f"no such service: {name} (services in project {self.name}: {available})")
 
@@ -282,8 +283,8 @@ def fetch_running_task(
     if running:
         return [task for task in running if task.slot == running[0].slot][-1]
     raise CliError(
-        f"service {name} is not running. Run `shoal service why "
-        f"{project.full_name(ProjectTarget(target.service))}` for details"
+        f"service {name} is not running. Run "
+        f"`{Suggestion('service why', project.full_name(ProjectTarget(target.service)))}` for details"
     )
 
 

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from shoal.deploy.manifest import Manifest, Policies
 from shoal.deploy.stack_source import InvalidStackError, RecordingEnvironment, build_stack_file
 from shoal_common.api.stacks.deployments import DeploymentOptions, DeploymentSource
+from shoal_common.text.suggestion import Suggestion
 from stack_specs import convert, loader
 from stack_specs.errors import StackError
 
@@ -56,7 +57,11 @@ def _suggest_relative_bind_fix(source: DeploymentSource) -> str:
     """Return the alternatives to a relative bind mount. Only the CLI has a directory, and so needs none."""
     if source is DeploymentSource.CLI:
         return ""
-    command = "`shoal up --git`" if source is DeploymentSource.GIT else "`shoal up` in its directory"
+    command = (
+        f"`{Suggestion('up --git')}`"
+        if source is DeploymentSource.GIT
+        else f"`{Suggestion('up')}` in its directory"
+    )
     return (
         "the stack file's directory is not on the nodes. Use `configs` for files, a named volume for data, "
         f"or an absolute path on the node. To upload the files, deploy a Compose project with {command}"

@@ -27,6 +27,7 @@ from shoal.deploy.progress import (
 from shoal_common.api.services.exit_reasons import WAITING_FOR_SERVICE
 from shoal_common.api.services.progress import MAX_SERVICES_PER_REQUEST, ProgressCode, ProgressState
 from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.suggestion import Suggestion
 
 _MAX_LISTED_SERVICES = 5
 
@@ -46,9 +47,9 @@ def describe_ongoing(stack: str, service_ids: Collection[str] = ()) -> str:
     if stack:
         return (
             "The deployment continues in the background. To follow it, run "
-            f"`shoal stack status --wait {stack}`"
+            f"`{Suggestion('stack status --wait', stack)}`"
         )
-    command = " ".join(("shoal service ps", *service_ids))
+    command = Suggestion("service ps", *service_ids)
     return f"Operation continuing in background.\nUse `{command}` to check progress."
 
 

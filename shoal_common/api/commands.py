@@ -801,6 +801,8 @@ class AttributedCommand(_Command, frozen=True, kw_only=True, tag=30):
     command: UnattributedCommand
     user: str = ""
     """The team user who issued the command. Empty on an administrative address, where roles don't apply."""
+    selection: tuple[str, str] = ("", "")
+    """The issuer's cluster flags and project flags, for the suggestions in errors and warnings."""
 
 
 Command = UnattributedCommand | AttributedCommand

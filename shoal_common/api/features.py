@@ -362,6 +362,8 @@ VOLUME_PROJECTS = Feature(16, "recording the project that owns a volume")
 """Volume.project. Implicit: below this level, only the engine's label tells the owner."""
 SUCCESSOR_TASKS = Feature(16, "retrying a replacement task that never started")
 """Task.is_successor. Implicit: below this level, the restart policy applies to such a task."""
+ADDRESSED_ADVICE = Feature(16, "suggesting commands with the client's flags")
+"""AttributedCommand.selection. Implicit: below this level, it is not set."""
 KEPT_CHECKS = Feature(16, "keeping the readiness check of a running task")
 """Service.kept_checks. Implicit: below this level, a changed check applies to all tasks at once."""
 

@@ -11,7 +11,7 @@ nobody's flags. A command for another host or another person is plain text.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from itertools import takewhile
@@ -103,6 +103,10 @@ def addressing(reader: Reader) -> Iterator[None]:
 def fill_template(template: str) -> str:
     """Format a constant, such as "use `<up -d>`". Constants are defined before there is a reader."""
     return re.sub(r"(?<=`)<(.+?)>(?=`)", lambda match: str(Suggestion(match[1])), template)
+
+
+def repeat_flag(flag: str, values: Iterable[str]) -> list[str]:
+    return [word for value in values for word in (flag, value)]
 
 
 def join_words(*words: str) -> str:

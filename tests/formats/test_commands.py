@@ -64,6 +64,7 @@ MEMBERS: dict[str, Feature | None] = {
     "command-24 is_new": DEPLOYMENTS,  # only sent as a part of DeployStack
     **dict.fromkeys(("Repository is_project", "StackSpec is_project"), PROJECT_FILES),
     "command-26 force": STATEFUL_SERVICES,
+    "command-30 selection": None,  # only changes the wording of advice
     "command-30 user": REVISION_ADMINISTRATORS,
     **dict.fromkeys(("command-10 force", "command-13 force"), None),
     "command-41 images": REVISION_DETAILS,

@@ -243,9 +243,17 @@ def _check(snapshot, texts):
             assert_admitted(snapshot, command)
 
 
+def _format_command(problem):
+    """Format the remediation's command, as the API does."""
+    fix = problem.remediation
+    return replace(problem, remediation=fix and replace(fix, command=str(fix.command)))
+
+
 @wraps(problems.build_cluster_status)
 def status(snapshot, **options):
     result = problems.build_cluster_status(snapshot, **options)
+    fields = ("problems", "notes", "upcoming")
+    result = replace(result, **{field: (*map(_format_command, getattr(result, field)),) for field in fields})
     for problem in (*result.problems, *result.notes, *result.upcoming):
         assert problem.code != "unknown", f"add {problem.type_key} to PROBLEM_CODES"
         fix = (problem.remediation.text, problem.remediation.command) if problem.remediation else ()

@@ -14,6 +14,7 @@ from shoal.cli import main as cli
 from shoal.cli.framework.command import Command, resolve_command
 from shoal.client.errors import UsageError
 from shoal.client.flags.parser import TEXT, parse_args
+from shoal_common.text.suggestion import Suggestion
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = ("manager", "node_agent", "shoal", "shoal_common", "stack_specs", "worker")
@@ -60,6 +61,49 @@ def _text_of(part):
     return COMPUTED
 
 
+def _word_of(argument):
+    if isinstance(argument, ast.Constant):
+        return argument.value
+    return COMPUTED if isinstance(argument, ast.Starred) else SHELL_WORD
+
+
+def _suggestions(tree):
+    for node in ast.walk(tree):
+        match node:
+            case ast.Call(func=ast.Name(id="Suggestion"), args=[ast.Constant(value=command), *arguments]):
+                project = SHELL_WORD if node.keywords else ""
+                yield node.lineno, Suggestion(command, *map(_word_of, arguments), project=project)
+    for line, text in _strings(tree):
+        yield from ((line, Suggestion(command)) for command in re.findall("`<([a-z].*?)>`", text))
+
+
+@cache
+def _parse_sources():
+    paths = sorted(path for package in PACKAGES for path in (ROOT / package).rglob("*.py"))
+    return [
+        (path.relative_to(ROOT), [*_strings(tree := ast.parse(source))], [*_suggestions(tree)])
+        for path in paths
+        if re.search(r"shoald? |Suggestion|`<", source := path.read_text())
+        # The examples of the help pages are shell command lines, which integration/clients/test_examples.py runs.
+        and not path.match("shoal/cli/framework/examples.py")
+    ]
+
+
+def suggestions_in_source():
+    """Return the location and value of each `Suggestion`."""
+    return [(f"{path}:{line}", value) for path, _, values in _parse_sources() for line, value in values]
+
+
+def plain_commands_in_source():
+    """Return the location and text of each command that the Python source has as plain text."""
+    return [
+        (f"{path}:{line}", command)
+        for path, strings, _ in _parse_sources()
+        for line, text in strings
+        for command in commands_in(text)
+    ]
+
+
 def _strings(node):
     """Yield the line and text of each string below a node, except docstrings."""
     match node:
@@ -77,13 +121,8 @@ def _strings(node):
 @cache
 def recommended_in_source():
     """Return the location and text of each command in a string of the product's Python and JavaScript."""
-    found = []
-    for path in sorted(path for package in PACKAGES for path in (ROOT / package).rglob("*.py")):
-        source = path.read_text()
-        # The examples of the help pages are shell command lines, which integration/clients/test_examples.py runs.
-        if re.search(r"shoald? ", source) and not path.match("shoal/cli/framework/examples.py"):
-            for line, text in _strings(ast.parse(source)):
-                found += [(f"{path.relative_to(ROOT)}:{line}", command) for command in commands_in(text)]
+    found = [(location, str(value)) for location, value in suggestions_in_source()]
+    found += plain_commands_in_source()
     for path in sorted((ROOT / "shoal" / "console" / "page").rglob("*.js")):
         for line, text in enumerate(path.read_text().splitlines(), 1):
             if not text.lstrip().startswith(("/", "*")):

@@ -14,7 +14,14 @@ from shoal.cli import main as cli
 from shoal.cli.framework.command import resolve_command
 from shoal.client.errors import UsageError
 from tests.remedies.admission import assert_admitted
-from tests.remedies.commands import COMPUTED, ROOT, commands_in, parse, recommended_in_source
+from tests.remedies.commands import (
+    COMPUTED,
+    ROOT,
+    commands_in,
+    parse,
+    plain_commands_in_source,
+    recommended_in_source,
+)
 from tests.unit.manager.orchestrator.conftest import World, web
 
 
@@ -34,7 +41,7 @@ def test_every_recommended_command_parses():
 def test_paths_and_user_names_are_quoted_for_the_shell():
     """A volume can be a host path, and a user name can be an email address with an apostrophe."""
     unquoted = re.compile(rf"shoal (volume|user|team) (?!update)[a-z]+ .*{COMPUTED}|-path {COMPUTED}")
-    assert [found for found in recommended_in_source() if unquoted.search(found[1])] == []
+    assert [found for found in plain_commands_in_source() if unquoted.search(found[1])] == []
 
 
 def test_tests_use_the_checked_status_and_why():

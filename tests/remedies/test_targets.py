@@ -1,16 +1,18 @@
 """A suggested command acts on the cluster and the project of the command that printed it."""
 
-import ast
 import shlex
+from contextvars import copy_context
 
 import pytest
 
 from shoal.cli import main as cli
-from shoal.cli.advice import retarget
+from shoal.cli.advice import describe_selection
 from shoal.cli.commands.projects.project import PROJECT_FLAGS
-from shoal.cli.framework.command import Command, resolve_command
+from shoal.cli.framework.command import Command, find_scope, resolve_command
+from shoal.client.errors import DaemonUnavailable
 from shoal.client.flags.parser import Flags
-from tests.remedies.commands import ROOT, parse, recommended_in_source
+from shoal_common.text.suggestion import Reader, Suggestion, addressing
+from tests.remedies.commands import commands_in, parse, suggestions_in_source
 
 STAGING = {"context": "staging"}
 SELECTORS = {
@@ -26,23 +28,24 @@ def _isolate(tmp_path, monkeypatch):
         monkeypatch.delenv(name, raising=False)
 
 
-def rewrite(text, global_flags, command_flags):
-    flags = Flags(global_flags)
-    session = cli.create_session(flags)
+def select(global_flags, command_flags):
+    session = cli.create_session(Flags(global_flags))
     session.project_flags = Flags(command_flags)
-    return retarget(text, session, flags)
+    session.reader = cli.SessionReader(session, Flags(global_flags))
+    return session
+
+
+def format_down(global_flags, command_flags):
+    return select(global_flags, command_flags).reader.format(Suggestion("down")).removeprefix("shoal ")
 
 
 @pytest.mark.slow
-def test_every_recommended_command_keeps_the_cluster_and_the_project():
-    root, unchanged = cli.RootCommand(), set()
-    for location, original in recommended_in_source():
-        if not original.startswith("shoal ") or original.split()[1] not in cli.COMMANDS:
-            continue
-        before, command = parse(original), rewrite(f"`{original}`", STAGING, SELECTORS).strip("`")
-        if command == original:
-            unchanged.add(" ".join(original.split()[1 : max(2, min(3, len(before.path.split())))]))
-            continue
+def test_every_suggestion_keeps_the_cluster_and_the_project():
+    root, reader = cli.RootCommand(), select(STAGING, SELECTORS).reader
+    for location, suggestion in suggestions_in_source():
+        # With the context, `swarm leave` would remove its manager instead of the host that the message names.
+        assert find_scope(root, suggestion.path) != "host", location
+        before, command = parse(str(suggestion)), reader.format(suggestion)
         global_flags, words = cli._parse_global_flags(root, shlex.split(command)[1:])
         assert global_flags.text("context") == "staging", location
         target = resolve_command(root, "shoal", words).command
@@ -51,32 +54,33 @@ def test_every_recommended_command_keeps_the_cluster_and_the_project():
             assert {*parse(command).flags} == {*before.flags, *SELECTORS}, location
         else:
             assert parse(command) == before, location
-    # With the context, `swarm leave` would remove its manager instead of the host that the message names.
-    assert {name for name in unchanged if not name.startswith("context")} == {
-        *("cluster create", "commit", "doctor"),
-        *("swarm", "swarm adopt", "swarm init", "swarm join", "swarm leave", "swarm unlock"),
-    }
+
+
+@pytest.mark.parametrize(
+    "line", ["rollback -p b 3", "up -V -p b", "-p b destroy", "destroy -p b", "project -p b create"]
+)
+def test_advice_after_a_usage_error_keeps_the_project(line, capsys):
+    assert cli.run_and_report(line.split())
+    assert " -p b" in commands_in(capsys.readouterr().err)[0]
 
 
 @pytest.mark.parametrize(
     ("global_flags", "command_flags", "expected"),
     [
-        ({"debug": True}, {"detach": True}, ""),
-        ({"host": "unix:///run/shoal/shoal.sock"}, {}, ""),
-        ({"host": "tcp://b:2376", "tlsverify": True}, {}, "--host tcp://b:2376 --tlsverify "),
-        ({}, {"project-name": "a;b"}, "--project-name 'a;b' "),
-        ({}, {"project-name": "shop", "git": "URL"}, ""),
-        ({}, {"file": ["tied.yaml"]}, "--context staging --file tied.yaml "),
-        ({}, {"compose-file": ["tied.yaml"], "env-file": ["vars"]}, "--context staging "),
-        ({}, {"file": ["broken.yaml"]}, "--file broken.yaml "),
+        ({"debug": True}, {"detach": True}, "down"),
+        ({"host": "unix:///run/shoal/shoal.sock"}, {}, "down"),
+        ({"host": "tcp://b:2376", "tlsverify": True}, {}, "--host tcp://b:2376 --tlsverify down"),
+        ({}, {"project-name": "a;b"}, "down -p 'a;b'"),
+        ({}, {"project-name": "shop", "git": "URL"}, "down"),
+        ({}, {"file": ["tied.yaml"]}, "--context staging down --file tied.yaml"),
+        ({}, {"compose-file": ["tied.yaml"], "env-file": ["vars"]}, "--context staging down"),
+        ({}, {"file": ["broken.yaml"]}, "down --file broken.yaml"),
     ],
 )
-@pytest.mark.parametrize("message", ["Run `shoal {}down`", "Stop it: shoal {}down", "Run:\n  shoal {}down"])
-def test_flags_are_repeated_once(tmp_path, global_flags, command_flags, expected, message):
+def test_flags_are_repeated_once(tmp_path, global_flags, command_flags, expected):
     (tmp_path / "tied.yaml").write_text("x-shoal: {context: staging}\n")
     (tmp_path / "broken.yaml").write_text("x-shoal: {context: [\n")
-    for given in ("", expected):
-        assert rewrite(message.format(given), global_flags, command_flags) == message.format(expected)
+    assert format_down(global_flags, command_flags) == expected
 
 
 @pytest.mark.parametrize(
@@ -90,25 +94,24 @@ def test_flags_are_repeated_once(tmp_path, global_flags, command_flags, expected
 def test_file_without_a_context_bypasses_that_of_the_directory(tmp_path, own, expected):
     (tmp_path / "compose.yaml").write_text(own)
     (tmp_path / "plain.yaml").write_text("name: shop")
-    assert (
-        rewrite("`shoal rollback -p a`", {}, {"file": ["plain.yaml"]}) == f"`shoal {expected}rollback -p a`"
-    )
+    reader = select({}, {"file": ["plain.yaml"]}).reader
+    assert reader.format(Suggestion("rollback", project="a")) == f"shoal {expected}rollback -p a"
 
 
 @pytest.mark.parametrize(
     ("variable", "own", "expected"),
     [
-        ("SHOAL_CONTEXT=staging", "name: shop", "--context staging "),
-        ("SHOAL_HOST=ssh://b", "name: shop", "--host ssh://b "),
-        ("SHOAL_HOST=unix:///b.sock", "x-shoal: {context: prod}", "--host unix:///b.sock "),
-        ("COMPOSE_PROJECT_NAME=staging", "name: shop", "--project-name staging "),
-        ("COMPOSE_FILE=b.yaml", "x-shoal: {context: prod}", "--context default --file b.yaml "),
-        ("COMPOSE_ENV_FILES=vars", "name: shop", "--env-file vars "),
-        ("COMPOSE_PROFILES=a,b", "name: shop", "--profile a --profile b "),
-        ("STAGE=b", "name: shop-${STAGE:-a}", "--project-name shop-b "),
-        ("STAGE=b", "name: ${STAGE:?}", "--project-name b "),
-        ("STAGE=b", "x-shoal: {context: '${STAGE:-a}'}", "--context b "),
-        ("STAGE=b", "name: shop", ""),
+        ("SHOAL_CONTEXT=staging", "name: shop", "--context staging down"),
+        ("SHOAL_HOST=ssh://b", "name: shop", "--host ssh://b down"),
+        ("SHOAL_HOST=unix:///b.sock", "x-shoal: {context: prod}", "--host unix:///b.sock down"),
+        ("COMPOSE_PROJECT_NAME=staging", "name: shop", "down -p staging"),
+        ("COMPOSE_FILE=b.yaml", "x-shoal: {context: prod}", "--context default down --file b.yaml"),
+        ("COMPOSE_ENV_FILES=vars", "name: shop", "down --env-file vars"),
+        ("COMPOSE_PROFILES=a,b", "name: shop", "down --profile a --profile b"),
+        ("STAGE=b", "name: shop-${STAGE:-a}", "down -p shop-b"),
+        ("STAGE=b", "name: ${STAGE:?}", "down -p b"),
+        ("STAGE=b", "x-shoal: {context: '${STAGE:-a}'}", "--context b down"),
+        ("STAGE=b", "name: shop", "down"),
     ],
 )
 def test_variables_become_flags(tmp_path, monkeypatch, variable, own, expected):
@@ -116,24 +119,61 @@ def test_variables_become_flags(tmp_path, monkeypatch, variable, own, expected):
     (tmp_path / "b.yaml").write_text("name: b")
     (tmp_path / "vars").write_text("COMPOSE_PROJECT_NAME=b")
     monkeypatch.setenv(*variable.split("="))
-    assert rewrite("`shoal down`", {}, {}) == f"`shoal {expected}down`"
+    assert format_down({}, {}) == expected
 
 
-def test_command_that_the_user_typed_is_quoted_unchanged():
-    message = "shoal: unknown command: shoal service foo"
-    assert rewrite(message, STAGING, {}) == message
+@pytest.mark.parametrize(
+    ("global_flags", "text", "has_line"),
+    [
+        (STAGING, "task failed: run `shoal volume rm data`", True),
+        (STAGING, "To go back: shoal rollback -p b", True),
+        ({}, "run `shoal down`", True),
+        ({}, "run `shoal down -p b`", False),
+        ({}, "run `shoal service rm b_web`", False),
+        (STAGING, "run `shoal --context staging down -p b`", False),
+        (STAGING, "on that host, run `shoal swarm leave`", False),
+        (STAGING, "error: shoal is a word", False),
+    ],
+)
+def test_finished_text_is_unchanged_and_gets_a_line_about_the_selection(capsys, global_flags, text, has_line):
+    session = select(global_flags, {"project-name": "b"})
+    with addressing(session.reader):
+        session.warn(text)
+        line = describe_selection(session, cli.RootCommand())
+    assert capsys.readouterr().err == f"{text}\n"
+    assert (f"project b on cluster {session.cluster_name}" in line) if has_line else not line
 
 
-@pytest.mark.slow
-def test_no_suggestion_is_printed_as_data():
-    paths = {location.partition(":")[0] for location, _ in recommended_in_source()}
-    printers = ("print_line", "print_text", "print_wrapped", "report_progress")
-    calls = [
-        ast.unparse(node)
-        for path in paths
-        if path.startswith("shoal/") and path.endswith(".py")
-        for node in ast.walk(ast.parse((ROOT / path).read_text()))
-        if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(printers)
-    ]
-    assert calls
-    assert [call for call in calls if rewrite(call, STAGING, {}) != call] == []
+def test_task_that_outlives_a_request_forgets_its_reader():
+    with addressing(Reader("--context staging")):
+        inherited = copy_context()
+    assert inherited.run(str, Suggestion("down")) == "shoal down"
+
+
+@pytest.mark.parametrize(
+    "line", ["service create image pg_ctl -D /data status", "service create image false --debug"]
+)
+def test_only_the_global_debug_flag_prints_a_stack_trace(tmp_path, line):
+    args = ["-H", f"unix://{tmp_path}/none", *line.split()]
+    assert cli.run_and_report(args) == 1
+    with pytest.raises(DaemonUnavailable):
+        cli.run_and_report(["-D", *args])
+
+
+@pytest.mark.parametrize(
+    ("line", "is_own"),
+    [
+        ("node inspect self", True),
+        ("service ps -f node=self web", True),
+        ("exec web echo self", False),
+        ("service rm self", False),
+    ],
+)
+def test_only_the_node_self_prevents_a_failover(line, is_own):
+    command, _, args = resolve_command(cli.RootCommand(), "shoal", line.split())
+    assert command.names_own_node(command.parse(args)) is is_own
+
+
+def test_mistyped_command_is_blamed_instead_of_the_project_flag(capsys):
+    assert cli.run_and_report(["-p", "b", "rollbak"]) == 1
+    assert "Did you mean `rollback`" in capsys.readouterr().err

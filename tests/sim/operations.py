@@ -141,7 +141,7 @@ async def set_load(world, load):
 async def follow_remedy(world, topics):
     """Read `status`, and soon run a command that it recommends in one of these command groups."""
     status = build_cluster_status(await world.read(), at=find_host(world, "leader").clock.wall())
-    remedies = {problem.remediation.command for problem in status.problems if problem.remediation}
+    remedies = {str(problem.remediation.command) for problem in status.problems if problem.remediation}
     prefixes = tuple(f"shoal {topic} " for topic in topics)
     if lines := sorted(line for line in remedies if line.startswith(prefixes)):
         line = world.rng.choice(lines)

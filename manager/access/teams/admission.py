@@ -71,6 +71,7 @@ from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import STACK_LABEL, NetworkSpec, StackSpec
 from shoal_common.api.stacks.deployments import Deployment, Revision
 from shoal_common.api.states import Kind, TaskState
+from shoal_common.text.suggestion import Suggestion, get_reader
 
 _KEYWORD_DETAILS = frozenset({"field", "fields", "kind", "mode", "reason", "resource", "state"})
 """Error details whose values are API keywords, even if an object happens to have the same name."""
@@ -253,8 +254,8 @@ def _check_network_isolation(snapshot: Snapshot, service: Service) -> None:
     if (before is None or _has_network(before)) and not _has_network(service):
         raise Forbidden(
             f"service {service.spec.name} has no network, so other teams' tasks could connect to it. Create "
-            "a network for its stack with `docker network create --driver overlay`, and attach it with "
-            "--network",
+            f"a network for its stack with `{Suggestion('network create --driver overlay NAME')}`, and "
+            "attach it with --network",
             code="network_required",
             service=service.spec.name,
         )
@@ -436,6 +437,9 @@ def redact_details(snapshot: Snapshot, scope: Scope, details: Details) -> Detail
 
 def redact_message(snapshot: Snapshot, scope: Scope, text: str) -> str:
     """Remove the names and IDs of hidden objects from an error or warning message."""
+    # Shoal's own words stay: `--driver overlay` doesn't refer to a hidden network named overlay.
+    phrases = "|".join(map(re.escape, sorted(get_reader().own_phrases, reverse=True))) or "(?!)"
+    parts = re.split(rf"(?<![\w.-])({phrases})(?![\w.-])", text)
     # Replace longer names first, because one name may be a prefix of another.
     for kind, item in sorted(
         _list_hidden_objects(snapshot, scope), key=lambda entry: -len(entry[1].spec.name)
@@ -443,6 +447,7 @@ def redact_message(snapshot: Snapshot, scope: Scope, text: str) -> str:
         # Most messages contain none of the names, and a substring test is faster than a regex.
         if item.spec.name in text:
             pattern = rf"(?:\b{kind} )?(?<![\w.-])('?){re.escape(item.spec.name)}\1(?![\w.-])"
-            text = re.sub(pattern, f"another {kind}", text)
-            text = text.replace(f" ({item.id})", "").replace(item.id, "another team's")
-    return text
+            for index in range(0, len(parts), 2):
+                part = re.sub(pattern, f"another {kind}", parts[index])
+                parts[index] = part.replace(f" ({item.id})", "").replace(item.id, "another team's")
+    return "".join(parts)

@@ -1,8 +1,7 @@
-"""Rewriting of diagnostic messages for team members. Pure.
+"""Diagnostic messages for team members. Pure.
 
-Problem reports and explanations are written for administrators. For a member, the first suggested command
-that they cannot run is replaced with a referral to someone who can. Node details are removed, because they
-reveal other teams' workloads.
+Problem reports and explanations are written for administrators. If a member cannot run a suggested command,
+they are told whom to ask. Node details are removed, because they reveal other teams' workloads.
 """
 
 import re
@@ -12,33 +11,44 @@ from manager.access.teams.admission import redact_message
 from manager.access.teams.scope import Scope
 from manager.scheduler.explain import NODE_DETAIL
 from manager.store.snapshot import Snapshot
+from shoal_common.text.suggestion import Reader, Suggestion, get_reader
 
-_COMMAND = re.compile(
-    r"`?\b(?:shoald? ([a-z][a-z-]*)(?: ([a-z-]+))?"
-    r"|docker (volume|node|swarm|image|system|plugin) ([a-z]+)"
-    r"|(?:docker )?(service|secret|config|network|stack) (create|update|rm|scale|rollback|deploy|why))\b"
-)
-"""Matches a suggested command. Without the `shoal` prefix, only phrases that are rare in prose match."""
-_COMMAND_LEAD_IN = re.compile(r"[,;.]?(?:(?: and)? (?:by|[Rr]un|[Ss]ee|[Uu]se|type|with))?[ (:]*$")
-"""Matches the punctuation and words that introduce a command."""
-_REDACTED_ARGUMENT = re.compile(r"[^;:`]*\banother (service|network|secret|config)\b")
-"""Matches the rest of a command whose object name was redacted."""
 _NODE_DETAIL_PATTERN = re.compile(NODE_DETAIL.format(node=r"(\S+)", detail="[^;]*"))
 """Matches the label or free capacity at the end of a node's scheduling failure."""
-_READ_VERBS = frozenset(
-    {"ls", "ps", "logs", "inspect", "history", "why", "runs", "versions", "services", "config", "backups"}
+_VIEW_COMMANDS = re.compile(
+    "status|whoami|node ls|(project|service|stack|task|volume) (backups|history|logs|ls|ps|status|why)"
 )
-"""Read-only subcommands of `_COMMAND_GROUPS`."""
-_WRITE_VERBS = frozenset(
-    {"create", "update", "rm", "scale", "rollback", "promote", "rebalance", "rebuild", "run", "deploy"}
+_DEPLOY_COMMANDS = re.compile(
+    "up|down|rollback|port-forward|(config|network|project|secret|service) .+|stack (deploy|rm|rollback)"
+    "|volume (backup|restore|rm)"
 )
-_VOLUME_WRITE_VERBS = frozenset({"rm", "backup", "restore"})
-_COMMAND_GROUPS = frozenset({"service", "task", "stack", "secret", "config", "network", "volume", "project"})
-_TOP_LEVEL_READ_COMMANDS = frozenset(
-    {"status", "whoami", "audit", "events", "ps", "logs", "inspect", "info", "version"}
-)
-_TOP_LEVEL_WRITE_COMMANDS = frozenset({"exec", "cp", "attach", "rollback"})
+"""The paths of the suggestions that each role can follow. Any other needs an administrator."""
 _SEPARATOR = "\0"
+
+
+class MemberReader(Reader):
+    """The current reader, with the rights of a team member. `snapshot` must be unfiltered."""
+
+    def __init__(self, snapshot: Snapshot, scope: Scope) -> None:
+        super().__init__(*get_reader().selection)
+        self._snapshot, self._scope, self.own_phrases = snapshot, scope, get_reader().own_phrases
+
+    def find_contact(self, command: Suggestion | str) -> str:
+        """Return whom to ask, or "" if the member can run the command. Text is a command for a host."""
+        if isinstance(command, str) or "--git" in command.words:
+            return "an administrator" if command else ""
+        path, names = " ".join(command.path), " ".join(command.arguments)
+        if names and redact_message(self._snapshot, self._scope, names) != names:
+            return "an administrator"
+        if _DEPLOY_COMMANDS.fullmatch(path) and not _VIEW_COMMANDS.fullmatch(path):
+            return "" if self._scope.deploy_teams else "a team member with the deploy role"
+        return "" if _VIEW_COMMANDS.fullmatch(path) else "an administrator"
+
+    def format(self, suggestion: Suggestion) -> str:
+        if contact := self.find_contact(suggestion):
+            # The arguments may name what the member cannot see.
+            return f"shoal {' '.join(suggestion.path)} ... (ask {contact})"
+        return super().format(suggestion)
 
 
 def redact_hints(snapshot: Snapshot, scope: Scope, texts: Sequence[str]) -> list[str]:
@@ -48,46 +58,7 @@ def redact_hints(snapshot: Snapshot, scope: Scope, texts: Sequence[str]) -> list
     # Redact all messages in one call, because searching for hidden names is expensive.
     redacted = redact_message(snapshot, scope, _SEPARATOR.join(texts)).split(_SEPARATOR)
     node_names = {node.called for node in snapshot.nodes.values()}
-    can_deploy = bool(scope.deploy_teams)
-    return [
-        replace_denied_command(redact_node_details(text, node_names), can_deploy=can_deploy)
-        for text in redacted
-    ]
-
-
-def redact_response(snapshot: Snapshot, scope: Scope, text: str) -> str:
-    """Redact an error or warning about a user's command, and any suggestion to change a hidden object."""
-    redacted = redact_message(snapshot, scope, text)
-    return text if redacted == text else replace_denied_command(redacted, can_deploy=bool(scope.deploy_teams))
-
-
-def replace_denied_command(text: str, *, can_deploy: bool) -> str:
-    """Truncate a message at the first command that the user cannot run, and add whom to contact.
-
-    Commands that follow a referral to an administrator are left intact.
-    """
-    for command in _COMMAND.finditer(text):
-        prefix = text[: command.start()]
-        if "administrator" in prefix:
-            break
-        words = [word for word in command.groups() if word]
-        contact = _get_required_role(words[0], words[-1], can_deploy=can_deploy)
-        if _REDACTED_ARGUMENT.match(text, command.end()):
-            contact = "an administrator"
-        if contact:
-            prefix = _COMMAND_LEAD_IN.sub("", prefix)
-            return f"{prefix}: ask {contact}" if prefix else f"ask {contact}"
-    return text
-
-
-def _get_required_role(group: str, verb: str, *, can_deploy: bool) -> str:
-    """Describe the role needed to run a command, or return an empty string if the user has it."""
-    if group in _TOP_LEVEL_READ_COMMANDS or (group in _COMMAND_GROUPS and verb in _READ_VERBS):
-        return ""
-    write_verbs = _VOLUME_WRITE_VERBS if group == "volume" else _WRITE_VERBS
-    if group in _TOP_LEVEL_WRITE_COMMANDS or (group in _COMMAND_GROUPS and verb in write_verbs):
-        return "" if can_deploy else "a team member with the deploy role"
-    return "an administrator"
+    return [redact_node_details(text, node_names) for text in redacted]
 
 
 def redact_node_details(text: str, node_names: Collection[str]) -> str:

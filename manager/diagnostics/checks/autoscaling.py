@@ -10,6 +10,7 @@ from shoal_common.api.objects import Service
 from shoal_common.api.services.autoscale import AUTOSCALER_MAX_LABEL, Autoscale, resolve_autoscale
 from shoal_common.api.specs import replica_count
 from shoal_common.api.states import Kind
+from shoal_common.text.suggestion import Suggestion
 
 MAX_GROWTH_FACTOR = 2
 """Cap on the suggested maximum, as a multiple of the current maximum. Guards against outlier measurements."""
@@ -76,12 +77,12 @@ def suggest_lower_max_replicas(service: Service, ready_count: int) -> Remediatio
     )
 
 
-def format_max_replicas_command(service: Service, max_replicas: int) -> str:
+def format_max_replicas_command(service: Service, max_replicas: int) -> Suggestion:
     """Return the CLI command that sets the service's maximum replica count."""
-    flag = f"--label-add {AUTOSCALER_MAX_LABEL}={max_replicas}"
+    name = service.spec.name
     if service.extensions.autoscale is not None:
-        flag = f"--autoscale max={max_replicas}"
-    return f"shoal service update {flag} {service.spec.name}"
+        return Suggestion("service update --autoscale", f"max={max_replicas}", name)
+    return Suggestion("service update --label-add", f"{AUTOSCALER_MAX_LABEL}={max_replicas}", name)
 
 
 def _get_autoscale(service: Service) -> Autoscale | None:

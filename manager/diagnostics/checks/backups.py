@@ -2,7 +2,6 @@
 
 from collections.abc import Collection, Iterator, Mapping
 from datetime import UTC, datetime
-from shlex import join, quote
 
 from msgspec.structs import replace
 
@@ -38,6 +37,7 @@ from shoal_common.api.storage.volumes import (
     SERVICE_RESTORE_FAILED,
     RestorePhase,
 )
+from shoal_common.text.suggestion import Suggestion
 
 FAILURE_REPORT_PERIOD = 24 * 3600 * SECOND
 """How long a failed manual backup or restore is reported."""
@@ -215,7 +215,7 @@ def suggest_schedule(name: str, text: str) -> Remediation:
     return Remediation(
         code="schedule_backups",
         text=text,
-        command=f"shoal volume backup --schedule @daily {quote(name)}",
+        command=Suggestion("volume backup --schedule @daily", name),
         details={"volume": name},
     )
 
@@ -248,7 +248,7 @@ def _check_schedule(volume: Volume, schedule: str, now: int) -> Iterator[Problem
     remediation = Remediation(
         code="back_up_volume",
         text="Check the leader's log, or start a backup now",
-        command=f"shoal volume backup {quote(volume.id)}",
+        command=Suggestion("volume backup", volume.id),
         details={"volume": volume.id},
     )
     yield _make_problem("backup-old", [volume.id], "has no recent backup", reason, remediation)
@@ -294,9 +294,9 @@ def _check_last_results(volume: Volume, schedule: str | None, now: int) -> Itera
         remediation = Remediation(
             code="restore_volume",
             text="Fix the error, then retry the restore with the same --backup and --node options, if any",
-            command=f"shoal volume restore --node NODE {quote(volume.id)}"
+            command=Suggestion("volume restore --node NODE", volume.id)
             if volume.primary_node in (PENDING_RESTORE_NODE, LOST_NODE)
-            else f"shoal volume restore {quote(volume.id)}",
+            else Suggestion("volume restore", volume.id),
             details={"volume": volume.id},
         )
         if restore_result.code == SERVICE_RESTORE_FAILED:
@@ -322,7 +322,7 @@ def _suspect_backup_problem(volume: Volume, reason: str, schedule: str | None) -
         Remediation(
             code="trust_backup",
             text="If the backup is valid, mark it as trusted",
-            command=f"shoal volume backup --trust {quote(volume.id)}",
+            command=Suggestion("volume backup --trust", volume.id),
             details={"volume": volume.id},
         ),
         context=f"{last_good_note}; older backups are retained",
@@ -351,7 +351,7 @@ def _check_failures(snapshot: Snapshot, schedules: Mapping[str, str], now: int) 
         remediation = Remediation(
             code="back_up_volume",
             text="Fix the error, then retry the backup",
-            command=join(("shoal", "volume", "backup", *names)),
+            command=Suggestion("volume backup", *names),
             details={"volume": names[0], "volumes": names},
         )
         yield _make_problem(

@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.store.snapshot import Snapshot
-from manager.web.certificates.messages import SET_EMAIL_COMMAND, format_date, format_retry_time
+from manager.web.certificates.messages import SET_EMAIL_COMMAND, format_date, format_retry_time, load_command
 from manager.web.certificates.plan import find_managed_names, get_acme_settings, get_attempt
 from manager.web.certificates.selection import (
     EXPIRY_WARNING_PERIOD,
@@ -20,6 +20,7 @@ from shoal_common.api.ids import Id
 from shoal_common.api.ingress.certificates import AcmeFailure, AcmeFailureKind, AcmeSettings
 from shoal_common.api.objects import Certificate
 from shoal_common.api.states import Kind
+from shoal_common.text.suggestion import Reader, Suggestion
 
 
 class CertificateState(NamedTuple):
@@ -102,7 +103,7 @@ def _check_acme_certificates(snapshot: Snapshot, now: int) -> Iterator[Problem]:
             remediation=Remediation(
                 code="fix_certificate_issuance",
                 text=failure.remediation,
-                command=failure.command,
+                command=load_command(failure.command),
                 details={"obstacle": str(failure.kind)},
             )
             if failure.remediation
@@ -157,7 +158,7 @@ def _find_failure(certificate: Certificate, settings: AcmeSettings | None, now: 
             kind=AcmeFailureKind.AWAY,
             reason="no ACME account is configured",
             remediation="Set up an ACME account",
-            command=SET_EMAIL_COMMAND,
+            command=Reader().format(SET_EMAIL_COMMAND),
         )
     attempt = get_attempt(certificate, settings.server)
     in_grace_period = certificate.server == settings.server and certificate.escalate_at > now
@@ -199,7 +200,7 @@ def _check_custom_certificates(snapshot: Snapshot, now: int) -> Iterator[Problem
             remediation=Remediation(
                 code="update_secret",
                 text="Update the secret with a new certificate",
-                command=f"shoal secret update {secret} FILE",
+                command=Suggestion("secret update", secret, "FILE"),
                 details={"secret": secret},
             ),
             details={"hostnames": [*hosts], "secret": secret},

@@ -1,7 +1,6 @@
 """Health checks for cluster backups, their verification, and an inactive restored cluster. No I/O."""
 
 from collections.abc import Iterator
-from shlex import quote
 
 from msgspec.structs import replace
 
@@ -21,14 +20,15 @@ from manager.volumes.cluster_backups.coverage import (
 from manager.volumes.cluster_backups.plan import ONLY_SUSPECT, describe_failures, list_failed_volumes
 from shoal_common.api.states import Kind
 from shoal_common.api.storage.cluster_backups import PENDING_RESTORE_NODE, ClusterBackups, ClusterRestore
+from shoal_common.text.suggestion import Suggestion
 
 _RUN = Remediation(
-    code="back_up_cluster", text="Fix the cause, then back up again", command="shoal cluster backup run"
+    code="back_up_cluster", text="Fix the cause, then back up again", command=Suggestion("cluster backup run")
 )
 _VERIFY = Remediation(
     code="verify_backups",
     text="Fix the cause, then verify the backups again",
-    command="shoal cluster backup verify",
+    command=Suggestion("cluster backup verify"),
 )
 _ENABLE = Remediation(
     code="update_recovery_file",
@@ -38,20 +38,20 @@ _ENABLE = Remediation(
 _COVER_ALL = Remediation(
     code="cover_all_volumes",
     text="Also back up the projects' paths and the named volumes, which pins them to their nodes",
-    command="shoal cluster backup run --cover-all",
+    command=Suggestion("cluster backup run --cover-all"),
 )
 _LIST_OMISSIONS = Remediation(
     code="list_uncovered_data",
     text="Keep any data that you need in a named volume of a replicated service. To see the whole list, run",
-    command="shoal cluster backup status",
+    command=Suggestion("cluster backup status"),
 )
 _RESUME = Remediation(
-    code="resume_restore", text="Follow or continue the restore", command="shoal cluster restore FILE"
+    code="resume_restore", text="Follow or continue the restore", command=Suggestion("cluster restore FILE")
 )
 _ACTIVATE = Remediation(
     code="activate_cluster",
     text="Once the original cluster is shut down, activate this one",
-    command="shoal cluster activate",
+    command=Suggestion("cluster activate"),
 )
 
 
@@ -108,7 +108,7 @@ def _check_coverage(snapshot: Snapshot, backups: ClusterBackups) -> Iterator[Pro
                 "For each volume that may have several copies, select the node whose copy to use and back "
                 "up. If its tasks run on another node, stop them first"
             ),
-            command=f"shoal volume set-primary {quote(ambiguous[0])} NODE",
+            command=Suggestion("volume set-primary", ambiguous[0], "NODE"),
         )
     elif path := next((name for name in at_risk if at_risk[name] is Omission.UNSCHEDULED_PATH), ""):
         remediation = suggest_schedule(path, "Schedule backups for each host path")

@@ -15,6 +15,7 @@ from manager.web.routes import OUTDATED_NODE_REASON, get_console_hostname, list_
 from shoal_common.api.features import SWARM_CONSOLE
 from shoal_common.api.ingress.web import TRUSTED_PROXIES_LABEL
 from shoal_common.api.states import Kind
+from shoal_common.text.suggestion import Suggestion
 
 
 def check_invitation_link(snapshot: Snapshot, now: int) -> Iterator[str]:
@@ -23,7 +24,7 @@ def check_invitation_link(snapshot: Snapshot, now: int) -> Iterator[str]:
         hint = (
             f"Set up an ACME account with `{SET_EMAIL_COMMAND}`"
             if get_acme_settings(snapshot) is None
-            else "Check progress with `shoal status`"
+            else f"Check progress with `{Suggestion('status')}`"
         )
         yield (
             f"The link will not work until the console at {get_console_hostname(snapshot)} has a "
@@ -86,7 +87,7 @@ def check_console(snapshot: Snapshot, now: int) -> Iterator[Problem]:
             remediation=Remediation(
                 code="invite_administrator",
                 text="Invite the first administrator",
-                command="shoal user invite --role admin NAME",
+                command=Suggestion("user invite --role admin NAME"),
             ),
             details={"hostname": host},
         )

@@ -1,6 +1,5 @@
 """Health check for stacks whose latest deployment failed. No I/O."""
 
-import shlex
 from collections.abc import Collection, Iterator
 
 from msgspec.structs import replace
@@ -18,6 +17,7 @@ from shoal_common.api.ids import Id
 from shoal_common.api.services.progress import ProgressState
 from shoal_common.api.stacks.deployments import Deployment, DeploymentState, Revision, format_rollback_command
 from shoal_common.api.states import Kind, UpdateState
+from shoal_common.text.suggestion import Suggestion
 
 
 def check_deployments(
@@ -118,9 +118,9 @@ def suggest_stack_rollback(snapshot: Snapshot, stack: str) -> Remediation | None
 
 
 def _suggest_history(snapshot: Snapshot, failed: Deployment) -> Remediation:
-    command = f"shoal stack history --revision {failed.number} {shlex.quote(failed.stack)}"
+    command = Suggestion("stack history --revision", failed.number, failed.stack)
     if snapshot.stacks[failed.stack].spec.is_project:
-        command = f"shoal project history -p {shlex.quote(failed.stack)} --revision {failed.number}"
+        command = Suggestion("project history --revision", failed.number, project=failed.stack)
     return Remediation(
         code="view_history",
         text="Review what the failed revision changed, then deploy again",
@@ -133,6 +133,6 @@ def suggest_why(service: str) -> Remediation:
     return Remediation(
         code="explain_service",
         text="Find the cause, then deploy a fix",
-        command=f"shoal service why {service}",
+        command=Suggestion("service why", service),
         details={"service": service},
     )

@@ -10,6 +10,7 @@ from manager.store.volume_stops import find_stop_requests
 from manager.store.volumes import get_pinned_volumes_with_sidecars
 from shoal_common.api.states import Availability, Kind
 from shoal_common.text.humanize import join_names
+from shoal_common.text.suggestion import Suggestion
 
 
 def check_disruption_budgets(snapshot: Snapshot) -> Iterator[Problem]:
@@ -42,7 +43,7 @@ def check_disruption_budgets(snapshot: Snapshot) -> Iterator[Problem]:
                 remediation=Remediation(
                     code="restore_replicas",
                     text="Bring back the unavailable replicas",
-                    command=f"shoal service why {name}",
+                    command=Suggestion("service why", name),
                     details={"service": name},
                 ),
                 is_note=is_routine,

@@ -1,6 +1,5 @@
 """Diagnostic checks for the DNS records of ingress hostnames."""
 
-import shlex
 from collections.abc import Iterator
 from typing import assert_never
 
@@ -16,13 +15,14 @@ from shoal_common.api.ingress.dns_failover import (
 )
 from shoal_common.api.ingress.dns_providers import TESTED_PROVIDERS, ZONE_REWRITING_PROVIDERS
 from shoal_common.api.states import Kind
+from shoal_common.text.suggestion import Suggestion
 
 LONG_TTL = 600
 """Seconds above which a TTL defeats failover."""
 _LABEL_NODE = Remediation(
     code="set_node_address",
     text="Set the address at which visitors reach each ingress node",
-    command="shoal node update --label-add io.shoal.web-address=ADDRESS NODE",
+    command=Suggestion("node update --label-add io.shoal.web-address=ADDRESS NODE"),
 )
 
 
@@ -41,7 +41,7 @@ def check_dns_records(snapshot: Snapshot) -> Iterator[Problem]:
             fix = Remediation(
                 code="check_dns_provider",
                 text="Fix this cause. If it lies in the credentials or their options, replace the secret",
-                command=f"shoal secret update {settings.secret} FILE",
+                command=Suggestion("secret update", settings.secret, "FILE"),
             )
             title = f"DNS failover cannot update zone {zone}"
             yield _make_problem(f"dns-provider {zone}", title, state.errors[zone], fix, is_note=False)
@@ -79,7 +79,7 @@ def _check_hostname(host: plan.Hostname, entry: DnsName) -> Iterator[Problem]:
     adopt = Remediation(
         code="adopt_dns_records",
         text=f"If {requester} should receive all traffic for the name, let Shoal replace its address records",
-        command=f"shoal swarm update --dns-adopt {shlex.quote(host.name)}",
+        command=Suggestion("swarm update --dns-adopt", host.name),
     )
     match entry.obstacle:
         case DnsObstacle.FOREIGN | None:
@@ -121,7 +121,7 @@ def _check_single_nodes(snapshot: Snapshot) -> Iterator[Problem]:
             Remediation(
                 code="enable_dns_failover",
                 text="Add a record for each ingress node, or let Shoal manage the records",
-                command="shoal swarm update --dns-provider PROVIDER=SECRET --dns-failover ZONE",
+                command=Suggestion("swarm update --dns-provider PROVIDER=SECRET --dns-failover ZONE"),
             ),
         )
 

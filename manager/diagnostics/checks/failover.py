@@ -1,7 +1,6 @@
 """Health checks for volume failover: lost primary nodes and conditions that block failover. No I/O."""
 
 from collections.abc import Iterator
-from shlex import quote
 from typing import assert_never
 
 from manager.controlapi.volume_replicas import find_services_using_volume, find_unfenced_service
@@ -20,6 +19,7 @@ from shoal_common.api.specs import SECOND
 from shoal_common.api.states import Kind, NodeState
 from shoal_common.api.storage.sticky_paths import describe_volume
 from shoal_common.text.humanize import format_utc_time
+from shoal_common.text.suggestion import Suggestion
 
 FENCING_CONFIRMATION_TIMEOUT = 60 * SECOND
 """How long a connected node may take to confirm `--on-disconnect stop` before it is reported."""
@@ -46,7 +46,7 @@ def _check_failover_readiness(snapshot: Snapshot, volume: Volume, now: int) -> I
         remediation = Remediation(
             code="enable_fencing",
             text="Stop the tasks when their node disconnects",
-            command=f"shoal service update --on-disconnect stop {name}",
+            command=Suggestion("service update --on-disconnect stop", name),
             details={"service": name},
         )
     else:
@@ -174,7 +174,7 @@ def _suggest_manual_failover(
     for member in failover.get_failover_group(snapshot, volume):
         for verb, job in (("restore", member.restore), ("move", member.move)):
             if job is not None:
-                command = f"shoal volume {verb} --stop {quote(member.id)}"
+                command = Suggestion(f"volume {verb} --stop", member.id)
                 return Remediation(
                     code="stop_volume_job",
                     text=f"To fail over to the replica, first cancel the {verb}",
@@ -187,6 +187,6 @@ def _suggest_manual_failover(
     return Remediation(
         code="fail_over_volume",
         text=f"{recover}, or {precaution}fail over to the replica (writes since the last sync will be lost)",
-        command=f"shoal volume set-primary {quote(volume.id)} {quote(target.called)}",
+        command=Suggestion("volume set-primary", volume.id, target.called),
         details={"volume": volume.id, "node": target.called, "primary_may_write": may_write},
     )

@@ -7,14 +7,13 @@ Forecasts are sorted soonest first.
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from math import inf
-from shlex import quote
 
 from manager.diagnostics.problem import Problem, Remediation, RemediationAction
 from manager.load.utilization_history import Forecast, memory_limit
 from manager.store.snapshot import Snapshot
 from manager.volumes.listing import list_volumes
 from manager.volumes.schedules import find_scheduled_backups
-from manager.web.certificates.messages import format_retry_time
+from manager.web.certificates.messages import format_retry_time, load_command
 from manager.web.certificates.plan import find_managed_names, get_acme_settings, get_attempt
 from manager.web.certificates.selection import EXPIRY_WARNING_PERIOD, iter_host_certificates
 from shoal_common.api.ids import Id
@@ -23,6 +22,7 @@ from shoal_common.api.reports import DISK_PROBLEM
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import Kind, NodeState
 from shoal_common.text.humanize import humanize_future_time
+from shoal_common.text.suggestion import Suggestion
 
 FORECAST_PREFIX = "soon-"
 """Prefix of the problem type of every forecast."""
@@ -90,7 +90,7 @@ def _forecast_disk_full(node: Node, now: int, forecast: Forecast) -> Iterator[Pr
         remediation=Remediation(
             code="free_disk_space",
             text="Check for reclaimable space",
-            command="shoal system df --all-nodes",
+            command=Suggestion("system df --all-nodes"),
             details={"node": name},
         ),
         expected_at=forecast.full_at * SECOND,
@@ -112,7 +112,7 @@ def _node_memory_problem(snapshot: Snapshot, node: Node, now: int, forecast: For
     remediation = Remediation(
         code="list_node_tasks",
         text="List the tasks on the node",
-        command=f"shoal node ps {name}",
+        command=Suggestion("node ps", name),
         details={"node": name},
     )
     growing_service = snapshot.services.get(forecast.top_service_id)
@@ -156,7 +156,7 @@ def _suggest_restart(name: str, service_id: Id) -> Remediation:
     return Remediation(
         code="restart_service",
         text="Restart the service before memory runs out",
-        command=f"shoal service update --force {name}",
+        command=Suggestion("service update --force", name),
         action=RemediationAction.RESTART,
         target=service_id,
         details={"service": name},
@@ -204,7 +204,7 @@ def _check_failing_renewals(snapshot: Snapshot, now: int) -> Iterator[Problem]:
             remediation=Remediation(
                 code="fix_certificate_issuance",
                 text=failure.remediation,
-                command=failure.command,
+                command=load_command(failure.command),
                 details={"obstacle": str(failure.kind)},
             )
             if failure.remediation
@@ -237,7 +237,7 @@ def _check_expiring_custom_certificates(snapshot: Snapshot, now: int) -> Iterato
                 remediation=Remediation(
                     code="update_secret",
                     text="Update the secret with a new certificate",
-                    command=f"shoal secret update {certificate.secret} FILE",
+                    command=Suggestion("secret update", certificate.secret, "FILE"),
                     details={"secret": certificate.secret},
                 ),
                 expected_at=expires_at,
@@ -277,7 +277,7 @@ def _check_aging_backups(snapshot: Snapshot, now: int) -> Iterator[Problem]:
             remediation=Remediation(
                 code="back_up_volume",
                 text="Back up the volume now",
-                command=f"shoal volume backup {quote(volume.id)}",
+                command=Suggestion("volume backup", volume.id),
                 details={"volume": volume.id},
             ),
             details={"age_days": days},

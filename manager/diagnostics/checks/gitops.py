@@ -12,6 +12,7 @@ from shoal_common.api.stacks.deployments import DeploymentState
 from shoal_common.api.stacks.gitops import IMAGE_MISSING, ROLLED_BACK
 from shoal_common.api.states import Kind
 from shoal_common.text.humanize import format_count
+from shoal_common.text.suggestion import Suggestion
 
 
 def check_gitops_stacks(snapshot: Snapshot) -> Iterator[Problem]:
@@ -19,7 +20,7 @@ def check_gitops_stacks(snapshot: Snapshot) -> Iterator[Problem]:
         sync = stack.gitops
         if sync is None:
             continue
-        rejected, deployed, command = sync.rejected, sync.deployed, f"shoal stack sync {stack.id}"
+        rejected, deployed, command = sync.rejected, sync.deployed, Suggestion("stack sync", stack.id)
         context = f"still running commit {deployed.short_id}" if deployed.id else ""
         if rejected.id:
             is_partial = rejected.id == deployed.id

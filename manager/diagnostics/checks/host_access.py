@@ -7,6 +7,7 @@ from manager.access.host_access import find_forbidden_access
 from manager.diagnostics.problem import MAX_LISTED_NAMES, Problem, Remediation, format_name_list
 from manager.store.snapshot import Snapshot
 from shoal_common.api.states import Kind
+from shoal_common.text.suggestion import Suggestion
 
 
 def check_host_access(snapshot: Snapshot) -> Iterator[Problem]:
@@ -34,7 +35,7 @@ def check_host_access(snapshot: Snapshot) -> Iterator[Problem]:
         remediation=Remediation(
             code="explain_service",
             text="Allow this host access, or remove it from the service",
-            command=f"shoal service why {' '.join(names[:MAX_LISTED_NAMES])}",
+            command=Suggestion("service why", *names[:MAX_LISTED_NAMES]),
             details={"services": names[:MAX_LISTED_NAMES]},
         ),
         details={"services": names},

@@ -9,6 +9,7 @@ from manager.store.snapshot import Snapshot
 from shoal_common.api.images.image_updates import try_parse_update_policy
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import Kind
+from shoal_common.text.suggestion import Suggestion
 
 REGISTRY_FAILURE_GRACE_PERIOD = 26 * 3600 * SECOND
 """Nanoseconds after which a failing registry poll is escalated from a note to a problem. Covers two daily
@@ -34,7 +35,7 @@ def check_image_updates(snapshot: Snapshot, now: int) -> Iterator[Problem]:
                 or Remediation(
                     code="update_registry_auth",
                     text="If the registry requires authentication, update the credentials",
-                    command=f"shoal service update --with-registry-auth {name}",
+                    command=Suggestion("service update --with-registry-auth", name),
                     details={"service": name},
                 ),
                 is_note=not update_state.failing_since

@@ -26,6 +26,7 @@ from shoal_common.api.images.images import (
 )
 from shoal_common.api.objects import Service
 from shoal_common.api.states import Kind, NodeState, TaskState
+from shoal_common.text.suggestion import Suggestion
 
 
 def list_prunable_images(snapshot: Snapshot) -> frozenset[str]:
@@ -62,7 +63,7 @@ def check_lost_images(snapshot: Snapshot, lost_images: Collection[str]) -> Itera
             remediation=Remediation(
                 code="rebuild_image",
                 text="Build or load the image on a node, then update the service",
-                command=f"shoal service update --image {strip_digest(image) or image} {name}",
+                command=Suggestion("service update --image", strip_digest(image) or image, name),
                 details={"service": name, "image": image},
             ),
             details={"service": name, "image": image},

@@ -15,6 +15,7 @@ from shoal_common.api.objects import Service
 from shoal_common.api.services.schedules import JobRun, RunState
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import Kind
+from shoal_common.text.suggestion import Suggestion
 
 STUCK_RUN_THRESHOLD = 3600 * SECOND
 """Nanoseconds after which a run is considered stuck, provided that it caused a later run to be skipped."""
@@ -57,7 +58,7 @@ def _check_current_run(service: Service, recent: Sequence[JobRun], now: int) -> 
             Remediation(
                 code="restart_service",
                 text="Stop the run and start a new one",
-                command=f"shoal service update --force {name}",
+                command=Suggestion("service update --force", name),
                 details={"service": name},
             ),
         )
@@ -74,7 +75,7 @@ def _check_current_run(service: Service, recent: Sequence[JobRun], now: int) -> 
             Remediation(
                 code="skip_overlapping_runs",
                 text="Increase the interval between runs, or skip overlapping runs",
-                command=f"shoal service update --schedule-overlap skip {name}",
+                command=Suggestion("service update --schedule-overlap skip", name),
                 details={"service": name},
             ),
         )
@@ -104,7 +105,7 @@ def _check_last_run(snapshot: Snapshot, service: Service, recent: Sequence[JobRu
         remediation = Remediation(
             code="view_logs",
             text="View the logs",
-            command=f"shoal service logs --run {last_run.iteration} {name}",
+            command=Suggestion("service logs --run", last_run.iteration, name),
             details={"service": name, "run": last_run.iteration},
         )
         yield _make_problem(service, "run-failed", title, reason, remediation, context=context)
@@ -114,7 +115,10 @@ def _check_last_run(snapshot: Snapshot, service: Service, recent: Sequence[JobRu
         "deadline"
     )
     run_now = Remediation(
-        code="run_job", text="Run the job now", command=f"shoal service run {name}", details={"service": name}
+        code="run_job",
+        text="Run the job now",
+        command=Suggestion("service run", name),
+        details={"service": name},
     )
     fix = None if would_run_overlap(snapshot, service) else run_now
     yield _make_problem(service, "run-missed", f"{name} missed a run", reason, fix, context=context)

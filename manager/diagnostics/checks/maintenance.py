@@ -10,6 +10,7 @@ from manager.store.volumes import format_node_name
 from shoal_common.api.operations.maintenance import Maintenance, MaintenanceState
 from shoal_common.api.operations.upgrades import REINSTALL_ADVICE
 from shoal_common.api.states import Kind, NodeState
+from shoal_common.text.suggestion import Suggestion
 
 
 def check_maintenance(snapshot: Snapshot) -> Iterator[Problem]:
@@ -29,7 +30,7 @@ def check_maintenance(snapshot: Snapshot) -> Iterator[Problem]:
     names = [node.called for node in nodes]
     blocked = next((node for node in nodes if find_reboot_obstacle(snapshot, node)), None)
     remediation = Remediation(
-        code="reboot_nodes", text="Reboot one node at a time", command="shoal node reboot --required"
+        code="reboot_nodes", text="Reboot one node at a time", command=Suggestion("node reboot --required")
     )
     yield Problem(
         type_key="reboot-required",
@@ -104,11 +105,11 @@ def _describe_operation(snapshot: Snapshot, operation: Maintenance) -> Problem:
             ids=(node_id,),
             title=f"The upgrade halted at node {name}",
             reason=operation.message,
-            context=f"{context}; to give up, run `shoal cluster upgrade --cancel`",
+            context=f"{context}; to give up, run `{Suggestion('cluster upgrade --cancel')}`",
             remediation=Remediation(
                 code="resume_upgrade",
                 text=f"Remove the cause, then continue from a client of build {build_id}",
-                command="shoal cluster upgrade",
+                command=Suggestion("cluster upgrade"),
             ),
             details={"node": name},
         )
@@ -122,7 +123,7 @@ def _describe_operation(snapshot: Snapshot, operation: Maintenance) -> Problem:
         ids=(node_id,),
         title=f"The reboot halted at node {name}",
         reason=operation.message,
-        context=f"{context}; {cancel}, run `shoal node reboot --cancel`",
-        remediation=Remediation(code="resume_reboot", text=text, command="shoal node reboot --resume"),
+        context=f"{context}; {cancel}, run `{Suggestion('node reboot --cancel')}`",
+        remediation=Remediation(code="resume_reboot", text=text, command=Suggestion("node reboot --resume")),
         details={"node": name},
     )

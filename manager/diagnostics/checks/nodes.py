@@ -9,7 +9,6 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from math import ceil
 from operator import attrgetter
-from shlex import quote
 
 from manager.ca.trust import get_issuing_ca
 from manager.diagnostics.admission import can_change_role, can_remove_node
@@ -35,6 +34,7 @@ from shoal_common.api.specs import SECOND
 from shoal_common.api.states import Availability, Kind, NodeState, Role
 from shoal_common.api.storage.sticky_paths import describe_volume
 from shoal_common.rpc.identity import parse_issuer
+from shoal_common.text.suggestion import Suggestion
 
 _PORT_CONFLICT_PATTERN = re.compile(
     PORT_CONFLICT.format(port=r"(?P<port>\S+)", service="(?P<service>.+?)", program="(?P<who>.+)")
@@ -172,7 +172,7 @@ def _check_connectivity(snapshot: Snapshot, nodes: Sequence[Node]) -> Iterator[P
                 "are behind NAT, add a relay that they can reach: a manager with a public address, or a "
                 "trusted worker with a public address (a relay can see their packets)"
             ),
-            command="shoal node update --relay NODE",
+            command=Suggestion("node update --relay NODE"),
         )
     yield Problem(
         type_key="nodes-apart",
@@ -246,7 +246,7 @@ def _down_problem(snapshot: Snapshot, nodes: Sequence[Node]) -> Problem:
     reasons = sorted({node.status.message for node in nodes} - {"", AWAITING_RECONNECT_MESSAGE})
     not_reconnected = [node for node in nodes if node.status.message == AWAITING_RECONNECT_MESSAGE]
     if not_reconnected:
-        removal = f"shoal node rm --force {_format_node_ref(snapshot, not_reconnected[0])}"
+        removal = Suggestion("node rm --force", _format_node_ref(snapshot, not_reconnected[0]))
         reasons.append(
             f"{_describe_not_reconnected(not_reconnected)}. If a node is permanently lost, remove it with "
             f"`{removal}`"
@@ -296,8 +296,10 @@ def _down_problem(snapshot: Snapshot, nodes: Sequence[Node]) -> Problem:
 def _left_cluster_problem(snapshot: Snapshot, nodes: Sequence[Node]) -> Problem:
     """Return a note for nodes that ran `swarm leave` but have not been removed."""
     verb, noun = ("has", "the node") if len(nodes) == 1 else ("have", "the nodes")
-    references = " ".join(_format_node_ref(snapshot, node) for node in nodes)
-    removal = Remediation(code="remove_node", text=f"Remove {noun}", command=f"shoal node rm {references}")
+    references = [_format_node_ref(snapshot, node) for node in nodes]
+    removal = Remediation(
+        code="remove_node", text=f"Remove {noun}", command=Suggestion("node rm", *references)
+    )
     if kept := next((node for node in nodes if not can_remove_node(snapshot, node, force=False)), None):
         # For example, its replica may be the last copy of a volume.
         removal = Remediation(code="start_node", text=f"Rejoin {kept.called} to the swarm")
@@ -325,7 +327,7 @@ def _suggest_rejoin_for_data(snapshot: Snapshot, nodes: Sequence[Node]) -> Remed
                 return Remediation(
                     code="set_primary_node",
                     text=text,
-                    command=f"shoal volume set-primary {quote(volume.id)} {quote(node.called)}",
+                    command=Suggestion("volume set-primary", volume.id, node.called),
                     details={"volume": volume.id, "node": node.called},
                 )
     return None
@@ -392,7 +394,7 @@ def _not_reconnected_problem(snapshot: Snapshot, nodes: Sequence[Node]) -> Probl
     The leader delays rescheduling their tasks, which may still be running.
     """
     minutes = max(node.status.restart_window for node in nodes) // (60 * SECOND)
-    removal = f"shoal node rm --force {_format_node_ref(snapshot, nodes[0])}"
+    removal = Suggestion("node rm --force", _format_node_ref(snapshot, nodes[0]))
     return Problem(
         type_key="node-awaited",
         kind=Kind.NODE,
@@ -546,7 +548,7 @@ def suggest_removal(snapshot: Snapshot, node: Node, text: str, *, fallback: str)
         return Remediation(
             code="remove_node",
             text=text,
-            command=f"shoal node rm --force {reference}",
+            command=Suggestion("node rm --force", reference),
             details={"node": reference},
         )
     if not can_change_role(snapshot, node, Role.WORKER):
@@ -554,7 +556,7 @@ def suggest_removal(snapshot: Snapshot, node: Node, text: str, *, fallback: str)
     return Remediation(
         code="demote_node",
         text=f"{text}. A manager must be demoted before removal",
-        command=f"shoal node demote {reference}",
+        command=Suggestion("node demote", reference),
         details={"node": reference},
     )
 
@@ -588,14 +590,14 @@ def _suggest_third_manager(snapshot: Snapshot) -> Remediation:
         return Remediation(
             code="add_manager",
             text="Join a third manager",
-            command="shoal swarm join-token manager",
+            command=Suggestion("swarm join-token manager"),
         )
     # Avoid nodes behind NAT, which tend to be on less reliable residential connections.
     worker = min(workers, key=lambda node: (_is_behind_nat(node), node.called))
     return Remediation(
         code="promote_node",
         text=f"Promote {worker.called} to manager",
-        command=f"shoal node promote {_format_node_ref(snapshot, worker)}",
+        command=Suggestion("node promote", _format_node_ref(snapshot, worker)),
         action=RemediationAction.PROMOTE_NODE,
         target=worker.id,
         details={"node": worker.called},
@@ -655,7 +657,7 @@ def _format_node_ref(snapshot: Snapshot, node: Node) -> str:
     """
     name = node.description.hostname
     is_unique = sum(other.description.hostname == name for other in snapshot.nodes.values()) == 1
-    return quote(name) if name and is_unique else node.id
+    return name if name and is_unique else node.id
 
 
 def _list_hostnames(nodes: Sequence[Node]) -> list[str]:

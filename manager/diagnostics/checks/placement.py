@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from itertools import chain
-from shlex import quote
 
 from manager.diagnostics.problem import Remediation, RemediationAction
 from manager.orchestrator.drift import get_placement_constraints, is_node_down
@@ -15,6 +14,7 @@ from shoal_common.api.objects import Node, Service
 from shoal_common.api.specs import Mount, ServiceSpec
 from shoal_common.api.states import Availability
 from shoal_common.text.humanize import join_names
+from shoal_common.text.suggestion import Suggestion, repeat_flag
 
 _LABEL_PREFIX = "node.labels."
 _NETWORK_FS_TYPES = frozenset({"nfs", "nfs4", "cifs"})
@@ -38,12 +38,12 @@ def suggest_placement_fix(
     if placement is None or not any(rejection.only_constraints for rejection in rejections):
         return None
     if not has_node_local_data(service.spec):
-        flags = " ".join(f"--constraint-rm {quote(constraint)}" for constraint in placement.constraints)
+        flags = repeat_flag("--constraint-rm", placement.constraints)
         # A stateless service can run on any node.
         return Remediation(
             code="remove_constraints",
             text=f"Allow {subject} to run on any node",
-            command=f"shoal service update {flags} {name}",
+            command=Suggestion("service update", *flags, name),
             action=RemediationAction.REMOVE_CONSTRAINTS,
             target=service.id,
             details={"service": name},
@@ -58,7 +58,7 @@ def suggest_placement_fix(
     return remediation or Remediation(
         code="explain_service",
         text="Recover the node that stores the service's data",
-        command=f"shoal service why {name}",
+        command=Suggestion("service why", name),
         details={"services": [name], "goal": "recover_node"},
     )
 
@@ -78,13 +78,13 @@ def _suggest_node_recovery(snapshot: Snapshot, pinned_node: Node, service_name: 
         return Remediation(
             code="explain_service",
             text="Recover the node that stores the service's data",
-            command=f"shoal service why {service_name}",
+            command=Suggestion("service why", service_name),
             details={"services": [service_name], "goal": "recover_node"},
         )
     if pinned_node.spec.availability is Availability.ACTIVE:
         return None
     node_name = format_node_name(snapshot, pinned_node.id)
-    command = f"shoal node update --availability active {quote(node_name)}"
+    command = Suggestion("node update --availability active", node_name)
     return Remediation(
         code="activate_node",
         text=f"Reactivate {node_name}",
@@ -132,11 +132,10 @@ def suggest_node_labels(
     labels = [
         f"{constraint.key.removeprefix(_LABEL_PREFIX)}={constraint.value}" for constraint in unsatisfied
     ]
-    flags = " ".join(f"--label-add {quote(label)}" for label in labels)
     return Remediation(
         code="label_node",
         text=f"Label {node} with {join_names(labels)}",
-        command=f"shoal node update {flags} {node_ref}",
+        command=Suggestion("node update", *repeat_flag("--label-add", labels), node_ref),
         details={"labels": labels, "node": None if node_ref == "NODE" else node_ref},
     )
 

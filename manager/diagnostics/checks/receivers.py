@@ -20,12 +20,13 @@ from shoal_common.api.operations.notifications import (
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import Kind
 from shoal_common.text.humanize import format_count
+from shoal_common.text.suggestion import Suggestion
 
 RECEIVER_FAILURE_TYPE = "notify"
 """Problem type for a failing receiver. Qualified by the receiver key."""
 DROPPED_NOTIFICATIONS_TYPE = "notify-lost"
 """Problem type for dropped notifications. Qualified by the receiver key."""
-NOTIFY_TEST_COMMAND = "shoal swarm update --notify-test"
+NOTIFY_TEST_COMMAND = Suggestion("swarm update --notify-test")
 DROPPED_REPORT_PERIOD = 24 * 3600 * SECOND
 """How long dropped notifications are reported, in nanoseconds."""
 
@@ -60,7 +61,7 @@ def check_receivers(snapshot: Snapshot) -> Iterator[Problem]:
             f"{receiver.display_name} (team {receiver.team})" if receiver.team else receiver.display_name
         )
         test_command = (
-            f"shoal team update --notify-test {receiver.team}" if receiver.team else NOTIFY_TEST_COMMAND
+            Suggestion("team update --notify-test", receiver.team) if receiver.team else NOTIFY_TEST_COMMAND
         )
         # Check the secret first. If it was updated, the last delivery failure may refer to the old address.
         reason = _find_address_error(snapshot, receiver) or failure.reason
@@ -97,7 +98,7 @@ def check_receivers(snapshot: Snapshot) -> Iterator[Problem]:
                 if failure.lost == 1
                 else "the notifications were dropped",
                 remediation=Remediation(
-                    code="check_status", text="Check for current problems", command="shoal status"
+                    code="check_status", text="Check for current problems", command=Suggestion("status")
                 ),
                 details={"dropped": failure.lost},
             )

@@ -8,6 +8,7 @@ import re
 from manager.diagnostics.problem import Remediation
 from manager.store.image_versions import get_spec_image
 from shoal_common.api.objects import Service
+from shoal_common.text.suggestion import Suggestion
 
 _ECR_REGISTRY_PATTERN = re.compile(
     r"(\d{12}\.dkr[.-]ecr(?:-fips)?\.([a-z0-9-]+)\.(?:amazonaws\.com(?:\.cn)?|on\.aws))/"
@@ -30,6 +31,6 @@ def suggest_ecr_login(service: Service, error: str) -> Remediation | None:
             f"ECR passwords expire after 12 hours, so renew them on a schedule. Log in with `{login}`, then "
             "update the service"
         ),
-        command=f"shoal service update --with-registry-auth {service.spec.name}",
+        command=Suggestion("service update --with-registry-auth", service.spec.name),
         details={"service": service.spec.name},
     )

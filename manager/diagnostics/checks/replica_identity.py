@@ -1,7 +1,6 @@
 """Health checks for stateful replicas that wait for a down node, or that share a node. No I/O."""
 
 from collections.abc import Iterator, Sequence
-from shlex import quote
 
 from manager.diagnostics.explain_identity import LostReplica, find_lost_replicas, format_rebuild_delay
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
@@ -13,6 +12,7 @@ from manager.store.volumes import format_node_name, get_pinned_volumes
 from manager.volumes.moves.plan import plan_move_start
 from shoal_common.api.objects import Node, Service
 from shoal_common.api.states import Kind
+from shoal_common.text.suggestion import Suggestion
 
 
 def check_replica_identity(snapshot: Snapshot) -> Iterator[Problem]:
@@ -27,7 +27,7 @@ def _lost_replica_problem(service: Service, lost: LostReplica) -> Problem:
     remediation = Remediation(
         code="rebuild_replica",
         text=f"If {lost.node} is permanently lost, rebuild the replica elsewhere without its data",
-        command=f"shoal service rebuild {name} {lost.slot}",
+        command=Suggestion("service rebuild", name, lost.slot),
         details={"service": name, "replica": lost.slot},
     )
     if not lost.can_rebuild:
@@ -71,7 +71,7 @@ def _check_spread(snapshot: Snapshot, service: Service) -> Iterator[Problem]:
         remediation = Remediation(
             code="restart_service",
             text="Restart the replicas to spread them",
-            command=f"shoal service update --force {name}",
+            command=Suggestion("service update --force", name),
             details={"service": name},
         )
     yield Problem(
@@ -95,7 +95,7 @@ def _suggest_move(snapshot: Snapshot, slot: int, volume: str, nodes: Sequence[No
             return Remediation(
                 code="move_volume",
                 text=f"Move replica {slot} to {node.called}",
-                command=f"shoal volume move {quote(volume)} {quote(node.called)}",
+                command=Suggestion("volume move", volume, node.called),
                 details={"volume": volume, "node": node.called},
             )
         reasons.append(reason)

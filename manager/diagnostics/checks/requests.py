@@ -25,6 +25,7 @@ from shoal_common.api.objects import Service
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import Kind, UpdateState
 from shoal_common.text.percentages import format_percentage, parse_percentage
+from shoal_common.text.suggestion import Suggestion
 
 DEFAULT_ERROR_THRESHOLD = "5%"
 RECOVERY_PERIOD, RECOVERY_REQUESTS = 60, 50
@@ -165,7 +166,7 @@ def _add_remediation(problem: Problem, snapshot: Snapshot, service: Service, at:
     remediation = Remediation(
         code="view_requests",
         text="View the failed requests",
-        command=f"shoal service logs --requests --tail 20 {name}",
+        command=Suggestion("service logs --requests --tail 20", name),
         details={"service": name},
     )
     return replace(problem, remediation=remediation)

@@ -15,6 +15,7 @@ from manager.secrets.secret_consumers import (
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Secret
 from shoal_common.api.states import Kind
+from shoal_common.text.suggestion import Suggestion
 
 
 def check_secrets(snapshot: Snapshot) -> Iterator[Problem]:
@@ -28,7 +29,7 @@ def check_secrets(snapshot: Snapshot) -> Iterator[Problem]:
             remediation = Remediation(
                 code="create_secret",
                 text="Recreate the secret",
-                command=f"shoal secret create {consumer.secret} FILE",
+                command=Suggestion("secret create", consumer.secret, "FILE"),
                 details={"secret": consumer.secret},
             )
             yield _make_problem(consumer, "is missing", reason, "", remediation)
@@ -38,7 +39,7 @@ def check_secrets(snapshot: Snapshot) -> Iterator[Problem]:
         remediation = Remediation(
             code="update_secret",
             text="Update the secret with valid data",
-            command=f"shoal secret update {consumer.secret} FILE",
+            command=Suggestion("secret update", consumer.secret, "FILE"),
             details={"secret": consumer.secret},
         )
         yield _make_problem(consumer, "is invalid", reason, context, remediation)

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
-from shlex import quote
 from typing import Any
 
 from msgspec.structs import replace
@@ -55,6 +54,7 @@ from shoal_common.api.specs import SECOND, STACK_LABEL, Mode, ServiceSpec
 from shoal_common.api.stacks.deployments import DeploymentSource, format_rollback_command
 from shoal_common.api.states import Kind, NodeState, TaskState, UpdateState
 from shoal_common.api.update_codes import UpdateCode, get_update_code, get_update_failure
+from shoal_common.text.suggestion import Suggestion
 
 MAX_SCHEDULING_ANALYSES = 10
 """Maximum number of pending-task problems that get a per-node scheduling analysis, which is expensive."""
@@ -164,13 +164,13 @@ def _suggest_recreating_network(snapshot: Snapshot, network: Network) -> Remedia
         return Remediation(
             code="detach_network",
             text=f"Detach all services, remove the network, {recreate}, and reattach the services",
-            command=f"shoal service update --detach --network-rm {name} {min(users)}",
+            command=Suggestion("service update --detach --network-rm", name, min(users)),
             details={"network": name, "service": min(users)},
         )
     return Remediation(
         code="recreate_network",
         text=f"Remove the network and {recreate}",
-        command=f"shoal network rm {name}",
+        command=Suggestion("network rm", name),
         details={"network": name},
     )
 
@@ -271,7 +271,7 @@ def _suggest_more_memory(snapshot: Snapshot, service: Service, failed: Task) -> 
     return Remediation(
         code="raise_memory_limit",
         text="Reduce the application's memory use, or raise its limit",
-        command=f"shoal service update --limit-memory {2 * limit >> 20}M {name}",
+        command=Suggestion("service update --limit-memory", f"{2 * limit >> 20}M", name),
         details={"service": name},
     )
 
@@ -292,7 +292,7 @@ def _suggest_inspection(service: Service, failed: Task) -> Remediation:
     return Remediation(
         code="view_logs",
         text="View recent logs",
-        command=f"shoal service logs --tail 20 {service.spec.name}",
+        command=Suggestion("service logs --tail 20", service.spec.name),
         details={"service": service.spec.name},
     )
 
@@ -306,7 +306,7 @@ def _permanent_failure_problem(snapshot: Snapshot, service: Service, tasks: Sequ
     remediation = Remediation(
         code="restart_service",
         text="Restart the service",
-        command=f"shoal service update --force {service.spec.name}",
+        command=Suggestion("service update --force", service.spec.name),
         details={"service": service.spec.name},
     )
     policy = get_restart_policy(service.spec.task_template, service)
@@ -400,10 +400,11 @@ def _check_empty_volumes(snapshot: Snapshot, service: Service, task: Task) -> It
         remediation=Remediation(
             code="pin_to_node",
             text=(
-                f"To keep the new volume and clear this problem, run `shoal service update --force {name}`. "
-                f"Otherwise, move the task back to {data_node}"
+                "To keep the new volume and clear this problem, run "
+                f"`{Suggestion('service update --force', name)}`. Otherwise, move the task back to "
+                f"{data_node}"
             ),
-            command=f"shoal service update --constraint-add node.hostname=={quote(data_node)} {quote(name)}",
+            command=Suggestion("service update --constraint-add", f"node.hostname=={data_node}", name),
             details={"service": name, "node": data_node},
         ),
         volumes=list(stranded.volumes),
@@ -514,7 +515,7 @@ def _unschedulable_problem(
     name = service.spec.name
     shortage = explain_insufficient_capacity(snapshot, service)
     if shortage:
-        command = f"shoal service update --update-order stop-first {name}"
+        command = Suggestion("service update --update-order stop-first", name)
         remediation = Remediation(
             code="use_stop_first",
             text="Stop old tasks before starting new ones",
@@ -617,7 +618,7 @@ def _paused_update_problem(snapshot: Snapshot, service: Service) -> Problem:
     remediation = Remediation(
         code="continue_update",
         text="Resume the rollout",
-        command=f"shoal service update --continue {name}",
+        command=Suggestion("service update --continue", name),
         action=RemediationAction.CONTINUE_UPDATE,
         target=service.id,
         details={"service": name},
@@ -642,7 +643,7 @@ def _paused_update_problem(snapshot: Snapshot, service: Service) -> Problem:
         # Resuming would fail again, so prefer a rollback.
         remediation = suggest_rollback(snapshot, service) or remediation
         if any(iter_rollback_blockers(snapshot, service)):
-            command = f"shoal service logs --tail 20 {name}"
+            command = Suggestion("service logs --tail 20", name)
             remediation = Remediation(
                 code="view_logs",
                 text="Fix the new version, then retry the update",
@@ -673,11 +674,11 @@ def _failed_hook_problem(snapshot: Snapshot, service: Service, hook_job: Service
         "update-paused",
         f"{name} is still running the previous version" if has_ready_tasks else f"{name} cannot start",
         _format_update_message(snapshot, service.update_status),
-        context=f"to retry, run `shoal service update --continue {name}`",
+        context=f"to retry, run `{Suggestion('service update --continue', name)}`",
         remediation=Remediation(
             code="view_logs",
             text="View the pre-start logs",
-            command=f"shoal service logs --tail 20 {hook_job.spec.name}",
+            command=Suggestion("service logs --tail 20", hook_job.spec.name),
             details={"service": hook_job.spec.name},
         ),
         cause=UpdateCode.PRE_START_FAILED,
@@ -701,7 +702,7 @@ def _pending_promotion_problem(snapshot: Snapshot, service: Service) -> Problem:
     ]
     ready = {slot_of(task) for task in canaries if task.is_ready}
     serving = "the old tasks are still serving traffic; " if canaries else ""
-    rollback = f"shoal service rollback {name}"
+    rollback = Suggestion("service rollback", name)
     if project := find_restorable_project(snapshot, service):
         rollback = format_rollback_command(project, is_project=True)
     return _make_problem(
@@ -713,7 +714,7 @@ def _pending_promotion_problem(snapshot: Snapshot, service: Service) -> Problem:
         remediation=Remediation(
             code="promote_canaries",
             text="Promote the update to all tasks",
-            command=f"shoal service promote {name}",
+            command=Suggestion("service promote", name),
             action=RemediationAction.PROMOTE_CANARIES,
             target=service.id,
             details={"service": name},
@@ -764,7 +765,7 @@ def _rollback_problem(snapshot: Snapshot, service: Service) -> Problem:
         remediation=Remediation(
             code="view_history",
             text="Review what the failed update changed",
-            command=f"shoal service history {name}",
+            command=Suggestion("service history", name),
             details={"service": name},
         ),
         image=_get_short_image(service.spec),
@@ -825,7 +826,7 @@ def suggest_rollback(snapshot: Snapshot, service: Service) -> Remediation | None
     return Remediation(
         code="roll_back_service",
         text=f"Roll back to {target_text}",
-        command=f"shoal service rollback {service.spec.name}",
+        command=Suggestion("service rollback", service.spec.name),
         action=RemediationAction.ROLL_BACK,
         target=service.id,
         details={"service": service.spec.name, "image": image},
@@ -861,7 +862,7 @@ def _suggest_service_why(text: str, *names: str, goal: str | None = None) -> Rem
     return Remediation(
         code="explain_service",
         text=text,
-        command=f"shoal service why {' '.join(names[:MAX_LISTED_NAMES])}",
+        command=Suggestion("service why", *names[:MAX_LISTED_NAMES]),
         details={"services": list(names[:MAX_LISTED_NAMES]), "goal": goal},
     )
 

@@ -30,6 +30,7 @@ from shoal_common.api.objects import Service, Task
 from shoal_common.api.services.sidecars import parse_main_service
 from shoal_common.api.specs import Mode, replica_count, service_mode
 from shoal_common.api.states import Kind, TaskState
+from shoal_common.text.suggestion import Suggestion
 
 
 def annotate_blocked_services(snapshot: Snapshot, problems: Iterable[Problem], now: int) -> Iterator[Problem]:
@@ -61,7 +62,7 @@ def annotate_blocked_services(snapshot: Snapshot, problems: Iterable[Problem], n
         remediation = Remediation(
             code="explain_service",
             text="Check the dependency's status",
-            command=f"shoal service why {dependency.name}",
+            command=Suggestion("service why", dependency.name),
             details={"services": [dependency.name]},
         )
         if (node := dependency.lost_node) is not None:

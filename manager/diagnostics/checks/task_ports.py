@@ -1,7 +1,6 @@
 """Health check for running tasks that refuse connections on their service's exposed ports. No I/O."""
 
 from collections.abc import Iterator
-from shlex import quote
 
 from manager.diagnostics.checks.services import is_in_project
 from manager.diagnostics.checks.slot_scan import SLOW_START_THRESHOLD, SlotScan, has_closed_port
@@ -12,6 +11,7 @@ from manager.web.routes import get_allocated_routes, list_target_ports
 from shoal_common.api.network.port_mismatch import PortMismatch
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.states import Kind
+from shoal_common.text.suggestion import Suggestion
 
 
 def check_task_ports(snapshot: Snapshot, scan: SlotScan, now: int) -> Iterator[Problem]:
@@ -78,7 +78,7 @@ def _suggest_port_fix(snapshot: Snapshot, service: Service, mismatch: PortMismat
     if len(mismatch.listening) != 1 or len(mismatch.closed) != 1:
         text = "Expose the port that the application listens on. Check its logs for the port number"
         return Remediation(
-            code="view_logs", text=text, command=f"shoal service logs {name}", details={"service": name}
+            code="view_logs", text=text, command=Suggestion("service logs", name), details={"service": name}
         )
     (closed_port,), (port,) = mismatch.closed, mismatch.listening
     text = f"If the application serves on port {port}, change the target port"
@@ -93,15 +93,15 @@ def _suggest_port_fix(snapshot: Snapshot, service: Service, mismatch: PortMismat
         return Remediation(
             code="change_target_port",
             text=text,
-            command=f"shoal service update --web {quote(f'{routes[0].address}={port}')} {name}",
+            command=Suggestion("service update --web", f"{routes[0].address}={port}", name),
             details={"port": port},
         )
     if len(published) == 1 and not routes and published[0].published_port:
-        flags = f"--publish-rm {closed_port} --publish-add {published[0].published_port}:{port}"
+        flags = ("--publish-rm", closed_port, "--publish-add", f"{published[0].published_port}:{port}")
         return Remediation(
             code="change_target_port",
             text=text,
-            command=f"shoal service update {flags} {name}",
+            command=Suggestion("service update", *flags, name),
             details={"port": port},
         )
     return Remediation(code="change_target_port", text=text, details={"port": port})

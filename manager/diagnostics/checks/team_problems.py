@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from manager.access.teams.hints import redact_hints
+from manager.access.teams.hints import MemberReader, redact_hints
 from manager.access.teams.scope import Scope
 from manager.diagnostics.checks.status import ClusterStatus, build_cluster_status
 from manager.diagnostics.problem import Problem, Remediation
@@ -65,11 +65,14 @@ def _redact_problem(full_snapshot: Snapshot, scope: Scope, problem: Problem) -> 
     escalation.
     """
     remediation = problem.remediation or Remediation(code="", text="")
-    remediation_text = ": ".join(filter(None, (remediation.text, remediation.command)))
-    texts = [problem.title, problem.reason, problem.context, remediation_text]
-    title, reason, context, redacted_remediation = redact_hints(full_snapshot, scope, texts)
-    if redacted_remediation != remediation_text:
-        problem = replace(problem, remediation=Remediation(code="escalate", text=redacted_remediation))
+    texts = [problem.title, problem.reason, problem.context, remediation.text]
+    title, reason, context, advice = redact_hints(full_snapshot, scope, texts)
+    if contact := MemberReader(full_snapshot, scope).find_contact(remediation.command):
+        problem = replace(problem, remediation=Remediation(code="escalate", text=f"{advice}: ask {contact}"))
+    elif advice != remediation.text:
+        problem = replace(
+            problem, remediation=Remediation(code="escalate", text=advice, command=remediation.command)
+        )
     if [title, reason, context] != texts[:3]:
         # The details may repeat what was redacted from the text.
         problem = replace(problem, details={})

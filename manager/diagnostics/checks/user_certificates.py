@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 from itertools import chain
-from shlex import quote
 
 from manager.access.teams.scope import get_teams
 from manager.diagnostics.problem import Problem, Remediation
@@ -11,6 +10,7 @@ from manager.web.certificates.messages import format_date
 from shoal_common.api.access.teams import Teams, UserCertificate
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import Kind
+from shoal_common.text.suggestion import Suggestion
 
 EXPIRY_WARNING_PERIOD = 14 * 24 * 3600 * SECOND
 """How long before expiry a certificate is reported, in nanoseconds.
@@ -51,7 +51,7 @@ def check_user_certificates(snapshot: Snapshot, now: int) -> Iterator[Problem]:
             remediation=Remediation(
                 code="issue_user_certificate",
                 text="Issue a new certificate",
-                command=f"shoal user cert {quote(certificate.user)}",
+                command=Suggestion("user cert", certificate.user),
                 details={"user": certificate.user},
             ),
             details={"user": certificate.user},

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 from datetime import UTC, datetime
-from shlex import quote
 
 from manager.diagnostics.checks.failover import check_failover, is_primary_lost
 from manager.diagnostics.problem import Problem, Remediation
@@ -15,6 +14,7 @@ from shoal_common.api.states import Kind
 from shoal_common.api.storage.sticky_paths import describe_volume
 from shoal_common.api.storage.volume_replicas import VolumeReplica
 from shoal_common.text.humanize import format_count
+from shoal_common.text.suggestion import Suggestion
 
 FAILOVER_REPORT_PERIOD = 24 * 3600 * SECOND
 """How long a completed failover is reported."""
@@ -77,14 +77,14 @@ def _outdated_replica_problem(
     remediation = Remediation(
         code="replicate_volume",
         text="Fix the cause, then sync the replica",
-        command=f"shoal volume replicate {quote(volume.id)}",
+        command=Suggestion("volume replicate", volume.id),
         details={"volume": volume.id},
     )
     if len(snapshot.nodes) == 1 and not replica.at:
         remediation = Remediation(
             code="stop_replication",
             text="A replica needs a second node. Add one, or turn the replication off",
-            command=f"shoal volume replicate --rm {quote(volume.id)}",
+            command=Suggestion("volume replicate --rm", volume.id),
             details={"volume": volume.id},
         )
     return _make_problem(

@@ -1,7 +1,6 @@
 """Health checks for missing volumes, stale copies and volumes stuck on drained nodes. No I/O."""
 
 from collections.abc import Iterator
-from shlex import quote
 
 from manager.controlapi.rebuild import can_rebuild
 from manager.diagnostics.admission import can_set_primary
@@ -16,6 +15,7 @@ from manager.volumes.moves.plan import explain_blocked_evacuation, list_volumes_
 from shoal_common.api.objects import Node, Volume
 from shoal_common.api.states import Kind
 from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path
+from shoal_common.text.suggestion import Suggestion
 
 
 def check_volumes(snapshot: Snapshot) -> Iterator[Problem]:
@@ -49,7 +49,7 @@ def _check_blocked_drain(snapshot: Snapshot, node: Node) -> Iterator[Problem]:
             remediation=Remediation(
                 code="activate_node",
                 text="Free up capacity on another node, or reactivate this node",
-                command=f"shoal node update --availability active {node_name}",
+                command=Suggestion("node update --availability active", node_name),
                 details={"node": node_name},
             ),
             details={"node": node_name},
@@ -70,7 +70,7 @@ def _check_missing_volumes(snapshot: Snapshot) -> Iterator[Problem]:
         if is_unused_missing_path(snapshot, volume):
             context = "no service mounts it"
             if remediation.code != "discard_volume":
-                context += f"; if you moved or deleted it, run `shoal volume forget {quote(volume.id)}`"
+                context += f"; if you moved or deleted it, run `{Suggestion('volume forget', volume.id)}`"
         yield Problem(
             type_key="missing",
             kind=Kind.VOLUME,
@@ -98,7 +98,7 @@ def _suggest_rebuild(snapshot: Snapshot, volume: Volume) -> Remediation | None:
             return Remediation(
                 code="rebuild_replica",
                 text="Start the replica empty, so that it copies the data from its peers",
-                command=f"shoal service rebuild {main.spec.name} {task.slot}",
+                command=Suggestion("service rebuild", main.spec.name, task.slot),
                 details={"service": main.spec.name, "replica": task.slot},
             )
     return None
@@ -122,14 +122,14 @@ def _suggest_missing_volume_recovery(snapshot: Snapshot, volume: Volume) -> Reme
             return Remediation(
                 code="set_primary_node",
                 text=f"Use the {kind} on {node.called}, which may lack recent writes",
-                command=f"shoal volume set-primary {quote(volume.id)} {quote(node.called)}",
+                command=Suggestion("volume set-primary", volume.id, node.called),
                 details={"volume": volume.id, "node": node.called},
             )
     if volume.backup is not None:
         return Remediation(
             code="restore_volume",
             text="Restore the latest backup",
-            command=f"shoal volume restore {quote(volume.id)}",
+            command=Suggestion("volume restore", volume.id),
             details={"volume": volume.id},
         )
     if nodes:
@@ -141,13 +141,11 @@ def _suggest_missing_volume_recovery(snapshot: Snapshot, volume: Volume) -> Reme
         )
     node_name = format_primary_node(snapshot, volume)
     text = "Start over with an empty volume"
-    command = f"shoal volume rm --force --node {quote(node_name)} {quote(volume.id)}"
+    command: Suggestion | str = Suggestion("volume rm --force --node", node_name, volume.id)
     # `volume rm` removes only the stale copies of a host path.
     if is_unused_missing_path(snapshot, volume):
-        text, command = (
-            "If you moved or deleted it, unpin the path",
-            f"shoal volume forget {quote(volume.id)}",
-        )
+        text = "If you moved or deleted it, unpin the path"
+        command = Suggestion("volume forget", volume.id)
     elif is_host_path(volume.id):
         text, command = f"Put the data back on {node_name}, or create the path there to start over", ""
     return Remediation(
@@ -206,7 +204,7 @@ def _check_stale_copies(snapshot: Snapshot) -> Iterator[Problem]:
                 remediation=Remediation(
                     code="remove_stale_copy",
                     text="Save any data you need, then remove the stale copy",
-                    command=f"shoal volume rm --node {quote(node_name)} {quote(volume.id)}",
+                    command=Suggestion("volume rm --node", node_name, volume.id),
                     details={"volume": volume.id, "node": node_name},
                 ),
                 details={"node": node_name},

@@ -18,6 +18,7 @@ from shoal_common.api.cluster_spec import WEB_NODES_LABEL
 from shoal_common.api.ingress.web import HAPROXY_INSTALL_COMMAND, HAPROXY_TOO_OLD
 from shoal_common.api.objects import Node
 from shoal_common.api.states import Kind
+from shoal_common.text.suggestion import Suggestion
 
 _INGRESS_DOWN_TITLE = "HTTP ingress is unavailable on all nodes"
 """Title for problems that affect every hostname."""
@@ -34,7 +35,7 @@ def check_ingress_nodes(snapshot: Snapshot) -> Iterator[Problem]:
         remediation = Remediation(
             code="change_ingress_nodes",
             text="Select different ingress nodes",
-            command="shoal swarm update --web-nodes CONDITION",
+            command=Suggestion("swarm update --web-nodes CONDITION"),
         )
         yield _ingress_problem(
             _INGRESS_DOWN_TITLE,
@@ -47,7 +48,7 @@ def check_ingress_nodes(snapshot: Snapshot) -> Iterator[Problem]:
         remediation = Remediation(
             code="free_ingress_ports",
             text="Expose the conflicting service through HTTP ingress, or unpublish its ports",
-            command="shoal service update --publish-rm PORT SERVICE",
+            command=Suggestion("service update --publish-rm PORT SERVICE"),
         )
         yield _ingress_problem(_INGRESS_DOWN_TITLE, port_conflict, ingress_nodes, remediation)
         return
@@ -67,13 +68,13 @@ def check_ingress_nodes(snapshot: Snapshot) -> Iterator[Problem]:
             remediation = Remediation(
                 code="upgrade_haproxy",
                 text="Upgrade HAProxy on the affected nodes, or select different ingress nodes",
-                command="shoal swarm update --web-nodes CONDITION",
+                command=Suggestion("swarm update --web-nodes CONDITION"),
             )
         elif reason == OUTDATED_NODE_REASON:
             remediation = Remediation(
                 code="upgrade_node",
                 text="Upgrade Shoal on the affected nodes, or select different ingress nodes",
-                command="shoal swarm update --web-nodes CONDITION",
+                command=Suggestion("swarm update --web-nodes CONDITION"),
             )
         if is_total_outage:
             title = _INGRESS_DOWN_TITLE
@@ -99,7 +100,7 @@ def check_forward_auth(snapshot: Snapshot, cluster_snapshot: Snapshot) -> Iterat
                 remediation=Remediation(
                     code="explain_service",
                     text="View details",
-                    command=f"shoal service why {service.spec.name}",
+                    command=Suggestion("service why", service.spec.name),
                     details={"services": [service.spec.name]},
                 ),
                 details={"service": service.spec.name},
@@ -130,7 +131,7 @@ def check_traefik_labels(snapshot: Snapshot) -> Iterator[Problem]:
                     "Configure the hostname with --web. This overrides the Traefik labels, so also "
                     "configure any basic auth"
                 ),
-                command=f"shoal service update --web NAME=PORT --web-auth SECRET {service.spec.name}",
+                command=Suggestion("service update --web NAME=PORT --web-auth SECRET", service.spec.name),
                 details={"service": service.spec.name},
             ),
             is_note=True,

@@ -9,6 +9,7 @@ from shoal_common.api.features import WIREGUARD_LATE_DISABLE
 from shoal_common.api.network.wireguard import WIREGUARD_PORT, WireGuardPhase, is_public_address
 from shoal_common.api.objects import Cluster, Node
 from shoal_common.api.states import Kind, NodeState
+from shoal_common.text.suggestion import Suggestion
 
 _WAIT_REASONS = {
     WireGuardPhase.DEVICES: "these nodes cannot reach all peers over WireGuard yet",
@@ -61,7 +62,7 @@ def _check_path_mtu(snapshot: Snapshot, cluster: Cluster) -> Iterator[Problem]:
         remediation = Remediation(
             code="lower_wireguard_mtu",
             text="Lower the WireGuard MTU",
-            command=f"shoal swarm update --wireguard-mtu {mtu}",
+            command=Suggestion("swarm update --wireguard-mtu", mtu),
             details={"mtu": mtu},
         )
     yield Problem(
@@ -90,7 +91,7 @@ def _check_public_traffic(snapshot: Snapshot) -> Iterator[Problem]:
         remediation=Remediation(
             code="enable_wireguard",
             text=f"Allow {WIREGUARD_PORT}/udp between the nodes, then enable WireGuard",
-            command="shoal swarm update --wireguard",
+            command=Suggestion("swarm update --wireguard"),
         ),
         is_note=True,
         details={"nodes": names},

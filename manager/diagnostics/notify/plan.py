@@ -273,7 +273,7 @@ def _build_alert(problem: Problem, wall_time: int, firing_keys: Collection[Alert
         reason=_sanitize(problem.reason),
         meanwhile=_sanitize(problem.context),
         remediation=_sanitize(remediation.text),
-        command=_sanitize(remediation.command),
+        command=_sanitize(str(remediation.command)),
         origin=_sanitize(str(problem.details.get("origin", ""))),
     )
 

@@ -12,8 +12,9 @@ from shoal_common.api.ingress.certificates import AcmeFailure, AcmeFailureKind
 from shoal_common.api.objects import Certificate
 from shoal_common.api.specs import SECOND
 from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.suggestion import Reader, Suggestion
 
-SET_EMAIL_COMMAND = "shoal swarm update --acme-email YOU@EXAMPLE.COM"
+SET_EMAIL_COMMAND = Suggestion("swarm update --acme-email YOU@EXAMPLE.COM")
 HTTP_TOO_MANY_REQUESTS = 429
 """Also sent by proxies in front of a CA, without an ACME error type."""
 RETRY_COMMAND = "shoal swarm update --acme-retry"
@@ -71,8 +72,16 @@ _ACME_ERROR_MESSAGES = {
         ),
         RETRY_COMMAND,
     ),
-    "invalidContact": ("the CA rejected the email address", _CHANGE_EMAIL_HINT, SET_EMAIL_COMMAND),
-    "unsupportedContact": ("the CA rejected the email address", _CHANGE_EMAIL_HINT, SET_EMAIL_COMMAND),
+    "invalidContact": (
+        "the CA rejected the email address",
+        _CHANGE_EMAIL_HINT,
+        Reader().format(SET_EMAIL_COMMAND),
+    ),
+    "unsupportedContact": (
+        "the CA rejected the email address",
+        _CHANGE_EMAIL_HINT,
+        Reader().format(SET_EMAIL_COMMAND),
+    ),
 }
 """Maps ACME error types (RFC 8555, section 6.7) to (message, remediation, command)."""
 
@@ -147,7 +156,7 @@ def describe_issuance_status(snapshot: Snapshot, name: str, at: int) -> str:
     if settings is None:
         if is_valid:
             return ""
-        return f"the swarm has no ACME account. Create one with `{SET_EMAIL_COMMAND}`"
+        return f"the swarm has no ACME account. Create one with `{Reader().format(SET_EMAIL_COMMAND)}`"
     attempt = get_attempt(certificate, settings.server)
     if attempt is not None and attempt.failure is not None:
         failure = attempt.failure
@@ -175,3 +184,9 @@ def format_retry_time(failure: AcmeFailure, at: int) -> str:
 
 def format_date(timestamp: int) -> str:
     return datetime.fromtimestamp(timestamp / SECOND, UTC).strftime("%Y-%m-%d")
+
+
+def load_command(stored: str) -> Suggestion | str:
+    """Return the value of a failure's `command` field, which is stored as text."""
+    words = stored.split()
+    return Suggestion(" ".join(words[1:3]), *words[3:]) if words[:1] == ["shoal"] else stored

@@ -22,6 +22,7 @@ from shoal_common.api.changes import Change, Put
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Certificate, Secret, Service
 from shoal_common.api.specs import SECOND
+from shoal_common.text.suggestion import Suggestion
 
 EXPIRY_WARNING_PERIOD = 14 * 24 * 3600 * SECOND
 """How long before expiry a user-provided certificate is reported."""
@@ -131,7 +132,10 @@ def warn_certificate_faults(
                 by_message.setdefault(message, []).append(certificate)
         for message, certificates in by_message.items():
             hosts = ", ".join(certificate.host for certificate in certificates[:MAX_LISTED_HOSTS])
-            yield f"{hosts}: {message}. Replace it with `shoal secret update {certificates[0].secret} FILE`"
+            yield (
+                f"{hosts}: {message}. Replace it with "
+                f"`{Suggestion('secret update', certificates[0].secret, 'FILE')}`"
+            )
 
 
 def _find_affected_services(after: Snapshot, changes: Iterable[Change]) -> Iterator[Id]:

@@ -8,9 +8,11 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Collection, Iterable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import Protocol, assert_never
+
+import msgspec
 
 from node_agent.docker_api.http.audit_context import AUDIT_ACTOR
 from node_agent.docker_api.http.exchange import Exchange, cancel_on_disconnect
@@ -49,6 +51,8 @@ from shoal_common.http.connection import READ_BUFFER_LIMIT, AsyncConnection, Han
 from shoal_common.http.protocol import Headers, RemoteProtocolError, RequestHead, consume_head, parse_request
 from shoal_common.http.tls import TlsCodec
 from shoal_common.text.bearer import is_team_token, parse_bearer_token
+from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.suggestion import SELECTION_HEADER, Reader, addressing
 from worker.engines.docker.versions import MAX_API_VERSION, check_version, split_version
 
 log = logging.getLogger("shoal.api")
@@ -59,6 +63,7 @@ MAX_UNAUTHENTICATED_CONNECTIONS = 500
 """Limit on connections that have not presented a certificate yet. Beyond it, the oldest is closed."""
 HEAD_TIMEOUT = 60.0
 """Seconds allowed for a request head, counted from its first byte."""
+_MAX_SELECTION_LENGTH = 1000
 SWARM_PATHS = frozenset({"swarm", "nodes", "services", "tasks", "secrets", "configs", "shoal"})
 """First path segments that are never proxied, because the engine would report that it is not in a swarm."""
 
@@ -292,12 +297,13 @@ class ApiServer:
             body=exchange.body,
         )
         AUDIT_ACTOR.set(format_peer_name(peer))
-        if self.token_gateway is not None and is_team_token(
-            parse_bearer_token(head.headers.get("authorization"))
-        ):
-            await self.token_gateway.forward(exchange, request, EnginePassthrough())
-        else:
-            await self.dispatch(exchange, request)
+        with addressing(_parse_reader(head.headers.get(SELECTION_HEADER) or "")):
+            if self.token_gateway is not None and is_team_token(
+                parse_bearer_token(head.headers.get("authorization"))
+            ):
+                await self.token_gateway.forward(exchange, request, EnginePassthrough())
+            else:
+                await self.dispatch(exchange, request)
 
     def has_route(self, request: ApiRequest) -> bool:
         return self.router.find(request.method, request.path) is not None
@@ -385,3 +391,11 @@ def _make_connection(
     if listener.refresh_tls is not None:
         listener.refresh_tls()
     return AsyncConnection(hangup_monitor, on_connect=on_connect, tls=TlsCodec(listener.tls))
+
+
+def _parse_reader(header: str) -> Reader:
+    """An invalid selection is ignored. A valid one appears only in the response to its own request."""
+    if 0 < len(header) <= _MAX_SELECTION_LENGTH and header.isascii():
+        with suppress(msgspec.DecodeError):
+            return Reader(*map(escape_control_chars, msgspec.json.decode(header, type=tuple[str, str])))
+    return Reader()

@@ -12,6 +12,7 @@ from urllib.parse import quote, urlencode
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response, to_api_response
 from shoal_common.api.errors import Unavailable
 from shoal_common.api.images.images import directory_image_tag, image_digest
+from shoal_common.text.suggestion import Suggestion
 from worker.engines.docker.client import EngineClient, quote_path_segment
 from worker.engines.docker.image_mounts import remove_unused_mount_volumes
 from worker.engines.docker.responses import EngineResponse
@@ -83,7 +84,7 @@ async def _pin_images(client: EngineClient, images: Sequence[str]) -> AsyncItera
             elif reply.status == 500:  # for example, the disk is full
                 raise Unavailable(
                     f"cannot prune images: failed to protect {image}, which a service requires: "
-                    f"{reply.message}. Remove other images with `shoal rmi` first",
+                    f"{reply.message}. Remove other images with `{Suggestion('rmi')}` first",
                     code="image_protection_failed",
                     image=image,
                 )

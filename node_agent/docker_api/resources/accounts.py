@@ -29,6 +29,7 @@ from shoal_common.api.commands import ChangeTeams
 from shoal_common.api.errors import FailedPrecondition, InvalidArgument
 from shoal_common.api.ingress.web import parse_console_hostname
 from shoal_common.api.specs import SECOND
+from shoal_common.text.suggestion import Suggestion
 
 ADMINISTRATORS_TEAM = "administrators"
 """Default team for administrators who are invited without one. It needs no stacks."""
@@ -73,8 +74,8 @@ class AccountsResource:
         host = parse_console_hostname(snapshot.settings)
         if not host:
             raise FailedPrecondition(
-                "cannot create an invitation: the console has no hostname. Set one with `shoal swarm "
-                "update --console console.example.org`",
+                "cannot create an invitation: the console has no hostname. Set one with "
+                f"`{Suggestion('swarm update --console console.example.org')}`",
                 code="console_not_configured",
             )
         # Only team members can be invited.

@@ -370,5 +370,5 @@ def _skipped_backup_to_json(snapshot: Snapshot, volume: Volume) -> Json | None:
         "ID": skipped.backup.id,
         "At": _format_optional_rfc3339(skipped.backup.at),
         "Reason": skipped.reason,
-        "Command": format_skipped_restore_command(snapshot, volume, skipped),
+        "Command": str(format_skipped_restore_command(snapshot, volume, skipped)),
     }

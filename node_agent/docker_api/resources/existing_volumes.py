@@ -5,7 +5,6 @@ tasks. Without this check, the first task could start on another node with an em
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from shlex import quote
 
 from manager.store.snapshot import Snapshot
 from manager.store.stateful_volumes import describe_unrelated_volume
@@ -21,6 +20,7 @@ from shoal_common.api.specs import Mode, Mount, ServiceSpec, replica_count, serv
 from shoal_common.api.stacks.project_data import NodeDataReport
 from shoal_common.api.storage.volume_options import is_local_volume
 from shoal_common.text.humanize import join_names
+from shoal_common.text.suggestion import Suggestion
 
 
 class VolumeAdopter:
@@ -122,8 +122,8 @@ def find_data_node(name: str, nodes: Iterable[NodeDataReport]) -> NodeDataReport
     if len(holders) > 1:
         node_names = join_names(sorted(node.name for node in holders))
         raise FailedPrecondition(
-            f"volume {name} has data on multiple nodes ({node_names}). Choose the primary node with `shoal "
-            f"volume set-primary {quote(name)} NODE`",
+            f"volume {name} has data on multiple nodes ({node_names}). Choose the primary node with "
+            f"`{Suggestion('volume set-primary', name, 'NODE')}`",
             code="volume_on_multiple_nodes",
             volume=name,
         )

@@ -30,6 +30,7 @@ from shoal_common.api.specs import STACK_LABEL
 from shoal_common.api.stacks.deployments import DeploymentState
 from shoal_common.api.stacks.gitops import GitOpsState, Repository
 from shoal_common.api.states import Kind
+from shoal_common.text.suggestion import Suggestion
 
 
 class GitOpsResource:
@@ -136,8 +137,8 @@ def _get_synced_stack(snapshot: Snapshot, request: ApiRequest) -> tuple[Stack, G
     stack = snapshot.stacks.get(name)
     if stack is None or stack.gitops is None:
         raise NotFound(
-            f"stack {name} is not synced from a Git repository. Deploy it with `shoal stack deploy --git "
-            f"URL#BRANCH:FILE {name}`",
+            f"stack {name} is not synced from a Git repository. Deploy it with "
+            f"`{Suggestion('stack deploy --git URL#BRANCH:FILE', name)}`",
             code="stack_not_synced",
             stack=name,
         )

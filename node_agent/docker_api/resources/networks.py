@@ -32,6 +32,7 @@ from shoal_common.api.errors import Conflict, Forbidden, InvalidArgument, NotFou
 from shoal_common.api.operations.membership import LocalState
 from shoal_common.api.specs import NetworkSpec
 from shoal_common.api.states import Kind
+from shoal_common.text.suggestion import Suggestion
 from worker.engines.docker.client import EngineClient, quote_path_segment
 from worker.engines.docker.responses import EngineDown, EngineResponse
 
@@ -136,7 +137,7 @@ class NetworksResource:
             if self._swarm.is_manager and await self._engine_has_network(reference):
                 message += (
                     " in the swarm. It is local to this node, and services cannot use local networks. Create "
-                    "one with `shoal network create --driver overlay NAME`"
+                    f"one with `{Suggestion('network create --driver overlay NAME')}`"
                 )
             raise NotFound(message, code="not_found", kind="network", name=reference)
 

@@ -3,7 +3,6 @@
 Requires a manager: workers have no record of other nodes, node-distributed images or sticky volumes.
 """
 
-import shlex
 from collections.abc import Sequence
 from functools import partial
 
@@ -36,6 +35,7 @@ from shoal_common.api.ids import Id
 from shoal_common.api.states import Kind
 from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path
 from shoal_common.http.connection import HangupMonitor
+from shoal_common.text.suggestion import Suggestion
 from worker.engines.docker.client import EngineClient, quote_path_segment
 from worker.engines.docker.responses import EngineResponse
 
@@ -152,9 +152,9 @@ class NodeResourceHandlers:
         if host_paths[path].changed > min(moved_at):
             node = get_node_name(snapshot, node_id)
             raise Conflict(
-                f"cannot remove {path} from {node}: this copy was modified after the data was moved, and "
-                "the changes exist on no other node. Back them up, then remove it with `shoal volume rm "
-                f"--force --node {shlex.quote(node)} {shlex.quote(path)}`",
+                f"cannot remove {path} from {node}: this copy was modified after the data was moved, and the "
+                "changes exist on no other node. Back them up, then remove it with "
+                f"`{Suggestion('volume rm --force --node', node, path)}`",
                 code="stale_copy_modified",
                 path=path,
                 node=node,
@@ -190,7 +190,7 @@ class NodeResourceHandlers:
             node = get_node_name(snapshot, volume.primary_node)
             raise NotFound(
                 f"no such volume on this node: volume {name} is on node {node}. To delete its data, run "
-                f"`shoal volume rm --node {shlex.quote(node)} {shlex.quote(name)}`",
+                f"`{Suggestion('volume rm --node', node, name)}`",
                 kind="volume",
                 name=name,
                 node=node,
@@ -250,8 +250,8 @@ def _check_removable(snapshot: Snapshot, name: str, node_id: Id) -> None:
     if has_replica_on(snapshot, name, node_id):
         raise Conflict(
             f"cannot remove {describe_volume(name)} from node {get_node_name(snapshot, node_id)}: the node "
-            "holds the volume replica. Disable replication with `shoal volume replicate --rm "
-            f"{shlex.quote(name)}`",
+            "holds the volume replica. Disable replication with "
+            f"`{Suggestion('volume replicate --rm', name)}`",
             code="volume_is_replica",
             volume=name,
             node=get_node_name(snapshot, node_id),

@@ -10,6 +10,7 @@ import asyncio
 import re
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
@@ -90,7 +91,7 @@ class PlannerThreads:
         api = _InProcessApi(reads, loop)
         try:
             async with asyncio.timeout(self._deadline):
-                return await loop.run_in_executor(self._executor, plan, api)
+                return await loop.run_in_executor(self._executor, copy_context().run, plan, api)
         except TimeoutError:
             raise Unavailable(
                 f"planning did not finish within {self._deadline:g}s. Check that the registries and nodes "

@@ -4,7 +4,6 @@ The job is monitored and canceled through any of its volumes.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from shlex import quote
 
 from msgspec import Struct
 
@@ -36,6 +35,7 @@ from shoal_common.api.objects import Service
 from shoal_common.api.states import Kind
 from shoal_common.api.storage.sticky_paths import describe_volume
 from shoal_common.api.storage.volumes import EMPTY_BACKUP, VolumeBackup
+from shoal_common.text.suggestion import Suggestion
 
 
 class RestoreSelection(Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -147,8 +147,8 @@ def select_service_backups(
             service=name,
         )
     raise NotFound(
-        f"service {name} has no backups{'' if selection.at is None else ' from before that time'}. List "
-        f"them with `shoal volume backups --all {quote(volumes[0].id)}`. To use those of another swarm, pass "
+        f"service {name} has no backups{'' if selection.at is None else ' from before that time'}. List them "
+        f"with `{Suggestion('volume backups --all', volumes[0].id)}`. To use those of another swarm, pass "
         "its ID to --swarm",
         code="no_backup",
         service=name,

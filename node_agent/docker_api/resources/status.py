@@ -235,7 +235,7 @@ def _problem_to_json(problem: Problem, snapshot: Snapshot) -> Json:
     if remediation is not None:
         view["Cure"] = {
             "Text": remediation.text,
-            "Command": remediation.command,
+            "Command": str(remediation.command),
             **views.code_fields(remediation.code, remediation.details),
         }
         if remediation.action is not None:

@@ -4,7 +4,6 @@
 """
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from shlex import quote
 
 from msgspec import Struct
 
@@ -42,6 +41,7 @@ from shoal_common.api.storage.volumes import (
     VolumeJobResult,
     find_previous_files,
 )
+from shoal_common.text.suggestion import Suggestion
 
 
 class _RestoreBody(Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -229,14 +229,14 @@ def pre_restore_backup(
     if reference != PREVIOUS_FILES_ID and (previous is None or previous.node_id != target):
         raise NotFound(
             f"node {target_name} has no pre-restore copy {reference} of volume {name}. List the copies and "
-            f"their nodes with `shoal volume backups {quote(name)}`, and select a node with --node",
+            f"their nodes with `{Suggestion('volume backups', name)}`, and select a node with --node",
             code="no_previous_data",
             volume=name,
             node=target_name,
         )
     # Only the target node of the last restore retains the previous data.
     if previous is None or previous.node_id != target:
-        command = f"shoal volume set-primary {quote(name)} NODE"
+        command = Suggestion("volume set-primary", name, "NODE")
         hint = f". To use a stale copy on another node, stop the tasks, then switch to it with `{command}`"
         raise NotFound(
             f"node {target_name} has no pre-restore data for volume {name}: this data is only retained for "
@@ -248,8 +248,8 @@ def pre_restore_backup(
     if any(copy.node_id == target and copy.since > previous.at for copy in volume.stale_copies):
         raise FailedPrecondition(
             f"cannot restore volume {name}: node {target_name} has a stale copy that is newer than the "
-            "pre-restore data. To use that copy, stop the tasks, then switch to it with `shoal volume "
-            f"set-primary {quote(name)} {quote(target_name)}`",
+            "pre-restore data. To use that copy, stop the tasks, then switch to it with "
+            f"`{Suggestion('volume set-primary', name, target_name)}`",
             code="newer_stale_copy",
             volume=name,
             node=target_name,
@@ -267,7 +267,7 @@ def build_moved_error(snapshot: Snapshot, volume: Volume, files: PreviousFiles) 
     node = get_node_name(snapshot, files.node_id)
     return NotFound(
         f"volume {volume.id} has moved since the restore, and its pre-restore data is still on {node}. Move "
-        f"it back with `shoal volume move {quote(volume.id)} {quote(node)}`, then repeat this command",
+        f"it back with `{Suggestion('volume move', volume.id, node)}`, then repeat this command",
         code="no_previous_data",
         volume=volume.id,
         node=node,
@@ -292,7 +292,7 @@ def iter_selection_warnings(snapshot: Snapshot, selections: Mapping[str, BackupS
             yield f"backup {backup.id} of volume {name} may be unusable: {last.suspect_reason}{hint}"
         if skipped is not None:
             command = format_skipped_restore_command(snapshot, volume, skipped)
-            hint = command and f". To restore it, run `{command}`"
+            hint = f". To restore it, run `{command}`" if command else ""
             yield f"the newer backup {skipped.backup.id} of volume {name} is skipped: {skipped.reason}{hint}"
 
 
@@ -321,8 +321,8 @@ def select_backups(
         if not (history := list_volume_history(snapshot, other, available, origin)):
             raise FailedPrecondition(
                 f"cannot restore volume {name}: its tasks also use volume {other}, which has no backup. If "
-                f"they can start without that data, first unpin {other} with `shoal volume forget "
-                f"{quote(other)}`",
+                f"they can start without that data, first unpin {other} with "
+                f"`{Suggestion('volume forget', other)}`",
                 code="no_backup",
                 volume=other,
             )
@@ -339,7 +339,7 @@ def _find_by_id_prefix(available: Sequence[RepositoryBackup], reference: str) ->
     matching = {entry.backup.id: entry for entry in available if entry.backup.id.startswith(reference)}
     if not matching:
         raise NotFound(
-            f"backup {reference} not found. List backups with `shoal volume backups`",
+            f"backup {reference} not found. List backups with `{Suggestion('volume backups')}`",
             code="not_found",
             kind="backup",
             name=reference,
@@ -361,8 +361,8 @@ def _build_no_backup_error(available: Sequence[RepositoryBackup], name: str) -> 
     # Several clusters can share a repository.
     if any(entry.volume == name for entry in available):
         hint = (
-            " from this swarm. To restore a backup from another swarm, find its ID with `shoal volume "
-            "backups --all` and pass it to --backup"
+            " from this swarm. To restore a backup from another swarm, find its ID with "
+            f"`{Suggestion('volume backups --all')}` and pass it to --backup"
         )
     return NotFound(f"volume {name} has no backups{hint}", code="no_backup", volume=name)
 

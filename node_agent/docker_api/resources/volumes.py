@@ -6,7 +6,6 @@ nodes.
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from shlex import quote
 from typing import Any
 
 import msgspec
@@ -32,6 +31,7 @@ from shoal_common.api.states import Kind, TaskState
 from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path
 from shoal_common.api.storage.volume_replicas import VolumeReplica
 from shoal_common.api.storage.volumes import StaleCopy, VolumeBackup, VolumeJobResult
+from shoal_common.text.suggestion import Suggestion
 from worker.engines.docker.client import EngineClient
 
 EngineClientFactory = Callable[[Snapshot, Id], EngineClient]
@@ -107,11 +107,11 @@ class VolumeHandlers:
             if reply.ok and all(volume["Name"] != name for volume in reply.json()["Volumes"] or ()):
                 record = snapshot.volumes.get(name)
                 hint = (
-                    "To start its tasks without the data, unpin the volume with `shoal volume forget "
-                    f"{quote(name)}`"
+                    "To start its tasks without the data, unpin the volume with "
+                    f"`{Suggestion('volume forget', name)}`"
                 )
                 if record is None or not record.has_data:
-                    hint = "List all volumes and their nodes with `shoal volume ls --long`"
+                    hint = f"List all volumes and their nodes with `{Suggestion('volume ls --long')}`"
                 raise FailedPrecondition(
                     f"{describe_volume(name)} does not exist on node {get_node_name(snapshot, node.id)}. "
                     f"{hint}",

@@ -9,7 +9,7 @@ import shlex
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from manager.access.teams.hints import replace_denied_command
+from manager.access.teams.hints import MemberReader
 from manager.access.teams.scope import Scope, get_user_scope
 from node_agent.docker_api.http.audit_context import AUDIT_ACTOR, TEAM_USER, format_actor
 from node_agent.docker_api.http.exchange import Exchange
@@ -24,10 +24,11 @@ from node_agent.docker_api.teams.sessions import SessionManager
 from node_agent.docker_api.teams.swarm import TeamSwarm
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.supervise import wait_first
-from shoal_common.api.errors import Forbidden, NotFound, ShoalError, Unauthorized
+from shoal_common.api.errors import Forbidden, NotFound, Unauthorized
 from shoal_common.api.objects import Cluster
 from shoal_common.http.connection import PeerDisconnected
 from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.suggestion import Suggestion, addressing
 
 log = logging.getLogger("shoal.accounts")
 
@@ -113,7 +114,7 @@ class TeamGateway:
                 raise PeerDisconnected
             raise Forbidden(
                 "your permissions have changed, or your credential is no longer valid. Check them with "
-                "`shoal whoami`, then run the command again",
+                f"`{Suggestion('whoami')}`, then run the command again",
                 code="permission_denied",
             )
 
@@ -129,13 +130,8 @@ class TeamGateway:
                 code="permission_denied",
                 required_role="admin",
             )
-        try:
+        with addressing(MemberReader(snapshot, scope)):
             await wait_first(lambda: server.dispatch(exchange, request), watch_access)
-        except ShoalError as error:
-            # Handler errors are written for administrators, and may suggest commands that this user cannot
-            # run.
-            error.args = (replace_denied_command(str(error), can_deploy=bool(scope.deploy_teams)),)
-            raise
 
     def _authenticate(self, cluster: Cluster | None, request: ApiRequest) -> str:
         identity = authenticate_request(cluster, request.peer, request.headers, now=self._clock.wall())

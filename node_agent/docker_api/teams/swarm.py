@@ -13,7 +13,7 @@ from typing import get_args
 
 from msgspec.structs import replace
 
-from manager.access.teams.hints import redact_hints, replace_denied_command
+from manager.access.teams.hints import redact_hints
 from manager.access.teams.scope import Scope, can_view_backup, can_view_volume, filter_snapshot, infer_stack
 from manager.access.teams.services import (
     check_container_access,
@@ -127,10 +127,7 @@ class TeamSwarm:
                 code="permission_denied",
                 required_role="admin",
             )
-        outcome = await self._swarm.execute(AsUser(person=self._scope.user, command=command))
-        may_deploy = bool(self._scope.deploy_teams)
-        warnings = tuple(replace_denied_command(text, can_deploy=may_deploy) for text in outcome.warnings)
-        return replace(outcome, warnings=warnings)
+        return await self._swarm.execute(AsUser(person=self._scope.user, command=command))
 
     def logs(self, request: LogRequest) -> AsyncIterator[LogChunk]:
         """Stream the logs of a service or task that is visible to the user.

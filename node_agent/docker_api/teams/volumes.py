@@ -8,7 +8,6 @@ Engines are unaware of teams, so each node's full list is fetched and filtered h
 
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
-from shlex import quote
 from typing import NamedTuple
 
 from manager.store.snapshot import Snapshot
@@ -23,6 +22,7 @@ from node_agent.docker_api.teams.swarm import TeamSwarm
 from shoal_common.api.errors import Conflict, NotFound, ShoalError
 from shoal_common.api.objects import Node
 from shoal_common.api.states import Kind, NodeState
+from shoal_common.text.suggestion import Suggestion
 
 _VISIBLE_FIELDS = ("Name", "Driver", "Scope", "CreatedAt", "Labels", "Mountpoint", "UsageData")
 """Volume fields that team members can see. `Options` is excluded because it may contain a server password."""
@@ -78,8 +78,7 @@ class TeamVolumeHandlers:
             nodes = [copy.node.called for copy in copies]
             raise Conflict(
                 f"cannot remove volume {name}: it exists on multiple nodes ({', '.join(nodes)}), and their "
-                f"data may differ. Specify the node with `shoal volume rm --node {quote(nodes[0])} "
-                f"{quote(name)}`",
+                f"data may differ. Specify the node with `{Suggestion('volume rm --node', nodes[0], name)}`",
                 code="volume_on_multiple_nodes",
                 volume=name,
                 nodes=list(nodes),

@@ -16,6 +16,7 @@ from shoal.client.errors import CliError
 from shoal.client.flags.key_values import group_filters
 from shoal.client.flags.parser import SWITCH, Flag, ParsedArguments
 from shoal.client.util import humanize
+from shoal_common.text.suggestion import Suggestion
 
 FORCE = Flag("force", SWITCH, "Skip the confirmation prompt", short="f")
 """Skips the confirmation prompt, for scripts."""
@@ -43,8 +44,8 @@ def read_prune_filters(
             'the "until" filter is not supported for volumes. Remove the filter, or prune without volumes'
         )
     raise CliError(
-        f'the "until" filter is not supported for volumes. Remove it from pruneFilters in {path}, or remove '
-        "volumes by name with `shoal volume rm`"
+        f'the "until" filter is not supported for volumes. Remove it from pruneFilters in {path}, or '
+        f"remove volumes by name with `{Suggestion('volume rm')}`"
     )
 
 

@@ -10,11 +10,12 @@ from collections.abc import Mapping, Sequence
 
 from shoal.cli.cmdutil.batch import SkipItem, run_for_each_parallel
 from shoal.cli.containers.resolve_target import is_running_replica, resolve_container
-from shoal.cli.framework.command import Command
+from shoal.cli.framework.command import Command, Names
 from shoal.cli.session import Session
 from shoal.client.connection.client import Client
 from shoal.client.errors import ApiError, CliError
 from shoal.client.flags.parser import Flag, ParsedArguments
+from shoal_common.text.suggestion import Suggestion
 
 
 def _reject_task_removal(client: Client, name: str, error: ApiError) -> None:
@@ -24,7 +25,7 @@ def _reject_task_removal(client: Client, name: str, error: ApiError) -> None:
     if is_running_replica(client, name):
         raise CliError(
             f"cannot remove {name}: it is a replica of a service. To end its container, run "
-            f"`shoal kill {name}`. To remove the replica, scale the service down"
+            f"`{Suggestion('kill', name)}`. To remove the replica, scale the service down"
         ) from error
 
 
@@ -37,6 +38,7 @@ def per_name_command(
     arguments: str = "CONTAINER [CONTAINER...]",
     aliases: Sequence[str] = (),
     complete: str = "container",
+    names: Names | None = None,
 ) -> Command:
     """Return a command that sends a request such as `POST /containers/{}/stop` for each name.
 
@@ -89,4 +91,5 @@ def per_name_command(
         flags=tuple(parameters or ()),
         aliases=aliases,
         complete=complete,
+        names=names,
     )

@@ -24,4 +24,5 @@ group = CommandGroup(
     "completion",
     {shell: _make_shell_command(shell) for shell in ("bash", "fish", "zsh")},
     help="Generate a shell completion script",
+    scope="host",
 )

@@ -164,4 +164,5 @@ console = Command(
         Flag("port", UINT, "Port to listen on", default=str(DEFAULT_PORT)),
         Flag("read-only", SWITCH, "Run the console in read-only mode"),
     ),
+    scope="cluster",
 )

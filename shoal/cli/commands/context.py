@@ -278,4 +278,5 @@ group = CommandGroup(
         "use": Command("use", _use, help="Set the current context", arguments="CONTEXT"),
     },
     help="Manage contexts (named daemon endpoints)",
+    scope="host",
 )

@@ -17,6 +17,8 @@ CHUNK_SIZE = 65536
 
 def _dial(session: Session, _: ParsedArguments) -> None:
     """Copy in both directions, with half-close: a client may finish sending and still await the response."""
+    # SSH runs this command in a server's home directory, which may hold a checkout.
+    session.find_project_context = str
     connection = session.client.connect()
 
     def send() -> None:

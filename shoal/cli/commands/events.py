@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 
 from shoal.cli.formatting.json_format import format_compact_json
 from shoal.cli.formatting.render import INSPECT_FORMAT, render_template
-from shoal.cli.framework.command import Command
+from shoal.cli.framework.command import Command, Names
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json, encode_filters, iter_json_stream
 from shoal.client.flags.key_values import FILTER, group_filters
@@ -81,4 +81,6 @@ events = Command(
         ),
         Flag("until", TEXT, "Stop streaming at a timestamp or relative time"),
     ),
+    scope="cluster",
+    names=Names("nothing", "resolve", "project events", is_top_level_only=True),
 )

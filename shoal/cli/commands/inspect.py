@@ -12,7 +12,7 @@ from typing import NamedTuple
 from shoal.cli.cmdutil.batch import fetch_each
 from shoal.cli.containers.resolve_target import get_task_container_id, resolve_container
 from shoal.cli.formatting.render import INSPECT_FORMAT, print_inspect, print_template
-from shoal.cli.framework.command import Command
+from shoal.cli.framework.command import Command, Names
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json, get_or_none
 from shoal.client.errors import CliError
@@ -110,4 +110,6 @@ inspect = Command(
         Flag("type", TEXT, "Object type to inspect", complete="|".join(OBJECT_KINDS)),
     ),
     complete="container",
+    scope="cluster",
+    names=Names("object", "resolve"),
 )

@@ -228,6 +228,7 @@ ls = Command(
         QUIET,
     ),
     aliases=("list",),
+    scope="cluster",
 )
 inspect = Command(
     "inspect",
@@ -236,6 +237,7 @@ inspect = Command(
     arguments="NETWORK [NETWORK...]",
     flags=(INSPECT_FORMAT, Flag("verbose", SWITCH, "Include attached services and tasks", short="v")),
     complete="network",
+    scope="cluster",
 )
 rm = Command(
     "rm",
@@ -293,4 +295,5 @@ group = CommandGroup(
         "rm": rm,
     },
     help="Manage networks",
+    scope="node",
 )

@@ -22,6 +22,7 @@ from shoal.client.images import registry_auth
 from shoal.client.images.progress import display_progress
 from shoal.client.images.references import parse_reference
 from shoal.client.util.names import short_id
+from shoal_common.text.suggestion import Suggestion
 from stack_specs.images import with_default_tag
 
 COLUMNS = (
@@ -80,7 +81,9 @@ def _upgrade(session: Session, parsed: ParsedArguments) -> None:
     name, *image = parsed.args
     plugin = session.client.get(f"/plugins/{name}/json")
     if plugin.get("Enabled"):
-        raise CliError(f"the plugin must be disabled before upgrading. Run `shoal plugin disable {name}`")
+        raise CliError(
+            f"the plugin must be disabled before upgrading. Run `{Suggestion('plugin disable', name)}`"
+        )
     # Default to pulling the installed reference again.
     remote = with_default_tag(image[0] if image else plugin.get("PluginReference", ""))
     _pull_plugin(session, parsed, f"/plugins/{name}/upgrade", remote, {})
@@ -183,4 +186,5 @@ group = CommandGroup(
         ),
     },
     help="Manage engine plugins on this node",
+    scope="node",
 )

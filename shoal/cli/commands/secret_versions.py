@@ -24,6 +24,7 @@ from shoal.client.services import feature_gate
 from shoal.client.util import humanize
 from shoal.client.waiting import Waiter
 from shoal.deploy.progress import Target
+from shoal_common.text.suggestion import Suggestion
 from stack_specs import hot_reload
 
 HEADERS = {
@@ -184,7 +185,7 @@ def _wait_for_services(
 
     if since is not None and feature_gate.fetch_feature_level(session.client) < PROGRESS_LEVEL:
         # Until they switch to the new version, the services appear converged to the client's own rules.
-        ongoing = "The update continues in the background. To follow it, run `shoal status`"
+        ongoing = f"The update continues in the background. To follow it, run `{Suggestion('status')}`"
         with Waiter(session, ongoing, timeout=ROLLOUT_START_TIMEOUT) as waiter:
             while (
                 min(fetch_versions().values(), default=data_version) < data_version and not waiter.is_expired

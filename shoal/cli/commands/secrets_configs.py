@@ -152,6 +152,9 @@ def _make_command_group(kind: str) -> CommandGroup:
             ),
         },
         help=f"Manage {plural}",
+        # In other tools, `config` shows the application's settings.
+        usage_hint="" if is_secret else "For the Compose project's configuration, run `<project config>`",
+        scope="cluster",
     )
 
 

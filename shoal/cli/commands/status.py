@@ -208,4 +208,6 @@ status = Command(
     _show_status,
     help="Show cluster problems with their causes and fixes",
     flags=(JSON_FORMAT,),
+    scope="cluster",
+    usage_hint="For one service, run `<service why SERVICE>`",
 )

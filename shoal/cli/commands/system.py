@@ -231,7 +231,9 @@ def _format_prune_warning(flags: Flags, filters: Mapping[str, Sequence[str]]) ->
 
 
 # -- command definitions -------------------------------------------------------------------------------------
-info = Command("info", _show_info, help="Show daemon and cluster information", flags=(INSPECT_FORMAT,))
+info = Command(
+    "info", _show_info, help="Show daemon and cluster information", flags=(INSPECT_FORMAT,), scope="cluster"
+)
 df = Command(
     "df",
     _df,
@@ -275,4 +277,5 @@ group = CommandGroup(
         "info": info,
     },
     help="Manage the engine: events, disk usage, unused objects",
+    scope="node",
 )

@@ -92,5 +92,9 @@ def _format_component(component: Json) -> list[str]:
 
 
 version = Command(
-    "version", _show_version, help="Show the client and daemon versions", flags=(INSPECT_FORMAT,)
+    "version",
+    _show_version,
+    help="Show the client and daemon versions",
+    flags=(INSPECT_FORMAT,),
+    scope="cluster",
 )

@@ -14,6 +14,7 @@ from shoal.client.connection.client import Client, Json, Query, get_or_none
 from shoal.client.errors import ApiError, CliError
 from shoal.client.tasks import is_running
 from shoal_common.api.services.replicas import CONTAINER_NAME_LABEL
+from shoal_common.text.suggestion import Suggestion
 from stack_specs.names import NAMESPACE_LABEL
 
 MAX_LISTED_TASKS = 5
@@ -35,8 +36,8 @@ def resolve_container(client: Client, target: str, *, slot: str = "") -> str:
             return get_task_container_id(task, target)
         if slot:
             raise CliError(
-                f"cannot use --slot {slot}: {target} is not a service. Run `shoal service ls` to list "
-                "services"
+                f"cannot use --slot {slot}: {target} is not a service. Run `{Suggestion('service ls')}` to "
+                "list services"
             )
         return _resolve_compose_container(client, target) or target
     name = service["Spec"]["Name"]
@@ -97,7 +98,9 @@ def select_task_container(
                 f"{subject} has no running task. Available tasks: "
                 f"{_format_task_names(service, running, hostname)}"
             )
-        raise CliError(f"{subject} has no running task. Run `shoal service why {service}` for details")
+        raise CliError(
+            f"{subject} has no running task. Run `{Suggestion('service why', service)}` for details"
+        )
     raise CliError(
         f"service {service} has {len(matches)} running tasks. Specify one of: "
         f"{_format_task_names(service, matches, hostname)}"
@@ -111,7 +114,8 @@ def get_task_container_id(task: Json, target: str) -> str:
     if not is_running(task):
         state = status.get("State") or "new"
         raise CliError(
-            f"task {target} is not running (state: {state}). Run `shoal task why {target}` for details"
+            f"task {target} is not running (state: {state}). Run `{Suggestion('task why', target)}` for "
+            "details"
         )
     return str(container)
 
@@ -153,7 +157,7 @@ def find_compose_target(client: Client, target: str) -> str:
             f"No such container: {target}. To target the service in project {projects[0]}, replace "
             "`shoal` in the command with "
         )
-        raise ApiError(404, f"{message}`shoal project -p {projects[0]}`")
+        raise ApiError(404, f"{message}`{Suggestion('project', project=projects[0])}`")
     return ""
 
 

@@ -8,7 +8,7 @@ structure and error messages match the Docker CLI, because users and scripts rel
 import enum
 import importlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from shoal.cli.framework import usage
 from shoal.cli.session import Session
@@ -16,6 +16,7 @@ from shoal.client.connection.docker_config import read_config
 from shoal.client.errors import CliError, UsageError
 from shoal.client.flags.parser import (
     SWITCH,
+    TEXT,
     TIME_LIMIT,
     Flag,
     Flags,
@@ -23,6 +24,7 @@ from shoal.client.flags.parser import (
     UnknownFlag,
     parse_args,
 )
+from shoal_common.text.suggestion import fill_template
 
 HELP = Flag("help", SWITCH, "Show help for this command", short="h", hidden=True)
 WAIT_TIMEOUT = Flag("wait-timeout", TIME_LIMIT, "Maximum time to wait for the result (e.g. 90s or 5m)")
@@ -73,6 +75,33 @@ class Waits(enum.Enum):
     """It only waits for something else, such as a backup, through `shoal.client.waiting`."""
 
 
+Scope = Literal["cluster", "node", "host"]
+"""What a command acts on: the cluster, the selected daemon's node, or the host on which it is typed.
+
+Only a command for the cluster may fail over to another manager.
+"""
+NameKind = Literal[
+    "service", "container", "volume", "backed-up volume", "object", "stack", "image", "nothing"
+]
+
+
+class Names(NamedTuple):
+    """What a command's arguments name, and how `shoal.cli.short_names` treats a project's names."""
+
+    kind: NameKind
+    action: Literal["resolve", "confirm", "forward", "advise"]
+    counterpart: str = ""
+    """The command that does the same for a project."""
+    limit: int | None = None
+    """The number of leading arguments that are names. The default is all."""
+    has_paths: bool = False
+    """True if the arguments are PATH or NAME:PATH."""
+    pulls: bool = False
+    """True if a missing image is pulled."""
+    force_skips_missing: bool = False
+    is_top_level_only: bool = False
+
+
 class Command:
     """A CLI command: its flags, positional arguments and handler.
 
@@ -94,12 +123,16 @@ class Command:
         complete: str = "",
         hints: Mapping[str, str] | None = None,
         waits: Waits | None = None,
+        scope: Scope | None = None,
+        names: Names | None = None,
+        usage_hint: str = "",
     ) -> None:
         """`arguments` is the usage string. Pass `arity` only if it cannot be derived from that string.
 
         `interspersed` allows flags after positional arguments. Disable it for `run` and `exec`, whose
         arguments form another command line. `complete` is the completion source for arguments. `hints` maps
-        commonly tried but unsupported flags to suggestions.
+        commonly tried but unsupported flags to suggestions, and `usage_hint` follows any other usage error.
+        Both are templates for `fill_template`. `scope` defaults to that of the group.
         """
         self.name = name
         self.help = help
@@ -108,9 +141,10 @@ class Command:
         self.aliases = tuple(aliases)
         self.complete = complete
         self.handler = handler
-        self.waits = waits
+        self.waits, self.scope, self.names, self.usage_hint = waits, scope, names, usage_hint
         self._interspersed = interspersed
         self._hints = hints or {}
+        self._selects_project = any(flag.name in ("project-name", "compose-file") for flag in flags)
         if waits and all(flag.name != WAIT_TIMEOUT.name for flag in flags):
             flags = (*flags, WAIT_TIMEOUT)
         # -h is not always help: in `shoal run`, it sets the hostname.
@@ -119,14 +153,25 @@ class Command:
 
     def run(self, session: Session, path: str, args: Sequence[str]) -> None:
         """Parse the arguments, then print help or call the handler."""
-        self.execute(session, path, self.parse(args))
+        if self._selects_project:  # the advice after a usage error needs the selection too
+            session.project_flags = parse_args(
+                args, self.flags, interspersed=self._interspersed, is_lenient=True
+            ).flags
+        parsed = self.parse(args)
+        session.is_pinned |= self.names_own_node(parsed)
+        self.execute(session, path, parsed)
+
+    def names_own_node(self, parsed: ParsedArguments) -> bool:
+        """Return True if the arguments refer to the node `self`, which differs on another manager."""
+        is_argument = "NODE" in self.arguments and "self" in parsed.args
+        return is_argument or ("node", "self") in parsed.flags.get_list("filter")
 
     def parse(self, args: Sequence[str]) -> ParsedArguments:
         """Separate the flags from the positional arguments. Raises UsageError."""
         try:
             return parse_args(args, self.flags, interspersed=self._interspersed)
         except UnknownFlag as error:
-            hint = self._hints.get(error.name) or self._suggest_flag(error.name)
+            hint = fill_template(self._hints.get(error.name, "")) or self._suggest_flag(error.name)
             if not hint:
                 raise
             raise UnknownFlag(f"{error.message}; {hint}", error.name) from None
@@ -138,9 +183,9 @@ class Command:
             return
         self.arity.check(len(parsed.args), path)
         flags = self._apply_configured_defaults(session, parsed.flags)
-        if any(flag.name in ("project-name", "compose-file") for flag in self.flags):
+        if self._selects_project:
             session.project_flags = flags
-        session.assume_yes = flags.is_enabled("yes")
+        session.assume_yes, session.has_format = flags.is_enabled("yes"), "format" in flags
         if WAIT_TIMEOUT.name in flags:
             from shoal.client.waiting import WaitLimit  # noqa: PLC0415 - lazy import
 
@@ -223,6 +268,8 @@ class CommandGroup:
         help: str,  # noqa: A002
         flags: Sequence[Flag] = (),
         hints: Mapping[str, str] | None = None,
+        scope: Scope,
+        usage_hint: str = "",
     ) -> None:
         """`entries` maps names to subcommands, in help order.
 
@@ -230,7 +277,7 @@ class CommandGroup:
         but unsupported commands to an explanation and an alternative.
         """
         self.name, self.help, self.flags = name, help, tuple(flags)
-        self.hints = hints or {}
+        self.hints, self.scope, self.usage_hint = hints or {}, scope, usage_hint
         self.entries = dict(entries)
         self._canonical: dict[str, str] = {}
         for command_name, entry in entries.items():
@@ -311,6 +358,13 @@ def resolve_command(root: CommandGroup, path: str, args: Sequence[str]) -> Invoc
     return Invocation(command, path, (*flags, *rest))
 
 
+def find_scope(group: CommandGroup, path: Sequence[str]) -> Scope:
+    command = group.find(path[0]) if path else None
+    if isinstance(command, CommandGroup):
+        return find_scope(command, path[1:])
+    return command.scope if command and command.scope else group.scope
+
+
 def to_long_flags(flags: Flags) -> Iterator[str]:
     """Yield the flags in --NAME=VALUE form, since a short flag can mean something else to the subcommand."""
     for name in flags.names():
@@ -327,11 +381,17 @@ def run_invocation(session: Session, invocation: Invocation) -> None:
         return
     parsed = parse_args(args, (*command.flags, HELP), interspersed=False)
     if parsed.args and not parsed.flags.is_enabled("help"):
+        # Of the flags after another tool's command, only -p is likely to mean the same.
+        later = parse_args(parsed.args, [Flag("project-name", TEXT, "", short="p")], is_lenient=True).flags
+        name = later.text("project-name")
+        session.project_flags = parsed.flags.with_value("project-name", name) if name else parsed.flags
         message = f"shoal: unknown command: {path} {parsed.args[0]}"
         if hint := command.hints.get(parsed.args[0]):
-            raise UsageError(f"{message}; {hint}")
+            raise UsageError(f"{message}; {fill_template(hint)}")
         raise UnknownCommand(message, parsed.args)
     session.print_text(command.format_help(path))
+    if command.usage_hint and not parsed.flags.is_enabled("help"):
+        session.warn(f"\n{fill_template(command.usage_hint)}")
 
 
 def _format_argument_count(count: int) -> str:

@@ -7,8 +7,7 @@ command tree. `app logs`, `ps:scale` and `machines list` therefore need no entri
 from __future__ import annotations
 
 import re
-import shlex
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from difflib import get_close_matches
 from itertools import pairwise
@@ -19,89 +18,88 @@ from shoal.cli.framework.command import (
     Invocation,
     LazyCommand,
     resolve_command,
-    to_long_flags,
 )
-from shoal.cli.session import Session
 from shoal.client.errors import UsageError
 from shoal.client.flags.parser import UnknownFlag
+from shoal_common.text.suggestion import Suggestion, fill_template
 
 JOBS = {
     "deploy, redeploy, apply, publish, release create, project create, project update": (
-        "To deploy the project in this directory, run `shoal up -d`"
+        "To deploy the project in this directory, run `<up -d>`"
     ),
     "setup, launch, init, bootstrap, install, provision, node init, node bootstrap, cluster init": (
-        "To set up a server, run `shoal cluster create USER@HOST`. To deploy to it, run `shoal up -d`"
+        "To set up a server, run `shoal cluster create USER@HOST`. To deploy to it, run `<up -d>`"
     ),
     "node create, node clone, node join, cluster add, cluster join": (
-        "To add a server, run `shoal node add USER@HOST`"
+        "To add a server, run `<node add USER@HOST>`"
     ),
-    "release, rollout, revision, deployment": "To list the revisions, run `shoal project history`",
-    "rollback, revert, undo, release rollback": "To restore the previous revision, run `shoal rollback`",
+    "release, rollout, revision, deployment": "To list the revisions, run `<project history>`",
+    "rollback, revert, undo, release rollback": "To restore the previous revision, run `<rollback>`",
     "destroy, teardown, uninstall, undeploy, project destroy, project delete": (
-        "To stop the project and keep its data, run `shoal down`"
+        "To stop the project and keep its data, run `<down>`"
     ),
     "scale, resize, autoscale, scale count, ps scale": (
-        "To change the number of replicas, run `shoal project scale SERVICE=REPLICAS`"
+        "To change the number of replicas, run `<project scale SERVICE=REPLICAS>`"
     ),
     "ssh, shell, sh, bash, ssh console, node exec, node ssh, node run": (
-        "For a shell in a service, run `shoal exec SERVICE sh`. To list the servers, run `shoal node ls`"
+        "For a shell in a service, run `<exec SERVICE sh>`. To list the servers, run `<node ls>`"
     ),
     "pg, psql, postgres, mysql, redis, db, database, addon": (
-        "A database is a service of the project. To connect, run `shoal exec SERVICE COMMAND` or "
-        "`shoal port-forward SERVICE PORT`"
+        "A database is a service of the project. To connect, run `<exec SERVICE COMMAND>` or "
+        "`<port-forward SERVICE PORT>`"
     ),
-    "sftp, scp, copy, ssh sftp": "To copy files, run `shoal cp SERVICE:PATH PATH`",
+    "sftp, scp, copy, ssh sftp": "To copy files, run `<cp SERVICE:PATH PATH>`",
     "tunnel, forward, proxy": (
-        "To reach a service's port, run `shoal port-forward SERVICE PORT`. To check the HTTPS proxy, run "
-        "`shoal status`"
+        "To reach a service's port, run `<port-forward SERVICE PORT>`. To check the HTTPS proxy, run "
+        "`<status>`"
     ),
-    "proxy log, caddy log, traefik log": "To see HTTP requests, run `shoal service logs --requests SERVICE`",
+    "proxy log, caddy log, traefik log": "To see HTTP requests, run `<service logs --requests SERVICE>`",
     "env, envify, var, variable, config set, config unset, config get, config show, config edit": (
-        "Variables are set in the Compose file or in .env. To see them, run `shoal project config`. To apply "
-        "a change, run `shoal up -d`"
+        "Variables are set in the Compose file or in .env. To see them, run `<project config>`. To apply "
+        "a change, run `<up -d>`"
     ),
     "secret set, secret import, secret add": (
-        "To store a secret, run `shoal secret create NAME FILE` or `shoal secret update NAME FILE`. For the "
-        "`secrets` in the Compose file, run `shoal up -d`"
+        "To store a secret, run `<secret create NAME FILE>` or `<secret update NAME FILE>`. For the "
+        "`secrets` in the Compose file, run `<up -d>`"
     ),
     "cert, certificate, domain, dns, ssl, tls, https, ingress, route, caddy, traefik": (
-        "Set hostnames with `x-shoal: {web: [HOSTNAME=PORT]}` on the service, and run `shoal up -d`. "
-        "Certificates are automatic. To check them, run `shoal status`"
+        "Set hostnames with `x-shoal: {web: [HOSTNAME=PORT]}` on the service, and run `<up -d>`. "
+        "Certificates are automatic. To check them, run `<status>`"
     ),
     "open, url, detail, health, check, overview, project info, project show": (
-        "For the project's state and addresses, run `shoal status`"
+        "For the project's state and addresses, run `<status>`"
     ),
-    "dashboard, ui, gui, admin": "To open the web console, run `shoal console`",
+    "dashboard, ui, gui, admin": "To open the web console, run `<console>`",
     "backup, snapshot, dump, volume snapshot": (
-        "To turn on backups, run `shoal cluster backup enable REPOSITORY`. To make one, run `shoal volume "
-        "backup VOLUME`. To list them, run `shoal volume backups`"
+        "To turn on backups, run `<cluster backup enable REPOSITORY>`. To make one, run `<volume "
+        "backup VOLUME>`. To list them, run `<volume backups>`"
     ),
     "restore, backup restore, snapshot restore": (
-        "To restore a service's data, run `shoal service restore SERVICE`"
+        "To restore a service's data, run `<service restore SERVICE>`"
     ),
-    "metric, monitor, usage": "For resource usage, run `shoal project stats`",
-    "tail, log": "To follow the logs, run `shoal logs -f SERVICE`",
-    "migrate, job, one-off": "To run a one-off command, run `shoal project run --rm SERVICE COMMAND`",
+    "metric, monitor, usage": "For resource usage, run `<project stats>`",
+    "tail, log": "To follow the logs, run `<logs -f SERVICE>`",
+    "migrate, job, one-off": "To run a one-off command, run `<project run --rm SERVICE COMMAND>`",
     "maintenance, suspend, resume": (
-        "To take services offline, run `shoal project stop`. To bring them back, run `shoal project start`"
+        "To take services offline, run `<project stop>`. To bring them back, run `<project start>`"
     ),
     "drain, cordon, node stop, node cordon": (
-        "To move the tasks off a server, run `shoal node update --availability drain NODE`"
+        "To move the tasks off a server, run `<node update --availability drain NODE>`"
     ),
-    "plan, preview, validate": "To see what a deployment would change, run `shoal up --dry-run`",
-    "lock, lock release": "Deployments need no lock. To see the current one, run `shoal stack status`",
-    "ip, region": "To list the servers, run `shoal node ls`. For an address, run `shoal node inspect NODE`",
+    "plan, preview, validate": "To see what a deployment would change, run `<up --dry-run>`",
+    "lock, lock release": "Deployments need no lock. To see the current one, run `<stack status>`",
+    "ip, region": "To list the servers, run `<node ls>`. For an address, run `<node inspect NODE>`",
     "auth, token, access, member, org": (
-        "To see your access, run `shoal whoami`. To add a person, run `shoal user invite USER`"
+        "To see your access, run `<whoami>`. To add a person, run `<user invite USER>`"
     ),
     "auth login, auth logout, signup, git remote": (
         "There is no account to log in to. To connect to a cluster, run `shoal context create NAME --docker "
         "host=ssh://USER@HOST`"
     ),
     "registry": "Built images need no registry. To pull private ones, run `shoal login`",
-    "cleanup, clean, gc": "To remove unused data from a server, run `shoal system prune`",
-    "cluster ls": "To list the clusters, run `shoal context ls`. To list the servers, run `shoal node ls`",
-    "ls": "To list the containers, run `shoal project ps`. To list the projects, run `shoal project ls`",
+    "cleanup, clean, gc": "To remove unused data from a server, run `<system prune>`",
+    "cluster ls": "To list the clusters, run `shoal context ls`. To list the servers, run `<node ls>`",
+    "ls": "To list the containers, run `<project ps>`. To list the projects, run `<project ls>`",
 }
 """Advice by the words that other tools use for the job, in the singular and after `SYNONYMS`."""
 SYNONYMS = {
@@ -128,12 +126,6 @@ _FALLBACK_VERBS = {
     "switch": "use",
 }
 """The verb to try in a group that lacks the typed one."""
-USAGE_ADVICE = {
-    "shoal rollback": "To choose the revision, run `shoal rollback --to REVISION`",
-    "shoal status": "For one service, run `shoal service why SERVICE`",
-    "shoal config": "For the Compose project's configuration, run `shoal project config`",
-}
-"""Advice on a usage error, for the commands that take other arguments in other tools."""
 _ADVICE = {phrase: advice for phrases, advice in JOBS.items() for phrase in phrases.split(", ")}
 _GROUP_ATTRIBUTES = ("group", "config", "secret")
 
@@ -165,17 +157,17 @@ def suggest(root: CommandGroup, group: CommandGroup, path: str, args: Sequence[s
     return ""
 
 
-def advise_on_usage(session: Session, root: CommandGroup, call: Invocation, error: UsageError) -> str:
+def advise_on_usage(root: CommandGroup, call: Invocation, error: UsageError) -> str:
     """Return a sentence that names the command to run after a usage error, or ""."""
     if isinstance(error, UnknownFlag) and (words := find_accepting_command(root, call)):
-        return f"Did you mean {format_command(session, root, words)}?"
-    return USAGE_ADVICE.get(call.path, "")
+        return f"Did you mean `{suggest_words(root, words)}`?"
+    return fill_template(call.command.usage_hint)
 
 
-def format_command(session: Session, root: CommandGroup, words: Iterable[str]) -> str:
-    """Format a command for the same cluster."""
-    prefix = to_long_flags(session.command_line.global_flags) if session.command_line else ()
-    return f"`{shlex.join((root.name, *prefix, *words))}`"
+def suggest_words(root: CommandGroup, words: Sequence[str]) -> Suggestion:
+    """Split a command line into its command and arguments."""
+    call = resolve_command(root, "", words)
+    return Suggestion(call.path, *call.args)
 
 
 def find_accepting_command(root: CommandGroup, call: Invocation) -> tuple[str, ...]:
@@ -209,7 +201,7 @@ def _find(words: Sequence[str], paths: Sequence[tuple[str, ...]], *, is_scoped: 
     singular = [word.removesuffix("s") if word in ("logs", "backups") else word for word in words]
     for pair in reversed([*pairwise(singular)]):
         if advice := _ADVICE.get(" ".join(pair)):
-            return advice
+            return fill_template(advice)
     noun, verb = "project" if words[0] == "ps" else words[0], words[1] if len(words) > 1 else "ls"
     for path in ((noun, verb), (noun, _FALLBACK_VERBS.get(verb, verb))):
         if path in paths:
@@ -225,7 +217,7 @@ def _find(words: Sequence[str], paths: Sequence[tuple[str, ...]], *, is_scoped: 
     )
     for index in (index for index in order if index < len(words)):
         if advice := _ADVICE.get(singular[index]):
-            return advice
+            return fill_template(advice)
         if matches := [path for path in paths if path[-1] == words[index]]:
             return _format_commands(matches)
     return _format_commands([(noun, "--help")]) if is_group and not is_scoped else ""
@@ -235,7 +227,7 @@ def _format_commands(paths: Sequence[tuple[str, ...]]) -> str:
     """Name the commands, with those for a project first."""
     order = ("project", "service", "cluster", "system", "node")
     ranked = sorted(paths, key=lambda path: order.index(path[0]) if path[0] in order else len(order))
-    commands = (" ".join(("shoal", *path)) for path in ranked[:3])
+    commands = (Suggestion(" ".join(path)) for path in ranked[:3])
     return f"Did you mean {' or '.join(f'`{command}`' for command in commands)}?"
 
 

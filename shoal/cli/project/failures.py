@@ -32,10 +32,10 @@ from shoal_common.api.services.exit_reasons import IMAGE_COPY_HINT
 from shoal_common.api.services.hooks import pre_start_job_name
 from shoal_common.api.services.progress import ProgressCode
 from shoal_common.api.stacks.deployments import format_rollback_command
+from shoal_common.text.suggestion import fill_template
 from stack_specs.names import NAMESPACE_LABEL
 
-STILL_STARTING = "Services continue to start in the background. To follow them, run `shoal project ps`"
-_RETRY_HINT = "Fix the problem, then run `shoal up` again"
+STILL_STARTING = "Services continue to start in the background. To follow them, run `<project ps>`"
 _STOP_FIRST_HINT = (
     "The new task does not fit beside the old one. To accept downtime instead, set "
     "`deploy: {update_config: {order: stop-first}}`"
@@ -59,10 +59,14 @@ _RUNTIME_ERROR_PREFIXES = (
 class ServicesNotRunning(CliError):
     """The project was deployed, but some of its services are not running."""
 
+    def __init__(self, cause: str, *, code: int | None = None, hints: str = "") -> None:
+        super().__init__(cause + hints, code=code)
+        self._cause = cause
+
     @property
     def cause(self) -> str:
         """The message without its hints, which do not apply in watch mode or before an automatic rollback."""
-        return self.message.partition(f"\n{_RETRY_HINT}")[0]
+        return self._cause
 
 
 class Failure(NamedTuple):
@@ -125,9 +129,12 @@ def wait_until_running(
         ):
             print_logs_of_failed_tasks(session, project, options.revision, unknown)
         message = _format_failures(reasons, timed_out=error.timed_out)
+        hints = "" if error.timed_out else f"\nFix the problem, then run `{session.up_command}` again"
         if options.stack and (goal := _describe_rollback_goal(session, project, error.services.values())):
-            message += f"\nTo {goal}, run `{format_rollback_command(project, is_project=True)}`"
-        raise ServicesNotRunning(wrap_message(session, message), code=error.code) from error
+            hints += f"\nTo {goal}, run `{format_rollback_command(project, is_project=True)}`"
+        raise ServicesNotRunning(
+            wrap_message(session, message), code=error.code, hints=wrap_message(session, hints)
+        ) from error
     except ConvergenceError as error:
         # The deployment can fail and be rolled back before a poll shows which task caused that.
         if options.revision:
@@ -137,7 +144,7 @@ def wait_until_running(
 
 def _describe_ongoing(session: Session, options: WaitOptions) -> str:
     if not options.stack:
-        return STILL_STARTING
+        return fill_template(STILL_STARTING)
     text = describe_ongoing(options.stack)
     if options.revision > 1:
         text += f"\nTo cancel it, run `{format_rollback_command(options.stack, is_project=True)}`"
@@ -186,7 +193,7 @@ def _format_failures(reasons: Mapping[str, str], *, timed_out: bool) -> str:
     lines = [f"{name}: {' '.join(reason.split())}" for name, reason in reasons.items()]
     if timed_out:
         return "\n".join(["timed out waiting for services to start", *lines])
-    return "\n".join([*lines, _RETRY_HINT])
+    return "\n".join(lines)
 
 
 def _diagnose_service(session: Session, service: Json, name: str, row: Progress) -> str:

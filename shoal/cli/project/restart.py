@@ -14,6 +14,7 @@ from shoal.deploy.project.files.resolve import Selection, prepare_files
 from shoal.deploy.project.restart import Spec, render_restart
 from shoal.deploy.stack_source import InvalidStackError
 from shoal_common.api.features import FILE_REVISIONS
+from shoal_common.text.suggestion import Suggestion
 from stack_specs.compose.project import Project
 
 
@@ -28,7 +29,10 @@ def restart_with_files(
 ) -> bool:
     """Restart the services with their changed files, and wait. Return False if no file was deployed."""
     if fetch_feature_level(session.client) < FILE_REVISIONS.level:
-        session.warn("! File changes are not applied until all managers are upgraded. Run `shoal up` instead")
+        session.warn(
+            f"! File changes are not applied until all managers are upgraded. Run `{Suggestion('up')}` "
+            "instead"
+        )
         return False
     assume_yes = flags.is_enabled("yes")
     selection = Selection(
@@ -40,7 +44,7 @@ def restart_with_files(
         if files.rolled_back:
             session.warn_once(
                 f"! {', '.join(sorted(files.rolled_back))}: the files stay as the last rollback left them. "
-                "To deploy the local ones, run `shoal up`"
+                f"To deploy the local ones, run `{Suggestion('up')}`"
             )
         return render_restart(project, files, deployed.services, specs)
 

@@ -63,7 +63,8 @@ def deploy(
             upload(session, pending)  # an older node takes files without a revision
             return pending, None
         for line in format_project_plan(plan):
-            print_wrapped(session, session.retarget(line), indent=find_text_column(line))
+            session.check_advice(line)
+            print_wrapped(session, line, indent=find_text_column(line))
         check_plan(session, plan)
         if is_dry_run:
             return pending, None

@@ -22,6 +22,7 @@ from shoal.client.errors import ApiError, CliError
 from shoal.client.waiting import Pace, Waiter
 from shoal.deploy.deployed import TERMINAL_STATES, ProjectTask
 from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.suggestion import Suggestion
 
 _EXIT_NOT_RUN = 125
 """Exit code if the command did not run, as in `docker run`."""
@@ -114,8 +115,8 @@ def _stream_started_container(session: Session, container: str, streams: AttachO
             )
     else:
         session.warn(
-            "WARNING: a node runs an older version of Shoal, so stdin is not forwarded and binary output "
-            "may be corrupted. Upgrade all nodes, or use `shoal project exec -T`"
+            "WARNING: a node runs an older version of Shoal, so stdin is not forwarded and binary output may "
+            f"be corrupted. Upgrade all nodes, or use `{Suggestion('project exec -T')}`"
         )
     query = {"follow": True, "stdout": True, "stderr": True}
     with session.client.stream(f"/containers/{container}/logs", query) as response:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
+from contextvars import copy_context
 from pathlib import Path
 from threading import Event, Thread
 
@@ -97,7 +98,7 @@ def watch_in_background(session: Session, project: Project) -> Iterator[None]:
         except CliError as error:
             watch_session.warn(error.message)
 
-    Thread(target=run, daemon=True).start()
+    Thread(target=copy_context().run, args=(run,), daemon=True).start()
     try:
         yield
     finally:

@@ -16,6 +16,7 @@ from shoal.client.util.redraw import format_redraw
 from shoal.deploy.wait import is_awaiting_promotion, wait_for_deployment
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import format_count
+from shoal_common.text.suggestion import Suggestion
 
 
 def watch_deployment(
@@ -40,7 +41,7 @@ def watch_deployment(
         on_status=(lambda _: None) if quiet else display.show,
     )
     if not quiet and is_awaiting_promotion(status):
-        session.print_advice("Canaries are awaiting promotion with `shoal service promote`.")
+        session.print_advice(f"Canaries are awaiting promotion with `{Suggestion('service promote')}`.")
     return status
 
 

@@ -14,6 +14,7 @@ from shoal.client.flags.parser import Flags
 from shoal.client.waiting import Pace, Waiter
 from shoal_common.api.services.progress import ProgressCode
 from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.suggestion import Suggestion
 
 POLL_INTERVAL = 1.0
 REQUEST_TIMEOUT = 30.0
@@ -26,8 +27,8 @@ class OperationKind(NamedTuple):
     path: str
     noun: str
     participle: str
-    resume_command: str
-    cancel_command: str
+    resume_command: Suggestion
+    cancel_command: Suggestion
 
 
 def check_services(session: Session, flags: Flags) -> restarts.Affected:
@@ -42,8 +43,8 @@ def watch_operation(
     """Follow the operation on a connection of its own, then wait for the `affected` services."""
     client = Client(session.client.endpoint, timeout=REQUEST_TIMEOUT)
     ongoing = (
-        f"The {kind.noun} continues in the background. To follow it, run `shoal status`. To end it, run "
-        f"`{kind.cancel_command}`"
+        f"The {kind.noun} continues in the background. To follow it, run `{Suggestion('status')}`. To end "
+        f"it, run `{kind.cancel_command}`"
     )
     with closing(client), Waiter(session, ongoing, pace=Pace.every(POLL_INTERVAL)) as waiter:
         status = follow_operation(session, waiter, client, kind, operation_id)
@@ -71,7 +72,8 @@ def follow_operation(
         waiter.outage_timeout = status["Timeout"] / 1e9 + RECONNECT_MARGIN
         if status["ID"] != operation_id:
             raise CliError(
-                f"the {kind.noun} has ended, and another one was started. Run `shoal status` for details"
+                f"the {kind.noun} has ended, and another one was started. Run `{Suggestion('status')}` for "
+                "details"
             )
         if len(status["Done"]) > reported or status["State"] != "running":
             display.clear()

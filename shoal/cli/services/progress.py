@@ -21,6 +21,7 @@ from shoal_common.api.services.exit_reasons import PROMOTION_COUNTDOWN, format_t
 from shoal_common.api.services.progress import MAX_LISTED_REPLICAS, ProgressCode
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import format_count
+from shoal_common.text.suggestion import Suggestion
 
 STATE_WIDTH = 9
 """Length of "preparing", used to align the bars."""
@@ -78,7 +79,7 @@ def build_view(result: Result, rejections: str = "", *, is_rollback: bool = Fals
 def describe_next_run(runs: Mapping[str, Any]) -> str:
     """Return a message about when the job will run next."""
     if "Next" not in runs:
-        return "runs on demand with `shoal service run`"
+        return f"runs on demand with `{Suggestion('service run')}`"
     upcoming = runs.get("Upcoming") or [runs["Next"]]
     times = [format_time_in_zone(due, runs["Timezone"]) for due in upcoming]
     return f"next run at {', '.join(times)}"

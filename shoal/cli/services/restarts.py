@@ -7,7 +7,6 @@ managers' verdict, as for an update.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from shlex import quote
 from typing import NamedTuple
 
 from shoal.cli.services.progress_line import ProgressDisplay, describe_wait
@@ -20,6 +19,7 @@ from shoal.deploy.wait import ServicesFailed, fetch_progress, wait_for_services
 from shoal_common.api.services.progress import ProgressCode, ProgressState
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import join_names
+from shoal_common.text.suggestion import Suggestion
 
 
 class Affected(NamedTuple):
@@ -104,10 +104,9 @@ def wait_for_restart(
     targets = {name: target for name, target in affected.targets.items() if name not in affected.unhealthy}
     options = WaitOptions(is_restart=True, is_maintenance=is_maintenance, replica=affected.replica)
     display = _Display(session)
-    follow = " ".join(map(quote, targets)) if len(targets) <= 3 else ""
+    follow = Suggestion("service ps", *targets) if 0 < len(targets) <= 3 else Suggestion("status")
     ongoing = (
-        f"{done[:1].upper()}{done[1:]}, and the tasks are still starting. To follow them, run "
-        + (f"`shoal service ps {follow}`" if follow else "`shoal status`")
+        f"{done[:1].upper()}{done[1:]}, and the tasks are still starting. To follow them, run `{follow}`"
         + (f"\n{undo}" if undo else "")
     )
     failed: Mapping[str, Progress] = {}
@@ -129,7 +128,7 @@ def wait_for_restart(
         lines = [
             f"{done}, but {join_names([*failed])} did not become healthy",
             *(f"{name}: {_explain(session, row)}" for name, row in failed.items()),
-            f"For details, run `shoal service why {quote(next(iter(failed)))}`",
+            f"For details, run `{Suggestion('service why', next(iter(failed)))}`",
             undo,
         ]
         raise ConvergenceError("\n".join(_to_line(line) for line in lines if line))

@@ -17,6 +17,7 @@ from shoal.cli.formatting.text_width import display_width, wrap_words
 from shoal.client.connection.client import Json
 from shoal.client.util.names import natural_sort_key, short_id
 from shoal_common.text.humanize import format_count, join_names
+from shoal_common.text.suggestion import Suggestion
 
 MAX_LISTED_NAMES = 3
 """Number of task or node names listed before a group is abbreviated."""
@@ -77,7 +78,7 @@ def format_service_explanation(explanation: Json, *, max_node_lines: int) -> Ite
         for line in format_task_explanation(*tasks, max_node_lines=max_node_lines):
             yield f"  {line}"
     if more := explanation.get("MoreTasks"):
-        yield f"  and {format_count(more, 'more task')}: shoal service ps {explanation['Name']}"
+        yield f"  and {format_count(more, 'more task')}: {Suggestion('service ps', explanation['Name'])}"
 
 
 def format_task_explanation(task: Json, *others: Json, max_node_lines: int) -> Iterator[str]:

@@ -30,6 +30,7 @@ from shoal.client.util import humanize
 from shoal.client.util.names import natural_sort_key, short_id
 from shoal_common.api.services.exit_reasons import format_task_error
 from shoal_common.text.humanize import format_count
+from shoal_common.text.suggestion import Suggestion
 from stack_specs.images import without_digest
 
 TASK_TABLE_FLAGS = (
@@ -128,7 +129,9 @@ def add_scheduling_reasons(client: Client, tasks: Iterable[Json]) -> None:
         if not reasons:
             continue
         if more := len(nodes[MAX_EXPLAINED_NODES:]):
-            reasons.append(f"and {format_count(more, 'more node')}: shoal task why {task['ID'][:12]}")
+            reasons.append(
+                f"and {format_count(more, 'more node')}: {Suggestion('task why', task['ID'][:12])}"
+            )
         task["Status"]["Err"] = "; ".join([task["Status"]["Err"], *reasons])
 
 

@@ -13,7 +13,7 @@ import codecs
 import json
 import re
 import socket
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from shoal.client.connection.endpoint import ENABLE_TLS_HINT, Endpoint, TlsConfig, check_token_transport
@@ -52,6 +52,8 @@ class Client:
         `timeout` is the socket timeout in seconds for non-streaming requests.
         """
         self.endpoint = endpoint
+        self.describe_selection: Callable[[str, str], Headers] = lambda _method, _target: {}
+        """Returns the headers that let the daemon address its suggestions to this client."""
         self._timeout = timeout
         self._idle_connection: Connection | None = None
 
@@ -205,6 +207,7 @@ class Client:
         request_headers = {
             "Host": self.endpoint.host_header,
             **dict(self.endpoint.headers),
+            **self.describe_selection(method, target),
             **(headers or {}),
             "User-Agent": "shoal",
         }

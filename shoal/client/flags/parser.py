@@ -10,6 +10,7 @@ shell completion and the console share the same tables.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from shoal.client.errors import TypographicDash, UsageError
@@ -140,25 +141,30 @@ class ParsedArguments(NamedTuple):
 
 
 # -- parsing -------------------------------------------------------------------------------------------------
-def parse_args(argv: Sequence[str], flags: Iterable[Flag], *, interspersed: bool = True) -> ParsedArguments:
+def parse_args(
+    argv: Sequence[str], flags: Iterable[Flag], *, interspersed: bool = True, is_lenient: bool = False
+) -> ParsedArguments:
     """Parse `argv` into flags and positional arguments. Raises UsageError for an unknown flag or invalid
     value.
 
     Flag parsing stops at `--`, or at the first positional argument if `interspersed` is False.
+    `is_lenient` skips the flags that would raise.
     """
     by_name, by_short = _index_flags(flags)
     flag_values: dict[str, Any] = {}
     args: list[str] = []
-    remaining_args = list(argv)
+    remaining_args, skipped = list(argv), (UsageError,) if is_lenient else ()
     while remaining_args:
         arg = remaining_args.pop(0)
         if arg == "--":
             args += remaining_args
             break
         if arg.startswith("--"):
-            _parse_long_flag(arg, remaining_args, by_name, flag_values)
+            with suppress(*skipped):
+                _parse_long_flag(arg, remaining_args, by_name, flag_values)
         elif arg.startswith("-") and arg != "-":
-            _parse_short_flags(arg, remaining_args, by_short, flag_values)
+            with suppress(*skipped):
+                _parse_short_flags(arg, remaining_args, by_short, flag_values)
         else:
             # This includes a lone dash, which usually means stdin.
             _reject_typographic_dash(arg)

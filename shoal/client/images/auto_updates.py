@@ -11,6 +11,7 @@ from shoal.client.connection.client import Json
 from shoal.client.services import extensions
 from shoal_common.api.images.image_updates import try_parse_update_policy
 from shoal_common.api.images.images import strip_digest
+from shoal_common.text.suggestion import Suggestion
 from stack_specs.requests import ServiceRequest
 
 _AUTO_UPDATE_LABEL = f"{extensions.LABEL_PREFIX}auto-update"
@@ -34,9 +35,11 @@ def get_auto_updated_image(request: ServiceRequest, existing: Json) -> str:
     return "" if strip_digest(running) == strip_digest(requested) else running
 
 
-def format_auto_update_warning(request: ServiceRequest, newer_image: str, rollback: str = "") -> str:
+def format_auto_update_warning(
+    request: ServiceRequest, newer_image: str, rollback: Suggestion | str = ""
+) -> str:
     """Format the warning for a preserved image. The managers do not warn when it is requested explicitly."""
-    rollback = rollback or f"shoal service rollback {request.name}"
+    rollback = rollback or Suggestion("service rollback", request.name)
     return (
         f"service {request.name} was automatically updated to {strip_digest(newer_image)}; keeping that "
         f"image instead of {strip_digest(request.image)}. To revert, run `{rollback}`"

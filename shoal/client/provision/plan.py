@@ -16,6 +16,7 @@ from shoal_common.api.network.address_pools import (
 )
 from shoal_common.api.network.wireguard import WIREGUARD_PORT, is_public_address
 from shoal_common.api.operations.upgrades import parse_release
+from shoal_common.text.suggestion import Suggestion
 
 JOIN_PORT_OFFSET = 5569
 """A manager serves joins on its listen port plus this offset."""
@@ -161,8 +162,8 @@ def check_own_cluster(facts: HostFacts, *, has_context: bool) -> None:
     if facts.needs_repair and not has_context:
         raise Blocked(
             "the host already belongs to a cluster, and Shoal no longer loads on it",
-            "To repair it, run `shoal node add USER@HOST` in that cluster's context. If it is the only "
-            "manager, run `shoal context create NAME --docker host=ssh://USER@HOST` and try again",
+            f"To repair it, run `{Suggestion('node add USER@HOST')}` in that cluster's context. If it is the "
+            "only manager, run `shoal context create NAME --docker host=ssh://USER@HOST` and try again",
         )
     swarm = facts.swarm or {}
     if has_context and swarm.get("LocalNodeState") == "locked":
@@ -186,7 +187,9 @@ def check_own_node(facts: HostFacts, nodes: Sequence[Mapping[str, Any]], *, as_m
             "there",
         )
     if as_manager and node["Spec"]["Role"] != "manager":
-        raise Blocked("the host is already a worker in this cluster", f"Run `shoal node promote {node_id}`")
+        raise Blocked(
+            "the host is already a worker in this cluster", f"Run `{Suggestion('node promote', node_id)}`"
+        )
 
 
 def check_repair(facts: HostFacts, version: str) -> None:
@@ -248,7 +251,7 @@ def iter_encryption_warnings(address: str) -> Iterator[str]:
     if is_public_address(address):
         yield (
             f"traffic between the public address {address} and other nodes is unencrypted. Allow "
-            f"{WIREGUARD_PORT}/udp between the nodes, and run `shoal swarm update --wireguard`"
+            f"{WIREGUARD_PORT}/udp between the nodes, and run `{Suggestion('swarm update --wireguard')}`"
         )
 
 
@@ -265,7 +268,7 @@ def select_managers(
         raise Blocked(
             f"the host cannot connect to the managers at {blocked}",
             "Allow those ports in the managers' host and cloud firewalls. If the host has no route to those "
-            "addresses, run `shoal swarm update --wireguard` (docs/guides/multi-site.md)",
+            f"addresses, run `{Suggestion('swarm update --wireguard')}` (docs/guides/multi-site.md)",
         )
     return usable
 

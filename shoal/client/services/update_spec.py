@@ -18,6 +18,7 @@ from shoal.client.flags import values
 from shoal.client.flags.parser import Flags
 from shoal.client.services import create_spec
 from shoal.client.services.create_spec import ResolvedIds, Spec
+from shoal_common.text.suggestion import Suggestion
 from stack_specs.capabilities import normalize_capability, sort_capabilities
 
 SCALAR_FLAG_PATHS: Mapping[str, tuple[str, ...]] = {
@@ -291,7 +292,8 @@ def _update_mode(spec: Spec, flags: Flags) -> None:
     if "replicas" in flags:
         if not isinstance(mode.get("Replicated"), dict):
             raise CliError(
-                "replicas can only be used with replicated mode. Scale a job with `shoal service scale`"
+                "replicas can only be used with replicated mode. Scale a job with "
+                f"`{Suggestion('service scale')}`"
             )
         mode["Replicated"]["Replicas"] = flags.number("replicas")
     # The Docker CLI ignores this flag on update.

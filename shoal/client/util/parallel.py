@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from contextvars import copy_context
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -26,5 +27,5 @@ def start_parallel(names: Sequence[str], action: Callable[[str], T]) -> Iterator
     from concurrent.futures import ThreadPoolExecutor  # noqa: PLC0415 - lazy import for startup time
 
     with ThreadPoolExecutor(min(len(names), MAX_CONCURRENT_REQUESTS)) as pool:
-        futures = {name: pool.submit(action, name) for name in names}
+        futures = {name: pool.submit(copy_context().run, action, name) for name in names}
         yield lambda name: futures[name].result()

@@ -14,6 +14,7 @@ from shoal.deploy.planner.policies import find_omitted_backup_options
 from shoal_common.api.stacks.deployments import DeploymentSource
 from shoal_common.api.stacks.project_data import is_stopped_json
 from shoal_common.api.storage.volume_backups import BACKUP_OPTIONS
+from shoal_common.text.suggestion import Suggestion
 
 
 def confirm_placement(placement: PlacementPlan) -> Iterator[Confirmation]:
@@ -122,7 +123,7 @@ def warn_about_abandoned_networks(stack: ExistingStack, steps: Sequence[PlanStep
             after[step.name] = list_networks(step.specs[1])
     used = {step.name for step in steps if step.kind == "network"}.union(*after.values())
     for name in sorted(stack.networks.keys() & set[str]().union(*before.values()) - used):
-        yield f"network {name} is no longer used. Remove it afterward with `shoal network rm {name}`"
+        yield f"network {name} is no longer used. Remove it afterward with `{Suggestion('network rm', name)}`"
 
 
 def _iter_changed_paths(step: PlanStep) -> Iterator[str]:

@@ -23,13 +23,13 @@ lack them are excluded instead.
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
 from itertools import chain
 from pathlib import PurePosixPath
-from shlex import quote
 from typing import Any
 
 from shoal.deploy.data import DataRequirements, MountSource, PlacementPlan
 from shoal.deploy.planner.host_groups import PlannedGroup
 from shoal_common.api.stacks.project_data import HostPathInfo, NodeDataReport
 from shoal_common.api.storage.sticky_paths import is_host_path, is_subpath, sticky_path_error
+from shoal_common.text.suggestion import Suggestion
 from stack_specs.errors import FieldError
 from stack_specs.plan_note import PlanNote
 
@@ -259,7 +259,7 @@ def _find_holders(
             if not node.error and not node.paths[source.name].kind:
                 hint = "mount its disk, or restore it on that node"
                 if primaries:
-                    hint += f". To start without the data, run `shoal volume forget {quote(source.name)}`"
+                    hint += f". To start without the data, run `{Suggestion('volume forget', source.name)}`"
                 raise source.make_error(f"is missing on {node.name}, where it was last used", hint)
             return [node]
     if source.name in _TEMPORARY_DIRECTORIES and source.can_create and not source.is_per_node:
@@ -319,7 +319,7 @@ def _format_selection_hint(source: MountSource, nodes: Sequence[NodeDataReport])
     name = nodes[0].name
     if source.is_path:
         return f"select a node with `deploy: {{placement: {{constraints: [node.hostname == {name}]}}}}`"
-    return f"select a node with `shoal volume set-primary {quote(source.name)} {quote(name)}`"
+    return f"select a node with `{Suggestion('volume set-primary', source.name, name)}`"
 
 
 def _check_creatable(new_sources: Sequence[MountSource], candidates: Sequence[NodeDataReport]) -> None:
@@ -333,7 +333,7 @@ def _check_creatable(new_sources: Sequence[MountSource], candidates: Sequence[No
             )
         raise source.make_error(
             "is declared as an external volume, but does not exist on any node",
-            f"create it on {candidates[0].name} with `shoal volume create {quote(source.name)}`",
+            f"create it on {candidates[0].name} with `{Suggestion('volume create', source.name)}`",
         )
 
 
@@ -348,7 +348,8 @@ def _candidates_for_new_data(
     available = [node for node in candidates if node.is_free]
     if not available:
         raise group[0].make_error(
-            "cannot be created: no node is available", "find a node to activate with `shoal node ls`"
+            "cannot be created: no node is available",
+            f"find a node to activate with `{Suggestion('node ls')}`",
         )
     if stale := [(node, source) for node in available for source in group if _has_stale_copy(node, source)]:
         node, source = stale[0]
@@ -356,7 +357,7 @@ def _candidates_for_new_data(
         if not available:
             raise source.make_error(
                 f"has only a stale copy, on {node.name}",
-                f"to use that copy, run `shoal volume set-primary {quote(source.name)} {quote(node.name)}`",
+                f"to use that copy, run `{Suggestion('volume set-primary', source.name, node.name)}`",
             )
     local = [node for node in available if node.id == local_node_id]
     if local and any(source.is_in_project_dir for source in group):

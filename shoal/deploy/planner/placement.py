@@ -43,6 +43,7 @@ from shoal_common.api.features import STICKY_PATHS
 from shoal_common.api.stacks.project_data import GroupPlacement, NodeDataReport
 from shoal_common.api.storage.sticky_paths import is_subpath, sticky_path_error
 from shoal_common.text.humanize import humanize_duration
+from shoal_common.text.suggestion import Suggestion
 from stack_specs.errors import FieldError
 from stack_specs.names import NAMESPACE_LABEL
 from stack_specs.plan_note import PlanNote
@@ -235,7 +236,7 @@ def _build_divergence_note(source: MountSource, nodes: Sequence[NodeDataReport])
     others = find_diverged_nodes(source, nodes)
     text = (
         f"{source.name} also has unused data on {_format_locations(source, others)}. To use that data, run "
-        f"`shoal down`, then `shoal up --primary-node {others[0].name}`"
+        f"`{Suggestion('down')}`, then `{Suggestion('up --primary-node', others[0].name)}`"
     )
     return PlanNote(path=("services", source.services[0], "volumes"), text=text)
 

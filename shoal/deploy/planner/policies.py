@@ -17,6 +17,7 @@ from shoal_common.api.specs import Mount
 from shoal_common.api.stacks.project_data import RESTARTS_AFTER_LABEL
 from shoal_common.api.storage.volume_backups import BACKUP_OPTIONS
 from shoal_common.api.storage.volume_options import is_local_volume
+from shoal_common.text.suggestion import Suggestion
 from stack_specs.errors import FieldError
 from stack_specs.names import STACK_IMAGE_LABEL, scope_name
 from stack_specs.plan_note import PlanNote
@@ -107,7 +108,7 @@ def keep_earlier_forms(
             if names := sorted({*(new.get("Env") or ())} - {*kept["Env"]}):
                 text = (
                     f"the image's value of {', '.join(names)}, if any, still applies. To unset it, run "
-                    f"`shoal up --force-recreate {request.stack_name}`"
+                    f"`{Suggestion('up --force-recreate', request.stack_name)}`"
                 )
                 notes.append(PlanNote(path=("services", request.stack_name, "environment"), text=text))
         if not kept:
@@ -177,7 +178,9 @@ def reuse_deployed_mounts(request: ServiceRequest, deployed: Json, targets: Set[
 
 
 def _local_only_error(request: ServiceRequest, key: str, reason: str) -> FieldError:
-    return FieldError(("services", request.stack_name, key), reason, "run `shoal up` in that directory")
+    return FieldError(
+        ("services", request.stack_name, key), reason, f"run `{Suggestion('up')}` in that directory"
+    )
 
 
 def keep_replicas(request: ServiceRequest, deployed: Json) -> ServiceRequest:

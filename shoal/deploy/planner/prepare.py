@@ -22,6 +22,7 @@ from shoal.deploy.planner.api import PlanError, PlannerApi, is_transient
 from shoal.deploy.planner.existing import ExistingStack
 from shoal.deploy.planner.images import ImageLookups
 from shoal_common.api.registry_logins import select_login
+from shoal_common.text.suggestion import Suggestion
 from stack_specs.names import STACK_IMAGE_LABEL
 from stack_specs.requests import FileRequest, Request, ServiceRequest, StackRequests, bind_ids, copy_body
 
@@ -326,8 +327,8 @@ def _check_external_networks(api: PlannerApi, names: Iterable[str]) -> None:
             if error.status != 404:
                 raise
             raise PlanError(
-                f'network "{name}" is declared as external, but could not be found. Create it with `shoal '
-                f"network create --driver overlay {name}`",
+                f'network "{name}" is declared as external, but could not be found. Create it with '
+                f"`{Suggestion('network create --driver overlay', name)}`",
                 code="external_not_found",
                 kind="network",
                 name=name,
@@ -337,8 +338,8 @@ def _check_external_networks(api: PlannerApi, names: Iterable[str]) -> None:
         if scope != "swarm":
             raise PlanError(
                 f'network "{name}" is declared as external, but it is not in the right scope: "{scope}" '
-                'instead of "swarm". Remove it and recreate it with `shoal network create --driver overlay '
-                f"--attachable {name}`",
+                'instead of "swarm". Remove it and recreate it with '
+                f"`{Suggestion('network create --driver overlay --attachable', name)}`",
                 code="external_network_not_swarm",
                 name=name,
             )

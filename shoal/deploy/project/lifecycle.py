@@ -33,6 +33,7 @@ from shoal_common.api.stacks.project_data import (
     STOPPED_REPLICAS,
     is_stopped_json,
 )
+from shoal_common.text.suggestion import Suggestion
 from stack_specs.compose.project import Project
 
 # Specs
@@ -192,7 +193,7 @@ def wait_for_tasks_to_exit(
     """
     waiting = {str(task.task["ID"]): task for task in tasks if task.state not in TERMINAL_STATES}
     exited: dict[str, Json] = {}
-    ongoing = "Some containers are still running. To follow them, run `shoal project ps`"
+    ongoing = f"Some containers are still running. To follow them, run `{Suggestion('project ps')}`"
     client = session.client
     with Waiter(session, ongoing, pace=QUICK, clock=clock, sleep=sleep) as waiter:
         kill_at = inf if timeout is None else clock() + timeout

@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from shlex import quote
 from typing import NamedTuple
 
 from shoal.client.all_nodes import query_all_nodes
@@ -43,6 +42,7 @@ from shoal_common.api.stacks.project_data import format_tree_claim, is_tree_volu
 from shoal_common.api.states import NODE_LEFT_MESSAGE
 from shoal_common.api.storage.sticky_paths import is_subpath
 from shoal_common.api.storage.system_paths import is_system_path
+from shoal_common.text.suggestion import Suggestion
 from stack_specs.compose.external_volumes import find_external_volumes
 from stack_specs.compose.project import Project, ProjectOutline
 from stack_specs.compose.swarm.mounts import SLOT_TEMPLATE
@@ -289,7 +289,7 @@ def check_replicas_reachable(session: ClientContext, volumes: Sequence[NodeVolum
             raise CliError(
                 f"cannot delete the volumes: volume {name} is on node {primary['Node']}, which is "
                 "unreachable. No changes were made. Try again when the node is available, or give up that "
-                f"volume with `shoal volume forget {quote(name)}`"
+                f"volume with `{Suggestion('volume forget', name)}`"
             )
 
 

@@ -13,6 +13,7 @@ import msgspec
 from shoal_common.api.ids import Id
 from shoal_common.api.network.addresses import join_host_port
 from shoal_common.api.values import Value
+from shoal_common.text.suggestion import Suggestion
 
 WIREGUARD_LABEL = "io.shoal.wireguard"
 """Cluster label (`true` or `false`) that enables the WireGuard mesh."""
@@ -134,7 +135,7 @@ def parse_wireguard_port(labels: Mapping[str, str]) -> int:
 def format_port_conflict(port: int, node_id: Id) -> str:
     return (
         f"port {port}/udp is in use by another program. Free it, or give the node another port with "
-        f"`shoal node update --wireguard-port PORT {node_id}`"
+        f"`{Suggestion('node update --wireguard-port PORT', node_id)}`"
     )
 
 

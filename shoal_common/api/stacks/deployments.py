@@ -7,7 +7,6 @@ a plan.
 
 import enum
 from collections.abc import Mapping
-from shlex import quote
 
 from shoal_common.api.ids import Id
 from shoal_common.api.specs import SECOND
@@ -15,6 +14,7 @@ from shoal_common.api.stacks.gitops import Commit
 from shoal_common.api.stacks.origins import Origin
 from shoal_common.api.states import Kind
 from shoal_common.api.values import Value
+from shoal_common.text.suggestion import Suggestion
 
 PROTECT_REVISIONS_LABEL = "io.shoal.protect-revisions"
 """Cluster label. If `true`, removing a revision's secret or config must be forced. New clusters set it."""
@@ -193,6 +193,6 @@ def revision_id(stack: str, number: int) -> Id:
     return f"{stack}/{number}"
 
 
-def format_rollback_command(stack: str, *, is_project: bool) -> str:
+def format_rollback_command(stack: str, *, is_project: bool) -> Suggestion:
     """Return the command that restores a stack's previous revision, from any directory."""
-    return f"shoal rollback -p {quote(stack)}" if is_project else f"shoal stack rollback {quote(stack)}"
+    return Suggestion("rollback", project=stack) if is_project else Suggestion("stack rollback", stack)

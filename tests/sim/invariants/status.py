@@ -80,7 +80,7 @@ class StatusChecker:
             texts, fix = [problem.reason, problem.context], problem.remediation
             # "Fix the error, then retry" recommends its command only for later.
             if fix is not None and not fix.text.startswith("Fix the "):
-                texts += [fix.text, fix.command]
+                texts += [fix.text, str(fix.command)]
             for command in commands_in("\n".join(texts)):
                 if command not in self._checked_commands:
                     self._checked_commands.add(command)

@@ -50,4 +50,5 @@ audit = Command(
         Flag("since", TEXT, "Show entries after a timestamp or relative time (e.g. 1d or yesterday)"),
         Flag("timestamps", SWITCH, "Show exact timestamps", short="t"),
     ),
+    scope="cluster",
 )

@@ -6,7 +6,6 @@ A team has stacks, members with roles, and aggregate resource limits. See docs/g
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from shlex import quote
 from typing import Any
 
 from shoal.cli.cmdutil.inspection import inspect_each
@@ -22,6 +21,7 @@ from shoal.client.services.feature_gate import check_options_supported
 from shoal.client.util import humanize
 from shoal.client.util.names import natural_sort_key
 from shoal_common.api.features import DEFAULT_LIMITS, TEAM_ALERTS
+from shoal_common.text.suggestion import Suggestion
 
 CREATE_FLAGS = (
     Flag("stack", LIST, "Stack name or pattern owned by the team, such as 'shop-*' (repeatable)"),
@@ -202,8 +202,8 @@ def _rm(session: Session, parsed: ParsedArguments) -> None:
         message = f"no teams removed: team {unknown[0]} not found"
         if first in teams:
             message += (
-                f". To remove member {unknown[0]} from team {first}, run `shoal team remove {quote(first)} "
-                f"{quote(unknown[0])}`"
+                f". To remove member {unknown[0]} from team {first}, run "
+                f"`{Suggestion('team remove', first, unknown[0])}`"
             )
         raise CliError(message)
     for name in parsed.args:
@@ -248,4 +248,5 @@ group = CommandGroup(
         ),
     },
     help="Manage teams and their access to stacks",
+    scope="cluster",
 )

@@ -11,7 +11,6 @@ import getpass
 import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from shlex import quote
 from typing import Any
 
 from shoal.cli.cmdutil.simple_command import per_name_command
@@ -24,6 +23,7 @@ from shoal.client.errors import CliError
 from shoal.client.flags.parser import LONG_DURATION, SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.util import humanize
 from shoal.client.util.names import natural_sort_key, short_id
+from shoal_common.text.suggestion import Suggestion
 
 SIGN_IN_METHODS = {
     "Passwords": "password",
@@ -114,7 +114,7 @@ def _list_credentials(session: Session, parsed: ParsedArguments) -> None:
     if missing := [name for name in names if name not in users]:
         raise CliError(
             "\n".join(
-                f"user {name} is not a member of any team. Run `shoal user ls` to list users"
+                f"user {name} is not a member of any team. Run `{Suggestion('user ls')}` to list users"
                 for name in missing
             )
         )
@@ -211,12 +211,12 @@ def _warn_about_existing_certificates(session: Session, username: str, credentia
     if existing:
         session.warn(f"Previous certificates for {username} remain valid: {', '.join(existing)}")
         session.warn(
-            "Revoke one with `shoal user revoke ID`, or replace them all with `shoal user cert --replace "
-            f"{quote(username)}`"
+            f"Revoke one with `{Suggestion('user revoke ID')}`, or replace them all with "
+            f"`{Suggestion('user cert --replace', username)}`"
         )
     elif credential.get("MayHaveMore"):
         session.warn(f"Any previous certificates for {username} remain valid")
-        session.warn(f"Replace them all with `shoal user cert --replace {quote(username)}`")
+        session.warn(f"Replace them all with `{Suggestion('user cert --replace', username)}`")
 
 
 def _issue_credential(session: Session, username: str, kind: str, flags: Flags, **query: object) -> Json:
@@ -299,4 +299,5 @@ group = CommandGroup(
         ),
     },
     help="Manage users",
+    scope="cluster",
 )

@@ -85,4 +85,5 @@ whoami = Command(
     _whoami,
     help="Show your teams, permissions and remaining quota",
     flags=(JSON_FORMAT,),
+    scope="cluster",
 )

@@ -40,4 +40,5 @@ adopt = _DelegatedCommand(
     _unused_handler,
     help="Migrate this host's Docker Swarm to Shoal without stopping its tasks",
     arguments="COMMAND",
+    scope="host",
 )

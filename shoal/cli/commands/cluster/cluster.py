@@ -144,6 +144,7 @@ snapshot = CommandGroup(
     "snapshot",
     {"inspect": inspect, "save": save},
     help="Save and inspect cluster state snapshots",
+    scope="cluster",
 )
 group = CommandGroup(
     "cluster",
@@ -174,4 +175,5 @@ group = CommandGroup(
         ),
     },
     help="Create and maintain a cluster",
+    scope="cluster",
 )

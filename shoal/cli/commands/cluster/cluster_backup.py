@@ -39,6 +39,7 @@ from shoal_common.api.storage.volume_backups import DEFAULT_RETENTION
 from shoal_common.formats import age
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import format_count
+from shoal_common.text.suggestion import Suggestion
 
 _PATH = "/shoal/cluster/backup"
 
@@ -145,8 +146,8 @@ def _print_settings(session: Session, status: Json) -> None:
     for name, reason in status["NotCovered"].items():
         print_wrapped(session, f"Not covered: {name} ({reason})")
     if status.get("CanCoverMore"):
-        command = session.retarget("`shoal cluster backup run --cover-all`")
-        print_wrapped(session, f"To cover all named volumes and project directories, run {command}.")
+        command = Suggestion("cluster backup run --cover-all")
+        print_wrapped(session, f"To cover all named volumes and project directories, run `{command}`.")
 
 
 # -- operations ----------------------------------------------------------------------------------------------
@@ -181,7 +182,7 @@ def _wait(session: Session, operation: str, activity: str) -> Json:
     display = ProgressDisplay(session)
     ongoing = (
         f"The {operation.lower()} continues in the background. To follow it, run "
-        "`shoal cluster backup status`"
+        f"`{Suggestion('cluster backup status')}`"
     )
     with Waiter(session, ongoing) as waiter:
         while run := (status := waiter.get(_PATH)).get(operation):
@@ -212,8 +213,8 @@ def _show_status(session: Session, parsed: ParsedArguments) -> None:
         session.print_line(format_compact_json(status))
     elif not status["Enabled"]:
         session.print_advice(
-            "Cluster backups are not enabled. To enable them, run `shoal cluster backup enable REPOSITORY "
-            "--credentials FILE --recovery-file FILE`."
+            "Cluster backups are not enabled. To enable them, run "
+            f"`{Suggestion('cluster backup enable REPOSITORY --credentials FILE --recovery-file FILE')}`."
         )
     else:
         _print_settings(session, status)
@@ -314,5 +315,8 @@ _COMMANDS = (
     ),
 )
 group = CommandGroup(
-    "backup", {command.name: command for command in _COMMANDS}, help="Back up the whole cluster"
+    "backup",
+    {command.name: command for command in _COMMANDS},
+    help="Back up the whole cluster",
+    scope="cluster",
 )

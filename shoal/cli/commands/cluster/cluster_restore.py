@@ -6,7 +6,6 @@ The leader restores the data, so an interrupted command can simply be repeated.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from shlex import quote
 
 import msgspec
 
@@ -33,6 +32,7 @@ from shoal_common.api.storage.cluster_backups import RecoveryFile
 from shoal_common.api.storage.sticky_paths import is_host_path
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import format_count
+from shoal_common.text.suggestion import Suggestion, repeat_flag
 
 _PATH = "/shoal/cluster/restore"
 _COLUMNS = (
@@ -188,7 +188,7 @@ def _print_data_warnings(session: Session, status: Json) -> None:
 
 def _print_next_steps(session: Session, status: Json) -> None:
     for step in _iter_next_steps(status):
-        session.print_line(session.retarget(step))
+        session.print_line(step)
 
 
 def _iter_next_steps(status: Json) -> Iterator[str]:
@@ -197,17 +197,17 @@ def _iter_next_steps(status: Json) -> Iterator[str]:
             # A task is rejected on a node that lacks the path, and may still wait for another one.
             yield (
                 f"To start the tasks that mount {name}, copy or create that path on a node, and run "
-                f"`shoal volume set-primary --detach {quote(name)} NODE`."
+                f"`{Suggestion('volume set-primary --detach', name, 'NODE')}`."
             )
         else:
-            yield f"To start without the data of {name}, run `shoal volume forget {quote(name)}`."
+            yield f"To start without the data of {name}, run `{Suggestion('volume forget', name)}`."
     for name, labels in status.get("NodeLabels", {}).items():
-        options = " ".join(f"--label-add {quote(f'{key}={value}')}" for key, value in labels.items())
-        yield f"To give a node the labels of {name}, run `shoal node update {options} NODE`."
+        options = repeat_flag("--label-add", map("=".join, labels.items()))
+        yield f"To give a node the labels of {name}, run `{Suggestion('node update', *options, 'NODE')}`."
     if status["AutoLock"]:
-        yield "Autolock is on. Save the key that `shoal swarm unlock-key` prints."
+        yield f"Autolock is on. Save the key that `{Suggestion('swarm unlock-key')}` prints."
     yield "Scheduled jobs, Git syncs, image updates, certificate renewals, alerts and backups are paused."
-    yield "Once the original cluster is shut down, run `shoal cluster activate`."
+    yield f"Once the original cluster is shut down, run `{Suggestion('cluster activate')}`."
 
 
 def _activate(session: Session, parsed: ParsedArguments) -> None:

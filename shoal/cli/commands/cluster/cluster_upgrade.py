@@ -17,13 +17,14 @@ from shoal.client.flags.parser import POSITIVE_DURATION, SWITCH, Flag, ParsedArg
 from shoal.client.provision.wheel import build_installer, build_wheel
 from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.operations.maintenance import DEFAULT_STEP_TIMEOUT
+from shoal_common.text.suggestion import Suggestion
 
 UPGRADE = OperationKind(
     path="/shoal/upgrade",
     noun="upgrade",
     participle="upgraded",
-    resume_command="shoal cluster upgrade",
-    cancel_command="shoal cluster upgrade --cancel",
+    resume_command=Suggestion("cluster upgrade"),
+    cancel_command=Suggestion("cluster upgrade --cancel"),
 )
 
 

@@ -17,6 +17,7 @@ from shoal.cli.session import Session
 from shoal.client.connection.endpoint import DEFAULT_HOST, Endpoint
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import SWITCH, TEXT, Flag, ParsedArguments
+from shoal_common.text.suggestion import Suggestion
 
 _DAEMON_EXECUTABLE = "shoald"
 
@@ -58,10 +59,9 @@ def describe_remote_checks(endpoint: Endpoint, parsed: ParsedArguments) -> str:
     check = "recover" if parsed.flags.is_enabled("recover") else "doctor"
     command = shlex.join(("ssh", "-t", *port, endpoint.host, *sudo, _DAEMON_EXECUTABLE, check))
     return (
-        f"`shoal doctor` checks only the host that it runs on, but the daemon is at {endpoint.address}.\n"
-        "To check all servers and services, run `shoal status`.\n"
-        f"To check that server's setup, run `{command}`.\n"
-        "To check this computer, run `shoald doctor`."
+        f"`shoal doctor` checks only the host that it runs on, but the daemon is at {endpoint.address}.\nTo "
+        f"check all servers and services, run `{Suggestion('status')}`.\nTo check that server's setup, run "
+        f"`{command}`.\nTo check this computer, run `shoald doctor`."
     )
 
 
@@ -93,4 +93,5 @@ doctor = Command(
         ),
         Flag("format", TEXT, "Output format: table or json", default='"table"'),
     ),
+    scope="host",
 )

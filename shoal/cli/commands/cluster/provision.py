@@ -48,6 +48,7 @@ from shoal_common.api.network.wireguard import (
     parse_endpoint_host,
 )
 from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.suggestion import Reader, Suggestion, addressing, join_words
 
 READY_TIMEOUT = 120.0
 PATH_TIMEOUT = 45.0
@@ -123,8 +124,12 @@ def _create(session: Session, parsed: ParsedArguments) -> None:
         if recovery is not None:
             title = "Restore the volumes and images, and start the services"
             actions.append(_Action(title, partial(follow_restore, restored, flags), is_nested=True))
-        if _run_actions(session, host, actions, flags):
-            _report_new_cluster(session, host, context, dialed, is_restored=recovery is not None)
+        # The advice is about the new cluster.
+        with addressing(
+            Reader(join_words("--context", context.name) if describe_override(session, context.name) else "")
+        ):
+            if _run_actions(session, host, actions, flags):
+                _report_new_cluster(session, host, context, dialed, is_restored=recovery is not None)
 
 
 def _check_first_host(
@@ -242,12 +247,12 @@ def _report_new_cluster(
     print_wrapped(session, f'The cluster is ready, and "{context.name}" is the current context.')
     if override := describe_override(session, context.name):
         _warn(session, f"WARNING: {override}. To reach the new cluster, add --context {context.name}")
-    up = f"shoal --context {context.name} up -d" if override else "shoal up -d"
+    up = Reader(join_words("--context", context.name) if override else "").format(Suggestion("up -d"))
     if is_restored:
         return
     steps = [
         f"Point the DNS records of your hostnames at {address}.",
-        *(() if has_https else ("For HTTPS, run `shoal swarm update --acme-email ADDRESS`.",)),
+        *(() if has_https else (f"For HTTPS, run `{Suggestion('swarm update --acme-email ADDRESS')}`.",)),
         f"In the directory of your Compose file, run `{up}`.",
     ]
     session.print_line("Next steps:")
@@ -358,7 +363,8 @@ def _warn_about_version(session: Session, wheel: Wheel) -> None:
             _warn(
                 session,
                 f"WARNING: the host gets this client's version, {wheel.version}, but the manager runs "
-                f"{component['Version']}. To align them, run `shoal cluster upgrade` with the newer client",
+                f"{component['Version']}. To align them, run `{Suggestion('cluster upgrade')}` with the "
+                "newer client",
             )
 
 
@@ -757,6 +763,7 @@ create = Command(
         SKIP_DAMAGED,
     ),
     waits=Waits.SERVICES,
+    scope="host",
 )
 add = Command(
     "add",

@@ -271,6 +271,7 @@ init = Command(
             "replicated to this node",
         ),
     ),
+    scope="host",
 )
 join = Command(
     "join",
@@ -280,16 +281,18 @@ join = Command(
     flags=(*JOIN_FLAGS, Flag("token", TEXT, "Swarm join token")),
     hints={
         "wireguard": (
-            "joining nodes inherit the swarm's WireGuard setting. To enable WireGuard, run `shoal swarm "
-            "update --wireguard` on a manager"
+            "joining nodes inherit the swarm's WireGuard setting. To enable WireGuard, run `<swarm update "
+            "--wireguard>` on a manager"
         )
     },
+    scope="host",
 )
 leave = Command(
     "leave",
     _leave,
     help="Leave the swarm",
     flags=(Flag("force", SWITCH, "Leave the swarm despite warnings", short="f"),),
+    scope="host",
 )
 update = Command(
     "update",
@@ -305,6 +308,7 @@ update = Command(
             "Send a test notification to each --notify receiver and print the responses",
         ),
     ),
+    scope="cluster",
 )
 join_token = Command(
     "join-token",
@@ -316,6 +320,7 @@ join_token = Command(
         Flag("rotate", SWITCH, "Generate a new token and invalidate the old one"),
     ),
     complete="worker|manager",
+    scope="cluster",
 )
 unlock_key = Command(
     "unlock-key",
@@ -325,8 +330,9 @@ unlock_key = Command(
         Flag("quiet", SWITCH, "Print only the key", short="q"),
         Flag("rotate", SWITCH, "Generate a new key and invalidate the old one"),
     ),
+    scope="cluster",
 )
-unlock = Command("unlock", _unlock, help="Unlock this manager")
+unlock = Command("unlock", _unlock, help="Unlock this manager", scope="host")
 
 group = CommandGroup(
     "swarm",
@@ -346,4 +352,5 @@ group = CommandGroup(
         "update": update,
     },
     help="Manage the swarm",
+    scope="node",
 )

@@ -16,6 +16,7 @@ from shoal.client.errors import CliError
 from shoal.client.flags.parser import DURATION, SWITCH, Flag, ParsedArguments
 from shoal.client.flags.swarm import EXTERNAL_CA, PEM_FILE
 from shoal.client.waiting import Waiter
+from shoal_common.text.suggestion import Suggestion
 
 ROTATION_FLAGS = ("ca-cert", "ca-key", "cert-expiry", "external-ca")
 """Flags that require --rotate."""
@@ -67,7 +68,7 @@ def _print_root_certificate(session: Session) -> None:
 def wait_for_ca_rotation(session: Session, *, report: Callable[[str], None] | None) -> None:
     """Wait until every node has a certificate from the new root and trusts only that root."""
     last_line = ""
-    ongoing = "The rotation continues in the background. To follow it, run `shoal node ls`"
+    ongoing = f"The rotation continues in the background. To follow it, run `{Suggestion('node ls')}`"
     with Waiter(session, ongoing) as waiter:
         while (swarm := waiter.get("/swarm")).get("RootRotationInProgress"):
             # A node has rotated once its certificate is issued by the new root.
@@ -90,7 +91,7 @@ def format_rotation_progress(nodes: Sequence[Any], root_key: Any) -> str:
     names = sorted(str(node["Description"].get("Hostname") or node["ID"]) for node in down_nodes)
     return (
         f"{line}, waiting for {', '.join(names)} (down). Start the nodes that are down, or remove them with "
-        "`shoal node rm --force`"
+        f"`{Suggestion('node rm --force')}`"
     )
 
 
@@ -117,4 +118,5 @@ ca = Command(
         Flag("rotate", SWITCH, "Rotate the root CA, generating a new one unless specified"),
     ),
     waits=Waits.OTHER,
+    scope="cluster",
 )

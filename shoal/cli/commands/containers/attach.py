@@ -11,11 +11,12 @@ from shoal.cli.containers import attach as main_process
 from shoal.cli.containers import terminal
 from shoal.cli.containers.attach import AttachOptions
 from shoal.cli.containers.resolve_target import inspect_container
-from shoal.cli.framework.command import Command
+from shoal.cli.framework.command import Command, Names
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json
 from shoal.client.errors import CliError, SilentExit
 from shoal.client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
+from shoal_common.text.suggestion import Suggestion
 
 DETACH_KEYS = Flag(
     "detach-keys",
@@ -44,7 +45,7 @@ def _attach(session: Session, parsed: ParsedArguments) -> None:
         if is_in_state:
             raise CliError(
                 f"cannot attach to {name}: container is {state_name}"
-                + (f". Start it with `shoal start -a {name}`" if state_name == "stopped" else "")
+                + (f". Start it with `{Suggestion('start -a', name)}`" if state_name == "stopped" else "")
             )
     _attach_until_exit(session, container, flags, attach_stdin=not flags.is_enabled("no-stdin"))
 
@@ -102,6 +103,7 @@ attach = Command(
     arguments="CONTAINER|SERVICE[.SLOT]",
     flags=(DETACH_KEYS, Flag("no-stdin", SWITCH, "Do not attach standard input"), SIG_PROXY),
     complete="container",
+    names=Names("container", "resolve", "project attach", limit=1),
 )
 start = Command(
     "start",
@@ -115,4 +117,5 @@ start = Command(
         SIG_PROXY._replace(hidden=True),
     ),
     complete="container",
+    names=Names("container", "forward", "project start"),
 )

@@ -14,7 +14,7 @@ from shoal.cli.cmdutil.prune import FORCE, confirm, print_reclaimed_space, print
 from shoal.cli.cmdutil.simple_command import per_name_command
 from shoal.cli.containers.resolve_target import inspect_container
 from shoal.cli.formatting.render import INSPECT_FORMAT, format_table
-from shoal.cli.framework.command import ONE_OR_MORE, Command, CommandGroup, LazyCommand
+from shoal.cli.framework.command import ONE_OR_MORE, Command, CommandGroup, LazyCommand, Names
 from shoal.cli.prompts import YES
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json, encode_filters
@@ -24,6 +24,7 @@ from shoal.client.flags.parser import LIST, SECONDS, SWITCH, TEXT, Flag, ParsedA
 from shoal.client.images.progress import download_archive
 from shoal.client.images.references import build_tag_query
 from shoal.client.util.parallel import start_parallel
+from shoal_common.text.suggestion import Suggestion
 from stack_specs.names import NAMESPACE_LABEL
 
 # -- commands that send one request per name -----------------------------------------------------------------
@@ -40,13 +41,31 @@ _stop_each = per_name_command(
     "stop", "POST /containers/{}/stop", "Stop one or more running containers", STOP_PARAMETERS
 )
 restart = per_name_command(
-    "restart", "POST /containers/{}/restart", "Restart one or more containers", STOP_PARAMETERS
+    "restart",
+    "POST /containers/{}/restart",
+    "Restart one or more containers",
+    STOP_PARAMETERS,
+    names=Names("container", "forward", "project restart"),
 )
 kill = per_name_command(
-    "kill", "POST /containers/{}/kill", "Kill one or more running containers", {SIGNAL: "signal"}
+    "kill",
+    "POST /containers/{}/kill",
+    "Kill one or more running containers",
+    {SIGNAL: "signal"},
+    names=Names("container", "advise", "project kill"),
 )
-pause = per_name_command("pause", "POST /containers/{}/pause", "Pause one or more containers")
-unpause = per_name_command("unpause", "POST /containers/{}/unpause", "Resume one or more paused containers")
+pause = per_name_command(
+    "pause",
+    "POST /containers/{}/pause",
+    "Pause one or more containers",
+    names=Names("container", "advise", "project pause"),
+)
+unpause = per_name_command(
+    "unpause",
+    "POST /containers/{}/unpause",
+    "Resume one or more paused containers",
+    names=Names("container", "advise", "project unpause"),
+)
 rm = per_name_command(
     "rm",
     "DELETE /containers/{}",
@@ -57,6 +76,7 @@ rm = per_name_command(
         Flag("volumes", SWITCH, "Also remove the container's anonymous volumes", short="v"): "v",
     },
     aliases=("remove",),
+    names=Names("container", "advise", "project rm", force_skips_missing=True),
 )
 
 
@@ -80,9 +100,9 @@ def format_replacement_hint(name: str, container: Json) -> str:
     service, project = labels.get("com.docker.swarm.service.name"), labels.get(NAMESPACE_LABEL)
     if not service:
         return ""
-    command = f"shoal service scale {service}=0"
+    command = Suggestion("service scale", f"{service}=0")
     if project:
-        command = f"shoal project -p {project} stop {service.removeprefix(f'{project}_')}"
+        command = Suggestion("project stop", service.removeprefix(f"{project}_"), project=project)
     return f"The swarm may start a new container to replace {name}. To stop the service, run `{command}`"
 
 
@@ -93,6 +113,7 @@ stop = Command(
     arguments=_stop_each.arguments,
     flags=tuple(STOP_PARAMETERS),
     complete=_stop_each.complete,
+    names=Names("container", "advise", "project stop"),
 )
 
 
@@ -112,7 +133,8 @@ def _wait(session: Session, parsed: ParsedArguments) -> None:
             if response := client.post(f"/containers/{name}/wait"):
                 return response
             raise CliError(
-                f"the daemon returned no exit code for {name}. Run `shoal inspect {name}` to check its state"
+                f"the daemon returned no exit code for {name}. Run `{Suggestion('inspect', name)}` to check "
+                "its state"
             )
 
     # Wait concurrently, because a --rm container disappears as soon as it exits.
@@ -220,6 +242,7 @@ wait = Command(
     help="Wait for containers to stop and print their exit codes",
     arguments="CONTAINER [CONTAINER...]",
     complete="container",
+    names=Names("container", "advise", "project wait"),
 )
 port = Command(
     "port",
@@ -227,6 +250,7 @@ port = Command(
     help="List a container's published ports",
     arguments="CONTAINER [PORT[/PROTOCOL]]",
     complete="container",
+    names=Names("container", "resolve", "project port", limit=1),
 )
 top = Command(
     "top",
@@ -237,6 +261,7 @@ top = Command(
     # In `top web -ef`, options after the container are passed to `ps`.
     interspersed=False,
     complete="container",
+    names=Names("container", "resolve", "project top"),
 )
 diff = Command(
     "diff",
@@ -244,6 +269,7 @@ diff = Command(
     help="List filesystem changes in a container",
     arguments="CONTAINER",
     complete="container",
+    names=Names("container", "resolve"),
 )
 inspect = Command(
     "inspect",
@@ -255,6 +281,7 @@ inspect = Command(
         Flag("size", SWITCH, "Include the size of each container's writable layer", short="s"),
     ),
     complete="container",
+    names=Names("container", "resolve"),
 )
 prune = Command(
     "prune",
@@ -277,6 +304,8 @@ commit = Command(
         ),
     ),
     complete="container",
+    scope="host",
+    names=Names("container", "advise", "project commit", limit=1),
 )
 export = Command(
     "export",
@@ -285,6 +314,7 @@ export = Command(
     arguments="CONTAINER",
     flags=(Flag("output", TEXT, "Output file (default: standard output)", short="o", complete="file"),),
     complete="container",
+    names=Names("container", "resolve", "project export", limit=1),
 )
 
 group = CommandGroup(
@@ -341,4 +371,5 @@ group = CommandGroup(
         "wait": wait,
     },
     help="Manage containers on this node",
+    scope="node",
 )

@@ -15,7 +15,7 @@ from shoal.cli.formatting.columns import (
     print_objects,
 )
 from shoal.cli.formatting.render import NO_TRUNC, QUIET, make_format_flag, truncate
-from shoal.cli.framework.command import Command
+from shoal.cli.framework.command import Command, Names
 from shoal.cli.project_directory import describe_node_scope
 from shoal.cli.session import Session
 from shoal.client.all_nodes import query_all_nodes
@@ -25,6 +25,7 @@ from shoal.client.flags.parser import INT, SWITCH, Flag, Flags, ParsedArguments
 from shoal.client.util import humanize
 from shoal.client.util.names import short_id
 from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.suggestion import Suggestion
 from stack_specs.images import without_digest
 
 DEFAULT_COLUMNS = ("ID", "Image", "Command", "RunningFor", "Status", "Ports", "Names")
@@ -57,7 +58,7 @@ def _ls(session: Session, parsed: ParsedArguments) -> None:
         containers = session.client.get("/containers/json", _build_query(flags)) or []
     print_objects(session, columns, column_names, containers, flags)
     if not flags.is_enabled("all-nodes") and (
-        notice := describe_node_scope(session, flags, "shoal project ps")
+        notice := describe_node_scope(session, flags, Suggestion("project ps"))
     ):
         session.warn(notice)
 
@@ -203,4 +204,11 @@ COLUMNS = (
     Column("Label", None, lambda container, _: make_label_getter(container)),
 )
 
-ls = Command("ls", _ls, help="List containers", flags=FLAGS, aliases=("ps", "list"))
+ls = Command(
+    "ls",
+    _ls,
+    help="List containers",
+    flags=FLAGS,
+    aliases=("ps", "list"),
+    names=Names("nothing", "resolve", "project ps"),
+)

@@ -9,13 +9,14 @@ from contextlib import suppress
 
 from shoal.cli.containers import terminal
 from shoal.cli.containers.resolve_target import inspect_container
-from shoal.cli.framework.command import Command
+from shoal.cli.framework.command import Command, Names
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json, get_or_none, iter_frames
 from shoal.client.errors import ApiError, CliError
 from shoal.client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.flags.timestamps import parse_time_range
 from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.suggestion import Suggestion
 
 FLAGS = (
     Flag("details", SWITCH, "Show extra attributes from the logging driver"),
@@ -80,8 +81,8 @@ def _explain_empty_log(session: Session, name: str, container: Json) -> None:
         if task and find_exited_predecessor(task, tasks):
             session.warn(
                 escape_control_chars(
-                    f"{name} has no output yet. To see that of the container it replaced, run `shoal service "
-                    f"logs {service}`"
+                    f"{name} has no output yet. To see that of the container it replaced, run "
+                    f"`{Suggestion('service logs', service)}`"
                 )
             )
 
@@ -121,4 +122,6 @@ logs = Command(
     arguments="CONTAINER|SERVICE[.SLOT]",
     flags=FLAGS,
     complete="container",
+    names=Names("container", "resolve", "project logs"),
+    scope="cluster",
 )

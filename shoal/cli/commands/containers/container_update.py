@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from shoal.cli.cmdutil.batch import run_for_each
 from shoal.cli.containers.create_request import parse_memory_swap
-from shoal.cli.framework.command import Command
+from shoal.cli.framework.command import Command, Names
 from shoal.cli.session import Session
 from shoal.client.errors import CliError
 from shoal.client.flags.container import FIELD_PATHS, OTHER_FLAGS
@@ -62,4 +62,5 @@ update = Command(
     arguments="CONTAINER [CONTAINER...]",
     flags=tuple(flag for flag in (*FIELD_PATHS, *OTHER_FLAGS) if flag.name in UPDATABLE_FLAGS),
     complete="container",
+    names=Names("container", "advise", "service update"),
 )

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 from shoal.cli.containers.mounted_files import find_mounted_files, overwrite_mounted_file
 from shoal.cli.containers.resolve_target import inspect_container
-from shoal.cli.framework.command import Command
+from shoal.cli.framework.command import Command, Names
 from shoal.cli.session import Session
 from shoal.client.archive.tar import extract_tar, stream_tar
 from shoal.client.archive.upload import CHUNK_SIZE, iter_chunks
@@ -288,4 +288,5 @@ cp = Command(
         Flag("quiet", SWITCH, "Suppress the copy summary", short="q"),
     ),
     complete="container",
+    names=Names("container", "resolve", "project cp", has_paths=True),
 )

@@ -10,13 +10,14 @@ from collections.abc import Callable, Mapping
 
 from shoal.cli.containers import attach, terminal
 from shoal.cli.containers.resolve_target import resolve_container
-from shoal.cli.framework.command import Command
+from shoal.cli.framework.command import Command, Names
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json
 from shoal.client.errors import SilentExit
 from shoal.client.flags.parser import LIST, SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.tasks import NO_SHELL_HINT
 from shoal.client.util.files import read_option_file
+from shoal_common.text.suggestion import fill_template
 
 FLAGS = (
     Flag("detach", SWITCH, "Run the command in the background", short="d"),
@@ -61,7 +62,7 @@ def _exec(session: Session, parsed: ParsedArguments) -> None:
     exec_state = session.client.get(f"/exec/{exec_id}/json")
     has_not_started = exec_state.get("ExitCode") in (126, 127) and not exec_state.get("Pid")
     if has_not_started and command[0].rpartition("/")[2] in ("sh", "bash"):
-        session.warn(NO_SHELL_HINT)
+        session.warn(fill_template(NO_SHELL_HINT))
     if exec_state.get("ExitCode"):
         raise SilentExit(int(exec_state["ExitCode"]))
 
@@ -120,4 +121,6 @@ exec_command = Command(
     flags=FLAGS,
     interspersed=False,
     complete="service",
+    scope="cluster",
+    names=Names("container", "resolve", "project exec", limit=1),
 )

@@ -16,7 +16,7 @@ from contextlib import ExitStack, closing, suppress
 from typing import NamedTuple
 
 from shoal.cli.containers.resolve_target import find_compose_target, resolve_service
-from shoal.cli.framework.command import Arity, Command
+from shoal.cli.framework.command import Arity, Command, Names
 from shoal.cli.session import Session
 from shoal.client.connection.client import Client, get_or_none
 from shoal.client.connection.tunnel import relay_tunnel
@@ -24,6 +24,7 @@ from shoal.client.errors import ApiError, CliError, UsageError
 from shoal.client.flags.parser import ParsedArguments
 from shoal.client.waiting import Pace, Poller
 from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.suggestion import Suggestion
 
 LISTEN_ADDRESS = "127.0.0.1"
 ACCEPT_RETRY_DELAY = 0.1
@@ -94,7 +95,7 @@ def resolve_port_target(client: Client, target: str) -> Target:
         return Target(target, task["ServiceID"], {"task": task["ID"]})
     if compose_target := find_compose_target(client, target):
         return resolve_port_target(client, compose_target)
-    raise CliError(f"no such service or task: {target}. Run `shoal service ls` to list services")
+    raise CliError(f"no such service or task: {target}. Run `{Suggestion('service ls')}` to list services")
 
 
 def _fetch_service_name(client: Client, reference: str) -> str:
@@ -161,4 +162,6 @@ port_forward = Command(
     arguments="SERVICE[.SLOT|-primary|-replicas]|TASK [LOCAL:]PORT...",
     arity=Arity(2, None),
     complete="service",
+    scope="cluster",
+    names=Names("container", "resolve", "project port-forward", limit=1),
 )

@@ -13,7 +13,7 @@ from pathlib import Path
 from shoal.cli.containers import attach
 from shoal.cli.containers.attach import EXIT_RUN_FAILED, AttachOptions, exit_code_for_start_error
 from shoal.cli.containers.create_request import build_create_request, get_attached_streams
-from shoal.cli.framework.command import Command
+from shoal.cli.framework.command import Command, Names
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json
 from shoal.client.connection.docker_config import build_proxy_env, read_config
@@ -156,6 +156,7 @@ run = Command(
     flags=RUN,
     interspersed=False,
     complete="image",
+    names=Names("image", "advise", "project run", limit=1, pulls=True),
 )
 create = Command(
     "create",
@@ -165,4 +166,5 @@ create = Command(
     flags=CREATE,
     interspersed=False,
     complete="image",
+    names=Names("image", "advise", "up", limit=1, pulls=True),
 )

@@ -21,7 +21,7 @@ from shoal.cli.formatting.render import (
     make_format_flag,
     print_listing,
 )
-from shoal.cli.framework.command import Command
+from shoal.cli.framework.command import Command, Names
 from shoal.cli.project_directory import describe_node_scope
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json, iter_json_stream
@@ -31,6 +31,7 @@ from shoal.client.flags.parser import SWITCH, Flag, ParsedArguments
 from shoal.client.util import humanize
 from shoal.client.util.names import short_id
 from shoal.client.waiting import Pace, Poller
+from shoal_common.text.suggestion import Suggestion
 
 REFRESH_INTERVAL = 0.5
 """Seconds between redraws. The engine sends one sample per second."""
@@ -60,7 +61,7 @@ def _show_stats(session: Session, parsed: ParsedArguments) -> None:
     )
     names = [*chain.from_iterable(containers_by_target.values())]
     no_trunc, output_format = flags.is_enabled("no-trunc"), get_output_format(flags)
-    notice = "" if parsed.args else describe_node_scope(session, flags, "shoal project stats")
+    notice = "" if parsed.args else describe_node_scope(session, flags, Suggestion("project stats"))
 
     def draw(samples: Sequence[Json]) -> None:
         rows = [_build_row(sample, no_trunc=no_trunc) for sample in samples]
@@ -211,4 +212,5 @@ stats = Command(
         NO_TRUNC,
     ),
     complete="container",
+    names=Names("container", "resolve", "project stats"),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from shoal.cli.framework.command import Command
+from shoal.cli.framework.command import Command, Names
 from shoal.cli.session import Session
 from shoal.client.builder.build import (
     BUILD_FLAGS,
@@ -42,4 +42,5 @@ build = Command(
     arguments="PATH|URL|-",
     flags=BUILD_FLAGS,
     complete="file",
+    names=Names("image", "advise", "project build", is_top_level_only=True),
 )

@@ -47,4 +47,5 @@ group = CommandGroup(
         ),
     },
     help="Manage builds and the build cache",
+    scope="node",
 )

@@ -19,7 +19,7 @@ from shoal.cli.cmdutil.prune import (
 )
 from shoal.cli.formatting.columns import Column, format_unix_time_ago, print_objects
 from shoal.cli.formatting.render import FORMAT, INSPECT_FORMAT, NO_TRUNC, QUIET, truncate
-from shoal.cli.framework.command import Command, CommandGroup, LazyCommand
+from shoal.cli.framework.command import Command, CommandGroup, LazyCommand, Names
 from shoal.cli.prompts import YES
 from shoal.cli.session import Session
 from shoal.client.all_nodes import query_all_nodes
@@ -243,6 +243,7 @@ pull = Command(
     help="Pull an image from a registry",
     arguments="NAME[:TAG|@DIGEST]",
     flags=(ALL_TAGS, DISABLE_CONTENT_TRUST, PLATFORM_WITH_ENV_DEFAULT, QUIET_PROGRESS),
+    names=Names("image", "advise", "project pull", is_top_level_only=True),
 )
 push = Command(
     "push",
@@ -258,6 +259,7 @@ push = Command(
         Flag("to-nodes", SWITCH, "Push to all nodes instead of a registry"),
     ),
     complete="image",
+    names=Names("image", "advise", "project push", is_top_level_only=True),
 )
 rm = Command(
     "rm",
@@ -291,6 +293,7 @@ history = Command(
         QUIET,
     ),
     complete="image",
+    names=Names("image", "resolve", "project history", is_top_level_only=True),
 )
 inspect = Command(
     "inspect",
@@ -363,4 +366,5 @@ group = CommandGroup(
         "tag": tag,
     },
     help="Manage images on this node",
+    scope="node",
 )

@@ -152,8 +152,11 @@ login = Command(
         Flag("password-stdin", SWITCH, "Read the password from standard input"),
         Flag("username", TEXT, "Registry username", short="u"),
     ),
+    scope="host",
 )
-logout = Command("logout", _logout, help="Remove stored credentials for a registry", arguments="[SERVER]")
+logout = Command(
+    "logout", _logout, help="Remove stored credentials for a registry", arguments="[SERVER]", scope="host"
+)
 search = Command(
     "search",
     _search,

@@ -60,4 +60,5 @@ group = CommandGroup(
         )
     },
     help="Inspect image manifests in a registry",
+    scope="node",
 )

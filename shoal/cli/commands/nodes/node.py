@@ -20,7 +20,7 @@ from shoal.cli.formatting.render import (
     make_format_flag,
     print_listing,
 )
-from shoal.cli.framework.command import Command, CommandGroup, LazyCommand, Waits
+from shoal.cli.framework.command import Command, CommandGroup, LazyCommand, Names, Waits
 from shoal.cli.session import Session
 from shoal.cli.views.drain_preview import format_drain_preview
 from shoal.cli.views.task_table import (
@@ -39,6 +39,7 @@ from shoal.client.flags.parser import LIST, SWITCH, TEXT, Flag, Flags, ParsedArg
 from shoal.client.flags.swarm import AVAILABILITY
 from shoal.client.util.names import natural_sort_key
 from shoal_common.text.confusables import find_confusable, find_confusable_at_edges
+from shoal_common.text.suggestion import Suggestion
 
 DRAIN_ORDER_LABEL = "io.shoal.drain-order"
 DRAIN_FORCE_LABEL = "io.shoal.drain-force"
@@ -281,8 +282,8 @@ def _check_relay(node: Json) -> None:
         raise CliError("--relay applies only to workers: managers already relay traffic between nodes")
     if not (node.get("Shoal") or {}).get("WireGuard"):
         raise CliError(
-            "--relay requires the WireGuard mesh, which is not enabled. Enable it with `shoal swarm update "
-            "--wireguard`"
+            "--relay requires the WireGuard mesh, which is not enabled. Enable it with "
+            f"`{Suggestion('swarm update --wireguard')}`"
         )
 
 
@@ -386,6 +387,7 @@ ps = Command(
     arguments="[NODE...]",
     flags=TASK_TABLE_FLAGS,
     complete="node",
+    names=Names("service", "resolve", limit=0),
 )
 rm = Command(
     "rm",
@@ -474,4 +476,5 @@ group = CommandGroup(
         "update": update,
     },
     help="Manage swarm nodes",
+    scope="cluster",
 )

@@ -7,7 +7,6 @@ then warns that the node must not be shut down yet. It also warns about tasks th
 from __future__ import annotations
 
 from collections.abc import Mapping
-from shlex import quote
 
 from shoal.cli.commands.volumes.volume_move import wait_for_drain_moves
 from shoal.cli.services import restarts
@@ -18,6 +17,7 @@ from shoal.client.errors import ApiError, CliError
 from shoal.client.waiting import Waiter
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import join_names
+from shoal_common.text.suggestion import Suggestion
 
 _MAX_NAMED_TASKS = 5
 
@@ -54,9 +54,9 @@ def explain_stranded_tasks(session: Session, node_id: str, name: str, query: Map
     if len(tasks) > _MAX_NAMED_TASKS:
         tasks[_MAX_NAMED_TASKS - 1 :] = [f"{len(tasks) - _MAX_NAMED_TASKS + 1} more"]
     return escape_control_chars(
-        f"{join_names(tasks)} will stay down, with no other node to run on. For the cause, run `shoal "
-        "status`. To move tasks with their volumes, run `shoal node update --availability drain "
-        f"--move-volumes {quote(name)}`"
+        f"{join_names(tasks)} will stay down, with no other node to run on. For the cause, run "
+        f"`{Suggestion('status')}`. To move tasks with their volumes, run "
+        f"`{Suggestion('node update --availability drain --move-volumes', name)}`"
     )
 
 
@@ -71,8 +71,8 @@ def follow_drain(
 ) -> None:
     """`detach` is None if the flag was not given, which waits only for volume moves."""
     ongoing = (
-        "The drain continues in the background. To follow it, run `shoal node update --detach=false "
-        f"{quote(name)}`"
+        "The drain continues in the background. To follow it, run "
+        f"`{Suggestion('node update --detach=false', name)}`"
     )
     with Waiter(session, ongoing) as waiter:
         if moves_volumes and not detach:
@@ -82,7 +82,7 @@ def follow_drain(
         else:
             _warn_pending_evictions(session, waiter, node_id, name)
     done = f"node {name} was set to drain"
-    undo = f"To use the node again, run `shoal node update --availability active {quote(name)}`"
+    undo = f"To use the node again, run `{Suggestion('node update --availability active', name)}`"
     restarts.wait_for_restart(session, affected, done, undo=undo, is_maintenance=True)
 
 
@@ -107,8 +107,8 @@ def _warn_pending_evictions(session: Session, waiter: Waiter, node_id: str, name
         session.warn(f"{eviction['Name']} is still running on node {name} ({eviction['Reason']})")
     if evictions:
         session.warn(
-            f"do not shut down node {name} yet. To wait until it is safe, run `shoal node update "
-            f"--detach=false {quote(name)}`"
+            f"do not shut down node {name} yet. To wait until it is safe, run "
+            f"`{Suggestion('node update --detach=false', name)}`"
         )
 
 

@@ -17,14 +17,15 @@ from shoal.client.errors import UsageError
 from shoal.client.flags.parser import POSITIVE_DURATION, SWITCH, Flag, Flags, ParsedArguments
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import format_count, join_names
+from shoal_common.text.suggestion import Suggestion
 
 PATH = "/shoal/reboot"
 REBOOT = OperationKind(
     path=PATH,
     noun="reboot",
     participle="rebooted",
-    resume_command="shoal node reboot --resume",
-    cancel_command="shoal node reboot --cancel",
+    resume_command=Suggestion("node reboot --resume"),
+    cancel_command=Suggestion("node reboot --cancel"),
 )
 _START_FLAGS = ("dry-run", "force", "timeout")
 

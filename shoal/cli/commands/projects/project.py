@@ -491,9 +491,9 @@ group = CommandGroup(
     hints={
         "bridge": "use `docker compose bridge` to convert a project to another format",
         "create": (
-            "services start as soon as they are created. To preview what would start, run `shoal up "
-            "--dry-run`"
+            "services start as soon as they are created. To preview what would start, run `<up --dry-run>`"
         ),
         "publish": "use `docker compose publish` to push Compose files to a registry",
     },
+    scope="cluster",
 )

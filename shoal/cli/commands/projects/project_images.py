@@ -140,7 +140,7 @@ def _add_build_args(service: Service, build_args: Sequence[str]) -> Service:
 
 
 # -- command definitions -------------------------------------------------------------------------------------
-_BUILDX_HINT = "run `docker compose build` with this flag, then `shoal up --no-build`"
+_BUILDX_HINT = "run `docker compose build` with this flag, then `<up --no-build>`"
 pull = Command(
     "pull",
     _pull,

@@ -47,6 +47,7 @@ from shoal.deploy.project import lifecycle
 from shoal.deploy.removal import remove_objects
 from shoal_common.api.images.images import directory_image_tag
 from shoal_common.api.stacks.project_data import is_tree_volume
+from shoal_common.text.suggestion import Suggestion, fill_template
 from stack_specs.compose.project import Project
 
 TIMEOUT_FLAG = Flag("timeout", TIME_LIMIT, "Grace period before containers are killed", short="t")
@@ -136,7 +137,7 @@ def _start(session: Session, parsed: ParsedArguments) -> None:
     local_project, project = _load_local_and_deployed(session, parsed.flags)
     selected = _select_services(project, select_targets(session, parsed, project))
     if not selected:
-        raise CliError(f"no selected service of project {project.name} is deployed. Run `shoal up`")
+        raise CliError(f"no selected service of project {project.name} is deployed. Run `{Suggestion('up')}`")
     services = _add_dependencies(session, parsed.flags, project, selected)
     specs = _fetch_start_specs(session, project, services)
     starting = {name: spec for name, spec in specs.items() if spec != services[name]["Spec"]}
@@ -229,7 +230,11 @@ def _restart_services(
     while batches:
         batch = batches.pop()
         skipped = ", ".join(name for later in reversed(batches) for name in later)
-        with explain_interrupt(f"{STILL_STARTING}\nNot restarted: {skipped}") if skipped else nullcontext():
+        with (
+            explain_interrupt(f"{fill_template(STILL_STARTING)}\nNot restarted: {skipped}")
+            if skipped
+            else nullcontext()
+        ):
             _update_and_wait(session, project, "Restarting", {name: specs[name] for name in batch})
 
 
@@ -484,7 +489,7 @@ kill = Command(
     help="Send a signal to containers",
     arguments="[SERVICE...]",
     flags=(*PROJECT_FLAGS, Flag("signal", TEXT, "Signal to send", short="s", default='"SIGKILL"'), YES),
-    hints={"remove-orphans": "use `shoal up --remove-orphans`"},
+    hints={"remove-orphans": "use `<up --remove-orphans>`"},
 )
 pause = Command(
     "pause", _pause, help="Pause containers", arguments="[SERVICE...]", flags=(*PROJECT_FLAGS, YES)
@@ -502,7 +507,7 @@ wait = Command(
     help="Wait for containers to exit and return their exit code",
     arguments="SERVICE [SERVICE...]",
     flags=PROJECT_FLAGS,
-    hints={"down-project": "run `shoal down` afterward"},
+    hints={"down-project": "run `<down>` afterward"},
     waits=Waits.OTHER,
 )
 rm = Command(

@@ -22,6 +22,7 @@ from shoal.deploy.revisions import format_commit, get_outcome
 from shoal_common.api.stacks.deployments import RevisionOutcome
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import format_count
+from shoal_common.text.suggestion import Suggestion
 
 _MAX_USER_WIDTH = 16
 _MIN_CHANGE_WIDTH = 20
@@ -40,7 +41,9 @@ def _history(session: Session, parsed: ParsedArguments) -> None:
     for line in format_history(revisions, now=humanize.utc_now(), width=width):
         session.print_line(line)
     if not revisions:
-        session.warn(f"Project {project} has no revisions. Its history starts with the next `shoal up`.")
+        session.warn(
+            f"Project {project} has no revisions. Its history starts with the next `{Suggestion('up')}`."
+        )
 
 
 def format_history(revisions: Sequence[Json], *, now: datetime, width: int) -> Iterator[str]:
@@ -125,4 +128,6 @@ rollback = Command(
     help="Restore the project's previous revision",
     flags=(*PROJECT_FLAGS, *stack_revisions.ROLLBACK_FLAGS),
     waits=Waits.SERVICES,
+    scope="cluster",
+    usage_hint="To choose the revision, run `<rollback --to REVISION>`",
 )

@@ -281,7 +281,7 @@ run = Command(
     hints={
         "name": "the container name is generated automatically. Use `-d` to print it",
         "p": "use --service-ports, or add the port to the Compose file",
-        "pull": "run `shoal project pull` first",
+        "pull": "run `<project pull>` first",
         "publish": "use --service-ports, or add the port to the Compose file",
         "v": "add the volume to the service in the Compose file",
         "volume": "add the volume to the service in the Compose file",

@@ -50,6 +50,7 @@ from shoal.deploy.deployed import (
     select_current_tasks,
 )
 from shoal.deploy.project.lifecycle import is_stopped
+from shoal_common.text.suggestion import Suggestion
 from stack_specs.images import parse, without_digest
 from stack_specs.names import NAMESPACE_LABEL, STACK_IMAGE_LABEL
 
@@ -415,7 +416,7 @@ def _stats(session: Session, parsed: ParsedArguments) -> None:
     tasks = _fetch_running_tasks(session, project, parsed.args)
     containers = tuple(task.container for task in tasks)
     if not containers:
-        raise CliError(f"project {project.name} is not running. Start it with `shoal up`")
+        raise CliError(f"project {project.name} is not running. Start it with `{Suggestion('up')}`")
     container_stats.handler(session, parsed._replace(args=containers))
 
 

@@ -13,6 +13,7 @@ from shoal.cli.prompts import YES
 from shoal.cli.session import Session
 from shoal.client.flags.parser import SWITCH, Flag, ParsedArguments
 from shoal.deploy.deployed import check_manager
+from shoal_common.text.suggestion import Suggestion
 
 
 def _watch(session: Session, parsed: ParsedArguments) -> None:
@@ -29,7 +30,7 @@ def _watch(session: Session, parsed: ParsedArguments) -> None:
     try:
         watcher.run(Event())
     except KeyboardInterrupt:
-        session.print_advice("Services are still running. Stop them with `shoal down`")
+        session.print_advice(f"Services are still running. Stop them with `{Suggestion('down')}`")
 
 
 watch = Command(

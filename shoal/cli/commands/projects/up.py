@@ -11,6 +11,7 @@ from contextlib import closing
 
 from msgspec.structs import replace
 
+from shoal.cli.advice import repeat_flags
 from shoal.cli.commands.projects.project import (
     PROJECT_FLAGS,
     confirm_project,
@@ -63,6 +64,7 @@ from shoal.deploy.project.published_images import is_pullable, share_builds, use
 from shoal.deploy.project.render import COMPOSE_POLICIES, UpOptions, render_project
 from shoal_common.api.features import PROJECT_FILES
 from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.suggestion import Suggestion
 from stack_specs.compose.project import Project, ProjectOutline
 from stack_specs.compose.swarm.resources import external_networks
 
@@ -70,6 +72,13 @@ _RESOLVE_IMAGE_BY_PULL: Mapping[str, ResolveImage] = {"always": "always", "never
 
 
 def _up(session: Session, parsed: ParsedArguments) -> None:
+    session.announce_project_context = lambda: None  # the output names the cluster
+    # The selection is the reader's, and another attempt can raise other questions.
+    omitted = {"detach", "yes", *(flag.name for flag in PROJECT_FLAGS)}
+    options = repeat_flags(parsed.flags, [name for name in parsed.flags.names() if name not in omitted])
+    session.up_command = Suggestion(
+        "up -d" if parsed.flags.is_enabled("detach") else "up", *options, *parsed.args
+    )
     if "git" in parsed.flags:
         _deploy_from_git(session, parsed)
     else:
@@ -85,7 +94,7 @@ def _build_and_deploy(session: Session, parsed: ParsedArguments, holds: Holds) -
     if not project.model.services:
         raise CliError(
             "no service selected: the Compose files have no enabled services. To stop the project, run "
-            "`shoal down --remove-orphans`"
+            f"`{Suggestion('down --remove-orphans')}`"
         )
     # Validate service names in the flags before changing anything.
     exit_condition = _parse_exit_condition(session, project, flags)
@@ -329,7 +338,7 @@ def _show_logs(
     except KeyboardInterrupt:
         if session.is_terminal:
             session.print_line()  # move past the echoed ^C
-        session.print_advice("The services are still running. To stop them, run `shoal down`")
+        session.print_advice(f"The services are still running. To stop them, run `{Suggestion('down')}`")
         if exit_condition.aborts:
             raise  # the run has no result
         return
@@ -366,7 +375,7 @@ def _down(session: Session, parsed: ParsedArguments) -> None:
     if flags.text("rmi", "local") != "local":
         raise CliError(
             "invalid value for --rmi: only --rmi local (locally built images) is supported. Remove other "
-            "images with `shoal image prune -a`"
+            f"images with `{Suggestion('image prune -a')}`"
         )
     if parsed.args:
         _down_services(session, project, parsed)
@@ -526,11 +535,12 @@ up = Command(
     ),
     hints={
         "always-recreate-deps": "use --force-recreate",
-        "no-start": "use --dry-run to preview the deployment, or `shoal project build` to build the images",
-        "renew-anon-volumes": "first delete the volumes with `shoal project rm --stop --volumes SERVICE`",
-        "V": "first delete the volumes with `shoal project rm --stop --volumes SERVICE`",
+        "no-start": "use --dry-run to preview the deployment, or `<project build>` to build the images",
+        "renew-anon-volumes": "first delete the volumes with `<project rm --stop --volumes SERVICE>`",
+        "V": "first delete the volumes with `<project rm --stop --volumes SERVICE>`",
     },
     waits=Waits.SERVICES,
+    scope="cluster",
 )
 down = Command(
     "down",
@@ -546,4 +556,5 @@ down = Command(
         YES,
     ),
     waits=Waits.OTHER,
+    scope="cluster",
 )

@@ -71,4 +71,5 @@ group = CommandGroup(
         ),
     },
     help="Manage services",
+    scope="cluster",
 )

@@ -8,7 +8,7 @@
 
 from __future__ import annotations
 
-from shoal.cli.framework.command import Command, Waits
+from shoal.cli.framework.command import Command, Names, Waits
 from shoal.cli.prompts import YES
 from shoal.cli.services import shared_volumes
 from shoal.cli.services.convergence import wait_for_convergence
@@ -65,4 +65,5 @@ create = Command(
     interspersed=False,
     hints={**RUN_FLAG_HINTS, **SHORT_FLAG_HINTS},
     waits=Waits.SERVICES,
+    names=Names("service", "resolve", limit=0),
 )

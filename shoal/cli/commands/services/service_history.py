@@ -8,7 +8,7 @@ from __future__ import annotations
 import copy
 
 from shoal.cli.formatting.render import FORMAT, NO_TRUNC, Listing, get_output_format, print_listing, truncate
-from shoal.cli.framework.command import Command
+from shoal.cli.framework.command import Command, Names
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json
 from shoal.client.flags.parser import ParsedArguments
@@ -123,4 +123,5 @@ history = Command(
     arguments="SERVICE",
     flags=(FORMAT, NO_TRUNC),
     complete="service",
+    names=Names("service", "resolve"),
 )

@@ -12,7 +12,7 @@ from typing import Any
 from shoal.cli.cmdutil.inspection import INSPECT_FLAGS, inspect_each, is_pretty_requested
 from shoal.cli.commands.services.service_list import format_service_mode
 from shoal.cli.formatting.render import format_page
-from shoal.cli.framework.command import Command
+from shoal.cli.framework.command import Command, Names
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json
 from shoal.client.errors import ApiError, CliError
@@ -374,4 +374,5 @@ inspect = Command(
         for flag in INSPECT_FLAGS
     ),
     complete="service",
+    names=Names("service", "resolve"),
 )

@@ -15,7 +15,7 @@ from operator import itemgetter
 from urllib.parse import unquote_plus
 
 from shoal.cli.formatting.render import NO_TRUNC
-from shoal.cli.framework.command import Command
+from shoal.cli.framework.command import Command, Names
 from shoal.cli.session import Session
 from shoal.client import log_decoder
 from shoal.client.connection.client import Json, get_or_none, iter_frame_batches
@@ -299,6 +299,7 @@ logs_command = Command(
         Flag("run", UINT, "Job run number to show logs for (see `service runs`)"),
     ),
     complete="service",
+    names=Names("service", "resolve"),
 )
 stack_logs = Command(
     "logs",
@@ -307,4 +308,5 @@ stack_logs = Command(
     arguments="STACK",
     flags=(*SERVICE_LOG_FLAGS, _REQUESTS_FLAG),
     complete="stack",
+    names=Names("stack", "resolve"),
 )

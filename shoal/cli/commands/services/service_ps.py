@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from shoal.cli.framework.command import Command
+from shoal.cli.framework.command import Command, Names
 from shoal.cli.session import Session
 from shoal.cli.views.task_table import TASK_TABLE_FLAGS, resolve_task_filters, show_tasks
 from shoal.client.errors import CliError
@@ -66,4 +66,5 @@ ps = Command(
     arguments="SERVICE [SERVICE...]",
     flags=TASK_TABLE_FLAGS,
     complete="service",
+    names=Names("service", "resolve"),
 )

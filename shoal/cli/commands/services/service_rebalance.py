@@ -7,7 +7,7 @@ node therefore stays empty until the next update or this command.
 from __future__ import annotations
 
 from shoal.cli.commands.services.service_ps import resolve_service_ids
-from shoal.cli.framework.command import Command, Waits
+from shoal.cli.framework.command import Command, Names, Waits
 from shoal.cli.services import restarts
 from shoal.cli.session import Session
 from shoal.client.connection.client import Client, Json
@@ -15,6 +15,7 @@ from shoal.client.errors import CliError, ConvergenceError
 from shoal.client.flags.parser import UINT, Flag, ParsedArguments
 from shoal.client.flags.service import DETACH
 from shoal.client.waiting import Waiter
+from shoal_common.text.suggestion import Suggestion
 
 
 def _rebalance(session: Session, parsed: ParsedArguments) -> None:
@@ -55,7 +56,9 @@ def _rebalance(session: Session, parsed: ParsedArguments) -> None:
     except ConvergenceError as error:
         raise ConvergenceError("\n".join([*errors, error.message])) from error
     awaited = {target.id for name, target in targets.items() if name not in affected.unhealthy}
-    ongoing = "The rebalance continues in the background. To follow it, run `shoal service ps SERVICE`"
+    ongoing = (
+        f"The rebalance continues in the background. To follow it, run `{Suggestion('service ps SERVICE')}`"
+    )
     with Waiter(session, ongoing) as waiter:
         for service_id in accepted:
             # An older daemon calls a service healthy while it is being rebalanced.
@@ -85,4 +88,5 @@ rebalance = Command(
     ),
     complete="service",
     waits=Waits.SERVICES,
+    names=Names("service", "confirm"),
 )

@@ -5,7 +5,7 @@ The cluster performs the rebuild. This command previews it, asks, and shows the 
 
 from __future__ import annotations
 
-from shoal.cli.framework.command import Arity, Command, Waits
+from shoal.cli.framework.command import Arity, Command, Names, Waits
 from shoal.cli.prompts import YES, confirm_destructive_action
 from shoal.cli.services.restarts import Affected, fetch_targets, wait_for_restart
 from shoal.cli.session import Session
@@ -74,4 +74,5 @@ rebuild = Command(
     ),
     complete="service",
     waits=Waits.SERVICES,
+    names=Names("service", "advise", limit=1),
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from shoal.cli.cmdutil.simple_command import per_name_command
+from shoal.cli.framework.command import Names
 
 rm = per_name_command(
     "rm",
@@ -11,4 +12,5 @@ rm = per_name_command(
     arguments="SERVICE [SERVICE...]",
     aliases=("remove",),
     complete="service",
+    names=Names("service", "advise"),
 )

@@ -6,7 +6,6 @@ The cluster performs the restore. This command previews it, asks, and waits unti
 from __future__ import annotations
 
 from decimal import Decimal
-from shlex import quote
 
 from shoal.cli.commands.volumes.volume_backup import (
     SKIP_DAMAGED,
@@ -15,7 +14,7 @@ from shoal.cli.commands.volumes.volume_backup import (
     parse_skip_damaged,
     wait_for_restored_data,
 )
-from shoal.cli.framework.command import ONE, Command, Waits
+from shoal.cli.framework.command import ONE, Command, Names, Waits
 from shoal.cli.prompts import YES, confirm_destructive_action
 from shoal.cli.services.restarts import Affected, fetch_targets, print_result, wait_for_restart
 from shoal.cli.services.wrapping import print_wrapped
@@ -26,6 +25,7 @@ from shoal.client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.flags.service import DETACH
 from shoal.client.flags.timestamps import parse_timestamp
 from shoal.client.waiting import Waiter
+from shoal_common.text.suggestion import Suggestion
 
 
 def _restore(session: Session, parsed: ParsedArguments) -> None:
@@ -50,14 +50,14 @@ def _restore(session: Session, parsed: ParsedArguments) -> None:
         session, [volume["Name"] for volume in job["Volumes"]], job["ID"], f"service {name}"
     )
     undo = (
-        "The replaced data is retained for a day. To bring it back, run `shoal service restore --undo "
-        f"{quote(name)}`"
+        "The replaced data is retained for a day. To bring it back, run "
+        f"`{Suggestion('service restore --undo', name)}`"
     )
     # `name` may be a prefix of the ID.
     service_id = Waiter(session).get(f"/services/{escape_path_segment(name)}")["ID"]
     affected = Affected(fetch_targets(session, {service_id, *job["OtherServices"]}))
     wait_for_restart(session, affected, f"the data of {name} was restored", undo=undo)
-    print_wrapped(session, session.retarget(undo))
+    print_wrapped(session, undo)
     print_result(session, name, f"Restored the data of service {name}.")
 
 
@@ -104,4 +104,5 @@ restore = Command(
     ),
     complete="service",
     waits=Waits.SERVICES,
+    names=Names("service", "confirm"),
 )

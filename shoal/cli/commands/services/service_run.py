@@ -8,7 +8,7 @@ from __future__ import annotations
 from datetime import datetime
 
 from shoal.cli.formatting.render import FORMAT, NO_TRUNC, Listing, get_output_format, print_listing, truncate
-from shoal.cli.framework.command import Command, Waits
+from shoal.cli.framework.command import Command, Names, Waits
 from shoal.cli.services.convergence import wait_for_convergence
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json
@@ -92,6 +92,7 @@ run_command = Command(
     flags=(DETACH, QUIET_PROGRESS),
     complete="service",
     waits=Waits.SERVICES,
+    names=Names("service", "confirm"),
 )
 runs = Command(
     "runs",
@@ -100,4 +101,5 @@ runs = Command(
     arguments="SERVICE",
     flags=(FORMAT, NO_TRUNC),
     complete="service",
+    names=Names("service", "resolve"),
 )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from shoal.cli.framework.command import Command, Waits
+from shoal.cli.framework.command import Command, Names, Waits
 from shoal.cli.prompts import YES
 from shoal.cli.services import shared_volumes
 from shoal.cli.services.convergence import wait_for_convergence
@@ -102,4 +102,5 @@ scale = Command(
     flags=(DETACH, WRITE_FILE, YES),
     complete="service",
     waits=Waits.SERVICES,
+    names=Names("service", "confirm"),
 )

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 
 from shoal.cli.commands.services.service_ps import raise_for_missing_services, resolve_service_ids
 from shoal.cli.formatting.render import FORMAT, Listing, Row, get_output_format, print_listing
-from shoal.cli.framework.command import Command
+from shoal.cli.framework.command import Command, Names
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json, encode_filters
 from shoal.client.flags.parser import ParsedArguments
@@ -108,4 +108,5 @@ stats = Command(
     arguments="SERVICE [SERVICE...]",
     flags=(FORMAT,),
     complete="service",
+    names=Names("service", "resolve"),
 )

@@ -7,7 +7,7 @@ flags. --rollback, --pause and --continue send different requests.
 
 from __future__ import annotations
 
-from shoal.cli.framework.command import Command, Waits
+from shoal.cli.framework.command import Command, Names, Waits
 from shoal.cli.prompts import YES
 from shoal.cli.services import shared_volumes
 from shoal.cli.services.convergence import wait_for_convergence
@@ -170,6 +170,7 @@ update = Command(
     complete="service",
     hints=RUN_FLAG_HINTS,
     waits=Waits.SERVICES,
+    names=Names("service", "confirm"),
 )
 promote = Command(
     "promote",
@@ -179,6 +180,7 @@ promote = Command(
     flags=(DETACH, QUIET_PROGRESS),
     complete="service",
     waits=Waits.SERVICES,
+    names=Names("service", "confirm"),
 )
 rollback = Command(
     "rollback",
@@ -194,4 +196,5 @@ rollback = Command(
     ),
     complete="service",
     waits=Waits.SERVICES,
+    names=Names("service", "confirm"),
 )

@@ -9,7 +9,7 @@ from __future__ import annotations
 from shoal.cli.cmdutil.inspection import inspect_each
 from shoal.cli.commands.services.service_logs import SERVICE_LOG_FLAGS, stream_task_logs
 from shoal.cli.formatting.render import INSPECT_FORMAT
-from shoal.cli.framework.command import Command, CommandGroup, LazyCommand
+from shoal.cli.framework.command import Command, CommandGroup, LazyCommand, Names
 from shoal.cli.session import Session
 from shoal.cli.views.task_table import TASK_TABLE_FLAGS, resolve_task_filters, show_tasks
 from shoal.client.flags.key_values import group_filters
@@ -29,7 +29,14 @@ def _logs(session: Session, parsed: ParsedArguments) -> None:
     stream_task_logs(session, parsed.flags, session.client.get(f"/tasks/{parsed.args[0]}"))
 
 
-ls = Command("ls", _ls, help="List tasks", flags=TASK_TABLE_FLAGS, aliases=("list",))
+ls = Command(
+    "ls",
+    _ls,
+    help="List tasks",
+    flags=TASK_TABLE_FLAGS,
+    aliases=("list",),
+    names=Names("service", "resolve", limit=0),
+)
 inspect = Command(
     "inspect",
     _inspect,
@@ -37,9 +44,16 @@ inspect = Command(
     arguments="TASK [TASK...]",
     flags=(INSPECT_FORMAT,),
     complete="task",
+    names=Names("service", "resolve"),
 )
 logs = Command(
-    "logs", _logs, help="Show task logs", arguments="TASK", flags=SERVICE_LOG_FLAGS, complete="task"
+    "logs",
+    _logs,
+    help="Show task logs",
+    arguments="TASK",
+    flags=SERVICE_LOG_FLAGS,
+    complete="task",
+    names=Names("service", "resolve"),
 )
 
 group = CommandGroup(
@@ -53,4 +67,5 @@ group = CommandGroup(
         ),
     },
     help="Inspect tasks",
+    scope="cluster",
 )

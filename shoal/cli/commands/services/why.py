@@ -12,12 +12,13 @@ from shoal.cli.cmdutil.batch import fetch_each
 from shoal.cli.commands.services.service_ps import raise_for_missing_services, resolve_service_ids
 from shoal.cli.formatting.json_format import format_compact_json
 from shoal.cli.formatting.render import JSON_FORMAT, format_page, is_json_format
-from shoal.cli.framework.command import Command
+from shoal.cli.framework.command import Command, Names
 from shoal.cli.session import Session
 from shoal.cli.views.explanations import format_service_explanation, format_task_explanation
 from shoal.client.connection.client import Json
 from shoal.client.errors import ApiError, CliError
 from shoal.client.flags.parser import UINT, Flag, ParsedArguments
+from shoal_common.text.suggestion import Suggestion
 
 FLAGS = (
     JSON_FORMAT,
@@ -64,7 +65,9 @@ def _add_problems(session: Session, explanations: Sequence[Json]) -> None:
     try:
         problems = session.client.get("/shoal/status").get("Troubles") or ()
     except ApiError as error:
-        session.warn(f"WARNING: the explanation omits the problems in `shoal status`: {error.message}")
+        session.warn(
+            f"WARNING: the explanation omits the problems in `{Suggestion('status')}`: {error.message}"
+        )
         return
     for explanation in explanations:
         explanation["Troubles"] = [item for item in problems if explanation["ID"] in item.get("IDs", ())]
@@ -77,6 +80,7 @@ service_why = Command(
     arguments="SERVICE [SERVICE...]",
     flags=FLAGS,
     complete="service",
+    names=Names("service", "resolve"),
 )
 task_why = Command(
     "why",
@@ -85,4 +89,5 @@ task_why = Command(
     arguments="TASK [TASK...]",
     flags=FLAGS,
     complete="task",
+    names=Names("service", "resolve"),
 )

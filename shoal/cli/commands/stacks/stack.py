@@ -17,7 +17,7 @@ from shoal.cli.formatting.render import (
     make_format_flag,
     print_listing,
 )
-from shoal.cli.framework.command import Command, CommandGroup, LazyCommand, Waits
+from shoal.cli.framework.command import Command, CommandGroup, LazyCommand, Names, Waits
 from shoal.cli.session import Session
 from shoal.cli.views.task_table import TASK_TABLE_FLAGS, resolve_task_filters, show_tasks
 from shoal.client.connection.client import Json, get_or_none
@@ -27,6 +27,7 @@ from shoal.client.flags.parser import SWITCH, Flag, ParsedArguments
 from shoal.client.util.names import natural_sort_key
 from shoal.client.waiting import Waiter
 from shoal.deploy.stack_name import validate_stack_name
+from shoal_common.text.suggestion import Suggestion
 from stack_specs.names import NAMESPACE_LABEL
 
 HEADERS = {
@@ -136,7 +137,7 @@ def wait_for_stack_removal(session: Session, stack: str) -> int:
     client, filters = session.client, {"label": [f"{NAMESPACE_LABEL}={stack}"]}
     ongoing = (
         f"Stack {stack} was removed, and its tasks are still stopping. To follow them, run "
-        f"`shoal stack ps {stack}`"
+        f"`{Suggestion('stack ps', stack)}`"
     )
     with Waiter(session, ongoing) as waiter:
         while True:
@@ -159,7 +160,13 @@ def _get_state(item: Json) -> str:
 # -- command definitions -------------------------------------------------------------------------------------
 ls = Command("ls", _ls, help="List stacks", flags=(FORMAT,), aliases=("list",))
 ps = Command(
-    "ps", _ps, help="List a stack's tasks", arguments="STACK", flags=TASK_TABLE_FLAGS, complete="stack"
+    "ps",
+    _ps,
+    help="List a stack's tasks",
+    arguments="STACK",
+    flags=TASK_TABLE_FLAGS,
+    complete="stack",
+    names=Names("stack", "resolve"),
 )
 services = Command(
     "services",
@@ -172,6 +179,7 @@ services = Command(
         QUIET,
     ),
     complete="stack",
+    names=Names("stack", "resolve"),
 )
 rm = Command(
     "rm",
@@ -182,6 +190,7 @@ rm = Command(
     aliases=("remove", "down"),
     complete="stack",
     waits=Waits.OTHER,
+    names=Names("stack", "advise"),
 )
 
 group = CommandGroup(
@@ -236,4 +245,5 @@ group = CommandGroup(
         ),
     },
     help="Manage stacks",
+    scope="cluster",
 )

@@ -15,7 +15,7 @@ from typing import cast
 
 from shoal.cli.commands.stacks.stack_gitops import GIT, GITOPS_FLAGS, ROLLBACK_FLAG, enable_gitops
 from shoal.cli.confirmations import check_plan, confirm_plan
-from shoal.cli.framework.command import WAIT_TIMEOUT, Command, Waits
+from shoal.cli.framework.command import WAIT_TIMEOUT, Command, Names, Waits
 from shoal.cli.project_directory import check_stack_context
 from shoal.cli.prompts import YES
 from shoal.cli.services.convergence import wait_for_convergence
@@ -34,6 +34,7 @@ from shoal.deploy.render import StackFiles, render_stack
 from shoal.deploy.stack_name import validate_stack_name
 from shoal.deploy.wait import ServicesFailed
 from shoal_common.api.stacks.deployments import DeploymentOptions, DeploymentSource
+from shoal_common.text.suggestion import Suggestion
 from stack_specs import convert, loader
 from stack_specs.errors import StackError
 from stack_specs.paths import resolve_path
@@ -87,8 +88,8 @@ def _deploy(session: Session, parsed: ParsedArguments) -> None:
     if removed and not pending.manifest.objects.services:
         raise CliError(
             "cannot deploy with --prune: the stack files define no services, so every service in stack "
-            f"{plan.stack} would be removed ({', '.join(removed)}). To remove the stack, run `shoal stack rm "
-            f"{plan.stack}`"
+            f"{plan.stack} would be removed ({', '.join(removed)}). To remove the stack, run "
+            f"`{Suggestion('stack rm', plan.stack)}`"
         )
     check_plan(session, plan)
     prompts = () if flags.is_enabled("yes") else (SHARED_VOLUME, UNUSED_DATA, REPLICA_OUTAGE)
@@ -266,6 +267,7 @@ deploy = Command(
     aliases=("up",),
     complete="stack",
     waits=Waits.SERVICES,
+    names=Names("stack", "advise", "up -d"),
 )
 diff = Command(
     "diff",
@@ -280,6 +282,7 @@ diff = Command(
         REGISTRY_AUTH_FLAG,
     ),
     complete="stack",
+    names=Names("stack", "advise", "up --dry-run"),
 )
 config = Command(
     "config",

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from shoal.cli.framework.command import Command, Waits
+from shoal.cli.framework.command import Command, Names, Waits
 from shoal.cli.prompts import confirm_destructive_action
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json
@@ -18,6 +18,7 @@ from shoal.client.flags.parser import DURATION, LIST, SWITCH, TEXT, Flag, Flags,
 from shoal.client.util.known_hosts import read_host_keys
 from shoal.client.waiting import Waiter
 from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.suggestion import Suggestion
 
 FLAG_GROUP = "GitOps options"
 GIT = Flag("git", TEXT, "Git source to deploy and keep in sync (URL#BRANCH:FILE)", group=FLAG_GROUP)
@@ -152,7 +153,7 @@ def _sync_and_wait(session: Session, stack: str, request: Callable[[], object]) 
     """
     previous = _fetch_stack(session, stack).get("Deployment", {}).get("Revision", 0)
     request()
-    ongoing = f"The sync continues in the background. To follow it, run `shoal stack status {stack}`"
+    ongoing = f"The sync continues in the background. To follow it, run `{Suggestion('stack status', stack)}`"
     with Waiter(session, ongoing) as waiter:
         while (row := waiter.poll(lambda: _fetch_stack(session, stack))).get("Repository", {}).get("Looking"):
             waiter.pause()
@@ -168,7 +169,7 @@ def _sync_and_wait(session: Session, stack: str, request: Callable[[], object]) 
     for warning in repository["Warnings"]:
         session.warn(warning)
     if repository["PausedBy"]:
-        session.warn(f"Later commits are not deployed until you run `shoal stack unpause {stack}`")
+        session.warn(f"Later commits are not deployed until you run `{Suggestion('stack unpause', stack)}`")
     commit = repository["Runs"]
     session.print_line(f"{stack} is synced to commit {commit['ID'][:7]}: {commit['Subject']}")
     return int(deployment.get("Revision", 0))
@@ -228,7 +229,7 @@ def summarize_warnings(repository: Json) -> str:
         return ""
     suffix = ""
     if len(warnings) > 1:
-        suffix = f" (and {len(warnings) - 1} more, see `shoal status`)"
+        suffix = f" (and {len(warnings) - 1} more, see `{Suggestion('status')}`)"
     return f"warning: {warnings[0]}{suffix}"
 
 
@@ -261,8 +262,8 @@ def _unfollow(session: Session, parsed: ParsedArguments) -> None:
         if (name := secret["Spec"]["Name"]) in unused:
             session.warn(
                 escape_control_chars(
-                    f"Secret {name} was not removed. If it is no longer needed, remove it with `shoal "
-                    f"secret rm {name}`"
+                    f"Secret {name} was not removed. If it is no longer needed, remove it with "
+                    f"`{Suggestion('secret rm', name)}`"
                 )
             )
 
@@ -284,6 +285,7 @@ sync = Command(
     flags=(Flag("detach", SWITCH, "Do not wait for the sync and the deployment to finish", short="d"),),
     complete="stack",
     waits=Waits.SERVICES,
+    names=Names("stack", "confirm"),
 )
 pause = Command(
     "pause",
@@ -291,6 +293,7 @@ pause = Command(
     help="Pause GitOps deployments for a stack",
     arguments="STACK [STACK...]",
     complete="stack",
+    names=Names("stack", "confirm"),
 )
 unpause = Command(
     "unpause",
@@ -298,6 +301,7 @@ unpause = Command(
     help="Resume GitOps deployments for a stack",
     arguments="STACK [STACK...]",
     complete="stack",
+    names=Names("stack", "confirm"),
 )
 unfollow = Command(
     "unfollow",
@@ -305,4 +309,5 @@ unfollow = Command(
     help="Disable GitOps sync for a stack, leaving its services running",
     arguments="STACK [STACK...]",
     complete="stack",
+    names=Names("stack", "advise"),
 )

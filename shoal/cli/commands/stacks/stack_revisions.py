@@ -20,7 +20,7 @@ from shoal.cli.formatting.render import (
     is_json_format,
     truncate,
 )
-from shoal.cli.framework.command import Command, Waits
+from shoal.cli.framework.command import Command, Names, Waits
 from shoal.cli.prompts import YES
 from shoal.cli.services.convergence import wait_for_convergence
 from shoal.cli.services.deployment_progress import build_service_table, format_headline, watch_deployment
@@ -43,6 +43,7 @@ from shoal.deploy.wait import check_outcome, fetch_deployment, stack_path, wait_
 from shoal_common.api.services.progress import ProgressState
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import format_count
+from shoal_common.text.suggestion import Suggestion
 from stack_specs.difference import FieldChange
 
 TIMEOUT = Flag("timeout", TIME_LIMIT, "Same as --wait-timeout, except that 0 means no limit", hidden=True)
@@ -257,8 +258,8 @@ def _check_degraded(status: Json) -> None:
     for row in status["Services"]:
         if row["State"] == ProgressState.DEGRADED:
             message = (
-                f"stack {status['Stack']} is not healthy: {row['Name']}: {row['Message']}. For details, "
-                f"run `shoal service why {row['Name']}`"
+                f"stack {status['Stack']} is not healthy: {row['Name']}: {row['Message']}. For details, run "
+                f"`{Suggestion('service why', row['Name'])}`"
             )
             raise ConvergenceError(escape_control_chars(message))
 
@@ -297,7 +298,9 @@ def roll_back(session: Session, stack: str, flags: Flags, *, is_project: bool = 
         if is_dry_run:
             raise
         # Repeating a rollback would undo it.
-        command = f"shoal project history -p {stack}" if is_project else f"shoal stack history {stack}"
+        command = (
+            Suggestion("project history", project=stack) if is_project else Suggestion("stack history", stack)
+        )
         raise CliError(f"{error.message} Check `{command}` before you try again") from error
     session.report_warnings(response)
     target = response["RolledBackTo"]
@@ -355,6 +358,7 @@ history = Command(
     arguments="STACK",
     flags=HISTORY_FLAGS,
     complete="stack",
+    names=Names("stack", "resolve"),
 )
 status = Command(
     "status",
@@ -364,6 +368,7 @@ status = Command(
     flags=(JSON_FORMAT, TIMEOUT, Flag("wait", SWITCH, "Wait for the deployment to finish", short="w")),
     complete="stack",
     waits=Waits.SERVICES,
+    names=Names("stack", "resolve"),
 )
 rollback = Command(
     "rollback",
@@ -373,4 +378,5 @@ rollback = Command(
     flags=ROLLBACK_FLAGS,
     complete="stack",
     waits=Waits.SERVICES,
+    names=Names("stack", "confirm"),
 )

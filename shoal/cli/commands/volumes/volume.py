@@ -24,6 +24,7 @@ from shoal.cli.framework.command import (
     Command,
     CommandGroup,
     LazyCommand,
+    Names,
     Waits,
 )
 from shoal.cli.prompts import YES
@@ -39,6 +40,7 @@ from shoal.client.util.names import natural_sort_key
 from shoal_common.api.storage.sticky_paths import is_host_path
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import humanize_duration
+from shoal_common.text.suggestion import Suggestion
 
 COLUMNS = (
     Column("Driver", "DRIVER", lambda volume, _: volume.get("Driver", "")),
@@ -235,7 +237,7 @@ def _forget(session: Session, parsed: ParsedArguments) -> None:
     forgotten: list[str] = []
     run_for_each_parallel(session, parsed.args, forget)
     if forgotten:
-        session.warn("No data was deleted. If a node has a stale copy, `shoal status` lists it")
+        session.warn(f"No data was deleted. If a node has a stale copy, `{Suggestion('status')}` lists it")
 
 
 @with_first_replica_hint
@@ -374,6 +376,8 @@ group = CommandGroup(
             arguments="VOLUME [VOLUME...]",
             arity=ONE_OR_MORE,
             complete="volume",
+            scope="cluster",
+            names=Names("volume", "advise"),
         ),
         "set-primary": Command(
             "set-primary",
@@ -385,6 +389,8 @@ group = CommandGroup(
             aliases=("home",),
             complete="volume",
             waits=Waits.SERVICES,
+            scope="cluster",
+            names=Names("volume", "advise", limit=1),
         ),
         "move": LazyCommand(
             "shoal.cli.commands.volumes.volume_move", "move", "Move a volume and its tasks to another node"
@@ -397,6 +403,8 @@ group = CommandGroup(
             arity=ONE_OR_MORE,
             flags=(INSPECT_FORMAT,),
             complete="volume",
+            scope="cluster",
+            names=Names("volume", "resolve"),
         ),
         "ls": Command(
             "ls",
@@ -416,6 +424,7 @@ group = CommandGroup(
                 QUIET,
             ),
             aliases=("list",),
+            scope="cluster",
         ),
         "prune": Command(
             "prune",
@@ -452,7 +461,9 @@ group = CommandGroup(
             ),
             aliases=("remove",),
             complete="volume",
+            names=Names("volume", "advise", force_skips_missing=True),
         ),
     },
     help="Manage volumes",
+    scope="node",
 )

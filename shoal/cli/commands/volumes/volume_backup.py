@@ -8,14 +8,13 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from shlex import quote
 from typing import Any
 
 from shoal.cli.cmdutil.prune import FORCE, confirm
 from shoal.cli.cmdutil.replica_volumes import with_first_replica_hint
 from shoal.cli.formatting.columns import Column, print_objects
 from shoal.cli.formatting.render import FORMAT, QUIET
-from shoal.cli.framework.command import ONE, ONE_OR_MORE, Arity, Command, Waits
+from shoal.cli.framework.command import ONE, ONE_OR_MORE, Arity, Command, Names, Waits
 from shoal.cli.prompts import YES
 from shoal.cli.services.progress_line import ProgressDisplay
 from shoal.cli.services.restarts import fetch_volume_users, print_result, wait_for_restart
@@ -28,6 +27,7 @@ from shoal.client.util import humanize
 from shoal.client.waiting import Waiter
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import humanize_duration
+from shoal_common.text.suggestion import Suggestion
 
 PRE_RESTORE_ID = "former"
 """Special backup ID for the files as they were before the last restore."""
@@ -77,8 +77,8 @@ def _back_up_volume(session: Session, name: str, flags: Flags) -> None:
         session.print_line(name)
         return
     ongoing = (
-        "The backup continues in the background. To follow it, run `shoal volume ls --long`. To cancel it, "
-        f"run `shoal volume backup --stop {quote(name)}`"
+        f"The backup continues in the background. To follow it, run `{Suggestion('volume ls --long')}`. To "
+        f"cancel it, run `{Suggestion('volume backup --stop', name)}`"
     )
     result = _wait_for_job(session, path, response["ID"], format_backup_progress, ongoing)
     if result["Error"]:
@@ -91,7 +91,7 @@ def _back_up_volume(session: Session, name: str, flags: Flags) -> None:
     if suspect_reason := result["Backup"].get("Doubt"):
         raise CliError(
             f"backup may be unusable: {escape_control_chars(suspect_reason)}. If this is expected, run "
-            f"`shoal volume backup --trust {quote(name)}`. Older backups are not pruned until then"
+            f"`{Suggestion('volume backup --trust', name)}`. Older backups are not pruned until then"
         )
 
 
@@ -188,7 +188,9 @@ def _list_backups(session: Session, parsed: ParsedArguments) -> None:
     if len(available) > len(backups) and all(map(_is_pre_restore, backups)):
         session.warn("The repository has backups from other swarms. To list them, add --all")
     elif parsed.args and not available and not parsed.flags.has_any("quiet", "format"):
-        session.warn(f"Volume {parsed.args[0]} has no backups. For all volumes, run `shoal volume backups`")
+        session.warn(
+            f"Volume {parsed.args[0]} has no backups. For all volumes, run `{Suggestion('volume backups')}`"
+        )
 
 
 # -- restores ------------------------------------------------------------------------------------------------
@@ -220,7 +222,7 @@ def _restore(session: Session, parsed: ParsedArguments) -> None:
     wait_for_restored_data(session, [name, *others], response["ID"], f"volume {name}")
     undo = ""
     if any(item["Name"] == name and "Former" in item for item in Waiter(session).get("/shoal/volumes")):
-        undo = f"To undo the restore, run `shoal volume restore --backup former {quote(name)}`"
+        undo = f"To undo the restore, run `{Suggestion('volume restore --backup former', name)}`"
     affected = fetch_volume_users(session, name, volumes.values())
     wait_for_restart(session, affected, f"volume {name} was restored", undo=undo)
     print_result(session, name, f"Restored volume {name}.")
@@ -244,8 +246,8 @@ def announcing_repository_wait(session: Session) -> Iterator[None]:
 def wait_for_restored_data(session: Session, volumes: Sequence[str], job_id: str, subject: str) -> None:
     """Show progress until the restore of `subject` has ended for all of its volumes. Raises CliError."""
     ongoing = (
-        "The restore continues in the background. To follow it, run `shoal volume ls --long`. To cancel it, "
-        f"run `shoal volume restore --stop {quote(escape_control_chars(volumes[0]))}`"
+        f"The restore continues in the background. To follow it, run `{Suggestion('volume ls --long')}`. To "
+        f"cancel it, run `{Suggestion('volume restore --stop', volumes[0])}`"
     )
     results = {}
     for name in volumes:
@@ -296,14 +298,14 @@ def _describe_data_loss(name: str, volume: Mapping[str, Any], node: str) -> str:
         if claim := volume.get("Claim"):
             warnings.append(
                 "Any other replicas keep their newer data, and may overwrite it again. To restore them all, "
-                f"run `shoal service restore {quote(claim['ServiceName'])}`."
+                f"run `{Suggestion('service restore', claim['ServiceName'])}`."
             )
     for copy in volume.get("OldCopies") or ():
         # The node may be given as an ID prefix.
         if node and (node == copy["Node"] or copy["NodeID"].startswith(node)):
             warnings.append(
                 f"The stale copy on {copy['Node']} will be lost. To use that copy instead, stop the tasks "
-                f"and run `shoal volume set-primary {quote(name)} {quote(copy['Node'])}`."
+                f"and run `{Suggestion('volume set-primary', name, copy['Node'])}`."
             )
     return " ".join(warnings)
 
@@ -336,8 +338,8 @@ def _wait_for_job(
     display.clear()
     if status["ID"] != job_id:
         raise CliError(
-            "result unavailable: a newer backup or restore has started. Run `shoal volume ls --long` to "
-            "see the latest backup"
+            "result unavailable: a newer backup or restore has started. Run "
+            f"`{Suggestion('volume ls --long')}` to see the latest backup"
         )
     return dict(status)
 
@@ -365,6 +367,8 @@ backup = Command(
     ),
     complete="volume",
     waits=Waits.OTHER,
+    scope="cluster",
+    names=Names("volume", "confirm"),
 )
 backups = Command(
     "backups",
@@ -379,6 +383,8 @@ backups = Command(
         QUIET,
     ),
     complete="volume",
+    scope="cluster",
+    names=Names("backed-up volume", "resolve"),
 )
 restore = Command(
     "restore",
@@ -401,4 +407,6 @@ restore = Command(
     ),
     complete="volume",
     waits=Waits.SERVICES,
+    scope="cluster",
+    names=Names("backed-up volume", "confirm"),
 )

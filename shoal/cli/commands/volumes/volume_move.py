@@ -9,11 +9,10 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import timedelta
-from shlex import quote
 from typing import Any
 
 from shoal.cli.cmdutil.replica_volumes import with_first_replica_hint
-from shoal.cli.framework.command import Arity, Command, Waits
+from shoal.cli.framework.command import Arity, Command, Names, Waits
 from shoal.cli.services.progress_line import ProgressDisplay
 from shoal.cli.services.restarts import fetch_volume_users, wait_for_restart
 from shoal.cli.session import Session
@@ -26,6 +25,7 @@ from shoal.client.waiting import Waiter
 from shoal_common.api.storage.sticky_paths import describe_volume
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import humanize_duration
+from shoal_common.text.suggestion import Suggestion
 
 RETRY_TIMEOUT = 3.0
 """Seconds without a retry after which a drain's volume moves are considered failed."""
@@ -43,8 +43,8 @@ def _move(session: Session, parsed: ParsedArguments) -> None:
         return
     if not node:
         raise CliError(
-            f"cannot move {describe_volume(name)}: no destination node specified. Run `shoal volume move "
-            f"{quote(name)} NODE`"
+            f"cannot move {describe_volume(name)}: no destination node specified. Run "
+            f"`{Suggestion('volume move', name, 'NODE')}`"
         )
     is_detached = parsed.flags.is_enabled("detach")
     volumes = () if is_detached else session.client.list("/shoal/volumes")
@@ -54,8 +54,8 @@ def _move(session: Session, parsed: ParsedArguments) -> None:
     session.report_warnings(response)
     if not is_detached:
         ongoing = (
-            "The move continues in the background. To follow it, run `shoal volume ls --long`. To cancel it, "
-            f"run `shoal volume move --stop {quote(name)}`"
+            f"The move continues in the background. To follow it, run `{Suggestion('volume ls --long')}`. To "
+            f"cancel it, run `{Suggestion('volume move --stop', name)}`"
         )
         with Waiter(session, ongoing) as waiter:
             _check_move(name, _follow_move(session, waiter, name, response["ID"]))
@@ -180,4 +180,6 @@ move = Command(
     flags=MOVE_FLAGS,
     complete="volume",
     waits=Waits.SERVICES,
+    scope="cluster",
+    names=Names("volume", "confirm", limit=1),
 )

@@ -7,11 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import timedelta
-from shlex import quote
 from typing import Any
 
 from shoal.cli.cmdutil.replica_volumes import with_first_replica_hint
-from shoal.cli.framework.command import ONE, Command, Waits
+from shoal.cli.framework.command import ONE, Command, Names, Waits
 from shoal.cli.services.progress_line import ProgressDisplay
 from shoal.cli.session import Session
 from shoal.client.connection.client import escape_path_segment
@@ -23,6 +22,7 @@ from shoal.client.waiting import Waiter
 from shoal_common.api.storage.sticky_paths import describe_volume
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import humanize_duration
+from shoal_common.text.suggestion import Suggestion
 
 NANOS_PER_SECOND = 10**9
 """The API expresses durations in nanoseconds."""
@@ -55,8 +55,9 @@ def _replicate(session: Session, parsed: ParsedArguments) -> None:
         session.print_line(name)
         return
     ongoing = (
-        "The sync continues in the background. To follow it, run `shoal volume ls --long`. To disable "
-        f"replication and delete the volume replica, run `shoal volume replicate --rm {quote(name)}`"
+        f"The sync continues in the background. To follow it, run `{Suggestion('volume ls --long')}`. To "
+        "disable replication and delete the volume replica, run "
+        f"`{Suggestion('volume replicate --rm', name)}`"
     )
     display = ProgressDisplay(session)
     with Waiter(session, ongoing) as waiter:
@@ -111,4 +112,6 @@ replicate = Command(
     aliases=("copy",),
     complete="volume",
     waits=Waits.OTHER,
+    scope="cluster",
+    names=Names("volume", "confirm", limit=1),
 )

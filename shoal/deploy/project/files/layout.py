@@ -30,6 +30,7 @@ from shoal_common.api.stacks.project_files import Entry, hash_buckets, name_cont
 from shoal_common.api.storage.file_deliveries import format_paths
 from shoal_common.api.storage.sticky_paths import is_subpath
 from shoal_common.api.storage.system_paths import is_system_path
+from shoal_common.text.suggestion import Suggestion
 
 SOURCE_LABEL = "shoal.folder-source"
 """Label of a mount whose source is a symlink into its tree, for clients that lack the link."""
@@ -106,7 +107,7 @@ def plan_layout(
     if outdated:
         notes.append(
             f"the read-only mounts of {format_paths(outdated)} are copies, which miss what other services "
-            "write. To share the files, run `shoal up --force-recreate`"
+            f"write. To share the files, run `{Suggestion('up --force-recreate')}`"
         )
     mounts |= shared
     for bind, place in shared.items():
@@ -250,7 +251,9 @@ def _check_mount(bind: Bind, place: Copy | Shared, cluster: ClusterFiles) -> Non
         if is_deployed or not place.store.is_volume:
             return
         if source.kind == "unknown" and deployed.is_copy:
-            raise bind.make_error("is only available in the project directory", "run `shoal up` there")
+            raise bind.make_error(
+                "is only available in the project directory", f"run `{Suggestion('up')}` there"
+            )
         if bind.copies and (place.subpath or (bind.copies == "node" and not source.is_empty)):
             raise bind.make_error(
                 f"is writable, but {bind.service} has a separate volume for each {bind.copies}",

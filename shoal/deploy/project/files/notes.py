@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import posixpath
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from shlex import quote
 
 from shoal.client.util.humanize import format_decimal_size
 from shoal.deploy.project.files.sources import Bind
@@ -13,6 +12,7 @@ from shoal.deploy.project.files.sync import Transfer
 from shoal_common.api.stacks.project_files import IGNORED, MAX_HISTORY_BYTES, Entry, iter_ancestors
 from shoal_common.api.storage.file_deliveries import format_paths
 from shoal_common.text.humanize import format_count
+from shoal_common.text.suggestion import Suggestion, repeat_flag
 
 EXCLUDE_HINT = "list it under `x-shoal: {exclude: [...]}` in the Compose file"
 _MAX_OVERWRITTEN = 5
@@ -88,11 +88,11 @@ def describe_protected(transfers: Sequence[Transfer]) -> str:
 
 def describe_conflicts(conflicts: Mapping[Transfer, Sequence[bytes]]) -> str:
     names = [name for transfer, paths in conflicts.items() for name in transfer.name_paths(paths)]
-    others = "".join(f" --overwrite {quote(name)}" for name in names[1:_MAX_OVERWRITTEN])
+    others = repeat_flag("--overwrite", names[1:_MAX_OVERWRITTEN])
     return (
         f"conflict in {format_paths(names)}: a container changed the cluster's version. To discard that, run "
-        f"`shoal up -d --overwrite {quote(names[0])}{others}`. To keep it, copy it here with "
-        "`shoal project cp`"
+        f"`{Suggestion('up -d --overwrite', names[0], *others)}`. To keep it, copy it here with "
+        f"`{Suggestion('project cp')}`"
     )
 
 
@@ -103,10 +103,11 @@ def describe_denied_write(bind: Bind, user: str, entry: Entry) -> str:
     is_member = (group or "0") == str(entry.gid) and entry.mode & 0o020
     if name in ("", "0", "root") or is_owner or is_member or entry.mode & 0o002:
         return ""
+    arguments = (bind.service, "-R", user, bind.target)
     return (
         f"{bind.service} runs as user {name}, which {'cannot' if name.isdecimal() else 'may not be able to'} "
-        f"write to {bind.source.label} (owner {entry.uid}). If it needs to, run `shoal project run --no-deps "
-        f"--user 0 --entrypoint chown {quote(bind.service)} -R {quote(user)} {quote(bind.target)}`"
+        f"write to {bind.source.label} (owner {entry.uid}). If it needs to, run "
+        f"`{Suggestion('project run --no-deps --user 0 --entrypoint chown', *arguments)}`"
     )
 
 

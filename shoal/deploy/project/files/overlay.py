@@ -24,6 +24,7 @@ from shoal_common.api.stacks.project_files import (
     sign_immutable,
 )
 from shoal_common.api.storage.sticky_paths import is_subpath
+from shoal_common.text.suggestion import Suggestion
 from stack_specs.compose.model import ImageOptions, Mount
 
 MAX_SHARED_PATHS = 200
@@ -37,7 +38,7 @@ def list_copy(volume: Transfer) -> Transfer:
         (directory,) = volume.name_paths([get_parent(overlay.shared[len(overlay.shared) // 2].path)])
         raise CliError(
             f"cannot give the container its own copy of {directory}, which has too many files that exist "
-            "only in the cluster. Deploy the changes first with `shoal up`"
+            f"only in the cluster. Deploy the changes first with `{Suggestion('up')}`"
         )
     entries = {entry.path: entry for entry in (*overlay.shared, *overlay.copied)}
     directories = {entry.path for entry in overlay.copied if entry.kind == "directory"}

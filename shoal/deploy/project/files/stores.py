@@ -10,13 +10,13 @@ import posixpath
 import re
 from collections.abc import Callable, Sequence
 from pathlib import PurePosixPath
-from shlex import quote
 from typing import NamedTuple
 
 from shoal.deploy.project.files.sources import Bind, Source
 from shoal.deploy.project.files.state import ClusterFiles, format_volume_name
 from shoal_common.api.stacks.project_data import DIRECTORY_LABEL, format_tree_claim
 from shoal_common.api.storage.sticky_paths import is_host_path, is_subpath
+from shoal_common.text.suggestion import Suggestion
 
 Locate = Callable[[str], Source]
 """Returns the local source with an identity."""
@@ -110,7 +110,7 @@ def find_host_path(bind: Bind, cluster: ClusterFiles, locate: Locate) -> str:
     raise bind.make_error(
         f"would replace {deployed.source}, which {bind.service} mounts at {bind.target} on its node",
         f"to keep that data, change the mount's source to {deployed.source}. To stop using it, first run "
-        f"`shoal down {quote(bind.service)}`",
+        f"`{Suggestion('down', bind.service)}`",
     )
 
 

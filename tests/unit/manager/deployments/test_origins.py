@@ -5,7 +5,6 @@ from asyncio import sleep
 import pytest
 from msgspec.structs import replace
 
-from manager.access.teams.hints import replace_denied_command
 from manager.diagnostics.notify.plan import _build_alert, find_completed_updates
 from shoal_common.api.commands import RollbackStack
 from shoal_common.api.features import REVISION_ORIGINS
@@ -92,9 +91,3 @@ async def test_canary_advises_the_projects_rollback_only_if_it_has_a_target(rig,
     assert any(advice in problem.context for problem in problems)
     (app,) = rig.snapshot.services.values()
     assert advice in app.update_status.message
-
-
-def test_only_members_who_can_deploy_are_told_to_roll_back():
-    advice = "to roll back, run `shoal rollback -p shop`"
-    assert replace_denied_command(advice, can_deploy=True) == advice
-    assert mentions(replace_denied_command(advice, can_deploy=False), "deploy role")

@@ -43,6 +43,7 @@ def test_root_help_starts_with_the_first_steps_as_the_command_table_describes_th
     assert SUBCOMMAND_HELP == {name: summaries[name] for name in first if " " in name}  # noqa: SIM300
     listed = re.findall(r"^  ([a-z][a-z -]*?)  ", RootCommand().format_help("shoal"), re.MULTILINE)
     assert listed[: len(first)] == first
+    assert len(listed) == len({*listed})
     assert set(first) <= EXAMPLES.keys()
 
 

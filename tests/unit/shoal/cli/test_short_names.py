@@ -10,7 +10,6 @@ import pytest
 
 from shoal.cli import main
 from shoal.cli.framework.command import Command, resolve_command
-from shoal.cli.name_rules import RULES, Action
 from shoal.client.connection.client import Client
 from shoal.client.errors import ApiError
 from testkit.api_client import send_request
@@ -105,6 +104,13 @@ def resolve(notes, monkeypatch):
 
 
 # -- the table -----------------------------------------------------------------------------------------------
+RULES = {
+    path: command.names
+    for path, command in iter_commands()
+    if command.names and not (command.names.is_top_level_only and " " in path)
+}
+
+
 def test_every_command_that_takes_names_has_a_rule():
     naming = {
         path
@@ -115,10 +121,8 @@ def test_every_command_that_takes_names_has_a_rule():
             or any(flag.complete in ("service", "volume") for flag in command.flags)
         )
     }
-    assert naming - RULES.keys() == LITERAL.keys(), "add a rule to shoal/cli/name_rules.py"
-    assert RULES.keys() <= dict(iter_commands()).keys()
-    for path, rule in RULES.items():
-        assert main._find_name_rule(resolve_command(main.RootCommand(), "shoal", path.split())) is rule
+    assert naming - RULES.keys() == LITERAL.keys(), "set `names` in the Command"
+    for rule in RULES.values():
         assert not rule.counterpart or parse(f"shoal {rule.counterpart}").path
 
 
@@ -126,24 +130,24 @@ def test_commands_that_delete_or_kill_only_advise(notes):
     verbs = re.compile("(Remove|Delete|Kill|Stop|Forget|Discard|Rebuild) ")
     destructive = [path for path, command in iter_commands() if verbs.match(command.help) and path in RULES]
     assert {"rm", "kill", "stop", "service rm", "volume rm", "stack rm"} <= {*destructive}
-    assert {RULES[path].action for path in destructive} == {Action.ADVISE}
+    assert {RULES[path].action for path in destructive} == {"advise"}
 
 
 def test_each_advising_command_changes_nothing_and_names_a_valid_command(notes):
     Path("compose.yaml").write_text(VOLUMES)
     for path, rule in RULES.items():
-        if rule.action is not Action.ADVISE:
+        if rule.action != "advise":
             continue
-        name = {"stack": "", "volume": "pgdata"}.get(rule.kind.value, "db")
+        name = {"stack": "", "volume": "pgdata"}.get(rule.kind, "db")
         extra = {"volume set-primary": "w1", "service rebuild": "1"}.get(path, "")
-        if rule.kind.value == "image":  # would ask a registry
+        if rule.kind == "image":  # would ask a registry
             name, extra = ("--pull never db", "sh") if path.endswith(("run", "create")) else ("", "")
         code, output = notes.run(f"{path} {name} {extra}")
         is_before_pull = path.removeprefix("container ") in ("run", "create")
         (advice,) = commands_in(output.partition("\n\nUsage:")[0].splitlines()[0 if is_before_pull else -1])
         assert code != 0, path
         assert parse(advice).path != f"shoal {path}" or "notes" in advice, output
-        assert rule.kind.value == "image" or not notes.writes, path
+        assert rule.kind == "image" or not notes.writes, path
 
 
 # -- resolution ----------------------------------------------------------------------------------------------
@@ -285,7 +289,8 @@ def test_broken_file_leaves_the_original_error(notes):
 
 def test_advice_keeps_the_cluster_and_a_forced_removal_still_succeeds(notes):
     host = f"unix://{notes.socket}"
-    assert f"`shoal --host={host} service rm notes_web`" in notes.run(f"-H {host} service rm web")[1]
+    notes.run(f"context create b --docker host={host}")
+    assert "`shoal --context b service rm notes_web`" in notes.run("-c b service rm web")[1]
     code, output = notes.run("rm -f web")
     assert (code, commands_in(output)[0].split()[:3]) == (0, ["shoal", "project", "rm"])
 
@@ -306,7 +311,7 @@ def test_no_request_is_added_outside_a_project(notes, tmp_path, monkeypatch, lin
     monkeypatch.chdir(tmp_path)
     assert notes.run(line)[0] == 0
     requests = [*notes.requests]
-    monkeypatch.setattr(main, "_find_name_rule", lambda _: None)
+    monkeypatch.setattr(resolve_command(main.RootCommand(), "shoal", line.split()).command, "names", None)
     assert notes.run(line)[0] == 0
     assert requests == notes.requests
 

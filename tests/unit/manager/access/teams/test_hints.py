@@ -2,62 +2,48 @@
 
 import pytest
 
-from manager.access.teams.hints import redact_hints, redact_node_details, replace_denied_command
+from manager.access.teams.hints import MemberReader, redact_hints, redact_node_details
 from manager.access.teams.scope import Scope, filter_snapshot
 from manager.scheduler.explain import explain_rejections
 from node_agent.docker_api.teams.denial_hints import denial_hint
 from shoal_common.api.access.teams import Team
 from shoal_common.api.specs import DiscreteResource, GenericResource
+from shoal_common.text.suggestion import Reader, Suggestion, addressing
 from tests.unit.manager.allocator import test_plan as allocator
 from tests.unit.manager.scheduler.scheduler_helpers import GIB, after, node, service, waiting
 
-WHY = "Mend that, and it starts by itself: shoal service why shop_web"
-AGAIN = "Start it once more: shoal service update --force shop_web"
-HOME = (
-    "to go on, name the node with the newest copy: shoal volume set-primary shop_data NODE; see shoal volume ls "
-    "--long"
-)
-
 
 @pytest.mark.parametrize(
-    ("text", "may_deploy", "told"),
+    ("commands", "viewer_asks", "deployer_asks"),
     [
-        (WHY, False, WHY),
-        (AGAIN, True, AGAIN),
-        (AGAIN, False, "Start it once more: ask a team member with the deploy role"),
-        (HOME, True, "to go on, name the node with the newest copy: ask an administrator"),
-        ("`shoal service update --force x` ends this", False, "ask a team member with the deploy role"),
+        ("status, service why, stack status, project history, volume backups", "", ""),
         (
-            "or let the old go first: service update --update-order stop-first x",
-            False,
-            "or let the old go first: ask a team member with the deploy role",
+            "up, down, rollback, service restore, port-forward, volume rm",
+            "a team member with the deploy role",
+            "",
         ),
-        ("ask an administrator (shoal user cert ann)", True, "ask an administrator (shoal user cert ann)"),
-        ("Look there: shoal doctor", True, "Look there: ask an administrator"),
-        ("See it: shoald recover", True, "See it: ask an administrator"),
-        ("Go on: shoal stack sync shop", True, "Go on: ask an administrator"),
-        ("Open it: service update --web a.org=80 another service", True, "Open it: ask an administrator"),
-        ("no task is ready: service why another service", True, "no task is ready: ask an administrator"),
-        ("no task is ready: service why x", False, "no task is ready: service why x"),
-        ("the service update is paused", True, "the service update is paused"),
-        ("no docker engine answers there", False, "no docker engine answers there"),
-        ("remove it with `docker volume rm x`", True, "remove it with `docker volume rm x`"),
-        ("make it with `docker volume create x`", True, "make it: ask an administrator"),
         (
-            "to copy it, run: shoal service update x",
-            False,
-            "to copy it: ask a team member with the deploy role",
-        ),
-        ("if so, `shoal service update x` ends this", False, "if so: ask a team member with the deploy role"),
-        (
-            "stop the tasks and type `shoal volume set-primary x`",
-            True,
-            "stop the tasks: ask an administrator",
+            "volume set-primary, stack sync, node rm, stack deploy --git",
+            "an administrator",
+            "an administrator",
         ),
     ],
 )
-def test_a_hint_fits_its_reader(text: str, told: str, *, may_deploy: bool) -> None:
-    assert replace_denied_command(text, can_deploy=may_deploy) == told
+def test_member_is_told_whom_to_ask(commands, viewer_asks, deployer_asks):
+    for scope, contact in ((Scope("eve", view_teams=SHOP.view_teams), viewer_asks), (SHOP, deployer_asks)):
+        reader = MemberReader(after(), scope)
+        for command in commands.split(", "):
+            text = reader.format(Suggestion(command, "shop_web"))
+            assert text.endswith(f"... (ask {contact})") if contact else text == f"shoal {command} shop_web"
+
+
+def test_own_words_of_a_command_stay_although_hidden_objects_have_them_as_names():
+    snapshot = after(service("overlay"), service("prod"))
+    with addressing(Reader("--context prod")), addressing(MemberReader(snapshot, SHOP)):
+        text = f"prod and overlay use it. Run `{Suggestion('network create --driver overlay NAME')}`"
+        assert redact_hints(snapshot, SHOP, [text]) == [
+            "another service and another service use it. Run `shoal --context prod network create --driver overlay NAME`"
+        ]
 
 
 def test_what_others_use_stays_with_administrators() -> None:
@@ -114,11 +100,12 @@ def test_other_teams_service_name_is_redacted_from_port_conflicts():
 
 def test_command_for_another_teams_service_is_removed():
     snapshot = after(service("bank_web"), service("shop_web"))
-    own, other = "shoal service why shop_web", "shoal service why bank_web"
-    kept, redacted = redact_hints(snapshot, SHOP, [own, other])
-    assert kept == own
-    assert "bank_web" not in redacted
-    assert "shoal" not in redacted
+    reader = MemberReader(snapshot, SHOP)
+    assert reader.format(Suggestion("service why", "shop_web")) == "shoal service why shop_web"
+    assert (
+        reader.format(Suggestion("service scale", "bank_web=0"))
+        == "shoal service scale ... (ask an administrator)"
+    )
 
 
 BANK = Team(name="bank", stacks=("bank-*", "bank"), limit_cpu=1)

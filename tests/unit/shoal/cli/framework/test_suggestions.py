@@ -9,6 +9,7 @@ from shoal.cli.session import Session
 from shoal.client.connection.contexts import Context, ContextStore
 from shoal.client.connection.endpoint import DEFAULT_HOST
 from shoal.client.errors import DaemonUnavailable
+from shoal_common.text.suggestion import fill_template
 from tests.remedies.commands import commands_in, parse
 
 GUESSES = {
@@ -69,7 +70,8 @@ def test_guess_names_the_command(error_of, command, lines):
 
 def test_every_phrase_leads_to_commands_that_exist():
     root = main.RootCommand()
-    for phrases, advice in suggestions.JOBS.items():
+    for phrases, template in suggestions.JOBS.items():
+        advice = fill_template(template)
         assert [parse(command) for command in commands_in(advice)]
         for phrase in phrases.split(", "):
             assert commands_in(suggestions.suggest(root, root, "shoal", phrase.split())) == commands_in(

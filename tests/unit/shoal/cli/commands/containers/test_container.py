@@ -60,7 +60,7 @@ def test_a_published_port_is_found_with_and_without_its_protocol() -> None:
         ({"com.docker.swarm.service.name": "web"}, "shoal service scale web=0"),
         (
             {"com.docker.swarm.service.name": "shop_db", "com.docker.stack.namespace": "shop"},
-            "shoal project -p shop stop db",
+            "shoal project stop -p shop db",
         ),
     ],
 )
