@@ -248,7 +248,7 @@ def build_measurements(
         ("leader_vanish_s", "vanish", "first_write", ""),
         ("leader_vanish_read_stall_s", "vanish", "read_stall", ""),
         ("leader_vanish_sessions_s", "vanish", "sessions", ""),
-        ("worker_loss_s", "worker", "worker", "<= 6"),
+        ("worker_loss_s", "worker", "worker", "<= 25"),
         ("no_quorum_first_answer_s", "quorum", "quorum_first", ""),
         ("no_quorum_next_answer_s", "quorum", "quorum_next", ""),
     )

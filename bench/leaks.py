@@ -167,7 +167,7 @@ def compare_checkpoints(checkpoints: Sequence[Checkpoint]) -> Iterator[tuple[Mea
 def run(cluster: Cluster, deployments: int) -> list[tuple[Measurement, bool]]:
     leader = cluster.bring_up(managers=2, workers=1)
     daemons = list(cluster.daemons.values())
-    leader.shoal("swarm", "update", "--dispatcher-heartbeat", "5s", "--keep-logs", "10MB")
+    leader.shoal("swarm", "update", "--keep-logs", "10MB")
     leader.shoal("swarm", "update", "--task-history-limit", "2")
     leader.shoal(
         *("service", "create", "--name", "crashing", "--detach", "--no-resolve-image"),

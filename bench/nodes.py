@@ -1,6 +1,6 @@
 """Benchmark a cluster of real daemons, each with its own containerd, containers and data plane.
 
-    python -m bench.nodes [--nodes 50] [--idle 600] [--heartbeat 1s] [--profile] [--no-save]
+    python -m bench.nodes [--nodes 50] [--idle 600] [--profile] [--no-save]
 
 Three nodes are managers. One service runs three tasks per node on one overlay network. The cluster is measured
 while idle at two sizes, and then goes through a rolling update, the loss of its leader's daemon, and the loss
@@ -9,8 +9,7 @@ of a tenth of its nodes. A worker's usage includes its helper processes, but not
 Results are printed and saved after each phase, and the run continues after a phase fails. The daemons' logs and
 any profiles are kept in build/nodes/. The exit status is 1 if a phase failed or a daemon had a fault.
 
-All nodes share one machine, so the managers get CPU priority. While the cluster grows or updates, every node
-has work at the same time, and the heartbeat period is `BUSY_HEARTBEAT`.
+All nodes share one machine, so the managers get CPU priority. The cluster has the default settings.
 """
 
 import argparse
@@ -42,12 +41,11 @@ MANAGERS, TASKS_PER_NODE, PORT = 3, 3, 8080
 MAX_NODES = 150
 """The lab has one /24, which also holds the client."""
 BATCH_SIZE = 10
-BUSY_HEARTBEAT = "15s"
 MANAGER_NICENESS = -20
 TIMEOUT = 600.0
 IMAGE = "localhost/web"
 OUTPUT = REPOSITORY / "build" / "nodes"
-_ELECTION, _NODE_DOWN, _SESSION = r"became leader", r"node .* is down", r"established session"
+_ELECTION, _NODE_DOWN = r"became leader", r"node .* is down"
 _FAULTS = r"Traceback|never retrieved|Fatal Python error"
 _DISCONNECTIONS = (
     r"being disconnected for|no response from any manager|has no leader|manager .* is unreachable"
@@ -77,7 +75,7 @@ class Run:
         self.manager = cluster.bring_up(managers=MANAGERS, workers=0, archive=self.archive, image=IMAGE)
         self.managers, self.workers = [*cluster.daemons.values()], list[Daemon]()
         self.manager_cgroup.add_processes(manager.pid for manager in self.managers)
-        self.replicas, self.heartbeat = 0, ""
+        self.replicas = 0
         self.baseline = 0.0, 0.0
         self.faults: list[str] = []
         self._ended: set[Daemon] = set()
@@ -151,24 +149,6 @@ class Run:
             profile.sort_stats("tottime").print_stats(25).sort_stats("cumtime").print_stats(50)
 
     # -- growth ----------------------------------------------------------------------------------------------
-    def _set_heartbeat(self, period: str) -> None:
-        """Change the period, which makes every node open a new session, and wait until all have."""
-        self._wait_until_calm()
-        if period == self.heartbeat:
-            return
-        daemons = [daemon for daemon in self.cluster.daemons.values() if daemon.is_up]
-        sessions = {daemon: self.count_events(_SESSION, [daemon]) for daemon in daemons}
-        previous = self.manager.get("/swarm")["Spec"]["Dispatcher"]["HeartbeatPeriod"]
-        self.manager.set_heartbeat(period)
-        self.heartbeat = period
-        if self.manager.get("/swarm")["Spec"]["Dispatcher"]["HeartbeatPeriod"] != previous:
-            wait_until(
-                lambda: all(self.count_events(_SESSION, [daemon]) > sessions[daemon] for daemon in daemons),
-                what="all nodes have new sessions",
-                every=0.5,
-            )
-            self._wait_until_calm()
-
     def _wait_until_calm(self) -> None:
         """Wait until the workers' CPU use stops falling, because they have applied the last changes."""
         previous = float("inf")
@@ -181,7 +161,7 @@ class Run:
 
     def grow(self, nodes: int) -> None:
         """Add nodes, and then their tasks, in batches."""
-        self._set_heartbeat(BUSY_HEARTBEAT)
+        self._wait_until_calm()
         while missing := min(BATCH_SIZE, nodes - len(self.cluster.daemons)):
             batch = [self.cluster.add(f"w{len(self.workers) + number + 1}") for number in range(missing)]
             run_parallel(self._start_worker, batch)
@@ -218,12 +198,12 @@ class Run:
 
     def bring_up(self) -> None:
         self.grow(self.options.baseline_nodes)
-        self._set_heartbeat(self.options.heartbeat)
+        self._wait_until_calm()
         self.baseline = self.measure_worker(min(self.options.idle, 60))
         self.grow(self.options.nodes)
 
     def idle(self) -> Iterator[Measurement]:
-        self._set_heartbeat(self.options.heartbeat)
+        self._wait_until_calm()
         elections, downs = self.count_events(_ELECTION), self.count_events(_NODE_DOWN)
         assert elections, "the log no longer shows elections"
         start, before = time.monotonic(), self._read_cpu_seconds()
@@ -236,7 +216,7 @@ class Run:
 
     def update(self) -> Iterator[Measurement]:
         """The duration includes the monitor period of the last task. At the time limit, report the progress."""
-        self._set_heartbeat(BUSY_HEARTBEAT)
+        self._wait_until_calm()
         addresses = [self.manager.address, self.workers[0].address, self.workers[-1].address]
         parallelism = self.options.parallelism or max(2, self.replicas // 10)
         old_tasks = {task["ID"] for task in self.manager.tasks("web")}
@@ -273,7 +253,7 @@ class Run:
     def kill_leader(self) -> Iterator[Measurement]:
         """Like systemd, start the daemon again."""
         before = self._list_containers()
-        self._set_heartbeat(self.options.heartbeat)
+        self._wait_until_calm()
         leader = self.cluster.leader()
         self.manager = next(manager for manager in self.managers if manager is not leader)
 
@@ -288,7 +268,7 @@ class Run:
         leader.start(wait=False)
         _prioritize(leader.pid)
         leader.wait_ready()
-        time.sleep(15)  # a node that failed to reconnect loses its tasks only after a grace period
+        time.sleep(25)  # a node that failed to reconnect loses its tasks only after a grace period
         yield Measurement("nodes.failover_restarts", "", [len(before - self._list_containers())], target="0")
 
     def _list_containers(self) -> set[str]:
@@ -296,7 +276,7 @@ class Run:
         return {" ".join(line.split()) for daemon in daemons for line in daemon.running().splitlines()}
 
     def lose_nodes(self) -> Iterator[Measurement]:
-        self._set_heartbeat(self.options.heartbeat)
+        self._wait_until_calm()
         lost = self.workers[: max(1, len(self.cluster.daemons) // 10)]
         node_ids = frozenset(self.manager.get(f"/nodes/{worker.name}")["ID"] for worker in lost)
         downs, start = self.count_events(_NODE_DOWN), time.monotonic()
@@ -386,7 +366,6 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--nodes", type=int, default=50)
     parser.add_argument("--baseline-nodes", type=int, default=10)
     parser.add_argument("--idle", type=float, default=600, help="seconds; at most 60 for the baseline")
-    parser.add_argument("--heartbeat", default="1s")
     parser.add_argument(
         "--parallelism", type=int, default=0, help="of the update (default: a tenth of the tasks)"
     )

@@ -35,8 +35,6 @@ LONGEST = (
     "test_network_attachments",
 )  # fmt: skip
 """Groups of tests that one process runs, the longest first; the others take less than half a minute."""
-FIRST_IN_GROUP = ("test_heartbeat_timeout",)
-"""Modules that need their group's cluster with its initial settings."""
 ON_INSTALLED_ENGINE = re.compile(
     "cluster|planes|proxy|test_project_mounts|"
     "test_(adopt|cli|cluster_(cli|containerd|docker)|container|deb|docker|doctor|engine|network|worker)"
@@ -92,7 +90,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         path: "planes" if path in planes else _group(path, shares_cluster=path in shared)
         for path in {item.path for item in items}
     }
-    items.sort(key=lambda item: (item.path.stem not in FIRST_IN_GROUP, item.path.name))
+    items.sort(key=lambda item: item.path.name)
     items.sort(
         key=lambda item: LONGEST.index(groups[item.path]) if groups[item.path] in LONGEST else len(LONGEST)
     )
@@ -171,8 +169,7 @@ def cluster(archive: Path) -> Cluster:
     folder = Path(tempfile.mkdtemp(prefix="shoal-cluster-"))
     _SHARED.callback(shutil.rmtree, folder, ignore_errors=True)
     running = _SHARED.enter_context(Cluster("tests", folder, network="10.98.0"))
-    first = running.bring_up("--data-key-rotation", "3", managers=3, workers=2, archive=archive, image=IMAGE)
-    first.set_heartbeat("10s")  # no test waits for a lost node; a busy machine must not lose one
+    running.bring_up("--data-key-rotation", "3", managers=3, workers=2, archive=archive, image=IMAGE)
     return running
 
 

@@ -424,9 +424,11 @@ def lose_a_worker(story: Story, cluster: Cluster, load: Traffic) -> None:
     load.avoid(victim.address)
     begun = time.monotonic()
     cluster.lose(victim)
-    with story.step("Waiting for w2 to be marked down"):
+    with story.step("Waiting for traffic to leave w2"):
+        wait_until(lambda: node_state(alive, "w2") != "ready", what="w2 is silent")
+    silent = time.monotonic() - begun
+    with story.step("Giving w2 20 seconds to come back"):
         wait_until(lambda: node_state(alive, "w2") == "down", what="w2 is down")
-    down = time.monotonic() - begun
     with story.step(f"Waiting for {REPLICAS} replicas on the remaining nodes"):
         wait_until(lambda: len(elsewhere(alive, "w2")) == REPLICAS, what="all replicas run elsewhere")
         recovered = time.monotonic() - begun
@@ -434,7 +436,7 @@ def lose_a_worker(story: Story, cluster: Cluster, load: Traffic) -> None:
         wait_for_answers(load, [daemon for daemon in cluster.daemons.values() if daemon.is_up], replacements)
     story.claim(
         "Lost tasks are replaced",
-        f"detected in {down:.1f} s, running in {recovered:.1f} s",
+        f"detected in {silent:.1f} s, running in {recovered:.1f} s",
         held=bool(replacements),
     )
     story.excuse(begun, time.monotonic())

@@ -98,6 +98,5 @@ def start_remote_cluster(
                     daemon.flags = (*daemon.flags, "--engine", engine.address)
                 daemon.start().import_image("shoal-lab", archive, "ENV PATH=/bin")
             manager.enter_by_api("init", AdvertiseAddr=manager.address)
-            manager.set_heartbeat("30s")
             cluster.join(worker, manager, "worker")
             yield RemoteCluster(cluster, cluster.client(), root / "home", issue("client"))

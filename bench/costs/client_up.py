@@ -42,6 +42,5 @@ def measure(directory: Path) -> dict[str, float]:
     with Cluster("costup", directory) as cluster:
         archive = busybox_archive(directory)
         manager = cluster.bring_up(managers=1, workers=0, archive=archive, image=IMAGE)
-        manager.set_heartbeat("30s")
         _warm_up, small, large = (measure_up(manager, directory, size) for size in (1, 300, 3000))
     return {"up_growth": large / small, "up_3000": large}

@@ -52,7 +52,6 @@ def measure(directory: Path) -> dict[str, float]:
     use_compiled_modules()
     with Cluster("costcr", directory) as cluster:
         manager = cluster.bring_up(managers=1, workers=0)
-        manager.set_heartbeat("5s")
         measure_batch(manager, "warm", 1)
         return {
             f"creation_{connections}": statistics.median(

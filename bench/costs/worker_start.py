@@ -23,7 +23,7 @@ IDLE_SECONDS = 4.0
 def measure(directory: Path) -> dict[str, float]:
     use_compiled_modules()
     with Cluster("costws", directory) as cluster:
-        cluster.bring_up(managers=1, workers=1).set_heartbeat("5s")
+        cluster.bring_up(managers=1, workers=1)
         worker, seconds = cluster.daemons["w1"], []
         for _ in range(STARTS):
             worker.stop()

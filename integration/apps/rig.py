@@ -126,8 +126,7 @@ def start_rig(
         pytest.skip(reason)
     archives = build_images(images)
     with Cluster(tag, directory, network="10.97.0", program=program) as cluster:
-        manager = cluster.bring_up(*flags, managers=managers, workers=workers)
-        manager.set_heartbeat("20s")  # a busy machine or a daemon restart must not lose a node
+        cluster.bring_up(*flags, managers=managers, workers=workers)
         outside = cluster.client()
         with serve_registry(list(cluster.lab.hosts.values()), directory / "registry"):
             run_parallel(lambda name: push(outside, archives[name], read_tagged_name(name)), images)

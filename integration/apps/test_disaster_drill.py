@@ -204,7 +204,6 @@ def test_three_nodes_are_backed_up_to_s3(site):
             "--acme-root",
             str(ca.root),
         )
-        shoal("swarm", "update", "--dispatcher-heartbeat", "20s")  # the test machine may be busy
         for destination in others:
             shoal("node", "add", "--manager", destination)
         shoal("up", "-d")

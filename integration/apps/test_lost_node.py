@@ -3,7 +3,6 @@
 Run with `-s` to see the measured times.
 """
 
-import os
 import shutil
 import subprocess
 import tempfile
@@ -23,7 +22,6 @@ from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.timeout(1200)]
 POSTGRES, PYTHON = f"{REGISTRY}/postgres:15", f"{REGISTRY}/python:3.11"
-HEARTBEAT = os.environ.get("APP_HEARTBEAT", "1s")
 LIMIT = 15.0
 WORKLOADS = {
     "busy": "SELECT 1 \\watch 0.2\n",
@@ -130,7 +128,6 @@ def test_clients_get_an_error_when_their_task_is_replaced_and_not_while_it_waits
         request = pool.submit(post, rig)
         wait_until(lambda: worker.engine("exec", slow, "ls", "/posted"), what="the request has arrived")
 
-        manager.set_heartbeat(HEARTBEAT)
         rig.cluster.lab.unplug("w1")
         # The last poll that finds the task in place gives an upper bound for all times.
         replaced_at = time.monotonic()
@@ -156,7 +153,6 @@ def test_clients_get_an_error_when_their_task_is_replaced_and_not_while_it_waits
         for key, psql in sessions.items():
             assert "connection to server was lost" in psql.stderr.read(), key
 
-        manager.set_heartbeat("20s")
         manager.wait_running("db", 1)
         for route in list_routes("db", 5432).values():
             open_session(stack, *route)

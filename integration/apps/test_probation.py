@@ -26,8 +26,6 @@ from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.timeout(1800)]
 
-HEARTBEAT = os.environ.get("APP_HEARTBEAT", "1s")
-"""The swarm's default. A busy machine needs more."""
 SUBSTITUTIONS = {
     "python:3.11": f"{REGISTRY}/python:3.11",
     "postgres:15": f"{REGISTRY}/postgres:15",
@@ -163,15 +161,12 @@ def lose_database_node(site: Site) -> None:
     cluster = site.rig.cluster
     kill_node(cluster, cluster.daemons["w1"])
     time.sleep(OUTAGE)
-    site.rig.manager.set_heartbeat("20s")  # a booting node uses all of the machine
     boot_node(cluster, cluster.daemons["w1"])
 
 
 def test_twenty_good_releases_are_not_rolled_back(site: Site) -> None:
     incidents = {7: restart_database, 14: let_database_exit, 20: lose_database_node}
     for number in range(1, 21):
-        if number == 18:  # a node learns the period from its next heartbeat
-            site.rig.manager.set_heartbeat(HEARTBEAT)
         version = site.release()
         if incident := incidents.get(number):
             before = site.list_web_tasks()

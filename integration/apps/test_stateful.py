@@ -6,7 +6,6 @@ with `-k`, for example `-k "postgres and killed"`.
 """
 
 import json
-import os
 import re
 import shutil
 import tempfile
@@ -33,8 +32,6 @@ from testkit.waits import wait_until
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.timeout(1200)]
 EXAMPLES = (ETCD, POSTGRES, REDIS)
 SPARE = "w1"
-HEARTBEAT = os.environ.get("APP_HEARTBEAT", "1s")
-"""The swarm's default. A busy machine needs more."""
 
 Record = Callable[[str, str, str], None]
 
@@ -70,10 +67,8 @@ def deployed(
 def database(deployed: Database) -> Iterator[Database]:
     """A healthy database. Afterwards, all nodes are up and active again."""
     deployed.wait_healthy()
-    deployed.manager.set_heartbeat(HEARTBEAT)
     yield deployed
     print(deployed.describe())  # shown if the test failed
-    deployed.manager.set_heartbeat("20s")  # builds and booting nodes use all of the machine
     for daemon in deployed.cluster.daemons.values():
         if not daemon.is_up:
             boot_node(deployed.cluster, daemon)

@@ -207,7 +207,6 @@ def start_site(folder: Path) -> Iterator[Site]:
         (cache := disk_of(old) / ".cache").mkdir()
         get_cache_dir(old).mkdir(parents=True, exist_ok=True)
         _mount(stack, "--bind", cache, get_cache_dir(old))
-        old.set_heartbeat("20s")
         mounts = (
             f"--mount=source={name},target=/{name},volume-label=io.shoal.sticky=true" for name in VOLUMES
         )

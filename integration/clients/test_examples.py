@@ -112,7 +112,7 @@ class Notes:
 @pytest.fixture(scope="module")
 def notes():
     with tempfile.TemporaryDirectory(prefix="ex-") as name, Cluster("examples", Path(name)) as cluster:
-        cluster.bring_up(managers=1, workers=0).set_heartbeat("10s")
+        cluster.bring_up(managers=1, workers=0)
         (Path(name) / "home").mkdir()
         yield Notes(cluster, Path(name) / "home")
 

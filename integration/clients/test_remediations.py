@@ -37,7 +37,6 @@ def cluster(archive):
     program = node_disk.program(directory / "srv", directory / "disks")
     with Cluster("remedies", directory, network="10.187.0", program=program) as cluster:
         manager = cluster.bring_up(managers=1, workers=2, archive=archive, image=IMAGE)
-        manager.set_heartbeat("10s")
         manager.shoal("secret", "create", "keys", "-", stdin=b"RESTIC_PASSWORD=night\n")
         repository = str(directory / "repository")
         manager.shoal("swarm", "update", "--backup-repository", repository, "--backup-keys", "keys")
@@ -296,14 +295,14 @@ def test_commands_for_a_path_with_shell_characters_work_when_pasted(cluster, man
 def test_forgetting_the_volume_of_a_lost_node_keeps_its_data_there(cluster, manager):
     home, other = create_with_data(manager, "lost")
     node = cluster.daemons[home]
-    manager.set_heartbeat("2s")
+    manager.set_down_after("3s")
     node.kill()
     try:
         paste(manager, wait_recommended(manager, "volume forget", "service", "why", "lost"))
         wait_until(lambda: node_of(manager, "lost") == other, what="the task starts on the other node")
         assert execute(manager, "lost", "ls /data; echo tuesday > /data/book") == ""
     finally:
-        manager.set_heartbeat("10s")
+        manager.set_down_after()
         node.start()
     command = wait_recommended(manager, f"volume rm --node {home} lost", "status")
     assert read_volume(node, "lost") == "monday"

@@ -32,7 +32,6 @@ def lab(archive):
         first.flags = ("--team-host", f"unix://{first.socket.parent}/teams.sock")
         first.start().import_image("localhost/lab", archive, "ENV PATH=/bin")
         first.enter_by_api("init", AdvertiseAddr=first.address)
-        first.set_heartbeat("30s")
         # The number of -l flags is the listen backlog, which must hold 50 simultaneous connections.
         echo = ("localhost/lab", "sh", "-c", f"echo started; exec nc -{'l' * 64} -p 7 -e cat")
         first.shoal("service", "create", "-d", "--name=echo", "--no-resolve-image", *echo)
@@ -181,7 +180,7 @@ def test_context_fails_over_to_a_manager_of_its_own_cluster(site):
     # A new member votes once it has caught up. A later write shows that this change is committed.
     for daemon in others:
         wait_until(lambda daemon=daemon: daemon.shoal("node", "ls"), what=f"{daemon.name} has caught up")
-    first.set_heartbeat("31s")
+    first.docker("swarm", "update", "--task-history-limit", "6")
 
     with running(site, "service", "logs", "-f", "echo") as logs:
         assert "started" in logs.stdout.readline()

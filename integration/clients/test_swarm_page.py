@@ -76,7 +76,6 @@ def test_swarm_page(cluster, tmp_path):
     init, *join = page.pop("Create a swarm")
     execute(init)
     token = wait_until(lambda: manager.get("/swarm")["JoinTokens"]["Worker"], what="node1 is a manager")
-    manager.set_heartbeat("20s")  # a busy machine must not lose a node
     follow(step._replace(command=step.command.replace("TOKEN", token)) for step in join)
 
     follow(page.pop("Create a service"))

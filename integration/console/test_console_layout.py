@@ -91,11 +91,13 @@ def test_a_node_that_was_killed_is_seen_on_the_map(page: Page, swarm: Cluster) -
     page.goto("/")
     node = page.locator("#map").get_by_role("button", name=re.compile("^w1"))
     expect(node).to_have_accessible_name(re.compile(r"^w1, \d+ tasks?$"))
+    swarm.daemons["m1"].set_down_after("3s")
     swarm.daemons["w1"].kill()
     try:
         expect(node).to_have_accessible_name(re.compile(r"^w1 down \d+ s, "))
         expect(page.locator(".troubles").get_by_role("button", name="Remove w1", exact=True)).to_be_visible()
     finally:
+        swarm.daemons["m1"].set_down_after()
         swarm.daemons["w1"].start()
     expect(node).to_have_accessible_name(re.compile(r"^w1, \d+ tasks?$"))
 

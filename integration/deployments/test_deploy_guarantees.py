@@ -36,7 +36,7 @@ READY = "touch /healthy; exec sleep 1000000"
 def cluster(archive):
     directory = Path(tempfile.mkdtemp(prefix="shoal-guarantees-"))
     with Cluster("guarantees", directory, network="10.91.2") as cluster:
-        cluster.bring_up(managers=3, workers=0, archive=archive, image=IMAGE).set_heartbeat("20s")
+        cluster.bring_up(managers=3, workers=0, archive=archive, image=IMAGE)
         yield cluster
     shutil.rmtree(directory, ignore_errors=True)
 

@@ -67,7 +67,6 @@ def node(archive):
         Cluster("gitout", Path(directory), network="10.76.2") as cluster,
     ):
         node = cluster.bring_up(managers=1, workers=0, archive=archive)
-        node.set_heartbeat("30s")
         with serve_registry([node.host], Path(directory, "registry")):
             yield node
 

@@ -131,7 +131,6 @@ def test_failed_check_stays_out_of_effect_after_restarts_and_an_election(archive
     with start_cluster(archive, 3, name="checks3", network="10.173.9") as cluster:
         leader = cluster.leader()
         node = next(daemon for daemon in cluster.daemons.values() if daemon is not leader)
-        node.set_heartbeat("20s")
         for name in cluster.daemons.keys() - {node.name}:
             node.shoal("node", "update", "--availability=pause", name)
         site = Site(node, tmp_path, "up")

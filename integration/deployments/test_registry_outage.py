@@ -15,7 +15,6 @@ def test_new_services_use_the_image_that_was_pulled_by_digest(tmp_path_factory, 
     file.write_text(f"services: {{web: {{image: '{IMAGE}', command: sleep 1000}}}}")
     with Cluster("outage", tmp_path_factory.mktemp("out")) as cluster:
         node = cluster.bring_up(managers=1, workers=0)
-        node.set_heartbeat("10s")
         with serve_registry([node.host], tmp_path / "registry"):
             push(node.host, saved_image(tmp_path, "any", {"Env": ["PATH=/bin"]}), "app:1")
             node.shoal("service", "create", "-d", "--name", "first", IMAGE, "sleep", "1000")

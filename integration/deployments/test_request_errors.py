@@ -41,9 +41,7 @@ COMMAND = ("nc", "-ll", "-p", "80", "-e", "sh", "-c", SERVER)
 def start_cluster(archive, managers, *, name="", network=""):
     directory = Path(tempfile.mkdtemp(prefix="shoal-errors-"))
     with Cluster(name or f"err{managers}", directory, network=network or f"10.17{managers}.7") as cluster:
-        cluster.bring_up(
-            "--metrics-addr=0.0.0.0:9323", managers=managers, workers=0, archive=archive
-        ).set_heartbeat("2s")
+        cluster.bring_up("--metrics-addr=0.0.0.0:9323", managers=managers, workers=0, archive=archive)
         yield cluster
     shutil.rmtree(directory, ignore_errors=True)
 

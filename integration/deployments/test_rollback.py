@@ -41,7 +41,6 @@ def cluster(archive):
         Cluster("rollback", Path(directory), network="10.171.0") as running,
     ):
         first = running.bring_up(managers=1, workers=1, archive=archive, image=BASE)
-        first.set_heartbeat("10s")
         first.shoal("swarm", "update", "--task-history-limit", "1", "--protect-revisions")
         yield running
 

@@ -76,7 +76,6 @@ def site(request) -> Iterator[Site]:
                 *(f"--tlscert={directory}/server.pem", f"--tlskey={directory}/server-key.pem"),
             )
         node.enter_by_api("init", AdvertiseAddr=node.address)
-        node.set_heartbeat("30s")
         stack.enter_context(serve_registry([node.host], directory / "registry"))
         for name in ("library/base:1", "private/base:1"):
             archive = saved_image(directory, "any", {"Env": ["PATH=/bin", f"NAME={name}"]})

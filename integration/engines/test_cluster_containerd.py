@@ -40,7 +40,6 @@ def containerd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Daemo
                 "--engine", f"containerd://{containerd.socket}", "--engine-option", f"runtimes={runtimes}"
             )
             daemon.enter("init", "--advertise-addr", daemon.address)
-            daemon.set_heartbeat("10s")
             yield daemon, containerd
             daemon.stop()
 

@@ -93,7 +93,6 @@ def places(tmp_path_factory: pytest.TempPathFactory, archive: Path) -> Iterator[
             asyncio.run(load_image(containerd))
             bare.start("--engine", f"containerd://{containerd.socket}")
             docker.enter("init", "--advertise-addr", docker.address)
-            docker.set_heartbeat("10s")
             cluster.join(bare, docker, "manager")
             created = (
                 "--detach",

@@ -53,7 +53,6 @@ def swarm(archive: Path) -> Iterator[Cluster]:
     with pytest.MonkeyPatch.context() as patch, Cluster("engine28", folder, network="10.91.0") as cluster:
         patch.setenv("PATH", f"{PROGRAMS}:{os.environ['PATH']}")
         manager = cluster.bring_up(managers=1, workers=0, archive=archive, image=IMAGE)
-        manager.set_heartbeat("10s")
         worker = cluster.add("w1").start(*CONTAINERD_IMAGES)
         worker.import_image(IMAGE, archive, "ENV PATH=/bin")
         cluster.join(worker, manager, "worker")

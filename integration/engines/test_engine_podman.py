@@ -65,7 +65,6 @@ def swarm(archive: Path) -> Iterator[Swarm]:
             run_parallel(ready, daemons)
         manager, worker = daemons
         manager.enter("init", "--advertise-addr", manager.address)
-        manager.set_heartbeat("10s")
         cluster.join(worker, manager, "worker")
         manager.docker("network", "create", "--driver", "overlay", "front")
         manager.docker("secret", "create", "word", "-", stdin=b"hello")

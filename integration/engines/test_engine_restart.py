@@ -33,7 +33,6 @@ def node(archive: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Da
         daemon.start("--engine", f"unix://{daemon.host_engine.socket}")
         daemon.import_image(IMAGE, archive, "ENV PATH=/bin")
         daemon.enter_by_api("init", AdvertiseAddr=daemon.address)
-        daemon.set_heartbeat("30s")
         yield daemon
 
 

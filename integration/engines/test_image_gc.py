@@ -46,7 +46,6 @@ def nodes(monkeypatch):
         start(w1, monkeypatch)
         m1.enter_by_api("init", AdvertiseAddr=m1.address)
         cluster.join(w1, m1, "worker")
-        m1.set_heartbeat("10s")
         yield dict(zip((m1, w1), disks, strict=True))
 
 

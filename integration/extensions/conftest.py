@@ -20,8 +20,7 @@ def cluster(archive: Path) -> Iterator[Cluster]:
         pytest.skip(reason)
     folder = Path(tempfile.mkdtemp(prefix="shoal-extensions-"))
     with Cluster("extensions", folder, network="10.90.0") as running:
-        first = running.bring_up("--metrics-addr", "0.0.0.0:9323", managers=1, workers=2, archive=archive)
-        first.set_heartbeat("10s")  # no test waits for a lost node; a busy machine must not lose one
+        running.bring_up("--metrics-addr", "0.0.0.0:9323", managers=1, workers=2, archive=archive)
         yield running
     shutil.rmtree(folder, ignore_errors=True)
 

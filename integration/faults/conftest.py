@@ -5,12 +5,12 @@ Each test leaves it whole.
 
 import shutil
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
-from integration.faults.rig import IMAGE, PATIENT, create, reachable, states
+from integration.faults.rig import IMAGE, create, reachable, states
 from testkit.cluster_rig import Cluster, start_all
 from testkit.netlab import engine_skip_reason
 from testkit.waits import wait_until
@@ -33,10 +33,11 @@ def cluster(archive: Path) -> Iterator[Cluster]:
     shutil.rmtree(folder, ignore_errors=True)
 
 
-@pytest.fixture(scope="package")
-def patient(cluster: Cluster) -> None:
-    """From now on a killed daemon has half a minute to come back before its node is lost."""
-    cluster.daemons["m1"].set_heartbeat(PATIENT)
+@pytest.fixture
+def down_after(cluster: Cluster) -> Iterator[Callable[[str], None]]:
+    """Set `--node-down-after` for one test."""
+    yield cluster.daemons["m1"].set_down_after
+    wait_until(lambda: cluster.leader().set_down_after() or True, what="the default is restored")
 
 
 @pytest.fixture(autouse=True)

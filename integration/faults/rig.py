@@ -9,8 +9,6 @@ from testkit.images import FOREVER
 IMAGE = "shoal-lab"
 MANAGERS = ("m1", "m2", "m3")
 QUICK = ("--detach", "--no-resolve-image", "--stop-grace-period", "1s", "--restart-delay", "100ms")
-PATIENT = "10s"
-"""The heartbeat that a swarm has here whose daemons are killed and started again."""
 
 
 def nodes(asked: Daemon) -> dict[str, dict[str, Any]]:

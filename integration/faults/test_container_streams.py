@@ -50,11 +50,11 @@ class Conversation:
         return self.process.returncode, said.decode()
 
 
-def test_a_node_that_stands_still_ends_what_was_begun_there(cluster: Cluster) -> None:
+def test_a_node_that_stands_still_ends_what_was_begun_there(cluster: Cluster, down_after) -> None:
     manager, worker = cluster.daemons["m1"], cluster.daemons["w1"]
-    manager.set_heartbeat("1s")  # it waits for a lost node
     talk = Conversation(manager, a_container_on_w1(manager))
     assert talk.answers(b"before\n")
+    down_after("3s")
     worker.pause()
     try:
         code, said = talk.end()
@@ -64,13 +64,13 @@ def test_a_node_that_stands_still_ends_what_was_begun_there(cluster: Cluster) ->
         worker.resume()
 
 
+@pytest.mark.usefixtures("down_after")
 def test_a_conversation_outlives_the_leader_but_neither_of_its_ends(cluster: Cluster) -> None:
     leader = wait_until(cluster.leader, what="somebody leads")
     one, other = (
         daemon for name, daemon in cluster.daemons.items() if name.startswith("m") and daemon is not leader
     )
     worker = cluster.daemons["w1"]
-    one.set_heartbeat("2s")  # a worker that counts as lost before it is killed ends the conversation
     container = a_container_on_w1(one)
     through_one, through_other = Conversation(one, container), Conversation(other, container)
     assert through_one.answers(b"before\n")
@@ -92,6 +92,7 @@ def test_a_conversation_outlives_the_leader_but_neither_of_its_ends(cluster: Clu
     wait_until(lambda: one.get("/nodes"), what="there is a quorum again")
     assert through_one.answers(b"still there\n")
 
+    one.set_down_after("3s")
     worker.kill()
     code, said = through_one.end()
     assert code == 1

@@ -14,7 +14,7 @@ from testkit.cluster_rig import Cluster, Daemon, start_all
 from testkit.recording_clients import Clients
 from testkit.waits import scale_for_load, wait_until
 
-pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.usefixtures("patient")]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 
 
 @pytest.mark.soak

@@ -1,9 +1,6 @@
-"""Nodes that fall silent are lost after three heartbeats, unless they said that they go.
+"""Nodes that stay silent are marked as down, unless they have announced a restart."""
 
-This module runs before those that use the `patient` fixture, after which each test takes ten times as long.
-See FIRST_IN_GROUP in integration/conftest.py.
-"""
-
+import errno
 import socket
 import time
 from contextlib import ExitStack
@@ -28,6 +25,11 @@ pytestmark = [pytest.mark.root, pytest.mark.engine]
 ECHO = ("nc", "-ll", "-p", "8000", "-e", "sh", "-c", "echo $NODE; exec cat")
 
 
+@pytest.fixture(autouse=True)
+def short_timeout(down_after) -> None:
+    down_after("5s")
+
+
 def connect_to_task_on(daemon: Daemon, entry: Daemon, port: int) -> socket.socket:
     """Connect to a published port of an `ECHO` service until the task on this node answers."""
 
@@ -42,22 +44,33 @@ def connect_to_task_on(daemon: Daemon, entry: Daemon, port: int) -> socket.socke
     return wait_until(attempt, what=f"the task on {daemon.name} answers on port {port}")
 
 
+def is_refused(entry: Daemon, port: int) -> bool:
+    with entry.host.inside(), socket.socket() as client:
+        client.settimeout(1)
+        return client.connect_ex((entry.address, port)) == errno.ECONNREFUSED
+
+
 def test_a_lost_worker_is_replaced_and_welcomed_back(
     cluster: Cluster, request: pytest.FixtureRequest
 ) -> None:
-    """The clients of a replaced task get a reset. A task that waits for its node keeps its connections."""
+    """Clients get a reset if another task can serve them. A service's only task keeps its connections."""
     manager, lost = cluster.daemons["m1"], cluster.daemons["w2"]
     for name, replicas, port, constraint in (
         ("web", "2", 8080, "node.role==worker"),
+        ("pair", "2", 8082, "node.role==worker"),
         ("pinned", "1", 8081, "node.hostname==w2"),
     ):
         flags = ("--replicas", replicas, "--constraint", constraint, "-p", f"{port}:8000")
+        flags += ("--replicas-max-per-node", "1") if name == "pair" else ()
         create(manager, name, *flags, "-e", "NODE={{.Node.Hostname}}", command=ECHO)
     manager.wait_running("web", 2)
     manager.wait_running("pinned", 1)
-    replaced, kept = (connect_to_task_on(lost, manager, port) for port in (8080, 8081))
-    request.addfinalizer(replaced.close)
-    request.addfinalizer(kept.close)
+    manager.wait_running("pair", 2)
+    replaced, kept, paired = clients = [
+        connect_to_task_on(lost, manager, port) for port in (8080, 8081, 8082)
+    ]
+    for client in clients:
+        request.addfinalizer(client.close)
     before = {one for one in running(cluster) if one.daemon != "w2"}
     begun = time.monotonic()
     lost.kill()
@@ -71,21 +84,24 @@ def test_a_lost_worker_is_replaced_and_welcomed_back(
     )
     print(f"lost worker: down after {down:.1f} s, replaced after {time.monotonic() - begun:.1f} s")
     assert before <= running(cluster), "nothing else was touched"
-    with pytest.raises(ConnectionAbortedError):
-        replaced.recv(100)
+    for client in (replaced, paired):
+        with pytest.raises(ConnectionAbortedError):
+            client.recv(100)
+    wait_until(lambda: is_refused(manager, 8081), what="new clients of the unreachable task are refused")
     cluster.lab.plug("w2")
+    connect_to_task_on(lost, manager, 8081).close()  # the node is still down, but only its daemon is away
     lost.start()
     wait_until(lambda: state_of(manager, "w2") == "ready", what="the node is ready again")
     kept.sendall(b"ping")
     assert kept.recv(100) == b"ping"
-    counts = {"agent": 5, "web": 2, "pinned": 1}
+    counts = {"agent": 5, "web": 2, "pair": 2, "pinned": 1}
     alive = {task["ID"] for name, count in counts.items() for task in manager.wait_running(name, count)}
     wait_until(
         lambda: {one.task for one in running(cluster)} == alive,
         what="the containers of its old tasks are gone",
     )
     assert before <= running(cluster)
-    assert len(running(cluster)) == 8, "no task runs twice"
+    assert len(running(cluster)) == 10, "no task runs twice"
 
 
 @pytest.mark.soak

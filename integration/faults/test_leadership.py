@@ -11,7 +11,7 @@ from testkit.api_client import ClientResponse, filtered, send_request
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.waits import wait_until
 
-pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.usefixtures("patient")]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 
 
 class Editor:

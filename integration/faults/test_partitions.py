@@ -8,7 +8,7 @@ from integration.faults.rig import IMAGE, MANAGERS, QUICK, nodes, running, state
 from testkit.cluster_rig import Cluster, Daemon, start_all
 from testkit.waits import wait_until
 
-pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.usefixtures("patient")]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 SERVER = ("sh", "-c", "hostname >/index.html; exec httpd -f -p 8000 -h /")
 FLAGS = (*QUICK, "--network", "net", "--constraint", "node.role==worker")
 

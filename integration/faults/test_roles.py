@@ -15,7 +15,7 @@ from testkit.host_state import containers, find_leftovers
 from testkit.recording_clients import Clients
 from testkit.waits import wait_until
 
-pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.usefixtures("patient")]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 
 
 def test_drain_empties_a_node_pause_keeps_it_as_it_is_and_labels_make_room(cluster: Cluster) -> None:

@@ -1,13 +1,12 @@
 """A node with data never comes back, and its tasks go on with the second copy of their volume."""
 
 import time
-from collections.abc import Iterator
 from datetime import datetime
 from pathlib import Path
 
 import pytest
 
-from integration.faults.rig import PATIENT, QUICK, state_of
+from integration.faults.rig import QUICK, state_of
 from testkit import postgres
 from testkit.assertions import fails_with, mentions
 from testkit.cluster_rig import Cluster, Daemon
@@ -25,12 +24,10 @@ while true; do n=$((n + 1)); echo $n >> /data/log; echo $n; usleep 20000; done
 
 
 @pytest.fixture
-def manager(cluster: Cluster) -> Iterator[Daemon]:
+def manager(cluster: Cluster, down_after) -> Daemon:
     """The manager of a swarm that notices a lost node soon."""
-    manager = cluster.daemons["m1"]
-    manager.set_heartbeat("1s")
-    yield manager
-    manager.set_heartbeat(PATIENT)
+    down_after("5s")
+    return cluster.daemons["m1"]
 
 
 def home_of(cluster: Cluster, manager: Daemon, service: str) -> tuple[Daemon, Daemon]:

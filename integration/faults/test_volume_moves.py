@@ -20,7 +20,6 @@ from testkit.waits import wait_until
 pytestmark = [
     pytest.mark.root,
     pytest.mark.engine,
-    pytest.mark.usefixtures("patient"),
     pytest.mark.timeout(3600),
 ]
 WORKERS = ("w1", "w2")

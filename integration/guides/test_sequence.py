@@ -116,7 +116,6 @@ def test_create_a_cluster(site):
     site.servers["m1"].run(f"test ! -e {site.directory}/app")
     test_ca = f"--acme-server {site.ca.url} --acme-root {site.ca.root}"
     site.follow("install.md", "cluster create", {"--acme-email": f"{test_ca} --acme-email"})
-    site.shell("shoal swarm update --dispatcher-heartbeat 20s")  # the test machine may be busy
 
 
 def test_deploy_a_project(site):

@@ -271,7 +271,6 @@ def test_records_follow_the_working_nodes(archive, directory, request):
         for daemon in daemons[1:]:
             cluster.join(daemon, first, "manager")
         wait_until(lambda: len(reachable(first)) == 3, what="three managers are reachable")
-        first.set_heartbeat("2s")
         server = PowerDns(outside, [daemon.host for daemon in daemons], directory)
         request.addfinalizer(server.close)
         server.put(f"mail.{ZONE}", "A", *(daemon.address for daemon in daemons))

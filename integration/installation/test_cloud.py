@@ -63,9 +63,7 @@ def cloud(provider):
 
 
 def create(cloud, server, *flags):
-    output = cloud.shoal("cluster", "create", f"root@{server.address}", *flags)
-    cloud.shoal("swarm", "update", "--dispatcher-heartbeat", "20s")  # the test machine may be busy
-    return output
+    return cloud.shoal("cluster", "create", f"root@{server.address}", *flags)
 
 
 def back_up(cloud, name):

@@ -39,7 +39,6 @@ def pair(archive: Path) -> Iterator[Cluster]:
     folder = Path(tempfile.mkdtemp(prefix="shoal-doctor-"))
     with Cluster("doctor", folder, network="10.91.0") as cluster:
         manager = cluster.bring_up(managers=1, workers=1, archive=archive, image=IMAGE)
-        manager.set_heartbeat("10s")
         for daemon in cluster.daemons.values():  # 1 in a new namespace, and worth a warning wherever it is
             daemon.host.run("sysctl", "-qw", "net.bridge.bridge-nf-call-iptables=0")
         manager.docker("network", "create", "-d", "overlay", "front")

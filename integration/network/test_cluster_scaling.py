@@ -60,7 +60,7 @@ def cluster(nftables: str, archive: Path) -> Iterator[Cluster]:
     directory = Path(tempfile.mkdtemp(prefix="shoal-scaling-"))
     source = extract_commit(RELEASE_1_1_0, directory / "release")
     with Cluster("scaling", directory, network="10.91.2", source=source) as made:
-        made.bring_up(managers=1, workers=1, archive=archive, image=IMAGE).set_heartbeat("30s")
+        made.bring_up(managers=1, workers=1, archive=archive, image=IMAGE)
         yield made
     shutil.rmtree(directory, ignore_errors=True)
 

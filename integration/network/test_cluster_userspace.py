@@ -31,7 +31,6 @@ def manager(archive: Path) -> Iterator[Daemon]:
     folder = Path(tempfile.mkdtemp(prefix="shoal-user-"))
     with Cluster("userone", folder, network="10.89.1") as cluster:
         node = cluster.bring_up(managers=1, workers=0, archive=archive, image=IMAGE, without="net_admin")
-        node.set_heartbeat("10s")
         flags = ("--name", "web", "--detach", "--stop-grace-period", "0s", "--publish", f"{PORT}:80")
         node.docker("service", "create", *flags, IMAGE, "httpd", "-f", "-h", "/etc")
         client, url = cluster.client(), f"http://{node.address}:{PORT}/hostname"
@@ -53,7 +52,6 @@ def drill() -> Iterator[Drill]:
         pause=0.1,
         without="net_admin",
     ) as running:
-        running.manager.set_heartbeat("10s")
         running.deploy("polite")
         yield running
     shutil.rmtree(folder, ignore_errors=True)

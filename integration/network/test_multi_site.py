@@ -47,7 +47,6 @@ def places(tmp_path_factory: pytest.TempPathFactory, archive: Path) -> Iterator[
         with engine_start_lock():
             run_parallel(ready, (first, *others))
         first.shoal("swarm", "init", "--wireguard")
-        first.set_heartbeat("10s")
         token = first.shoal("swarm", "join-token", "-q", "worker").strip()
         for host in others:
             entrance = "[2001:db8::1]:2377" if host.name == "v6" else "203.0.113.1:2377"

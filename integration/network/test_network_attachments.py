@@ -27,7 +27,6 @@ def swarm(archive: Path) -> Iterator[tuple[Daemon, Daemon]]:
     folder = Path(tempfile.mkdtemp(prefix="shoal-joined-"))
     with Cluster("joined", folder, network="10.92.0") as cluster:
         manager = cluster.bring_up(managers=1, workers=1, archive=archive, image=IMAGE)
-        manager.set_heartbeat("10s")
         worker = cluster.daemons["w1"]
         manager.docker("network", "create", "--driver", "overlay", "--attachable", "front")
         manager.docker("network", "create", "--driver", "overlay", "closed")

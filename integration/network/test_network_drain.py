@@ -24,7 +24,6 @@ def drill(request: pytest.FixtureRequest) -> Iterator[Drill]:
         replicas=4,
         pause=0.1,
     ) as running:
-        running.manager.set_heartbeat("10s")
         running.deploy("polite")
         yield running
     shutil.rmtree(folder, ignore_errors=True)

@@ -35,8 +35,7 @@ def pair(archive: Path) -> Iterator[Cluster]:
     """A manager and a worker in 10.0.0.0/24, the first subnet of the address pool."""
     folder = Path(tempfile.mkdtemp(prefix="shoal-host-"))
     with Cluster("host", folder, network="10.0.0") as cluster:
-        manager = cluster.bring_up(managers=1, workers=1, archive=archive, image=IMAGE, pools=["10.0.0.0/8"])
-        manager.set_heartbeat("10s")
+        cluster.bring_up(managers=1, workers=1, archive=archive, image=IMAGE, pools=["10.0.0.0/8"])
         yield cluster
     shutil.rmtree(folder, ignore_errors=True)
 

@@ -30,7 +30,6 @@ def cluster(archive: Path, tmp_path_factory: pytest.TempPathFactory, *, wireguar
         manager.shoal(
             "swarm", "init", f"--wireguard={wireguard}".lower(), "--advertise-addr", manager.address
         )
-        manager.set_heartbeat("5s")
         running.join(worker, manager, "worker")
         for daemon in (manager, worker):
             daemon.import_image(IMAGE, archive, "ENV PATH=/bin")

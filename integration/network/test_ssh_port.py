@@ -26,7 +26,6 @@ def test_ssh_port_is_left_free_until_the_server_moves(tmp_path_factory, archive,
     config, key = tmp_path / "etc/m1/sshd_config", tmp_path / "key"
     with Cluster("sshport", tmp_path, program=program) as cluster:
         node = cluster.bring_up(managers=1, workers=0, archive=archive, without=without)
-        node.set_heartbeat("30s")
         client = cluster.client()
         client.run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(key))
 

@@ -58,8 +58,10 @@ def test_a_host_that_was_off_enters_the_tunnel_that_the_swarm_has_made_meanwhile
 ) -> None:
     manager, worker = hosts
     former = IPv4Network(f"{address(worker)}/20", strict=False)
+    manager.set_down_after("3s")
     worker.kill()
     wait_until(lambda: state(manager, "w1") == "down", what="the manager misses the worker")
+    manager.set_down_after()
     move(manager, into_tunnel=False)
     move(manager, into_tunnel=True)
     worker.start()
@@ -90,7 +92,6 @@ def test_port_that_is_in_use_is_reported_and_can_be_changed(hosts: tuple[Daemon,
     vpn = "import socket; s = socket.socket(type=socket.SOCK_DGRAM); s.bind(('', 51820))\nwhile 1: s.recv(1)"
     worker.host.start(sys.executable, "-c", vpn, log=tmp_path / "vpn.log")
     wait_until(lambda: ":51820" in worker.host.run("ss", "-uln"), what="the port is in use")
-    manager.set_heartbeat("5s")
     manager.shoal("swarm", "update", "--wireguard")
     wait_until(lambda: "51820/udp is in use" in problems(), what="the report")
     worker.kill()
@@ -100,8 +101,10 @@ def test_port_that_is_in_use_is_reported_and_can_be_changed(hosts: tuple[Daemon,
     assert "shoal_wg" not in worker.host.run("ip", "link")
 
     # The migration does not wait for a node that is down.
+    manager.set_down_after("3s")
     worker.kill()
     wait_until(lambda: state(manager, "w1") == "down", what="the manager misses the worker")
+    manager.set_down_after()
     move(manager, into_tunnel=True)
     worker.start()
     wait_until(lambda: "51820/udp is in use" in problems(), what="the report")

@@ -23,7 +23,6 @@ def hosts(tmp_path_factory):
         with engine_start_lock():
             run_parallel(Daemon.start, managers)
         first.shoal("swarm", "init", "--wireguard")
-        first.set_heartbeat("10s")
         token = first.shoal("swarm", "join-token", "-q", "manager").strip()
         for other in others:
             other.shoal("swarm", "join", "--token", token, f"{first.address}:2377")

@@ -20,7 +20,7 @@ ON_W1 = ("--constraint", "node.hostname==w1")
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory, archive: Path) -> Iterator[Cluster]:
     with Cluster("disks", tmp_path_factory.mktemp("disks"), network="10.98.49") as running:
-        running.bring_up(managers=1, workers=1, archive=archive).set_heartbeat("10s")
+        running.bring_up(managers=1, workers=1, archive=archive)
         yield running
 
 

@@ -56,7 +56,6 @@ def two(cluster: Cluster) -> Iterator[Daemon]:
 @pytest.fixture
 def founded(one: Daemon) -> Daemon:
     one.enter_by_api("init", AdvertiseAddr=one.address)
-    one.set_heartbeat("10s")
     return one
 
 

@@ -71,7 +71,6 @@ def cluster(archive):
         for daemon in others:
             cluster.join(daemon, first, "manager")
         wait_until(lambda: len(reachable(first)) == 3, what="three managers are reachable")
-        first.set_heartbeat("3s")
         yield cluster
     shutil.rmtree(directory, ignore_errors=True)
 
@@ -160,6 +159,6 @@ def test_required_reboot_halts_on_a_failed_command_and_on_a_node_that_stays_down
     wait_until(lambda: leader.problems("reboot_halted"), what="the operation halts")
     leader.shoal("node", "reboot", "--cancel")
     assert list_availabilities(leader) == ["active"] * 3
-    assert leader.problems("node_down")
+    wait_until(lambda: leader.problems("node_down"), what="the node is down")
     power_on(cluster, target.name)
     wait_until(lambda: len(reachable(leader)) == 3, what="three managers are reachable")

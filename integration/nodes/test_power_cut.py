@@ -25,7 +25,7 @@ def cluster(archive: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator
     if reason := engine_skip_reason():
         pytest.skip(reason)
     with Cluster("power", tmp_path_factory.mktemp("power")) as running:
-        running.bring_up(managers=1, workers=0, archive=archive, image=IMAGE).set_heartbeat("30s")
+        running.bring_up(managers=1, workers=0, archive=archive, image=IMAGE)
         yield running
 
 

@@ -8,11 +8,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
 from node_agent.process.system import generate_id
-from shoal_common.api.changes import Put
-from shoal_common.api.cluster_spec import DispatcherConfig
 from shoal_common.api.contracts import (
     Caller,
     CertificateRequest,
@@ -23,14 +20,13 @@ from shoal_common.api.contracts import (
 )
 from shoal_common.api.errors import Forbidden
 from shoal_common.api.ids import Id
-from shoal_common.api.specs import SECOND
 from shoal_common.api.states import NodeState, Role, TaskState
 from shoal_common.rpc.client import RpcClient, RpcError
 from shoal_common.rpc.server import RpcServer
 from testkit.scale_process import SessionStats
 from testkit.scale_rig import CLUSTER_ID, StandaloneLeader, WorkerPoolProcess, run_worker_pool
 from testkit.virtual_nodes import propose_in_batches, ready_node_changes, service_changes
-from testkit.waits import WAIT_TIMEOUT, scale_for_load
+from testkit.waits import WAIT_TIMEOUT
 
 NODES, SERVICES, TASKS = 100, 10, 20
 
@@ -59,7 +55,6 @@ async def test_a_herd_of_nodes_comes_back_without_a_node_or_a_task_being_lost(tm
     async with leader.leading():
         nodes = [generate_id() for _ in range(NODES)]
         await propose_in_batches(leader.proposer, ready_node_changes(nodes))
-        await be_patient(leader)
         async with run_worker_pool(leader, nodes, tmp_path) as workers:
             await wait_standing(workers, NODES)
             await propose_in_batches(leader.proposer, service_changes(SERVICES, tasks=TASKS))
@@ -79,16 +74,6 @@ async def test_a_herd_of_nodes_comes_back_without_a_node_or_a_task_being_lost(tm
             assert after.assigned_tasks - before.assigned_tasks <= 0.1 * len(tasks), (
                 "what a node has it is not told again"
             )
-
-
-async def be_patient(leader: StandaloneLeader) -> None:
-    """A heartbeat of a second, as long as that is on this machine."""
-    cluster = leader.store.snapshot.cluster
-    assert cluster is not None
-    slower = replace(
-        cluster.spec, dispatcher=DispatcherConfig(heartbeat_period=int(scale_for_load(1) * SECOND))
-    )
-    await leader.proposer.propose([Put(object=replace(cluster, spec=slower), base=cluster.version)])
 
 
 @asynccontextmanager

@@ -59,7 +59,6 @@ def cluster(tmp_path_factory):
     program = ("-P", "-c", PROGRAM.format(path=str(directory / "modules")))
     with Cluster("fp", directory) as cluster:
         manager = cluster.bring_up(managers=1, workers=0)
-        manager.set_heartbeat("10s")
         worker = cluster.add("w1", program=program)
         worker.source = directory / "source"
         cluster.join(worker.start(), manager, "worker")

@@ -27,7 +27,7 @@ def cluster(archive):
         tempfile.TemporaryDirectory(prefix="pc-") as directory,
         Cluster("pcompat", Path(directory), network="10.76.9") as cluster,
     ):
-        cluster.bring_up("-H", TCP, managers=1, workers=1, archive=archive).set_heartbeat("30s")
+        cluster.bring_up("-H", TCP, managers=1, workers=1, archive=archive)
         yield cluster
 
 

@@ -40,7 +40,6 @@ def nodes(tmp_path: Path) -> Iterator[tuple[Daemon, Daemon]]:
     folder = Path(tempfile.mkdtemp(prefix="pf-"))
     with Cluster("pfold", folder, network="10.76.0", program=program) as cluster:
         manager = cluster.bring_up(managers=1, workers=1, archive=busybox_archive(tmp_path))
-        manager.set_heartbeat("10s")
         yield manager, cluster.daemons["w1"]
 
 

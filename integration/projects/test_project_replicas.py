@@ -61,7 +61,7 @@ def start_cluster(archive, source):
     directory = Path(tempfile.mkdtemp(prefix="shoal-replicas-"))
     tag = "replicas" if source == REPOSITORY else "old-replicas"
     with Cluster(tag, directory, network="10.77.0", source=source) as cluster:
-        cluster.bring_up(managers=1, workers=1, archive=archive).set_heartbeat("20s")
+        cluster.bring_up(managers=1, workers=1, archive=archive)
         import_store_image(cluster, archive)
         yield cluster
     shutil.rmtree(directory, ignore_errors=True)

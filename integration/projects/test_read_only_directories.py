@@ -22,7 +22,6 @@ def test_long_target_and_repeated_source_are_updated_and_rolled_back(tmp_path_fa
     (directory / "site").mkdir()
     with Cluster("readonly", tmp_path_factory.mktemp("ro")) as cluster:
         node = cluster.bring_up(managers=1, workers=0, archive=archive)
-        node.set_heartbeat("10s")
 
         def project(*words):
             return node.shoal("project", "--file", str(directory / "compose.yaml"), *words)

@@ -41,7 +41,6 @@ from testkit.waits import wait_until
 pytestmark = [pytest.mark.root, pytest.mark.engine]
 IMAGE = "shoal-lab"
 MANAGERS = ("m1", "m2", "m3")
-PATIENT = "10s"
 UNKNOWN_CONTAINERS = "stopped and preserved with their data: "
 LOCKED = "Swarm is encrypted and needs to be unlocked before it can be used."
 
@@ -52,7 +51,6 @@ def cluster(archive: Path) -> Iterator[Cluster]:
     with Cluster("recovery", folder, network="10.94.0") as running:
         first = running.bring_up(managers=3, workers=1, archive=archive, image=IMAGE)
         wait_managers(first, *MANAGERS)
-        first.set_heartbeat(PATIENT)
         first.docker("secret", "create", "password", "-", stdin=b"hunter2")
         first.docker(
             "service", "create", "--detach", "--no-resolve-image", "--name", "web", "--mode", "global", "--publish", "8080:80",
@@ -301,7 +299,7 @@ def test_a_task_with_a_volume_is_not_started_beside_the_one_that_replaced_it(clu
     )  # fmt: skip
     [before] = m1.wait_running("files", 1)
     m1.docker("node", "update", "--label-add", "files=yes", "w1")
-    m1.set_heartbeat("1s")
+    m1.set_down_after("5s")
     m1.kill()
     m1.kill_container(before["Status"]["ContainerStatus"]["ContainerID"])
     wait_until(lambda: on(worker, "files"), what="w1 has the task")
@@ -321,7 +319,7 @@ def test_a_task_with_a_volume_is_not_started_beside_the_one_that_replaced_it(clu
     wait_until(lambda: len(on(m1, "files")) + len(on(worker, "files")) == 1, what="one is left")
     m1.docker("service", "rm", "files")
     wait_until(lambda: not on(m1, "files") and not on(worker, "files"), what="it is gone")
-    m1.set_heartbeat(PATIENT)
+    m1.set_down_after()
     wait_managers(m1, "m1")
     promote(m1, "m2", "m3")
 
@@ -335,7 +333,7 @@ def on(daemon: Daemon, service: str) -> list[str]:
 def test_hosts_that_were_off_for_longer_than_their_certificates_lived_come_back(cluster: Cluster) -> None:
     """All of them at once; then a worker alone, which managers let in that were there all the time."""
     m1, worker, everybody = cluster.daemons["m1"], cluster.daemons["w1"], tuple(cluster.daemons.values())
-    m1.set_heartbeat("1s")  # an expired certificate is renewed once its node is lost
+    m1.set_down_after("5s")  # an expired certificate is renewed once its node is lost
     for daemon in everybody:
         daemon.kill()
     authority = authority_of(m1)
@@ -348,7 +346,7 @@ def test_hosts_that_were_off_for_longer_than_their_certificates_lived_come_back(
     wait_until(lambda: nodes(m1)["w1"]["Status"]["State"] == "down", what="the worker is lost")
     worker.start()
     wait_until(lambda: local_state(worker) == "active", what="the worker has a certificate that counts")
-    m1.set_heartbeat(PATIENT)
+    m1.set_down_after()
 
 
 @pytest.mark.soak
@@ -356,7 +354,7 @@ def test_a_manager_that_was_demoted_while_its_log_and_certificate_were_lost_come
     cluster: Cluster,
 ) -> None:
     m1, _, m3 = three(cluster)
-    m1.set_heartbeat("1s")
+    m1.set_down_after("5s")
     m3.kill()
     age(m3, authority_of(m3), days=100)
     shutil.rmtree(m3.folder / "data" / "swarm" / "raft")
@@ -365,7 +363,7 @@ def test_a_manager_that_was_demoted_while_its_log_and_certificate_were_lost_come
     m3.start()
     wait_managers(m1, "m1", "m2")
     promote(m1, "m3")
-    m1.set_heartbeat(PATIENT)
+    m1.set_down_after()
 
 
 @pytest.mark.soak

@@ -27,7 +27,7 @@ def cluster(archive: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator
     with Cluster("damage", tmp_path_factory.mktemp("damage")) as running:
         manager, worker = running.add("m1").start(), running.add("w1").start()
         manager.shoal("swarm", "init", "--wireguard", "--advertise-addr", manager.address)
-        manager.shoal("swarm", "update", "--keep-logs", "1d", "--dispatcher-heartbeat", "10s")
+        manager.shoal("swarm", "update", "--keep-logs", "1d")
         running.join(worker, manager, "worker")
         for daemon in (manager, worker):
             daemon.import_image(IMAGE, archive, "ENV PATH=/bin")

@@ -123,8 +123,6 @@ class Rig:
         self.manager = manager = cluster.bring_up(*flags, managers=1, workers=workers)
         for daemon in cluster.daemons.values():
             daemon.flags = flags
-        # A busy machine must not lose a node, but the nodes report failed requests with their heartbeats.
-        manager.set_heartbeat("5s")
         hosts = [daemon.host for daemon in cluster.daemons.values()]
         cleanup.enter_context(serve_registry(hosts, directory / "registry"))
         push(manager.host, saved_image(directory, "app", {"Env": ["PATH=/bin"]}), "app:1")

@@ -32,7 +32,6 @@ def cluster(archive: Path) -> Iterator[Cluster]:
     folder = Path(tempfile.mkdtemp(prefix="shoal-orchestration-"))
     with Cluster("orchestration", folder, network="10.94.0") as running:
         first = running.bring_up(*OWN, managers=1, workers=2, archive=archive, image=IMAGE)
-        first.set_heartbeat("10s")  # no test waits for a lost node; a busy machine must not lose one
         wait_until(
             lambda: len([one for one in first.get("/nodes") if one["Status"]["State"] == "ready"]) == 3,
             what="three nodes are ready",

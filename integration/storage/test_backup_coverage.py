@@ -77,7 +77,6 @@ def site():
         srv, disks, archive = directory / "srv", directory / "disks", busybox_archive(directory)
         with Cluster("ccov", directory, program=node_disk.program(srv, disks)) as cluster:
             old, new = cluster.bring_up(managers=1, workers=0), cluster.add("new")
-            old.set_heartbeat("10s")
             with engine_start_lock():
                 new.start()
             for daemon in (old, new):
@@ -258,7 +257,6 @@ def test_cluster_of_the_previous_release_is_restored_and_opts_in_after_its_upgra
     ):
         directory = Path(name)
         old = cluster.bring_up(managers=1, workers=0, archive=busybox_archive(directory), image=IMAGE)
-        old.set_heartbeat("10s")
         create_service(old, "kept", ",volume-label=io.shoal.sticky=true")
         create_service(old, "loose")
         execute(old, "kept", "echo monday >/data/book")

@@ -112,7 +112,7 @@ def rig(archive: Path, tmp_path: Path, request: pytest.FixtureRequest) -> Iterat
         skip_without_dockerd()  # The rig's containerd does not share the daemon's mount namespace.
         program = node_disk.program(tmp_path / "srv", tmp_path / "disks")
     with Cluster("fover", directory, network="10.63.0", program=program) as cluster:
-        cluster.bring_up(managers=3, workers=0, archive=archive, image=IMAGE).set_heartbeat("3s")
+        cluster.bring_up(managers=3, workers=0, archive=archive, image=IMAGE).set_down_after("9s")
         yield Rig(cluster, tmp_path)
     shutil.rmtree(directory, ignore_errors=True)
 

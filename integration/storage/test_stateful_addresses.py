@@ -25,7 +25,7 @@ def swarm(request, archive, monkeypatch):
     monkeypatch.setenv(VARIABLE, request.param)
     folder = Path(tempfile.mkdtemp(prefix="sa-"))
     with Cluster("slots", folder, network="10.71.0") as cluster:
-        cluster.bring_up(managers=1, workers=2, archive=archive, image=IMAGE).set_heartbeat("3s")
+        cluster.bring_up(managers=1, workers=2, archive=archive, image=IMAGE)
         yield cluster
     shutil.rmtree(folder, ignore_errors=True)
 
@@ -108,7 +108,6 @@ def test_replicas_keep_their_addresses_through_updates_moves_restarts_and_a_rebu
 
     move("==w1", "==w2")
     wait_replaced()
-    m1.set_heartbeat("10s")
     w2.kill()
     w2.start()
     assert_reachable()
@@ -118,7 +117,7 @@ def test_replicas_keep_their_addresses_through_updates_moves_restarts_and_a_rebu
     wait_replaced()
 
     # The old tasks keep running, and can still send to the other worker.
-    m1.set_heartbeat("3s")
+    m1.set_down_after("5s")
     swarm.lab.cut("w2", "m1")
     swarm.lab.cut("m1", "w2")
     wait_until(lambda: m1.get("/nodes/w2")["Status"]["State"] == "down", what="w2 is down")

@@ -30,7 +30,7 @@ FULL = "No space left on device"
 def cluster(archive: Path) -> Iterator[Cluster]:
     folder = Path(tempfile.mkdtemp(prefix="shoal-full-"))
     with Cluster("full", folder, network="10.96.0") as running:
-        running.bring_up(managers=1, workers=2, archive=archive).set_heartbeat("10s")
+        running.bring_up(managers=1, workers=2, archive=archive)
         for (
             name,
             size,

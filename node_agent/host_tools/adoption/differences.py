@@ -123,8 +123,8 @@ def check_heartbeat(context: PlanContext) -> Iterator[PlanEntry]:
     dispatcher = context.old.swarm["Spec"].get("Dispatcher") or {}
     if dispatcher.get("HeartbeatPeriod") == DOCKER_DEFAULT_HEARTBEAT:
         message = (
-            "1 s instead of Docker's 5 s. An unresponsive node is marked down after 3 s instead of 15 s, "
-            "and its tasks are rescheduled"
+            "1 s instead of Docker's 5 s. Traffic avoids an unresponsive node after 3 s, and its tasks are "
+            "rescheduled after 20 s instead of 15 s"
         )
         remediation = "on slow networks, run `shoal swarm update --dispatcher-heartbeat 5s`"
         yield PlanEntry(kind="heartbeat", names=(), text=message, remediation=remediation)

@@ -113,7 +113,7 @@ function laneOf(node, title, use, now, relayed) {
 
 function wordOf(node, now) {
   if (node.Status.State === "down") return `down ${lasting(now - Date.parse(node.UpdatedAt))}`;
-  if (node.Status.State === "disconnected") return "restarting";
+  if (node.Status.State === "disconnected") return "disconnected";
   return { drain: "draining", pause: "paused" }[node.Spec.Availability] ?? "";
 }
 

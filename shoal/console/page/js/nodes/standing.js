@@ -6,7 +6,7 @@ import { count, lasting, natural, sentence } from "../words.js";
 export const STANDINGS = {
   down: "down",
   unknown: "unknown",
-  restarts: "restarting",
+  restarts: "disconnected",
   ill: "degraded",
   drains: "draining",
   drained: "drained",
