@@ -133,14 +133,14 @@ def _mark_node_drained(snapshot: Snapshot, node: Node, order: str, *, force: boo
 
 def _create_replacements(snapshot: Snapshot, slots: Sequence[Slot]) -> Snapshot:
     """Run the orchestrator, and return a snapshot with replacement tasks for `slots`."""
-    id_counter = count(1)
+    id_counter, volatile = count(1), VolatileState(leader_since=-ELECTION_TIMEOUT)
     keys: Sequence[ReconcileKey] = slots
     while keys:
         # Each reconcile pass is bounded and returns the keys that it did not process.
         plan = orchestrator.plan(
             snapshot,
             timestamp=ClockReading(monotonic=0),
-            volatile=VolatileState(leader_since=-ELECTION_TIMEOUT),
+            volatile=volatile,
             generate_id=lambda: f"successor-{next(id_counter):08}",
             keys=keys,
         )

@@ -32,10 +32,11 @@ from manager.orchestrator.late_failures import HeartbeatCheck, Judge
 from manager.orchestrator.policies import is_successor
 from manager.orchestrator.port_history import build_port_history
 from manager.orchestrator.sidecars import find_main_task, get_sidecar_template
+from manager.orchestrator.slot_table import SlotTable
 from manager.orchestrator.volatile_state import ClockReading, VolatileState
 from manager.store.disruption import Budget, BudgetState, find_budget
 from manager.store.identity import is_on_down_node
-from manager.store.indexes import Slot, TemplateKey
+from manager.store.indexes import Slot, TemplateKey, slot_of
 from manager.store.replicas import choose_replica_hostname
 from manager.store.sidecars import is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
@@ -54,7 +55,7 @@ MAX_CHANGES_PER_PASS = 500
 """About 20 ms of work, including apply. Remaining work is deferred to the next pass."""
 
 MAX_VISITS_PER_PASS = 1_000
-"""Tasks visited per pass, changed or not. Only checked between keys, so larger services are not starved."""
+"""Tasks visited per pass, changed or not. Checked between keys, and while a slot table is refreshed."""
 
 Slots = Mapping[Slot, tuple[Task, ...]]
 """One service's tasks, grouped by slot."""
@@ -64,6 +65,8 @@ ReconcileKey = Id | Slot
 
 FeasibilityCheck = Callable[[Snapshot, Template], Collection[object]]
 """Scheduler callback that returns the nodes if none could run the template, even when otherwise empty."""
+
+_NO_TABLE = SlotTable(())
 
 
 class DisruptionLedger(Struct, kw_only=True):
@@ -113,6 +116,12 @@ class ReconcileContext:
         self.timers: list[tuple[float, ReconcileKey]] = []
         self.deferred: list[ReconcileKey] = []
         self.visits = 0
+        self.selected: dict[Id, Slots] = {}
+        """The slots of each service that this pass visits. See `slot_selection`."""
+        self.omitted: dict[Slot, int] = {}
+        """The number of further slots that a selected slot stands for."""
+        self.truncated: set[Id] = set()
+        """Services that may have more slots to change than were selected."""
         self.recovering: dict[Id, Task] = {}
         """The visited tasks that are running after a quick failure."""
         self.needs_copy: dict[tuple[Id, Id], bool] = {}
@@ -134,6 +143,17 @@ class ReconcileContext:
     def is_full(self) -> bool:
         """True if the change set has reached its limit, so remaining work must be deferred."""
         return len(self.changes) >= self._limit
+
+    def fork(self) -> "ReconcileContext":
+        """Return a context for dry runs, with the same inputs and its own outputs."""
+        return ReconcileContext(
+            self.snapshot,
+            timestamp=self.timestamp,
+            volatile=self.volatile,
+            generate_id=str,
+            find_infeasible_nodes=self._find_infeasible_nodes,
+            has_heartbeat=self.has_heartbeat,
+        )
 
     # -- mutations -------------------------------------------------------------------------------------------
     def create_task(
@@ -313,6 +333,31 @@ class ReconcileContext:
             node.id for node in nodes if is_node_schedulable(node) and matches_constraints(constraints, node)
         )
 
+    def is_node_eligible(self, node_id: Id, service: Service) -> bool:
+        node = self.snapshot.nodes.get(node_id)
+        constraints = self._get_constraints((service.id, service.template_version))
+        return node is not None and is_node_schedulable(node) and matches_constraints(constraints, node)
+
+    def get_weight(self, slot: Slot) -> int:
+        """Return the number of slots that a selected slot stands for, including itself."""
+        return 1 + self.omitted.get(slot, 0)
+
+    def count_slots(self, slots: Iterable[Slot]) -> int:
+        """Count selected slots together with those that they stand for."""
+        return sum(map(self.get_weight, slots))
+
+    def count_tasks(self, tasks: Iterable[Task]) -> int:
+        """Count the desired tasks of selected slots together with those that they stand for."""
+        return self.count_slots(map(slot_of, tasks))
+
+    def list_desired_tasks(self, service: Service) -> list[Task]:
+        """Return the desired tasks of the service's selected slots. Count them with `count_tasks`."""
+        return [task for tasks in self.selected[service.id].values() for task in tasks if task.is_desired]
+
+    def get_table(self, service: Service) -> SlotTable:
+        """Return the table that has the service's omitted slots. It may be empty if there are none."""
+        return self.volatile.tables.by_service.get(service.id, _NO_TABLE)
+
     def get_budget(self, service: Service) -> Budget | None:
         budgets = self.disruptions.budgets
         if service.id not in budgets:
@@ -408,12 +453,12 @@ class ReconcileContext:
 
     def must_release_volume(self, task: Task) -> bool:
         """Return True if one of the task's volumes is about to be moved or restored."""
-        if not task.node_id or not self._locked_volumes:
+        if not task.node_id or not self.locked_volumes:
             return False
-        return not self._locked_volumes.isdisjoint(get_pinned_volumes_with_sidecars(self.snapshot, task))
+        return not self.locked_volumes.isdisjoint(get_pinned_volumes_with_sidecars(self.snapshot, task))
 
     @cached_property
-    def _locked_volumes(self) -> frozenset[str]:
+    def locked_volumes(self) -> frozenset[str]:
         return frozenset(volume.id for volume in self.snapshot.volumes.values() if is_volume_blocked(volume))
 
     def is_up_to_date(self, task: Task, service: Service) -> bool:

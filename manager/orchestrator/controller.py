@@ -66,6 +66,7 @@ class Orchestrator:
         After a leader change, `delta` is None and all objects are observed, which can take several passes.
         """
         timestamp = self._read_clocks()
+        self._volatile.tables.advance(snapshot)
         self._backlog.append(self._observe(snapshot, delta, timestamp))
         self._advance_backlog()
         if delta is None:
@@ -115,6 +116,7 @@ class Orchestrator:
 
     def resync(self, snapshot: Snapshot) -> None:
         self._volatile.prune(snapshot)
+        self._volatile.tables.resync()
         self.enqueue(list_service_keys(snapshot))
 
     def enqueue(self, keys: Iterable[ReconcileKey]) -> None:

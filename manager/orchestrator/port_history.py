@@ -4,10 +4,11 @@ An image may leave a published port unused, so a closed port proves nothing by i
 predecessors listened on it. Each new task stores that knowledge, which thereby outlives the task history.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Hashable, Sequence
 
 from manager.orchestrator.dependencies import creation_order
 from manager.orchestrator.drift import list_equivalent_versions
+from manager.store.cohorts import get_cohort_key
 from manager.store.snapshot import Snapshot
 from manager.store.update_order import is_rolling_back
 from manager.web.port_moves import find_task_moves
@@ -18,25 +19,37 @@ from shoal_common.api.objects import Service, Task
 
 def build_port_history(snapshot: Snapshot, service: Service) -> PortHistory | None:
     """Return the history for a new task of the service's current template, or None if there is none."""
-    tasks = list(snapshot.tasks_of(service.id).values())
+    tasks = [task for task, _ in snapshot.sample_tasks(service.id)]
     if snapshot.feature_level < PORT_HISTORY.level or not any(
         task.status.open_ports or task.port_history for task in tasks
     ):
         return None
     versions = list_equivalent_versions(snapshot, service)
-    own = _find_common_ports([task for task in tasks if task.template_version in versions])
+    own = _find_common_ports(snapshot, [task for task in tasks if task.template_version in versions])
     serving_versions = {task.template_version for task in tasks if _is_serving(task)}
     if service.extensions.stateful or service.extensions.primary is not None:
         served: tuple[int, ...] = ()  # a replica's ports can depend on its role and on its peers
-    elif not serving_versions and own and max(tasks, key=creation_order).template_version in versions:
+    elif (
+        not serving_versions
+        and own
+        and _find_newest(snapshot, tasks, lambda task: task.template_version).template_version in versions
+    ):
         served = ()  # a plain restart, which has no traffic to protect
     elif own or is_rolling_back(service):
         served = own  # an earlier version cannot open a port that a later one introduced
     else:
         predecessors = [task for task in tasks if task.template_version in serving_versions] or tasks
-        newest = max(predecessors, key=creation_order)
+        newest = _find_newest(
+            snapshot,
+            predecessors,
+            lambda task: (
+                task.template_version,
+                task.status.open_ports,
+                None if serving_versions else task.port_history,
+            ),
+        )
         inherited = newest.port_history or PortHistory()
-        served = _find_common_ports(predecessors) or (() if serving_versions else inherited.served)
+        served = _find_common_ports(snapshot, predecessors) or (() if serving_versions else inherited.served)
         # A published port that was in use remains so after its container port changes.
         moved = find_task_moves(snapshot, service, newest).published.items()
         targets = (port.target_port for port, old in moved if old in served and port.protocol == "tcp")
@@ -48,9 +61,21 @@ def _is_serving(task: Task) -> bool:
     return task.is_desired and task.is_ready
 
 
-def _find_common_ports(tasks: Sequence[Task]) -> tuple[int, ...]:
+def _find_common_ports(snapshot: Snapshot, tasks: Sequence[Task]) -> tuple[int, ...]:
     """Return the ports that all serving tasks have open, or else those of the last task that had any."""
     listeners = [task for task in tasks if task.status.open_ports]
     if serving := [set(task.status.open_ports) for task in listeners if _is_serving(task)]:
         return tuple(sorted(set.intersection(*serving)))
-    return max(listeners, key=creation_order).status.open_ports if listeners else ()
+    if not listeners:
+        return ()
+    return _find_newest(snapshot, listeners, lambda task: task.status.open_ports).status.open_ports
+
+
+def _find_newest(snapshot: Snapshot, samples: Sequence[Task], fact: Callable[[Task], Hashable]) -> Task:
+    """Return the newest task in the samples' cohorts, or another one that agrees with it on `fact`."""
+    samples = [task for task in samples if task.is_desired] or samples  # see `creation_order`
+    if len(set(map(fact, samples))) == 1:
+        return samples[0]
+    keys = set(map(get_cohort_key, samples))
+    tasks = snapshot.select_tasks(samples[0].service_id, lambda task: get_cohort_key(task) in keys)
+    return max(tasks, key=creation_order)

@@ -44,10 +44,10 @@ def find_main_task(snapshot: Snapshot, sidecar: Template, slot: Slot) -> Task | 
     return max(candidates, key=lambda task: (task.state, task.id), default=None)
 
 
-def iter_slot_numbers(snapshot: Snapshot, service: Service) -> Iterable[int]:
+def iter_slot_numbers(snapshot: Snapshot, service: Service, first_free: int) -> Iterable[int]:
     """Return the slot numbers available to the service, in ascending order."""
     sidecar = get_sidecar_template(snapshot, service)
-    return count(1) if sidecar is None else find_main_slots(snapshot, sidecar)
+    return count(first_free) if sidecar is None else find_main_slots(snapshot, sidecar)
 
 
 def lacks_main_slot(snapshot: Snapshot, service: Service, slot: Slot) -> bool:

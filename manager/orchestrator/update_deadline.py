@@ -77,7 +77,7 @@ def has_running_job(snapshot: Snapshot, service: Service) -> bool:
     """Return True if the service is a running job, or one of its pre-start hooks is running."""
     jobs = (service if service.job_status is not None else None, get_pre_start_job(snapshot, service))
     return any(
-        task.state is TaskState.RUNNING for job in jobs if job for task in snapshot.tasks_of(job.id).values()
+        task.state is TaskState.RUNNING for job in jobs if job for task, _ in snapshot.sample_tasks(job.id)
     )
 
 
@@ -123,16 +123,12 @@ def plan(service: Service, context: ReconcileContext) -> bool:
 def _track_progress(service: Service, context: ReconcileContext) -> float:
     """Record how far the update has come, and return the monotonic time at which it last advanced."""
     snapshot, progress = context.snapshot, context.volatile.get_update_progress(service)
-    tasks = [
-        task
-        for task in snapshot.tasks_of(service.id).values()
-        if task.is_desired and not is_task_unreachable(snapshot, task)
-    ]
+    tasks = [task for task in context.list_desired_tasks(service) if not is_task_unreachable(snapshot, task)]
     new = [task for task in tasks if context.is_up_to_date(task, service)]
-    ready = sum(task.is_ready and task.has_current_files for task in new)
+    ready = context.count_tasks(task for task in new if task.is_ready and task.has_current_files)
     # Replicas that did not fit before the update are no reason to undo it.
-    surplus = sum(map(is_task_unschedulable, new)) if ready >= progress.peak_ready else 0
-    is_rolled_out = ready > 0 and ready + surplus == len(tasks)
+    surplus = context.count_tasks(filter(is_task_unschedulable, new)) if ready >= progress.peak_ready else 0
+    is_rolled_out = ready > 0 and ready + surplus == context.count_tasks(tasks)
     wait, job = find_update_wait(snapshot, service), get_pre_start_job(snapshot, service)
     return context.volatile.track_update(
         service,

@@ -8,6 +8,7 @@ An update also fails if the service hangs: it was completing requests, and now v
 Abandoned requests are never counted as errors, because any visitor can cause them.
 """
 
+from itertools import compress
 from math import inf
 
 from msgspec.structs import replace
@@ -152,8 +153,8 @@ def _observe(service: Service, context: ReconcileContext) -> list[Observation]:
 def _get_share(service: Service, context: ReconcileContext) -> float:
     ready = [
         task
-        for task in context.snapshot.tasks_of(service.id).values()
-        if task.is_desired and task.is_ready and not is_task_unreachable(context.snapshot, task)
+        for task in context.list_desired_tasks(service)
+        if task.is_ready and not is_task_unreachable(context.snapshot, task)
     ]
     is_new = [context.is_up_to_date(task, service) for task in ready]
     if service.error_check and service.error_check.is_successor:
@@ -167,4 +168,4 @@ def _get_share(service: Service, context: ReconcileContext) -> float:
     site, options = get_allocated_site(service), service.extensions
     if (site and site.sticky) or options.endpoint_prefer_local or options.endpoint_affinity == CLIENT_IP:
         return 1.0  # one task may get all requests
-    return sum(is_new) / len(is_new)
+    return context.count_tasks(compress(ready, is_new)) / context.count_tasks(ready)
