@@ -49,6 +49,21 @@ def temporary_cgroup(name: str) -> Iterator[BenchmarkCgroup]:
         wait_until(lambda: _try_remove_cgroup(directory, parent), what=f"{directory} is empty")
 
 
+@contextmanager
+def limit_cpu(pid: int, cores: float) -> Iterator[None]:
+    """Limit a process to a share of a core."""
+    controller, quota_file = ("cpu", "cpu.cfs_quota_us") if "cpu" in _MOUNTS else (V2, "cpu.max")
+    parent = Path(_MOUNTS[controller].path)
+    directory = parent / f"shoal-bench-limit-{pid}"
+    directory.mkdir()
+    try:
+        (directory / quota_file).write_text(str(round(cores * 100_000)))
+        BenchmarkCgroup(directory).add_processes([pid])
+        yield
+    finally:
+        wait_until(lambda: _try_remove_cgroup(directory, parent), what=f"{directory} is empty")
+
+
 def _try_remove_cgroup(directory: Path, parent: Path) -> bool:
     """Move the remaining processes to `parent` and remove the cgroup. Return True on success."""
     try:

@@ -138,6 +138,7 @@ class SimulatedNode:
         stats: SessionStats,
         *,
         tasks_factory: Callable[[StatusReporter, SessionStats], SimulatedTasks] = SimulatedTasks,
+        own_address: str = "127.0.0.1",
     ) -> None:
         self._stats = stats
         reporter = StatusReporter(clock)
@@ -145,7 +146,7 @@ class SimulatedNode:
         self.session = Session(
             self.tasks, reporter, self, connect=make_session_dialer(ConnectionPool(lambda: identity)),
             managers=[ManagerAddr(node_id="", addr=address)], description=WatchedValue(description),
-            settings=SessionSettings(addr="127.0.0.1"), clock=clock, rng=rng, get_usage=self._count_heartbeat,
+            settings=SessionSettings(addr=own_address), clock=clock, rng=rng, get_usage=self._count_heartbeat,
         )  # fmt: skip
 
     def _count_heartbeat(self) -> None:
