@@ -28,7 +28,7 @@ class AffectedObjects(Struct, frozen=True, kw_only=True, gc=False):
     tasks: dict[Id, set[Id]]
     """Changed tasks, by current or previous node."""
     services: frozenset[Id]
-    """Services whose endpoint must be rebuilt in full, or evicted."""
+    """Services whose settings may have changed, or whose endpoint must be evicted."""
     backends: dict[Id, set[Id]]
     """Tasks whose backend entry changed, by service."""
     dependencies: frozenset[Id]
@@ -66,7 +66,7 @@ def find_affected_objects(previous: Snapshot, snapshot: Snapshot, changes: Chang
             snapshot.services.get(service_id)
         ):
             # Service settings are embedded in each task assignment.
-            _add_by_node(tasks, snapshot.tasks_of(service_id).values())
+            _add_by_node(tasks, snapshot.select_tasks(service_id, lambda task: not task.state.is_terminal))
     for node_id in changes.nodes:
         if _backend_fields(previous.nodes.get(node_id)) != _backend_fields(snapshot.nodes.get(node_id)):
             for task in snapshot.tasks_on(node_id).values():

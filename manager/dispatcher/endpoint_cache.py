@@ -6,6 +6,7 @@
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
+from operator import attrgetter
 from typing import NamedTuple, TypeVar
 
 from msgspec import Struct
@@ -19,8 +20,10 @@ from manager.dispatcher.peers import DataPlaneSettings, data_plane_settings, lis
 from manager.dispatcher.service_endpoints import (
     build_service_endpoint,
     diff_endpoints,
+    drain_endpoint,
     is_deregistration,
     update_backends,
+    update_settings,
 )
 from manager.store.snapshot import Snapshot
 from shoal_common.api.assignment import Endpoints
@@ -39,6 +42,7 @@ from shoal_common.api.network.endpoint import (
 
 T = TypeVar("T")
 EMPTY_SCOPE: frozenset[Id] = frozenset()
+MAX_CACHED_DELTAS = 32
 
 _INGRESS_DISABLED = WebProxyConfig(enabled=False)
 
@@ -88,7 +92,8 @@ class EndpointCache:
         """Memoized results of `build_backend_update` for this snapshot, keyed by the `id()` of each delta."""
         self._messages: deque[tuple[EndpointUpdate, list[Endpoints]]] = deque(maxlen=8)
         """Recently sent updates and their messages."""
-        self._backend_deltas: dict[Id, BackendDelta] = {}
+        self._backend_deltas: dict[Id, deque[BackendDelta]] = {}
+        """The deltas to each service's latest endpoint. Nodes whose own tasks changed are ahead of others."""
 
     def advance(self, snapshot: Snapshot, affected: AffectedObjects) -> UpdateScope:
         """Advance to a later snapshot, recomputing only the affected objects."""
@@ -97,16 +102,21 @@ class EndpointCache:
         for service_id in affected.services | affected.backends.keys():
             # On a cache miss, this is computed from the previous snapshot.
             previous_scope = self.get_scope(service_id)
-            tasks = () if service_id in affected.services else affected.backends[service_id]
-            if tasks and previous_scope == EMPTY_SCOPE and not _has_attached_task(snapshot, tasks):
+            tasks, is_written = affected.backends.get(service_id, ()), service_id in affected.services
+            if previous_scope == EMPTY_SCOPE and _is_unreachable(snapshot, service_id):
                 # No node has or needs this endpoint, so rebuild it lazily.
                 self._services.pop(service_id, None)
                 continue
             previous = self.get_endpoint(service_id)
-            if tasks and previous is not None and service_id in snapshot.services:
-                endpoint: ServiceEndpoint | None = update_backends(snapshot, previous, tasks)
-            else:
+            endpoint: ServiceEndpoint | None
+            if previous is None:
                 endpoint = build_service_endpoint(snapshot, service_id)
+            elif service_id not in snapshot.services:
+                endpoint = drain_endpoint(update_backends(snapshot, previous, tasks))
+            else:
+                endpoint = update_backends(snapshot, previous, tasks)
+                if is_written:
+                    endpoint = update_settings(self.snapshot, snapshot, endpoint)
             if _is_equivalent(endpoint, previous):
                 continue
             self._services[service_id] = endpoint
@@ -159,7 +169,7 @@ class EndpointCache:
         Returns None if all nodes need the service because it publishes a port.
         """
         if service_id not in self._scopes:
-            if is_service_gone(self.snapshot, service_id):
+            if _is_unreachable(self.snapshot, service_id):
                 return EMPTY_SCOPE
             self._scopes[service_id] = _endpoint_scope(self.get_endpoint(service_id))
         return self._scopes[service_id]
@@ -244,13 +254,16 @@ class EndpointCache:
         return self._last_peer_diff[2]
 
     def diff_backends(self, before: ServiceEndpoint, after: ServiceEndpoint) -> BackendDelta:
-        delta = self._backend_deltas.get(after.service_id)
-        if delta is None or delta.before is not before or delta.after is not after:
-            changes = diff_endpoints(before, after)
-            requires_ack = changes is None or is_deregistration(before, changes)
-            delta = BackendDelta(before, after, changes, requires_ack)
-            self._backend_deltas[after.service_id] = delta
-        return delta
+        recent = self._backend_deltas.get(after.service_id)
+        if recent is None or recent[-1].after is not after:
+            recent = self._backend_deltas[after.service_id] = deque(maxlen=MAX_CACHED_DELTAS)
+        for delta in recent:
+            if delta.before is before:
+                return delta
+        changes = diff_endpoints(before, after)
+        requires_ack = changes is None or changes.settings is not None or is_deregistration(before, changes)
+        recent.append(BackendDelta(before, after, changes, requires_ack))
+        return recent[-1]
 
     def build_backend_update(self, deltas: list[BackendDelta]) -> EndpointUpdate:
         """Return a shared update for nodes that need only these backend changes."""
@@ -302,17 +315,19 @@ def _endpoint_scope(endpoint: ServiceEndpoint | None) -> frozenset[Id] | None:
         return None
     scope = {network.network_id for network in endpoint.networks}
     # Old tasks may still be on a network that was removed from the service.
-    for backend in endpoint.backends:
-        scope.update(backend.addresses)
-    return frozenset(scope)
+    return frozenset(scope.union(*map(attrgetter("addresses"), endpoint.backends)))
 
 
-def _has_attached_task(snapshot: Snapshot, task_ids: Iterable[Id]) -> bool:
-    for task_id in task_ids:
-        task = snapshot.tasks.get(task_id)
-        if task is not None and task.attachments:
-            return True
-    return False
+def _is_unreachable(snapshot: Snapshot, service_id: Id) -> bool:
+    """Return True if the service has no published port, and neither it nor a task is on a network."""
+    service = snapshot.services.get(service_id)
+    if (
+        service is not None
+        and service.endpoint is not None
+        and (service.endpoint.all_ports or service.endpoint.virtual_ips)
+    ):
+        return False
+    return not any(service_id in services for services in snapshot.indexes.on_network.values())
 
 
 def _index_attached_nodes(snapshot: Snapshot) -> tuple[tuple[Id, frozenset[Id]], ...]:

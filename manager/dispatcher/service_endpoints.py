@@ -5,7 +5,8 @@ traffic. In a Compose project, a started task that is not ready is a fallback ba
 task whose node has stopped responding, until the task is replaced.
 """
 
-from collections.abc import Iterable
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -30,19 +31,69 @@ from shoal_common.api.network.endpoint import (
     sort_backends,
 )
 from shoal_common.api.objects import Endpoint, Service, Task, Template
+from shoal_common.api.reports import TaskStatus
 from shoal_common.api.services.replicas import RUN_OF, compose_container_name
 from shoal_common.api.services.stateful import get_primary_ports, replica_hostname
 from shoal_common.api.services.templates import TemplateError
 from shoal_common.api.specs import STACK_LABEL, PortConfig, replica_count
 from shoal_common.api.states import NodeState, TaskState
 
+_COMPARED_AT_ONCE = 128
+
 
 def build_service_endpoint(snapshot: Snapshot, service_id: Id) -> ServiceEndpoint | None:
     """Return the service's endpoint, or None if the service was removed and has no tasks left."""
     service = snapshot.services.get(service_id)
-    tasks = list(snapshot.tasks_of(service_id).values())
+    tasks = list(snapshot.select_tasks(service_id, lambda task: not task.state.is_terminal))
     if service is None:
         return _build_draining_endpoint(snapshot, service_id, tasks)
+    version = max((task.version for task in tasks), default=0)
+    return _build_endpoint(snapshot, service, _build_backends(snapshot, tasks, service.spec.name), version)
+
+
+def update_settings(
+    before: Snapshot, snapshot: Snapshot, endpoint: ServiceEndpoint
+) -> ServiceEndpoint | None:
+    """Return the endpoint after a write of its service. Its backends must reflect the current tasks.
+
+    Most writes, such as an update's progress or a new port, leave all backends as they are.
+    """
+    old, new = before.services.get(endpoint.service_id), snapshot.services.get(endpoint.service_id)
+    if old is not None and new is not None:
+        samples = [task for task, _ in snapshot.sample_tasks(new.id) if is_backend(task)]
+        if all(
+            _get_backend_inputs(snapshot, old, task) == _get_backend_inputs(snapshot, new, task)
+            and _find_backend(endpoint, task.slot, task.id) == task_to_backend(snapshot, task, new.spec.name)
+            for task in samples
+        ):
+            return _build_endpoint(snapshot, new, endpoint.backends, endpoint.version)
+    return build_service_endpoint(snapshot, endpoint.service_id)
+
+
+def _get_backend_inputs(snapshot: Snapshot, service: Service, task: Task) -> object:
+    """Return the facts about a service that can affect some backends of a cohort, but not others."""
+    moved_ports = get_backend_ports(snapshot, service, replace(task, status=TaskStatus()))
+    return (
+        service.extensions.primary,
+        service.spec.endpoint_spec if moved_ports else None,
+        service.endpoint if moved_ports else None,
+        moved_ports,
+        get_check(service, task.template_version),
+    )
+
+
+def _find_backend(endpoint: ServiceEndpoint, slot: int, task_id: Id) -> Backend | None:
+    index = bisect_left(endpoint.backends, (slot, task_id), key=_get_position)
+    return next((found for found in endpoint.backends[index : index + 1] if found.task_id == task_id), None)
+
+
+def _get_position(backend: Backend) -> tuple[int, Id]:
+    return backend.slot, backend.task_id
+
+
+def _build_endpoint(
+    snapshot: Snapshot, service: Service, backends: tuple[Backend, ...], version: int
+) -> ServiceEndpoint:
     ports: tuple[PortConfig, ...] = ()
     if service.endpoint is not None:
         # Host-mode ports are published by the engine.
@@ -51,7 +102,7 @@ def build_service_endpoint(snapshot: Snapshot, service_id: Id) -> ServiceEndpoin
     return ServiceEndpoint(
         service_id=service.id,
         name=service.spec.name,
-        version=max([service.version, *(task.version for task in tasks)]),
+        version=max(service.version, version),
         dnsrr=service.spec.endpoint_spec is not None and service.spec.endpoint_spec.mode == "dnsrr",
         affinity=CLIENT_IP if service.extensions.endpoint_affinity == CLIENT_IP else "",
         prefer_local=service.extensions.endpoint_prefer_local,
@@ -59,7 +110,7 @@ def build_service_endpoint(snapshot: Snapshot, service_id: Id) -> ServiceEndpoin
         networks=_service_networks(snapshot, service),
         ports=tuple(port for port in ports if port not in primary_ports),
         primary_ports=primary_ports,
-        backends=_build_backends(snapshot, tasks, service.spec.name),
+        backends=backends,
         web=web.build_web_site(snapshot, service),
         ipv6=bool(ports) and _has_ipv6(snapshot, service),
     )
@@ -95,7 +146,7 @@ def _has_ipv6(snapshot: Snapshot, service: Service) -> bool:
 def update_backends(snapshot: Snapshot, endpoint: ServiceEndpoint, task_ids: Iterable[Id]) -> ServiceEndpoint:
     """Return the endpoint with only the given tasks' backends rebuilt.
 
-    Avoids a full rebuild for large services. The rest of the service must be unchanged.
+    Avoids a full rebuild for large services.
     """
     version, changed, removed = endpoint.version, list[Backend](), list[Id]()
     for task_id in task_ids:
@@ -114,30 +165,44 @@ def update_backends(snapshot: Snapshot, endpoint: ServiceEndpoint, task_ids: Ite
 
 def diff_endpoints(before: ServiceEndpoint, after: ServiceEndpoint) -> BackendChanges | None:
     """Return the backend changes between two versions of an endpoint, or None if it must be sent in full."""
-    if replace(before, version=0, backends=()) != replace(after, version=0, backends=()):
-        return None
-    previous_backends = {backend.task_id: backend for backend in before.backends}
-    changed = []
-    for backend in after.backends:
-        previous = previous_backends.pop(backend.task_id, None)
-        # Check identity first, because most backends are the same object.
-        if previous is not backend and previous != backend:
-            changed.append(backend)
+    settings = replace(after, version=0, backends=())
+    changed, removed = _diff_backends(before.backends, after.backends)
     # A delta this large saves little over the full endpoint.
-    if len(changed) + len(previous_backends) > len(after.backends) / 2:
+    if len(changed) + len(removed) > len(after.backends) / 2:
         return None
     return BackendChanges(
         service_id=after.service_id,
         version=after.version,
         backends=tuple(changed),
-        removed=tuple(previous_backends),
+        removed=tuple(removed),
+        settings=None if settings == replace(before, version=0, backends=()) else settings,
     )
+
+
+def _diff_backends(before: Sequence[Backend], after: Sequence[Backend]) -> tuple[list[Backend], list[Id]]:
+    """Return the (added or changed backends, removed task IDs), by merging the two sorted sequences."""
+    changed, removed = list[Backend](), list[Id]()
+    old = new = 0
+    step = _COMPARED_AT_ONCE
+    while old < len(before) and new < len(after):
+        # Most backends are the same objects, which slices compare quickly.
+        if before[old : old + step] == after[new : new + step]:
+            old, new, step = old + step, new + step, min(2 * step, _COMPARED_AT_ONCE)
+        elif step > 1:
+            step //= 2
+        elif _get_position(before[old]) < _get_position(after[new]):
+            removed.append(before[old].task_id)
+            old += 1
+        else:
+            changed.append(after[new])
+            old, new = old + (before[old].task_id == after[new].task_id), new + 1
+    return [*changed, *after[new:]], [*removed, *(backend.task_id for backend in before[old:])]
 
 
 def is_deregistration(before: ServiceEndpoint, changes: BackendChanges) -> bool:
     """Return True if the changes take a live backend out of rotation, which a stopping task may await."""
-    serving = {backend.task_id for backend in before.backends if backend.ready or backend.fallback}
-    return any(not backend.ready and backend.task_id in serving for backend in changes.backends)
+    previous = (_find_backend(before, new.slot, new.task_id) for new in changes.backends if not new.ready)
+    return any(backend.ready or backend.fallback for backend in previous if backend is not None)
 
 
 def _build_draining_endpoint(snapshot: Snapshot, service_id: Id, tasks: list[Task]) -> ServiceEndpoint | None:
@@ -145,14 +210,25 @@ def _build_draining_endpoint(snapshot: Snapshot, service_id: Id, tasks: list[Tas
     if not tasks:
         return None
     name = snapshot.template_of(tasks[0]).service_name
+    version, backends = max(task.version for task in tasks), _build_backends(snapshot, tasks, name)
+    return drain_endpoint(
+        ServiceEndpoint(service_id=service_id, name=name, version=version, backends=backends)
+    )
+
+
+def drain_endpoint(endpoint: ServiceEndpoint) -> ServiceEndpoint | None:
+    """Return what remains of an endpoint once its service is removed, or None if it has no backends."""
+    if not endpoint.backends:
+        return None
     # Keep routing established connections, but accept no new ones.
     backends = tuple(
-        replace(backend, ready=False, fallback=False) for backend in _build_backends(snapshot, tasks, name)
+        replace(backend, ready=False, fallback=False, role="", target_ports={})
+        if backend.ready or backend.fallback or backend.role or backend.target_ports
+        else backend
+        for backend in endpoint.backends
     )
-    if not backends:
-        return None
     return ServiceEndpoint(
-        service_id=service_id, name=name, version=max(task.version for task in tasks), backends=backends
+        service_id=endpoint.service_id, name=endpoint.name, version=endpoint.version, backends=backends
     )
 
 

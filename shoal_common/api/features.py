@@ -358,6 +358,8 @@ SILENT_NODES = Feature(16, "keeping the tasks of a silent node")
 """NodeStatus.silent_since, Task.stands_in_for and the `NODE_DOWN_AFTER_LABEL` label. Below this level, a node
 is down as soon as it has missed its heartbeats.
 """
+ENDPOINT_SETTINGS_DELTAS = Feature(16, "changing an endpoint without resending its backends")
+"""BackendChanges.settings. Implicit: older nodes receive the full endpoint."""
 VOLUME_PROJECTS = Feature(16, "recording the project that owns a volume")
 """Volume.project. Implicit: below this level, only the engine's label tells the owner."""
 SUCCESSOR_TASKS = Feature(16, "retrying a replacement task that never started")

@@ -4,8 +4,8 @@ from collections import deque
 
 import msgspec
 
-_CACHE_SIZE, _MAX_CACHED_BYTES = 8, 256 * 1024
-"""Number of cached responses, and the maximum encoded size of each."""
+_CACHE_SIZE, _MAX_CACHED_BYTES = 8, 4 << 20
+"""Number of cached responses, and the total size to which a large one trims the cache."""
 
 
 class ResponseEncoder:
@@ -19,6 +19,8 @@ class ResponseEncoder:
             if cached is response:
                 return body
         body = self._encode(response)
-        if len(body) <= _MAX_CACHED_BYTES:
-            self._cache.append((response, body))
+        self._cache.append((response, body))
+        if len(body) > _MAX_CACHED_BYTES // _CACHE_SIZE:
+            while sum(len(cached) for _, cached in self._cache) > _MAX_CACHED_BYTES:
+                self._cache.popleft()
         return body

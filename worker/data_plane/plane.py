@@ -395,7 +395,10 @@ class DataPlane:
         if any(
             service.ports
             and (service.service_id not in known or known[service.service_id].ports != service.ports)
-            for service in update.services
+            for service in (
+                *update.services,
+                *(delta.settings for delta in update.backend_changes if delta.settings),
+            )
         ):
             await self._refresh_ssh_listeners()
         previous = self._state.view

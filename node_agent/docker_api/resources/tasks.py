@@ -4,7 +4,9 @@ Clients often list the tasks of a single service, so the service filter is appli
 filters run only on those tasks.
 """
 
-from collections.abc import Callable, Sequence
+import heapq
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain
 
 from manager.orchestrator.drift import make_up_to_date_predicate
 from manager.store.snapshot import Snapshot
@@ -15,6 +17,7 @@ from node_agent.docker_api.resources import task_views
 from node_agent.docker_api.resources.interfaces import Swarm
 from node_agent.docker_api.resources.lists import encode_list_response
 from node_agent.docker_api.resources.requests import resolve_object, sort_by_creation
+from shoal_common.aio.time_slicing import Steps, iter_batches, run_with_pauses
 from shoal_common.api.errors import InvalidArgument, NotFound
 from shoal_common.api.objects import Task
 from shoal_common.api.states import Kind
@@ -40,10 +43,9 @@ class TaskHandlers:
             "id", "name", "label", "service", "node", "desired-state", "_up-to-date", "runtime"
         )
         snapshot = await self._swarm.read()
-        tasks = sort_by_creation(_candidates(filters, snapshot))
-        if filters:
-            matches = _build_predicate(filters, snapshot, self._swarm.node_id)
-            tasks = [task for task in tasks if matches(task)]
+        candidates = _candidates(filters, snapshot)
+        matches = _build_predicate(filters, snapshot, self._swarm.node_id) if filters else None
+        tasks = await run_with_pauses(_filter_and_sort(candidates, matches))
         if request.query.get_bool("brief"):
             return await encode_list_response(
                 (task_views.task_to_brief_json(task, snapshot) for task in tasks), snapshot
@@ -60,18 +62,24 @@ class TaskHandlers:
         )
 
 
-def _candidates(filters: Filters, snapshot: Snapshot) -> Sequence[Task]:
+def _filter_and_sort(tasks: Iterable[Task], matches: Callable[[Task], bool] | None) -> Steps[Iterable[Task]]:
+    """Sort in batches, which are merged lazily as the response is encoded."""
+    runs = []
+    for batch in iter_batches(tasks):
+        runs.append(sort_by_creation(filter(matches, batch)))
+        yield len(batch)
+    return heapq.merge(*runs, key=lambda task: (task.created_at, task.id))
+
+
+def _candidates(filters: Filters, snapshot: Snapshot) -> Iterable[Task]:
     """Return the tasks of the services in the `service` filter, or all tasks without it."""
     if "service" not in filters:
-        return list(snapshot.tasks.values())
-    tasks: list[Task] = []
+        return snapshot.tasks.values()
     # Two references may resolve to the same service.
     services = dict.fromkeys(
         _resolve_filter_id(snapshot, Kind.SERVICE, reference) for reference in filters.get("service")
     )
-    for service_id in services:
-        tasks += snapshot.tasks_of(service_id).values()
-    return tasks
+    return chain.from_iterable(snapshot.tasks_of(service_id).values() for service_id in services)
 
 
 def _build_predicate(filters: Filters, snapshot: Snapshot, local_node_id: str) -> Callable[[Task], bool]:

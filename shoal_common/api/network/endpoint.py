@@ -236,7 +236,7 @@ def _find_index(backends: Sequence[Backend], task_id: Id) -> int | None:
 
 # -- Updates sent to nodes -----------------------------------------------------------------------------------
 class BackendChanges(Value, frozen=True, kw_only=True):
-    """Delta of a service's backends. The rest of the endpoint is unchanged.
+    """Delta of a service's backends.
 
     Deltas matter because a service can have thousands of tasks, and each change goes to every node on its
     networks.
@@ -247,9 +247,13 @@ class BackendChanges(Value, frozen=True, kw_only=True):
     backends: tuple[Backend, ...] = ()
     """Added or updated backends."""
     removed: tuple[Id, ...] = msgspec.field(default=(), name="Gone")
+    settings: ServiceEndpoint | None = None
+    """The rest of the endpoint, without backends, if it has changed too."""
 
     def apply_to(self, service: ServiceEndpoint) -> ServiceEndpoint:
         """Return a copy of the endpoint with the delta applied."""
+        if self.settings is not None:
+            service = replace(self.settings, backends=service.backends)
         if len(self.removed) + len(self.backends) > _MAX_SEARCHED_BACKENDS:
             by_id = {backend.task_id: backend for backend in service.backends}
             for task_id in self.removed:
