@@ -26,7 +26,7 @@ from manager.store.stopped import as_started
 from manager.store.update_order import is_rolling_back
 from shoal_common.api.changes import Change, Expect, Put, Remove
 from shoal_common.api.commands import DeployStack
-from shoal_common.api.features import REVISION_DETAILS, REVISION_ORIGINS
+from shoal_common.api.features import REVISION_DETAILS, REVISION_ORIGINS, ROLLBACK_DECISIONS
 from shoal_common.api.images.images import split_tag
 from shoal_common.api.objects import DeployedService, Network, Service
 from shoal_common.api.registry_logins import format_logins, get_registry, get_saved_login
@@ -187,6 +187,8 @@ def _resolve_options(snapshot: Snapshot, command: DeployStack) -> DeploymentOpti
     options = command.deployment or DeploymentOptions()
     has_origins = snapshot.feature_level >= REVISION_ORIGINS.level
     options = replace(options, origin=clean_origin(options.origin) if has_origins else Origin())
+    if snapshot.feature_level < ROLLBACK_DECISIONS.level:
+        options = replace(options, default_failure_actions=())
     if command.following is None or options.commit.id or options.rollback_to:
         return options
     source = DeploymentSource.GIT if command.deployment is None else options.source

@@ -125,6 +125,7 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
             progress_deadline=current.options.progress_deadline,
             restart_dependents=current.options.restart_dependents or target.options.restart_dependents,
             rollback_to=target.number,
+            default_failure_actions=target.options.default_failure_actions,
         ),
     )
     return Rollback(command, target, tuple(warnings))

@@ -17,6 +17,7 @@ from manager.orchestrator.policies import get_verification_period
 from manager.orchestrator.update_deadline import format_timeout, get_progress_timeout, has_running_job
 from manager.orchestrator.volatile_state import ClockReading
 from manager.store.file_deliveries import find_failed_delivery, is_awaiting_files
+from manager.store.rollback_decisions import has_followed
 from manager.store.snapshot import Snapshot
 from shoal_common.api.features import LATE_FAILURES
 from shoal_common.api.ids import Id
@@ -83,7 +84,13 @@ def plan_step(snapshot: Snapshot, deployment: Deployment, timers: RolloutTimers,
     is_running = deployment.state is DeploymentState.RUNNING
     if is_running and (error := find_failed_delivery(snapshot, revision)):
         return Step(deployment=mark_failed(deployment, DELIVERY_FAILED, error))
-    for service in progress.values():
+    # A service that merely went back with another one is not the cause.
+    followers = {
+        key
+        for key in deployment.services.values()
+        if key in snapshot.services and has_followed(snapshot.services[key])
+    }
+    for service in sorted(progress.values(), key=lambda service: service.id in followers):
         if is_running and service.state is ProgressState.FAILED:
             return Step(
                 deployment=mark_failed(deployment, service.code, f"{service.name}: {service.message}")

@@ -12,14 +12,24 @@ from msgspec.structs import replace
 from manager.deployments.auto_rollback import was_modified
 from manager.deployments.outcome import Step, mark_failed
 from manager.deployments.progress import get_service_progress
-from manager.orchestrator.late_failures import Failure, HeartbeatCheck, Judge, Probation, Release, find_crash
-from manager.orchestrator.late_rollback import can_roll_back
+from manager.orchestrator.late_failures import (
+    CONFIRMATION_PERIOD,
+    Failure,
+    HeartbeatCheck,
+    Judge,
+    Probation,
+    Release,
+    find_crash,
+)
+from manager.orchestrator.late_rollback import can_roll_back, is_judged_by_trial
 from manager.orchestrator.outages import Outages
 from manager.orchestrator.working_version import group_current_tasks
+from manager.store.rollback_decisions import get_decision, has_followed, is_trying_previous
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service
 from shoal_common.api.services.progress import ProgressState
+from shoal_common.api.services.rollback_decisions import RollbackOutcome
 from shoal_common.api.stacks.deployments import Deployment, DeploymentState, Revision
 
 
@@ -42,8 +52,8 @@ def plan_probation(
             release = Release(
                 began_at=revision.created_at, finished_at=deployment.finished_at, rolls_back=rolls_back
             )
-            failure = _find_own_rollback(snapshot, revision, service) or judge.observe(
-                service, release, probation
+            failure = _find_own_rollback(snapshot, revision, service) or _defer_to_trial(
+                snapshot, revision, service, probation, judge.observe(service, release, probation), now=now
             )
             watched.append(probation)
         if failure is not None:
@@ -78,11 +88,32 @@ def end_probation(snapshot: Snapshot, deployment: Deployment) -> Deployment:
 
 def _list_services(snapshot: Snapshot, deployment: Deployment) -> list[Service]:
     services = (snapshot.services.get(service_id) for service_id in deployment.probation)
-    return [service for service in services if service is not None]
+    # A service that merely went back with another one is not the cause of a failure.
+    return sorted(filter(None, services), key=has_followed)
 
 
 def _fail(deployment: Deployment, name: str, failure: Failure) -> Deployment:
     return mark_failed(deployment, failure.code, f"{name}: {failure.message}")
+
+
+def _defer_to_trial(
+    snapshot: Snapshot,
+    revision: Revision,
+    service: Service,
+    probation: Probation,
+    failure: Failure | None,
+    *,
+    now: float,
+) -> Failure | None:
+    """Return the service's failure, unless a trial of the previous version has yet to confirm it."""
+    decision = get_decision(service)
+    if decision is not None and decision.outcome in (RollbackOutcome.CONFIRMED, RollbackOutcome.KEPT):
+        return Failure(decision.code, decision.message)
+    if is_trying_previous(service):
+        probation.held_until = now + CONFIRMATION_PERIOD
+    # A release that never recovers must not become a rollback target, even if it stays.
+    is_final = probation.ends_at <= now and not revision.options.rollback_on_failure
+    return None if failure and not is_final and is_judged_by_trial(snapshot, service, probation) else failure
 
 
 def _find_own_rollback(snapshot: Snapshot, revision: Revision, service: Service) -> Failure | None:

@@ -43,6 +43,7 @@ from manager.store.disruption import describe_decision
 from manager.store.file_deliveries import is_awaiting_files, iter_tree_mounts
 from manager.store.indexes import Slot, slot_of
 from manager.store.readiness_checks import find_trial_failure, get_trial_result, has_trial
+from manager.store.rollback_decisions import get_undone_decision
 from manager.store.secret_versions import with_latest_versions
 from manager.store.sidecars import find_main_service, is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
@@ -384,6 +385,8 @@ def _check_update_status(
     if is_rolled_back and began_with_last_change and service.state_version > since:
         progress = replace(progress, is_rolled_back=True)
         # The status of a completed rollback no longer names the cause.
+        if not failure.code and (decision := get_undone_decision(service)) and decision.code:
+            return _fail(progress, decision.code, f"update rolled back because {decision.message}")
         if not failure.code and (cause := _find_last_failure(snapshot, service, since)):
             return _fail(progress, ProgressCode.ROLLED_BACK, describe_exit(cause), cause.id)
         return _fail(progress, failure.code or ProgressCode.ROLLED_BACK, message, failure.task_id)

@@ -34,6 +34,7 @@ PROBLEM_CODES: Mapping[str, str] = {
     "update-paused": "update_paused",
     "update-tried": "update_awaiting_promotion",
     "update-failed": "update_rolled_back",
+    "rollback-withheld": "rollback_withheld",
     "update-available": "image_update_available",
     "versions-unknown": "image_update_check_failed",
     "schedule": "invalid_schedule",

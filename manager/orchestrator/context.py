@@ -168,14 +168,14 @@ class ReconcileContext:
         iteration: int = 0,
         replaces: Id = "",
         stands_in_for: Id = "",
-    ) -> None:
-        """Create a task from the service's current template.
+    ) -> Id:
+        """Create a task from the service's current template, and return its ID.
 
         If the service is blocked on a dependency, the task is prepared but not started. No task is created if
         that dependency is unschedulable, or if a sidecar has no main task.
         """
         if self.should_release_resources(service):
-            return
+            return ""
         # READY lets the node pull the image and create the container while it waits.
         if desired > TaskState.READY and (
             self.get_wait_reason(service) or self.is_replica_blocked(service, slot)
@@ -185,7 +185,7 @@ class ReconcileContext:
         if sidecar is not None:
             main = find_main_task(self.snapshot, sidecar, slot)
             if main is None:
-                return
+                return ""
             main_task_id = main.id
         self.expect_unchanged(service)
         task = Task(
@@ -212,6 +212,7 @@ class ReconcileContext:
             affinity_index=self._choose_affinity_index(service, slot),
         )
         self.changes.append(Put(object=task))
+        return task.id
 
     def create_skipped_task(self, service: Service, slot: Slot) -> None:
         """Create a job task that is already complete, so that neither dependents nor clients wait for it."""

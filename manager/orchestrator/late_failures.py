@@ -1,8 +1,9 @@
 """Decides whether a new version has failed after it was ready. Pure.
 
 This is the one rule behind the probation of a deployment (`manager.deployments.probation`) and of a service
-that rolls back on failure (`late_rollback`). A failure never counts while another service's outage may
-explain it, and causes a rollback only once it has lasted for `CONFIRMATION_PERIOD`.
+that rolls back on failure (`late_rollback`). A failure counts once it has lasted for `CONFIRMATION_PERIOD`.
+A trial of the previous version (`rollback_trial`) then shows whether the release is to blame. Where there can
+be none, a failure doesn't count while another service's outage may explain it.
 
 `Probation` is local to the leader. A new leader starts it again, which only delays a verdict.
 """
@@ -10,23 +11,25 @@ explain it, and causes a rollback only once it has lasted for `CONFIRMATION_PERI
 from collections.abc import Callable, Mapping, Sequence
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from manager.orchestrator.drift import is_task_unreachable
+from manager.orchestrator.dependencies import creation_order
+from manager.orchestrator.drift import is_task_unreachable, make_up_to_date_predicate
 from manager.orchestrator.outages import Outages
 from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD, is_paused
 from manager.orchestrator.working_version import (
     PROBATION_PERIOD,
     describe_exit,
-    group_current_tasks,
     has_crashed,
     is_recovering,
     is_routine_exit,
 )
-from manager.store.indexes import Slot
+from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.services.progress import ProgressCode
+from shoal_common.api.specs import SECOND
 from shoal_common.api.states import TaskState
 from shoal_common.api.update_codes import UpdateCode
 
@@ -36,6 +39,7 @@ CONFIRMATION_PERIOD = 20.0
 """Seconds that a failure must last. It outlasts the restart of a database that Shoal doesn't run."""
 RECHECK_INTERVAL = 1.0
 """Seconds between observations of a service that is in trouble."""
+MAX_SCANNED_TASKS = 32
 
 HeartbeatCheck = Callable[[Id, float], bool]
 """Dispatcher callback that returns True if the node is connected and has responded since a monotonic time."""
@@ -46,9 +50,15 @@ class Failure(Struct, frozen=True, gc=False):
     message: str
     is_certain: bool = True
     """False after a single crash, from which the service may recover."""
+    since: float = 0.0
+    """Monotonic time at which the failure began."""
+    uptime: float = 0.0
+    """In a crash loop, the seconds for which the last task ran."""
+    trial_slot: Slot | None = None
+    """The slot in which a trial must confirm the failure, if any."""
 
 
-class Release(Struct, frozen=True, kw_only=True, gc=False):
+class Release(Struct, frozen=True, kw_only=True):
     """The rollout of the version that is on probation. Times are wall-clock nanoseconds."""
 
     began_at: int
@@ -56,6 +66,8 @@ class Release(Struct, frozen=True, kw_only=True, gc=False):
     """0 while the rollout is in progress."""
     rolls_back: bool
     max_failure_ratio: float = 0.0
+    can_try: Callable[[Slot], bool] | None = None
+    """Returns True if a trial takes the place of excuses for a failing slot."""
 
 
 class Probation(Struct, kw_only=True):
@@ -65,6 +77,7 @@ class Probation(Struct, kw_only=True):
     last_incident_at: float
     trouble_since: float | None = None
     restarts: dict[Slot, int] = {}
+    """The restart count of each slot that has a task of the release."""
     crashes: dict[Slot, list[float]] = {}
     was_ready: set[Id] = set()
     unready_since: float | None = None
@@ -74,10 +87,42 @@ class Probation(Struct, kw_only=True):
     """Tasks that crashed during such an outage, and may never be restarted."""
     suspicion: Failure | None = None
     """The crash that the service has not yet recovered from."""
+    seen: Snapshot | None = None
+    """The snapshot of the last observation. The next one visits only the slots that have changed since."""
+    serving: set[Slot] = set()
+    suspects: dict[Slot, list[Task]] = {}
+    """The current tasks of the slots that are neither working nor starting for the first time."""
+    serving_changes: list[tuple[float, bool]] = []
+    """When the release began and ceased to have a ready task."""
+    held_until: float = 0.0
+    """Keeps the probation from ending before a trial does."""
+    ignores_until: float = 0.0
+    trial_started_at: dict[Id, float] = {}
+    trial_ready_at: dict[Id, float] = {}
+
+    @property
+    def is_down(self) -> bool:
+        """True if the release has a failure that no restart is going to end."""
+        return self.unready_since is not None or _is_dead(self.suspicion)
+
+    def forget_failures(self) -> None:
+        """Make the next failure last for a confirmation period of its own."""
+        self.unready_since = None
+        self.crashes.clear()
+
+    def has_mostly_served(self, since: float, now: float) -> bool:
+        """Return True if the release had a ready task for more than half of a period."""
+        served, end = 0.0, now
+        for start, is_serving in reversed(self.serving_changes):
+            served += is_serving * max(0.0, end - max(start, since))
+            end = start
+        return 2 * served > now - since if since < now else bool(self.serving)
 
     @property
     def ends_at(self) -> float:
-        return min(self.last_incident_at + PROBATION_PERIOD, self.started_at + MAX_PROBATION)
+        return max(
+            self.held_until, min(self.last_incident_at + PROBATION_PERIOD, self.started_at + MAX_PROBATION)
+        )
 
     def get_wake_time(self, now: float) -> float:
         """Return when to observe the service again, even if none of its tasks changes."""
@@ -100,11 +145,17 @@ class Judge:
     def observe(self, service: Service, release: Release, probation: Probation) -> Failure | None:
         """Record the service's state in `probation`, and return its failure once that is certain."""
         snapshot, now = self._snapshot, self._now
-        slots = group_current_tasks(snapshot, service)
-        crashed = [slot for slot, tasks in slots.items() if _note_restart(snapshot, slot, tasks, probation)]
-        unready = _list_unready_tasks(snapshot, slots, release, probation)
-        slots = {slot: tasks for slot, tasks in slots.items() if tasks[-1].id not in probation.excused_tasks}
-        crash = find_crash(snapshot, slots, release.max_failure_ratio)
+        crashed = _observe_slots(snapshot, service, probation)
+        changes = probation.serving_changes
+        if not changes or changes[-1][1] != bool(probation.serving):
+            changes.append((now, bool(probation.serving)))
+        unready = _list_unready_tasks(snapshot, probation.suspects, release, probation)
+        slots = {
+            slot: tasks
+            for slot, tasks in probation.suspects.items()
+            if tasks[-1].id not in probation.excused_tasks
+        }
+        crash = find_crash(snapshot, slots, release.max_failure_ratio, total=len(probation.restarts))
         is_in_trouble = bool(crashed or unready or crash)
         if is_in_trouble or probation.trouble_since is not None:
             probation.last_incident_at = now
@@ -112,7 +163,11 @@ class Judge:
             probation.trouble_since = probation.unready_since = probation.suspicion = None
             probation.excuse = ""
             return None
-        probation.excuse = self.outages.find_excuse(service, release.began_at, probation.excuse)
+        failing = min((*crashed, *map(slot_of, unready)) or slots)
+        is_tried = release.can_try is not None and release.can_try(failing)
+        probation.excuse = (
+            "" if is_tried else self.outages.find_excuse(service, release.began_at, probation.excuse)
+        )
         if probation.excuse:
             probation.trouble_since, probation.unready_since, probation.suspicion = now, None, None
             probation.crashes.clear()
@@ -128,37 +183,93 @@ class Judge:
         for slot in crashed:
             probation.crashes.setdefault(slot, []).append(now)
         probation.suspicion = crash
-        failure, since = self._select_failure(service, slots, unready, release, probation)
+        failure, since = self._select_failure(service, unready, release, probation)
+        if failure is None:
+            return None
+        failure = replace(failure, since=since, trial_slot=failing if is_tried else None)
         # A lost node is marked as down only after several heartbeats.
-        if failure and all(self._has_heartbeat(node, since) for node in self.outages.list_nodes(service)):
+        if is_tried or all(self._has_heartbeat(node, since) for node in self.outages.list_nodes(service)):
             return failure
         return None
 
     def _select_failure(
         self,
         service: Service,
-        slots: Mapping[Slot, Sequence[Task]],
         unready: Sequence[Task],
         release: Release,
         probation: Probation,
     ) -> tuple[Failure | None, float]:
         """Return the failure that has lasted for long enough, if any, and when it began."""
         crash, now = probation.suspicion, self._now
-        if crash is not None and crash.code == UpdateCode.TASK_FAILED and crash.is_certain:
+        if _is_dead(crash):
             return crash, probation.trouble_since or now
         looping = {
             slot: times[0]
             for slot, times in probation.crashes.items()
-            if slot in slots and _is_crash_loop(times, service, release)
+            if slot in probation.restarts and _is_crash_loop(times, service, release)
         }
-        if len(looping) > release.max_failure_ratio * len(slots):
-            tasks = slots[min(looping)]
-            return Failure(ProgressCode.CRASH_LOOP, _describe(tasks, is_repeated=True)), min(looping.values())
+        if len(looping) > release.max_failure_ratio * len(probation.restarts):
+            slot = min(looping)
+            tasks = _list_current_tasks(self._snapshot, slot, make_up_to_date_predicate(self._snapshot))
+            ended, times = [task for task in tasks if task.state.is_terminal], probation.crashes[slot]
+            uptime = ended[-1].uptime / SECOND if ended else times[-1] - times[-2]
+            return Failure(ProgressCode.CRASH_LOOP, _describe(tasks, is_repeated=True), uptime=uptime), min(
+                looping.values()
+            )
         since = probation.unready_since
         if since is not None and since + CONFIRMATION_PERIOD <= now:
-            state = "running, but" if unready[0].is_unhealthy else "no longer ready:"
-            return Failure(ProgressCode.TASK_UNHEALTHY, f"{state} {unready[0].status.err}"), since
+            state = "fails its health check" if unready[0].is_unhealthy else "is no longer ready"
+            return Failure(ProgressCode.TASK_UNHEALTHY, f"a replica {state}: {unready[0].status.err}"), since
         return None, now
+
+
+# -- slots ---------------------------------------------------------------------------------------------------
+def _observe_slots(snapshot: Snapshot, service: Service, probation: Probation) -> list[Slot]:
+    """Classify the slots that have changed, and return those that were restarted after a crash."""
+    is_current, crashed = make_up_to_date_predicate(snapshot), []
+    for slot in sorted(_find_changed_slots(snapshot, service, probation)):
+        probation.serving.discard(slot)
+        probation.suspects.pop(slot, None)
+        if not (tasks := _list_current_tasks(snapshot, slot, is_current)):
+            probation.restarts.pop(slot, None)
+            continue
+        if _note_restart(snapshot, slot, tasks, probation):
+            crashed.append(slot)
+        if ready := [task.id for task in tasks if _is_serving(snapshot, task)]:
+            probation.was_ready.update(ready)
+            probation.serving.add(slot)
+        last = tasks[-1]
+        is_new = len(tasks) == 1 and last.state < TaskState.RUNNING and not last.restarts
+        if not is_new and (last.id not in ready or is_recovering(snapshot, last)):
+            probation.suspects[slot] = tasks
+    probation.seen = snapshot
+    return crashed
+
+
+def _find_changed_slots(snapshot: Snapshot, service: Service, probation: Probation) -> set[Slot]:
+    before, tasks = probation.seen, snapshot.tasks_of(service.id)
+    # A small service is cheaper to scan than the changes of a busy cluster.
+    changes = (
+        snapshot.changes_since(before) if before is not None and len(tasks) > MAX_SCANNED_TASKS else None
+    )
+    if (
+        before is None
+        or changes is None
+        or before.services[service.id].template_version != service.template_version
+    ):
+        return {*probation.restarts, *map(slot_of, tasks.values())}
+    changed = [snapshot.tasks.get(task_id) or before.tasks.get(task_id) for task_id in changes.tasks]
+    changed += (task for node_id in changes.nodes for task in snapshot.tasks_on(node_id).values())
+    return {slot_of(task) for task in changed if task is not None and task.service_id == service.id}
+
+
+def _list_current_tasks(snapshot: Snapshot, slot: Slot, is_current: Callable[[Task], bool]) -> list[Task]:
+    tasks = sorted(snapshot.tasks_of_slot(*slot), key=creation_order)
+    return [task for task in tasks if task.desired_state is not TaskState.REMOVE and is_current(task)]
+
+
+def _is_serving(snapshot: Snapshot, task: Task) -> bool:
+    return task.is_desired and task.is_ready and not is_task_unreachable(snapshot, task)
 
 
 def _list_unready_tasks(
@@ -171,11 +282,10 @@ def _list_unready_tasks(
         for task in tasks
         if task.is_desired and task.state is TaskState.RUNNING and not is_task_unreachable(snapshot, task)
     ]
-    probation.was_ready.update(task.id for task in running if task.is_ready)
     unhealthy = [task for task in running if task.is_unhealthy]
-    if len(unhealthy) > release.max_failure_ratio * len(slots):
+    if len(unhealthy) > release.max_failure_ratio * len(probation.restarts):
         return unhealthy
-    if any(task.is_ready for task in running):
+    if probation.serving:
         return []
     # A task that is started again, for example on another node, may take long to become ready.
     return [
@@ -184,6 +294,10 @@ def _list_unready_tasks(
 
 
 # -- crashes -------------------------------------------------------------------------------------------------
+def _is_dead(crash: Failure | None) -> bool:
+    return crash is not None and crash.code == UpdateCode.TASK_FAILED and crash.is_certain
+
+
 def _is_crash_loop(times: Sequence[float], service: Service, release: Release) -> bool:
     if times[-1] - times[0] >= CONFIRMATION_PERIOD:
         return True
@@ -208,13 +322,18 @@ def _follows_crash(snapshot: Snapshot, tasks: Sequence[Task]) -> bool:
 
 
 def find_crash(
-    snapshot: Snapshot, slots: Mapping[Slot, Sequence[Task]], max_failure_ratio: float = 0.0
+    snapshot: Snapshot,
+    slots: Mapping[Slot, Sequence[Task]],
+    max_failure_ratio: float = 0.0,
+    *,
+    total: int = 0,
 ) -> Failure | None:
-    """Return the worst crash that the slots have not recovered from."""
+    """Return the worst crash that the slots have not recovered from. `total` also counts omitted slots."""
+    total = total or len(slots)
     dead = [
         tasks for tasks in slots.values() if has_crashed(snapshot, tasks[-1]) and not tasks[-1].is_desired
     ]
-    if (len(dead) > 1 or len(slots) == 1) and len(dead) > max_failure_ratio * len(slots):
+    if (len(dead) > 1 or total == 1) and len(dead) > max_failure_ratio * total:
         return Failure(UpdateCode.TASK_FAILED, _describe(dead[0], "and will not be restarted"))
     failure = None
     for tasks in slots.values():

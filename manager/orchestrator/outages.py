@@ -1,5 +1,7 @@
 """Decides whether the outage of another service may explain why a new version fails. Pure.
 
+This is a guess, for the failures that no trial of the previous version can decide (see `rollback_trial`).
+
 Only what happened since the release began is an excuse, because the previous version ran with everything
 before that. Few files declare every dependency, so the services of the same stack or network count too, if
 the release is an unlikely cause of their outage. So does restored data, even the failing service's own.

@@ -30,6 +30,7 @@ from manager.scheduler.volume_affinity import (
     format_primary_node,
 )
 from manager.store.indexes import TemplateKey, slot_of
+from manager.store.rollback_decisions import get_trial_task_id
 from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from manager.store.unconfirmed_tasks import (
@@ -178,7 +179,12 @@ def _find_overlapping(snapshot: Snapshot, pending: Iterable[Task]) -> list[Task]
 
 def _find_restored_image(snapshot: Snapshot, task: Task) -> Id:
     """For a rollback's first task in a slot, return the node on which the slot last ran its image, or ""."""
-    if task.restarts or task.replaces or not is_rolling_back(snapshot.services[task.service_id]):
+    service = snapshot.services[task.service_id]
+    if (
+        task.restarts
+        or task.replaces
+        or not (is_rolling_back(service) or task.id == get_trial_task_id(service))
+    ):
         return ""
     image = snapshot.template_of(task).spec.container.image
     earlier = (

@@ -407,6 +407,7 @@ def _feature_for_service(service: Service) -> Feature | None:
         features.CONFINED_SERVICES: service.confined,
         features.HOSTNAME_APPROVALS: service.was_confined,
         features.REPLICA_IDENTITY: bool(service.adopted_hostnames),
+        features.ROLLBACK_DECISIONS: service.rollback_decision is not None,
         features.KEPT_CHECKS: bool(service.kept_checks),
         features.LIFECYCLE_HOOKS: service.hook_run is not None,
         features.UPDATE_CODES: service.update_status is not None and bool(service.update_status.code),
@@ -462,6 +463,8 @@ def _used_features(usage: Mapping[Feature, bool]) -> Iterable[Feature]:
 
 def _feature_for_history(change: Change) -> Feature:
     match change:
+        case Put(object=Revision(options=options)) if options.default_failure_actions:
+            return features.ROLLBACK_DECISIONS
         case Put(object=Revision(options=options)) if options.origin != Origin():
             return features.REVISION_ORIGINS
         case Put(object=Revision(changed_at=changed_at)) if changed_at:

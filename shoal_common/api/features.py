@@ -362,6 +362,10 @@ ENDPOINT_SETTINGS_DELTAS = Feature(16, "changing an endpoint without resending i
 """BackendChanges.settings. Implicit: older nodes receive the full endpoint."""
 VOLUME_PROJECTS = Feature(16, "recording the project that owns a volume")
 """Volume.project. Implicit: below this level, only the engine's label tells the owner."""
+ROLLBACK_DECISIONS = Feature(16, "trying the previous version before a late rollback")
+"""Service.rollback_decision and DeploymentOptions.default_failure_actions. Implicit: below this level, a
+service rolls back alone and without a trial.
+"""
 SUCCESSOR_TASKS = Feature(16, "retrying a replacement task that never started")
 """Task.is_successor. Implicit: below this level, the restart policy applies to such a task."""
 ADDRESSED_ADVICE = Feature(16, "suggesting commands with the client's flags")

@@ -39,6 +39,7 @@ from shoal_common.api.services.exit_reasons import (
 from shoal_common.api.services.extensions import Device, DeviceRequest, Extensions, Readiness
 from shoal_common.api.services.fencing import NodeOutage
 from shoal_common.api.services.hooks import Hook, HookRun
+from shoal_common.api.services.rollback_decisions import RollbackDecision
 from shoal_common.api.services.run_options import RunOptions
 from shoal_common.api.services.schedules import JobRuns
 from shoal_common.api.services.secret_versions import DataVersions
@@ -311,6 +312,8 @@ class Service(Value, frozen=True, kw_only=True, tag="service", tag_field="t"):
     """
     kept_checks: Mapping[int, Readiness | None] = {}
     """Earlier readiness checks that tasks keep, by template version. See `manager.store.readiness_checks`."""
+    rollback_decision: RollbackDecision | None = None
+    """Read it with `manager.store.rollback_decisions`."""
 
     @property
     def job_iteration(self) -> int:

@@ -152,6 +152,23 @@ async def fail_checks(world, service, seconds):
     container.set_healthy(is_healthy=False)
 
 
+@step(weight=0.3)
+async def fail_dependency(world, service, seconds):
+    """Something that Shoal doesn't run is down, so every version of a service crashes soon after its start."""
+    service_id, ended = _choose_container(world, service).service_id, []
+
+    def crash():
+        if ended:
+            return
+        for container in [*world.running]:
+            if container.service_id == service_id:
+                container.host.engine.kill(container.id, 1)
+        world.loop.schedule(2, crash)
+
+    world.undo_after(seconds, partial(ended.append, True))
+    crash()
+
+
 # -- disks ---------------------------------------------------------------------------------------------------
 @step()
 async def fill_disk(world, host, seconds):

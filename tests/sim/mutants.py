@@ -198,6 +198,13 @@ MUTANTS = {
             ),
         ),
     ),
+    "endless-rollback-trials": Mutant(
+        "manager.orchestrator.late_rollback:_handle_failure",
+        "trials=decision.trials + 1",
+        "trials=1",
+        "bounded-actions",
+        "fail_dependency",
+    ),
     "start-without-runtime-files": Mutant(
         "worker.tasks.runner:TaskRunner._start",
         "if not self._is_just_created:",

@@ -27,7 +27,7 @@ from tests.sim.world import Settings
 FAULTS = sorted(name for name, kind in STEP_TYPES.items() if kind.run.__module__ == faults.__name__)
 THEMES = {
     "consensus": "write_configs partition partition_one_way kill_daemon reboot_all change_role replace_node",
-    "updates": "broken-images order failure-action readiness.http pre-start update-canary roll_back_service pause_update resume_update follow_remedy",
+    "updates": "broken-images order failure-action fail_dependency readiness.http pre-start update-canary roll_back_service pause_update resume_update follow_remedy",
     "stacks": "deploy roll_back_stack broken-images create_team change_leader",
     "jobs": "schedule schedule.overlap run_job jump_clock change_leader",
     "files": "files files-in-place rotate_file grace reboot",

@@ -127,3 +127,9 @@ def test_service_is_restored_and_undone_despite_leader_changes():
     output = run("--replay=tests/sim/scripts/service-restore.txt", "--seeds=2")
     assert "12 restores with a service" in " ".join(output.split())
     assert "undone restores" in output
+
+
+@pytest.mark.slow
+def test_rollback_trials_are_bounded_across_elections():
+    """The mutant of the same name shows that this script reaches the limit."""
+    assert "1 of 1 seeds passed" in run("--replay=tests/sim/scripts/endless-rollback-trials.txt")

@@ -33,6 +33,7 @@ from tests.sim.hosts import Host
 from tests.sim.invariants.consensus import ConsensusChecker, ManagerObserver
 from tests.sim.invariants.containers import ContainerChecker
 from tests.sim.invariants.deployments import DeploymentChecker
+from tests.sim.invariants.releases import ReleaseChecker
 from tests.sim.invariants.store import StoreChecker
 from tests.sim.invariants.violation import Violation
 from tests.sim.invariants.volumes import Ledger
@@ -94,7 +95,13 @@ class World:
         self.store_checker = StoreChecker()
         self.containers = ContainerChecker(self)
         self.ledger = Ledger(self)
-        self.entry_checkers = [self.store_checker, self.containers, DeploymentChecker(self), self.ledger]
+        self.entry_checkers = [
+            self.store_checker,
+            self.containers,
+            DeploymentChecker(self),
+            ReleaseChecker(self),
+            self.ledger,
+        ]
         self.hosts = [Host(self, number) for number in range(settings.managers + settings.workers)]
         self._bootstrap()
 

@@ -16,6 +16,7 @@ from manager.diagnostics.checks.deployments import (
     suggest_stack_rollback,
     suggest_why,
 )
+from manager.diagnostics.checks.rollbacks import explain_rollbacks
 from manager.diagnostics.problem import DEPLOYMENT_QUALIFIER, Problem, Remediation
 from manager.orchestrator.peer_discovery import explain_discovery_deadlock
 from manager.store.revisions import find_project
@@ -76,7 +77,8 @@ def merge_findings(snapshot: Snapshot, findings: Sequence[Problem], now: int) ->
         elif (release := _find_release(snapshot, problem)) is not None:
             problem = add_origin(snapshot, _mark_as_deployment_problem(problem), release)
         problems[index] = _add_discovery_deadlock(snapshot, problem)
-    return [_replace_service_rollback(snapshot, problem, suggest_rollback) for problem in problems]
+    problems = [_replace_service_rollback(snapshot, problem, suggest_rollback) for problem in problems]
+    return explain_rollbacks(snapshot, problems, _SYMPTOMS, now)
 
 
 def _has_recovered(snapshot: Snapshot, stack: str) -> bool:

@@ -197,6 +197,11 @@ class StackDeployer:
             )
         # The plan shows only the restarts of the selected services.
         selected = manifest.options.restart_only or tuple(service.name for service in plan.services)
+        defaults = tuple(
+            service.name
+            for service in manifest.objects.services
+            if not (service.body.get("UpdateConfig") or {}).get("FailureAction")
+        )
         command = DeployStack(
             request_id=request_id,
             spec=spec,
@@ -204,7 +209,7 @@ class StackDeployer:
             parts=(*primaries, *parts),
             trees=tuple(tree for tree in manifest.trees if tree.version),
             version=_get_version(snapshot, plan.stack),
-            deployment=replace(manifest.options, restart_only=selected),
+            deployment=replace(manifest.options, restart_only=selected, default_failure_actions=defaults),
         )
         return PreparedDeployment(plan, command, tuple(dict.fromkeys(warnings)))
 

@@ -67,6 +67,8 @@ class DeploymentOptions(Value, frozen=True, kw_only=True):
     origin: Origin = Origin()
     """What the client reported. A rollback has the commit of the revision that it restores."""
     rollback_on_failure: bool = False
+    default_failure_actions: tuple[str, ...] = ()
+    """The services whose file sets no `failure_action`. Their specs have a default in its place."""
     progress_deadline: int = DEFAULT_PROGRESS_DEADLINE
     """Time in ns that the rollout may go without progress before it fails."""
     restart_dependents: bool = False

@@ -8,7 +8,13 @@ from tests.sim.invariants.convergence import explain_outage, find_obstacle, list
 
 ADVISORY_PROBLEMS = {
     # The outcome of an operation, which stays until the next one.
-    *("update_paused", "update_rolled_back", "update_awaiting_promotion", "deployment_failed"),
+    *(
+        "update_paused",
+        "update_rolled_back",
+        "rollback_withheld",
+        "update_awaiting_promotion",
+        "deployment_failed",
+    ),
     *("job_failed", "job_missed", "job_always_replaced", "backup_failed", "restore_failed"),
     *("volume_failed_over", "volume_stale_copy", "reboot_halted"),
     # A risk that follows from the user's settings.

@@ -85,6 +85,8 @@ class Rig:
         self.id_random = None
         """If set, IDs are unordered, as real ones are."""
         self.held = {"slow"}
+        self.outage = ""
+        """If set, such as to `crash-2`, every task of an image `v1`, `v2` and so on behaves like that image."""
         self.silent = set()
         """Nodes that send no heartbeats."""
         self.cleanups = []
@@ -275,6 +277,8 @@ class Rig:
     def _next_status(self, task, image):
         if not task.is_desired:
             return TaskStatus(state=TaskState.SHUTDOWN)
+        if self.outage and image.startswith("v"):
+            image = self.outage
         if image == "pulling":
             return TaskStatus(state=TaskState.PREPARING)
         if image == "missing" or (image == "unstartable" and task.desired_state is not TaskState.READY):
@@ -289,7 +293,7 @@ class Rig:
             return TaskStatus(state=TaskState.RUNNING, ready=False, err="not ready: connection refused")
         if task.state is not TaskState.RUNNING:
             return TaskStatus(state=TaskState.RUNNING)
-        name, _, uptime = image.partition("-")
+        name, _, uptime = image.partition(":")[0].partition("-")
         is_due = uptime.isdigit() and self.clock.wall() >= task.status.timestamp + int(uptime) * SECOND
         is_due |= not uptime
         if name == "close" and is_due and task.is_ready:

@@ -31,6 +31,8 @@ from tests.unit.manager.deployments.rig import ONE_SHOT, service, with_rig
 
 START_FIRST = UpdateConfig(parallelism=1, order="start-first")
 ROLLS_BACK = replace(START_FIRST, failure_action="rollback")
+STOP_FIRST = replace(ROLLS_BACK, order="stop-first")
+"""Such a service has no rollback trials, so it relies on excuses."""
 ON_N1, ON_N2 = (Placement(constraints=(f"node.hostname == {name}",)) for name in ("n1", "n2"))
 ENTRY_POINTS = ("project", "revision", "drift", "service")
 FAILURES = {
@@ -93,8 +95,9 @@ async def test_late_failure_is_rolled_back_within_a_minute(rig, case):
     entry_point, image = case
     await release(rig, entry_point, image)
     await sleep(int(image.partition("-")[2]) + 60)
+    assert "v1" in rig.serving("web")
+    await sleep(65)  # the release's next crash confirms the rollback
     assert rig.serving("web") == ["v1"]
-    await sleep(10)
     if entry_point in ("project", "revision"):
         assert rig.states[1] == "failed"
         assert mentions(rig.snapshot.deployments["shop/2"].message, FAILURES[image])
@@ -117,6 +120,8 @@ async def test_new_leader_finishes_the_probation(rig, case):
     await sleep(case)
     await rig.change_leader()
     await sleep(120)
+    assert "v1" in rig.serving("web")
+    await sleep(60)
     assert rig.serving("web") == ["v1"]
 
 
@@ -207,7 +212,7 @@ async def lose_node(rig):
 @with_rig
 async def test_outage_of_an_undeclared_database_is_not_the_fault_of_the_release(rig, case):
     fault, at = case
-    await release(rig, "project", "v2", database("db-v1"), placement=ON_N1)
+    await release(rig, "project", "v2", database("db-v1"), placement=ON_N1, update_config=STOP_FIRST)
     await sleep(at)
     await fault(rig)
     await sleep(0.5)
@@ -220,7 +225,7 @@ async def test_outage_of_an_undeclared_database_is_not_the_fault_of_the_release(
 @pytest.mark.parametrize("case", [2, 10], ids=["monitor_period", "probation"])
 @with_rig
 async def test_verdict_waits_until_a_silent_node_is_marked_as_down(rig, case):
-    await release(rig, "project", "v2", database(), placement=ON_N1)
+    await release(rig, "project", "v2", database(), placement=ON_N1, update_config=STOP_FIRST)
     await sleep(case)
     rig.silent.add("n2")
     await crash(rig, times=5)
@@ -242,7 +247,7 @@ async def test_crash_in_the_monitor_period_is_rolled_back_once_a_silent_node_res
 
 @with_rig
 async def test_faulty_release_is_rolled_back_once_its_database_is_back(rig):
-    await release(rig, "project", "close-20", database())
+    await release(rig, "project", "close-20", database(), update_config=STOP_FIRST)
     await sleep(10)
     await restart_database(rig)
     await sleep(100)
@@ -313,7 +318,7 @@ NEIGHBORS = {
 @pytest.mark.parametrize("case", NEIGHBORS)
 @with_rig
 async def test_unrelated_outage_does_not_excuse_a_release(rig, case):
-    await release(rig, "project", "close-20", NEIGHBORS[case])
+    await release(rig, "project", "close-20", NEIGHBORS[case], update_config=STOP_FIRST)
     await sleep(60)
     assert rig.serving("web") == ["v1"]
 
@@ -323,7 +328,7 @@ async def test_services_with_the_same_fault_do_not_excuse_each_other(rig):
     await create_ingress(rig)
     await rig.deploy(web("v1"), database())
     await sleep(100)
-    await rig.deploy(web("close-20"), database("close-20"))
+    await rig.deploy(web("close-20", update_config=STOP_FIRST), database("close-20"))
     await sleep(60)
     assert rig.serving("web") == ["v1"]
 
@@ -401,7 +406,7 @@ async def test_outage_that_predates_the_release_is_no_excuse(rig, case):
     await sleep(10)
     await fault(rig)
     await sleep(3)
-    await rig.update(*web(image, placement=ON_N1, depends_on=depends_on))
+    await rig.update(*web(image, placement=ON_N1, depends_on=depends_on, update_config=STOP_FIRST))
     await sleep(50)
     assert (rig.image("web"), rig.serving("web")) == ("v1", ["v1"])
 
@@ -409,7 +414,14 @@ async def test_outage_that_predates_the_release_is_no_excuse(rig, case):
 @with_rig
 async def test_dependency_remains_an_excuse_after_the_history_loses_its_first_crash(rig):
     await rig.limit_history(2)
-    await release(rig, "project", "close-10", service("db", "db-v1"), depends_on=NEEDS_DATABASE)
+    await release(
+        rig,
+        "project",
+        "close-10",
+        service("db", "db-v1"),
+        depends_on=NEEDS_DATABASE,
+        update_config=STOP_FIRST,
+    )
     await sleep(15)
     for _ in range(4):
         await rig.report("db")
@@ -424,7 +436,7 @@ async def test_dependency_remains_an_excuse_after_the_history_loses_its_first_cr
 @pytest.mark.parametrize("case", ["project", "drift"])
 @with_rig
 async def test_removal_of_a_database_is_not_the_fault_of_the_release(rig, case):
-    await release(rig, case, "v2", database())
+    await release(rig, case, "v2", database(), update_config=STOP_FIRST)
     await sleep(10)
     await remove_database(rig)
     if case == "project":
@@ -440,7 +452,7 @@ async def test_new_neighbor_that_has_yet_to_start_is_an_excuse(rig):
     await create_ingress(rig)
     await rig.deploy(web("v1"))
     await sleep(100)
-    await rig.deploy(web("v2"), service("cache", "slow"))
+    await rig.deploy(web("v2", update_config=STOP_FIRST), service("cache", "slow"))
     await sleep(10)
     await crash(rig, times=6)
     assert rig.image("web") == "v2"

@@ -1,0 +1,131 @@
+"""What else belongs to a service's release: its migrations, and the services of the same build. Pure."""
+
+import re
+
+from manager.orchestrator.dependencies import find_all_dependencies, get_pre_start_job
+from manager.store.image_versions import is_automatic_update
+from manager.store.references import ROLLBACK
+from manager.store.revisions import is_revisioned
+from manager.store.snapshot import Snapshot
+from shoal_common.api.objects import Service
+from shoal_common.api.specs import STACK_LABEL, ServiceSpec
+from shoal_common.api.stacks.deployments import Revision
+from shoal_common.api.states import TaskState
+
+_BUILD_TAG = re.compile("[0-9a-f]{12}")
+"""A project tags each service's build with the ID of the image."""
+
+
+def get_stack_revision(snapshot: Snapshot, service: Service) -> Revision | None:
+    return snapshot.current_revision(service.spec.labels.get(STACK_LABEL, ""))
+
+
+def was_restored(snapshot: Snapshot, service: Service) -> bool:
+    """Return True if a stack rollback gave the service its spec, which no late failure may then undo."""
+    revisions = snapshot.revisions_of(service.spec.labels.get(STACK_LABEL, ""))
+    return any(item.version == service.state_version and item.options.rollback_to for item in revisions)
+
+
+def is_past_migration(snapshot: Snapshot, service: Service) -> bool:
+    """Return True if a rollback that only the web defaults ask for would go back past a migration."""
+    revision = get_stack_revision(snapshot, service)
+    if revision is None or revision.options.rollback_on_failure or is_automatic_update(service):
+        return False
+    is_default = service.spec.name in revision.options.default_failure_actions
+    return is_default and bool(list_release_migrations(snapshot, service))
+
+
+def list_release_migrations(snapshot: Snapshot, service: Service) -> list[str]:
+    """Return the migrations since the service's rollback target, which can be several failed releases ago."""
+    target = (service.previous_spec or service.spec).task_template
+    since = next((past.at for past in service.history if past.spec.task_template == target), 0)
+    return list_migrations(snapshot, service, since)
+
+
+def list_migrations(snapshot: Snapshot, service: Service, since: int) -> list[str]:
+    """Return the jobs and pre-start hooks of the service or its build that completed after `since`."""
+    stack = service.spec.labels.get(STACK_LABEL)
+    related = {service.spec.name: service, **find_all_dependencies(snapshot, service)}
+    builds = {_get_build(service.spec), *(_get_build(past.spec) for past in service.history[:1])}
+    for other in snapshot.services_of_stack(stack).values() if stack else ():
+        if is_revisioned(other) and _get_build(other.spec) in builds:
+            related[other.spec.name] = other
+    jobs = (
+        other if other.job_status is not None else get_pre_start_job(snapshot, other)
+        for other in related.values()
+    )
+    return sorted(
+        job.spec.name for job in jobs if job is not None and _has_completed_since(snapshot, job, since)
+    )
+
+
+def _has_completed_since(snapshot: Snapshot, job: Service, since: int) -> bool:
+    if job.runs is not None and job.runs.schedule is not None:
+        return False
+    completed = snapshot.select_tasks(job.id, lambda task: task.state is TaskState.COMPLETE)
+    # A task that a rollback skipped has no node.
+    return any(task.node_id and task.created_at >= since for task in completed)
+
+
+def list_followers(snapshot: Snapshot, service: Service) -> list[Service]:
+    """Return the services that must roll back with this one, because one revision moved them to its build."""
+    revisions = snapshot.revisions_of(service.spec.labels.get(STACK_LABEL, ""))
+    revision = next((item for item in revisions if item.version == service.state_version), None)
+    if revision is None or not _has_new_build(service):
+        return []
+    return [
+        other
+        for _, other in sorted(snapshot.services_of_stack(revision.stack).items())
+        if other.id != service.id
+        and other.state_version == revision.version
+        and _has_new_build(other)
+        and has_same_build(other, service)
+        and _allows_rollback(other, revision)
+        and not _is_one_shot(snapshot, other)
+        and not _may_have_upgraded_data(other, service)
+    ]
+
+
+def has_same_build(first: Service, second: Service) -> bool:
+    return _get_build(first.spec) == _get_build(second.spec)
+
+
+def _get_build(spec: ServiceSpec) -> str:
+    """Return what identifies an image under any name: its digest or build tag, or else the whole name."""
+    name, _, digest = spec.task_template.container.image.partition("@")
+    tag = name.rpartition(":")[2]
+    return digest or (tag if _BUILD_TAG.fullmatch(tag) else name)
+
+
+def _has_new_build(service: Service) -> bool:
+    return service.previous_spec is not None and _get_build(service.previous_spec) != _get_build(service.spec)
+
+
+def _allows_rollback(service: Service, revision: Revision) -> bool:
+    config = service.spec.update_config
+    is_default = service.spec.name in revision.options.default_failure_actions
+    return config is None or is_default or config.failure_action == ROLLBACK
+
+
+def _is_one_shot(snapshot: Snapshot, service: Service) -> bool:
+    """Return True for a job, or a service that has done its work, which a rollback would run again."""
+    tasks = [task for task, _ in snapshot.sample_tasks(service.id)]
+    has_finished = any(task.state is TaskState.COMPLETE for task in tasks) and not any(
+        task.is_desired for task in tasks
+    )
+    return service.job_status is not None or has_finished
+
+
+def _may_have_upgraded_data(service: Service, failed: Service) -> bool:
+    """Return True for a second instance of a third-party database, which must not be downgraded."""
+    own, shared = (
+        {
+            mount.source
+            for mount in each.spec.task_template.container.mounts
+            if mount.source and not mount.read_only
+        }
+        for each in (service, failed)
+    )
+    return (
+        bool(own and shared) and own.isdisjoint(shared) and not _BUILD_TAG.fullmatch(_get_build(service.spec))
+    )
