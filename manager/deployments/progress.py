@@ -27,6 +27,7 @@ from manager.orchestrator.drift import (
     make_up_to_date_predicate,
 )
 from manager.orchestrator.modes import get_job_size
+from manager.orchestrator.new_checks import prepare_rollback
 from manager.orchestrator.peer_discovery import explain_discovery_deadlock, has_unhealthy_task
 from manager.orchestrator.policies import (
     CRASH_LOOP_THRESHOLD,
@@ -42,7 +43,7 @@ from manager.orchestrator.working_version import describe_exit, has_quit, is_rou
 from manager.store.disruption import describe_decision
 from manager.store.file_deliveries import is_awaiting_files, iter_tree_mounts
 from manager.store.indexes import Slot, slot_of
-from manager.store.readiness_checks import find_trial_failure, get_trial_result, has_trial
+from manager.store.readiness_checks import find_rejection, find_trial_failure, get_trial_result, has_trial
 from manager.store.rollback_decisions import get_undone_decision
 from manager.store.secret_versions import with_latest_versions
 from manager.store.sidecars import find_main_service, is_orphaned_sidecar
@@ -153,7 +154,7 @@ def get_service_progress(
         healthy=min(len(healthy), desired),
         steps=min(len(updated), desired) + min(len(healthy), desired) + _count_hook_steps(snapshot, service),
         min_uptime=max(map(_get_min_uptime, healthy), default=0.0),
-        is_down=desired > 0 and not (is_job or healthy or any(map(_is_serving, replicas))),
+        is_down=desired > 0 and not (is_job or healthy or any(map(_may_be_serving, replicas))),
         old_serving=sum(task.is_desired and task.is_ready for replica in replicas for task in replica.others),
         skipped=skipped,
         tasks=tuple(replica.current[-1] for replica in replicas if replica.current),
@@ -314,6 +315,15 @@ def _has_desired_task(replica: _Replica) -> bool:
 
 def _is_serving(replica: _Replica) -> bool:
     return any(task.is_desired and task.is_ready for task in (*replica.current, *replica.others))
+
+
+def _may_be_serving(replica: _Replica) -> bool:
+    """Like `_is_serving`, but include tasks on standby that are known to respond."""
+    tasks = (task for task in (*replica.current, *replica.others) if task.is_desired)
+    return any(
+        task.is_ready or task.is_partly_ready or (task.status.standby and task.status.standby.rejected_check)
+        for task in tasks
+    )
 
 
 def _get_min_uptime(replica: _Replica) -> float:
@@ -484,7 +494,7 @@ def _describe_running(
     snapshot: Snapshot, service: Service, progress: ServiceProgress, healthy_message: str
 ) -> ServiceProgress:
     """Assess a service whose replicas are all up to date and ready."""
-    if failure := find_trial_failure(snapshot, service):
+    if (failure := find_trial_failure(snapshot, service)) and not prepare_rollback(snapshot, service):
         task, error = failure
         message = f"still serving, but the new readiness check fails and is not in effect: {error}"
         return _fail(progress, ProgressCode.CHECK_FAILED, message, task.id)
@@ -513,6 +523,9 @@ def _describe_pending(
     snapshot: Snapshot, service: Service, progress: ServiceProgress, replicas: Sequence[_Replica]
 ) -> ServiceProgress:
     """Explain what the service is waiting for. Prefers an error to a task state, and that to a count."""
+    if (rejection := find_rejection(snapshot, service)) and not prepare_rollback(snapshot, service):
+        message = f"still serving, but no task passes the new check: {rejection[1]}"
+        return _fail(progress, ProgressCode.CHECK_FAILED, message, rejection[0].id)
     if reason := get_wait_reason(snapshot, service) or explain_missing_sidecar_tasks(snapshot, service):
         return replace(progress, state=ProgressState.WAITING, message=reason)
     if (wait := find_update_wait(snapshot, service)) and wait.is_external:

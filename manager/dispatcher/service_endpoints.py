@@ -1,8 +1,8 @@
 """Builds a service's endpoint: its DNS names, VIPs, published ports and backends.
 
 A task is a backend from assignment until termination, but is marked ready only while it should receive
-traffic. In a Compose project, a started task that is not ready is a fallback backend. So is any ready
-task whose node has stopped responding, until the task is replaced.
+traffic. In a Compose project, a started task that is not ready is a fallback backend. So are any task on
+standby, and any ready task whose node has stopped responding, until the task is replaced.
 """
 
 from bisect import bisect_left
@@ -20,7 +20,7 @@ from manager.store.replicas import expand_for_task, format_replica_name, get_pro
 from manager.store.roles import get_role
 from manager.store.snapshot import Snapshot
 from manager.store.unconfirmed_tasks import has_writable_mounts
-from manager.web.port_moves import get_backend_ports
+from manager.web.port_moves import get_backend_ports, get_backend_protocols, has_protocol_changes
 from shoal_common.api.ids import Id
 from shoal_common.api.network.endpoint import (
     CLIENT_IP,
@@ -113,6 +113,7 @@ def _build_endpoint(
         backends=backends,
         web=web.build_web_site(snapshot, service),
         ipv6=bool(ports) and _has_ipv6(snapshot, service),
+        has_protocol_changes=has_protocol_changes(snapshot, service),
     )
 
 
@@ -222,8 +223,8 @@ def drain_endpoint(endpoint: ServiceEndpoint) -> ServiceEndpoint | None:
         return None
     # Keep routing established connections, but accept no new ones.
     backends = tuple(
-        replace(backend, ready=False, fallback=False, role="", target_ports={})
-        if backend.ready or backend.fallback or backend.role or backend.target_ports
+        replace(backend, ready=False, fallback=False, standby=False, role="", target_ports={}, protocols=())
+        if backend.ready or backend.fallback or backend.role or backend.target_ports or backend.protocols
         else backend
         for backend in endpoint.backends
     )
@@ -263,6 +264,9 @@ def task_to_backend(snapshot: Snapshot, task: Task, service_name: str) -> Backen
         ready=is_available and task.is_ready,
         fallback=is_unconfirmed or (is_available and _serves_while_unready(snapshot, task)),
         unconfirmed=is_unconfirmed and task.is_ready,
+        standby=is_available and task.is_on_standby,
+        closed_ports=task.closed_ports,
+        protocols=() if service is None else get_backend_protocols(snapshot, service, task),
         role=get_role(snapshot, task),
         names=names,
         reverse_name=names[0] if project and names else "",
@@ -299,8 +303,8 @@ def _container_names(snapshot: Snapshot, task: Task, template: Template, project
 
 
 def _serves_while_unready(snapshot: Snapshot, task: Task) -> bool:
-    """Return True for a project's started task that is not ready, to which Compose would send traffic."""
-    return (
+    """Return True for a task that is not ready, but to which Compose or Swarm would send traffic."""
+    return task.is_on_standby or (
         not task.is_ready
         and task.state >= TaskState.STARTING
         and bool(get_project_id(snapshot, snapshot.template_of(task)))

@@ -68,7 +68,8 @@ def _has_failed_check(task: Task) -> bool:
 def _is_stuck(snapshot: Snapshot, service: Service) -> bool:
     """Return True if the service's names lead to no task, because none has passed its check."""
     tasks = snapshot.tasks_of(service.id).values()
-    if not service.spec.task_template.networks or any(task.is_ready and task.is_desired for task in tasks):
+    is_listed = any(task.is_desired and (task.is_ready or task.is_on_standby) for task in tasks)
+    if is_listed or not service.spec.task_template.networks:
         return False
     stack = snapshot.stacks.get(service.spec.labels.get(STACK_LABEL, ""))
     if stack is not None and stack.spec.is_project and service.extensions.readiness is None:

@@ -4,6 +4,9 @@ A task keeps the check of its own version, because an older version may lack the
 requests. If the check changes for tasks that keep running, it is first on *trial*: their nodes run it beside
 the previous check and only report the result. It takes effect once it has passed.
 
+A check that comes with new tasks decides at once whether they are ready. Until one of them has passed it, the
+previous check decides whether they are on standby, so that a wrong check cannot take the service down.
+
 `Service.kept_checks` stores the checks that apply in place of the service's own, so they also hold for
 restarted tasks, restarted daemons and new leaders.
 """
@@ -14,14 +17,17 @@ from manager.store.secret_versions import get_hot_reload_option, with_data_versi
 from manager.store.snapshot import Snapshot
 from manager.store.template_equivalence import are_equivalent_templates
 from manager.store.templates import build_task_template
+from manager.store.update_order import is_rolling_back
 from shoal_common.api.features import KEPT_CHECKS
-from shoal_common.api.objects import Service, Task, Template
+from shoal_common.api.objects import PastSpec, Service, Task, Template
 from shoal_common.api.reports import TrialResult
 from shoal_common.api.services.extensions import Readiness
 from shoal_common.api.states import NodeState, TaskState
 
 _CURRENT = 0
 """The key in `Service.kept_checks` of the check that up-to-date tasks keep during a trial."""
+_PREVIOUS = -1
+"""The key of the check that a release has replaced, until a task passes the new one."""
 
 
 def get_check(service: Service, template_version: int) -> Readiness | None:
@@ -49,7 +55,23 @@ def keep_checks(snapshot: Snapshot, before: Service, after: Service) -> Service:
         previous = get_check(before, before.template_version)
     if check is not None and previous != check:
         return replace(after, kept_checks={_CURRENT: previous, **kept})
-    return _without_trial(after, kept)
+    after = _without_trial(after, kept)
+    if survivor is None and (replaced := _find_replaced_check(snapshot, before, after)) is not None:
+        return replace(after, kept_checks={_PREVIOUS: replaced, **after.kept_checks})
+    return after
+
+
+def _find_replaced_check(snapshot: Snapshot, before: Service, after: Service) -> Readiness | None:
+    """Return the check that last let tasks serve, if the new one differs. An empty test stands for none."""
+    check, replaced = after.extensions.readiness, before.kept_checks.get(_PREVIOUS)
+    if replaced is None:
+        tasks = snapshot.tasks_of(before.id).values()
+        serving = [task for task in tasks if task.is_desired and (task.is_ready or task.is_partly_ready)]
+        if serving:
+            replaced = get_check(before, max(task.template_version for task in serving)) or Readiness()
+    if check is None or replaced is None or is_rolling_back(after):
+        return None
+    return None if (check.test, check.host) == (replaced.test, replaced.host) else replaced
 
 
 def _build_template(service: Service) -> Template:
@@ -76,7 +98,11 @@ def _find_survivor(snapshot: Snapshot, service: Service) -> Task | None:
     """Return a serving task that the service's new spec doesn't replace."""
     template, reloads = _build_template(service), bool(get_hot_reload_option(service))
     tasks = snapshot.tasks_of(service.id).values()
-    serving = {task.template_version: task for task in tasks if task.is_desired and task.is_ready}
+    serving = {
+        task.template_version: task
+        for task in tasks
+        if task.is_desired and (task.is_ready or task.is_partly_ready)
+    }
     for _, task in sorted(serving.items(), reverse=True):
         own = snapshot.template_of(task)
         is_reloaded = reloads and own.spec.force_update == template.spec.force_update
@@ -91,6 +117,50 @@ def _is_restart(old: Template, new: Template) -> bool:
         replace(each, spec=replace(with_data_versions(each.spec, {}), force_update=0)) for each in (old, new)
     )
     return are_equivalent_templates(old, new)
+
+
+# -- checks that come with new tasks -------------------------------------------------------------------------
+def get_previous_check(service: Service) -> Readiness | None:
+    """Return `AssignedTask.previous_check` for the service's up-to-date tasks."""
+    return service.kept_checks.get(_PREVIOUS)
+
+
+def confirm_check(snapshot: Snapshot, service: Service) -> Service | None:
+    """Return the service without its previous check if a task has passed the new one, otherwise None."""
+    if not any(task.is_ready for task in _list_unconfirmed_tasks(snapshot, service)):
+        return None
+    kept = {version: check for version, check in service.kept_checks.items() if version != _PREVIOUS}
+    return replace(service, kept_checks=kept)
+
+
+def find_rejection(snapshot: Snapshot, service: Service) -> tuple[Task, str] | None:
+    """Return a task and its error if it keeps rejecting a check that no task has passed.
+
+    An explicit progress deadline says how long the application may take, so it applies instead.
+    """
+    if service.extensions.update_progress_deadline:
+        return None
+    for task in _list_unconfirmed_tasks(snapshot, service):
+        if task.status.standby and task.status.standby.rejected_check == service.extensions.readiness:
+            return task, task.status.err
+    return None
+
+
+def _list_unconfirmed_tasks(snapshot: Snapshot, service: Service) -> list[Task]:
+    if _PREVIOUS not in service.kept_checks:
+        return []
+    versions = {
+        version
+        for version in snapshot.template_versions.get(service.id) or ()
+        if get_check(service, version) == service.extensions.readiness
+    }
+    running = snapshot.select_tasks(
+        service.id,
+        lambda task: (
+            task.template_version in versions and task.is_desired and task.state is TaskState.RUNNING
+        ),
+    )
+    return sorted(running, key=lambda task: task.id)
 
 
 # -- trials --------------------------------------------------------------------------------------------------
@@ -128,6 +198,15 @@ def find_trial_failure(snapshot: Snapshot, service: Service) -> tuple[Task, str]
     """Return a task and its error if the new check has failed on every serving task."""
     errors = _collect_errors(snapshot, service, _list_trial_tasks(snapshot, service))
     return errors[0] if errors and all(error for _, error in errors) else None
+
+
+def find_state_before_trial(service: Service) -> PastSpec | None:
+    """Return the state that has the check in effect, unless restoring it would replace tasks."""
+    for past in service.history:
+        if past.extensions.readiness == service.kept_checks[_CURRENT]:
+            template = build_task_template(past.spec, past.extensions)
+            return past if are_equivalent_templates(template, _build_template(service)) else None
+    return None
 
 
 def _list_trial_tasks(snapshot: Snapshot, service: Service) -> list[Task]:

@@ -1,4 +1,4 @@
-"""The container ports on which an outdated task keeps receiving traffic until it is replaced. Pure.
+"""The container ports and backend protocols that an outdated task keeps until it is replaced. Pure.
 
 An update can change a service's container port together with the program that listens on it. A published port
 or a route then leads to the old port in the old tasks, and to the new port in the new ones. A change that
@@ -108,8 +108,8 @@ def _may_differ(old: State, new: State) -> bool:
         old.spec.endpoint_spec != new.spec.endpoint_spec
         or old.extensions.web != new.extensions.web
         or any(
-            key.startswith("traefik.") and old.spec.labels.get(key) != value
-            for key, value in new.spec.labels.items()
+            key.startswith("traefik.") and old.spec.labels.get(key) != new.spec.labels.get(key)
+            for key in (*old.spec.labels, *new.spec.labels)
         )
     )
 
@@ -140,11 +140,13 @@ def _compare_routes(old: Web, new: Web) -> dict[int, int]:
     """Map new container ports to old ones. The routes to one port share a mapping, so they must agree."""
     if (old.auth, old.login, old.allow) != (new.auth, new.login, new.allow):
         return {}
-    old_ports = {replace(route, port=0): route.port for route in old.routes}
+    old_ports = {replace(route, port=0, protocol=""): route.port for route in old.routes}
     candidates: dict[int, set[int]] = {}
     for route in new.routes:
         if route.port:
-            candidates.setdefault(route.port, set()).add(old_ports.get(replace(route, port=0), 0))
+            candidates.setdefault(route.port, set()).add(
+                old_ports.get(replace(route, port=0, protocol=""), 0)
+            )
     return {
         port: old_port
         for port, (old_port, *others) in candidates.items()
@@ -174,6 +176,33 @@ def get_backend_ports(snapshot: Snapshot, service: Service, task: Task) -> dict[
         if port in moves.routed:
             targets[format_port_key("tcp", loopback_port)] = moves.routed[port]
     return targets
+
+
+def get_backend_protocols(snapshot: Snapshot, service: Service, task: Task) -> tuple[tuple[str, str], ...]:
+    """Return `Backend.protocols`: the protocols of the task's version that differ from the allocated ones."""
+    if not get_allocated_routes(service) or not service.history:
+        return ()
+    own = _find_own_state(snapshot, service, task)
+    if own is service and not _may_differ(service.history[0], service):
+        return ()
+    return _diff_protocols(snapshot, service, own)
+
+
+def has_protocol_changes(snapshot: Snapshot, service: Service) -> bool:
+    """Return True if any version of the service has a protocol that differs from the allocated one."""
+    if not get_allocated_routes(service):
+        return False
+    states: list[State] = [past for past in service.history if _may_differ(past, service)]
+    return bool(states) and any(_diff_protocols(snapshot, service, state) for state in (service, *states))
+
+
+def _diff_protocols(snapshot: Snapshot, service: Service, state: State) -> tuple[tuple[str, str], ...]:
+    own = {route.address: route.protocol for route in _get_web(snapshot, service, state).routes if route.port}
+    return tuple(
+        (route.address, own[route.address])
+        for route in get_allocated_routes(service)
+        if route.port and own.get(route.address, route.protocol) != route.protocol
+    )
 
 
 def with_task_ports(snapshot: Snapshot, service: Service, task: Task) -> Service:

@@ -66,6 +66,12 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     readiness: Readiness | None = None
     trial_check: Readiness | None = None
     """A changed readiness check, whose result is only reported. Older nodes ignore it."""
+    previous_check: Readiness | None = None
+    """Set while no task has passed `readiness`: the check that it replaces, with an empty test if there was
+    none. A task that passes it is on standby. Older nodes ignore it.
+    """
+    route_hosts: tuple[str, ...] = ()
+    """Hostnames for an HTTP readiness check to try if the task rejects `localhost`."""
     primary: Readiness | None = None
     """The service's primary check."""
     devices: tuple[Device, ...] = ()

@@ -447,6 +447,20 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
         return self.status.state is TaskState.RUNNING and self.status.ready
 
     @property
+    def is_on_standby(self) -> bool:
+        """True if the task is not ready, but gets the traffic that no other task can take."""
+        return self.status.state is TaskState.RUNNING and self.status.standby is not None
+
+    @property
+    def closed_ports(self) -> tuple[int, ...]:
+        """The ports that an unready task has closed, if its other ports keep their traffic."""
+        return self.status.standby.closed_ports if self.status.standby and self.is_on_standby else ()
+
+    @property
+    def is_partly_ready(self) -> bool:
+        return bool(self.closed_ports)
+
+    @property
     def is_unhealthy(self) -> bool:
         """True if the task is left running despite a failing health check, as project replicas are."""
         return self.status.state is TaskState.RUNNING and self.status.err.startswith(UNHEALTHY)

@@ -129,6 +129,18 @@ class TrialResult(Value, frozen=True, kw_only=True):
     """Empty if the check has passed."""
 
 
+class Standby(Value, frozen=True, kw_only=True):
+    """Marks an unready task that gets traffic if no other task can take it.
+
+    Only the wait for its ports holds it back, or a new readiness check that no task has passed.
+    """
+
+    closed_ports: tuple[int, ...] = ()
+    """The served ports that the task has closed, provided that it still serves another."""
+    rejected_check: Readiness | None = None
+    """The new check, if the task keeps responding that there is no such path, port or command."""
+
+
 class TaskStatus(Value, frozen=True, kw_only=True):
     state: TaskState = TaskState.NEW
     timestamp: int = 0
@@ -175,6 +187,8 @@ class TaskStatus(Value, frozen=True, kw_only=True):
     """Shoal extension: the paths of the volumes that the engine created for the container, and removes with
     it. Informational only, so not feature gated. Older managers drop them.
     """
+    standby: Standby | None = None
+    """Shoal extension. Not feature gated: older managers drop it, and go by `ready` alone."""
     trial: TrialResult | None = None
     """Shoal extension: the result of `AssignedTask.trial_check`, once it is known."""
     primary: bool = False
@@ -198,6 +212,10 @@ class TaskStatus(Value, frozen=True, kw_only=True):
     """
     uptime: int | None = None
     """Shoal extension: how long an ended task was running, in ns. Older managers drop it."""
+
+    @property
+    def may_get_traffic(self) -> bool:
+        return self.ready or self.standby is not None
 
 
 def is_ssh_conflict(port: str, program: str) -> bool:

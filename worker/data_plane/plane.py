@@ -43,6 +43,7 @@ from worker.data_plane.plan import lost_tasks, node_state
 from worker.data_plane.plan.desired import compute_network_mtu
 from worker.data_plane.plan.node_state import EndpointView, LocalTask, NodeNetworkState
 from worker.data_plane.plan.object_names import GATEWAY_BRIDGE
+from worker.data_plane.plan.protocols import resolve_site
 from worker.data_plane.plan.published_ports import SshListener, would_block_ssh
 from worker.data_plane.plan.sandbox import build_engine_networks, find_predefined_network, render_resolv_conf
 from worker.data_plane.plan.service_changes import Services, diff_services
@@ -82,7 +83,11 @@ class _WebPass(NamedTuple):
 
     def is_current(self, view: EndpointView, inputs: object) -> bool:
         changes = diff_services(self.services, view.services).values()
-        return inputs == self.inputs and not any(change.is_redefined for change in changes)
+        return inputs == self.inputs and not any(
+            change.is_redefined
+            or (change.before and change.after and resolve_site(change.before) != resolve_site(change.after))
+            for change in changes
+        )
 
 
 class DataPlane:
@@ -332,7 +337,7 @@ class DataPlane:
         changing = {key for key in state.used_networks if self._bridges.is_changing(key)}
 
         web_state, services = self._web_answers, state.view.services.values()
-        # HTTP ingress knows nothing about tasks, apart from the slots of sticky sessions.
+        # HTTP ingress knows nothing about tasks, apart from their protocols and the slots of sticky sessions.
         web_inputs = web_state, state.ssh_listeners, state.view.peers
         known, self._web_pass = self._web_pass, None
         if known is None or recheck or self._ingress.problems or not known.is_current(state.view, web_inputs):

@@ -5,6 +5,7 @@ Every action is safe to repeat: a daemon that crashes during one selects it agai
 
 import msgspec
 
+from shoal_common.api.reports import Standby
 from shoal_common.api.states import TaskState
 from shoal_common.api.values import Value
 
@@ -18,6 +19,7 @@ class Report(Value, frozen=True, kw_only=True, tag="report"):
     exit_code: int = 0
     ready: bool = True
     """Whether the task can receive traffic."""
+    standby: Standby | None = None
     is_node_fault: bool = msgspec.field(default=False, name="Refused")
     """Whether the failure is specific to this node, so that another node may succeed."""
     end_cause: str = ""

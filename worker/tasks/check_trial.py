@@ -18,7 +18,7 @@ from worker.tasks.readiness import (
     format_timeout_error,
     next_probe_delay,
     probe_timeout,
-    run_probe,
+    run_readiness_probe,
 )
 from worker.tasks.recorder import TaskRecorder
 
@@ -73,7 +73,7 @@ class CheckTrial:
                 return
             # Only the first error is reported, because each new text is a Raft write.
             is_reported = recorder.record.status.trial is not None
-            if error is None or not recorder.record.status.ready:
+            if error is None or not recorder.record.status.may_get_traffic:
                 failing_since = clock.monotonic()
             elif not is_reported and clock.monotonic() - failing_since >= TRIAL_PERIOD:
                 recorder.report_trial(TrialResult(check=check, error=error.removeprefix(ERROR_PREFIX)))
@@ -87,7 +87,8 @@ class CheckTrial:
         started_at = context.clock.wall()
         try:
             async with context.clock.timeout(probe_timeout(check)):
-                error = (await run_probe(context.engine, context.sandbox, task, check, container)).error
+                result = await run_readiness_probe(context.engine, context.sandbox, task, check, container)
+            error = result.error
         except EngineUnavailable:
             return None
         except TimeoutError:

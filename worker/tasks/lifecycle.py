@@ -403,7 +403,7 @@ def _next_unknown_exit_action(task: AssignedTask, record: TaskRecord, observatio
     """
     can_move = observations.is_engine_down and _is_restartable_server(task, record)
     must_wait = observations.engine_unresponsive and _needs_exit_code(task) and not can_move
-    has_traffic = record.status.ready and can_receive_traffic(task)
+    has_traffic = record.status.may_get_traffic and can_receive_traffic(task)
     err = EXIT_CODE_UNKNOWN_ERROR if observations.engine_unresponsive else PROCESS_EXITED_ERROR
     if record.state is TaskState.RUNNING and record.status.err != err and (must_wait or has_traffic):
         return Report(state=TaskState.RUNNING, message=record.status.message, err=err, ready=False)

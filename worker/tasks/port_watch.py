@@ -5,6 +5,8 @@ be unused, so readiness waits only briefly for them. To stay ready, it must keep
 it has served. A port that a running task never opened, such as that of a mistyped new route, is reported but
 doesn't take the task's other traffic away.
 
+The user didn't ask for this check, so it only chooses among tasks. A task that it holds back is on standby.
+
 The checks of a ready task only ask the kernel. They make no connections, so they leave nothing in the
 application's log, and a server that is busy or frozen passes them.
 """
@@ -23,7 +25,7 @@ from shoal_common.api.network.port_mismatch import (
     find_port_mismatch,
     list_open_ports,
 )
-from shoal_common.api.reports import TaskStatus
+from shoal_common.api.reports import Standby, TaskStatus
 from shoal_common.api.states import TaskState
 from worker.interfaces import ContainerState
 from worker.tasks.actions import Report
@@ -90,6 +92,8 @@ class PortWatcher:
         self._recorder = recorder
         self._context = context
         self._pid = 0
+        self._listening = frozenset[int]()
+        """The open ports when the sockets were last listed."""
         self._has_health_check = False
         self._has_new_ports = False
         self._started_at = 0.0
@@ -105,6 +109,18 @@ class PortWatcher:
     def has_closed_port(self) -> bool:
         """Whether the task is about to become unready, unless it reopens a port."""
         return bool(self._closed_since)
+
+    @property
+    def standby(self) -> Standby:
+        """The state to report if only its ports keep the task from being ready."""
+        served = frozenset(self._recorder.record.status.open_ports)
+        closed = served - self._listening
+        return Standby(closed_ports=() if closed == served else tuple(sorted(closed)))
+
+    async def is_listening(self) -> bool:
+        """Return True if the task has opened any of its exposed ports."""
+        listeners = await self._read_listeners() if self._is_observable else None
+        return listeners is not None and bool(listeners.ports & self._list_exposed_ports())
 
     def start(self, container: ContainerState) -> None:
         """Start the timeouts, once the task's networks are attached."""
@@ -149,7 +165,7 @@ class PortWatcher:
             ):
                 break
             if reason and elapsed >= ERROR_DELAY:
-                recorder.report_unready(ERROR_PREFIX + reason)
+                recorder.report_unready(ERROR_PREFIX + reason, self.standby)
             await clock.sleep(next_port_poll_delay(elapsed))
         recorder.report(Report(state=TaskState.RUNNING, message=recorder.record.status.message), container)
         if listeners is not None and self._is_observable:
@@ -167,7 +183,7 @@ class PortWatcher:
             while True:
                 await self._context.clock.sleep(ERROR_DELAY)
                 self._recorder.report_unready(
-                    f"{ERROR_PREFIX}port {port} is open, but no process accepts connections"
+                    f"{ERROR_PREFIX}port {port} is open, but no process accepts connections", self.standby
                 )
 
         async with background(report_delay):
@@ -268,11 +284,12 @@ class PortWatcher:
     async def _read_listeners(self) -> Listeners | None:
         task = self._recorder.task
         listeners = await self._context.sandbox.get_listeners(task.id, self._pid)
-        if listeners is None or not listeners.elsewhere:
-            return listeners
+        if listeners is None:
+            return None
         # The engine chooses the address to which a host-mode port leads.
         host_ports = self._list_exposed_ports().difference(task.listen_ports)
-        return replace(listeners, ports=listeners.ports | host_ports.intersection(listeners.elsewhere))
+        self._listening = listeners.ports | host_ports.intersection(listeners.elsewhere)
+        return replace(listeners, ports=self._listening)
 
     def _list_exposed_ports(self) -> frozenset[int]:
         task = self._recorder.task

@@ -4,16 +4,23 @@ Unlike a health check, a failing probe never stops the task. An unready task kee
 its service's VIP and DNS records. One success makes a task ready, and several consecutive failures make it
 unready.
 
+A release's new check may itself be wrong. Until a task has passed it, one that fails it is on standby, unless
+the previous check also says that it is not ready.
+
 With or without a probe, a task must also listen on its ports; see `port_watch`.
 """
 
+import os
 import re
 from collections.abc import Awaitable, Callable
+from typing import Protocol
+
+from msgspec.structs import replace
 
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.supervise import wait_first
 from shoal_common.api.assignment import AssignedTask
-from shoal_common.api.reports import TaskStatus
+from shoal_common.api.reports import Standby, TaskStatus
 from shoal_common.api.services import probes
 from shoal_common.api.services.extensions import Readiness
 from shoal_common.api.services.probes import EXEC_PROBE_TYPES, PortProbe
@@ -31,6 +38,8 @@ DEFAULT_PROBE_TIMEOUT = 3 * SECOND
 """In nanoseconds."""
 DEFAULT_FAILURE_THRESHOLD = 3
 """Consecutive failures after which a task becomes unready."""
+REJECTION_PERIOD = 60.0
+"""Seconds for which a task must reject a new check. Some servers return 404 while they load."""
 MAX_OUTPUT_LENGTH = 200
 """Maximum number of probe output characters quoted in an error."""
 ERROR_PREFIX = "readiness: "
@@ -38,6 +47,8 @@ _COMMAND_NOT_RUN = (126, 127)
 """Exit codes for a command that is not executable or does not exist."""
 _UNKNOWN_HOST = (400, 403, 421)
 """HTTP statuses with which frameworks such as Django and Rails reject a Host header."""
+_REJECTIONS = (*_UNKNOWN_HOST, 401, 404, 405)
+"""HTTP statuses that fault the request, and say nothing about the task's readiness."""
 _STATUS_LINE = re.compile(rb"HTTP/\d(?:\.\d)? ([1-5]\d\d)(?: ([^\r\n]*))?")
 
 
@@ -49,6 +60,7 @@ class ReadinessState(Value, frozen=True, kw_only=True):
     """Number of consecutive failures."""
     err: str = ""
     """The reason why the task is unready."""
+    standby: Standby | None = None
 
 
 class ProbeResult(Value, frozen=True, kw_only=True):
@@ -58,6 +70,23 @@ class ProbeResult(Value, frozen=True, kw_only=True):
     """Empty on success."""
     is_answered: bool = True
     """False if the task gave no verdict, for example because the request failed."""
+    is_rejected: bool = False
+    """True if the task doesn't have the check's path or command."""
+    is_host_rejected: bool = False
+    refused_port: int = 0
+    host: str = ""
+    """The hostname that the task has accepted in place of `localhost`."""
+
+
+class TaskPorts(Protocol):
+    """See `port_watch.PortWatcher`."""
+
+    @property
+    def standby(self) -> Standby: ...
+
+    async def is_listening(self) -> bool: ...
+
+    async def explain_closed_ports(self) -> str: ...
 
 
 # -- probe requests and results ------------------------------------------------------------------------------
@@ -104,8 +133,9 @@ def apply_probe_result(state: ReadinessState, readiness: Readiness, error: str) 
     if not error:
         return ReadinessState(ready=True)
     failures = state.failures + 1
-    if state.ready and failures < (readiness.retries or DEFAULT_FAILURE_THRESHOLD):
-        return ReadinessState(ready=True, failures=failures)
+    is_serving = state.ready or (state.standby is not None and state.standby.closed_ports)
+    if is_serving and failures < (readiness.retries or DEFAULT_FAILURE_THRESHOLD):
+        return replace(state, failures=failures)
     return ReadinessState(ready=False, failures=failures, err=error)
 
 
@@ -140,7 +170,9 @@ def check_http_response(probe: PortProbe, response: bytes, *, suggest_host: bool
 
 
 def format_connect_error(probe: PortProbe, error: OSError) -> str:
-    return f"readiness: port {probe.port}: {(error.strerror or str(error)).lower()}"
+    # asyncio replaces the system's description with "Connect call failed" and the address.
+    reason = os.strerror(error.errno) if error.errno else str(error)
+    return f"readiness: port {probe.port}: {reason.lower()}"
 
 
 # -- prober --------------------------------------------------------------------------------------------------
@@ -178,22 +210,53 @@ async def run_probe(
             raise
         except EngineError as error:
             return ProbeResult(error=f"readiness: {error}", is_answered=False)
-        return ProbeResult(
-            error=check_exec_result(result), is_answered=result.exit_code not in _COMMAND_NOT_RUN
-        )
+        has_run = result.exit_code not in _COMMAND_NOT_RUN
+        return ProbeResult(error=check_exec_result(result), is_answered=has_run, is_rejected=not has_run)
     try:
         if await_accept and not probe.path and probe.port in task.route_ports:
             await wait_accepted(sandbox, task, container, probe.port)
         response = await sandbox.probe(task, container, probe.port, build_probe_request(probe))
     except OSError as error:
         # A closed port is the only way to say "no" to a TCP probe.
-        is_answered = not probe.path and isinstance(error, ConnectionRefusedError)
-        return ProbeResult(error=format_connect_error(probe, error), is_answered=is_answered)
-    is_answered = not probe.path or _STATUS_LINE.match(response) is not None
+        is_refused = isinstance(error, ConnectionRefusedError)
+        return ProbeResult(
+            error=format_connect_error(probe, error),
+            is_answered=is_refused and not probe.path,
+            refused_port=probe.port if is_refused else 0,
+        )
+    status = int(match[1]) if (match := _STATUS_LINE.match(response)) else 0
     suggest_host = not check.host and check in (task.readiness, task.trial_check)
     return ProbeResult(
-        error=check_http_response(probe, response, suggest_host=suggest_host), is_answered=is_answered
+        error=check_http_response(probe, response, suggest_host=suggest_host),
+        is_answered=not probe.path or bool(status),
+        is_rejected=status in _REJECTIONS,
+        is_host_rejected=status in _UNKNOWN_HOST,
     )
+
+
+async def run_readiness_probe(
+    engine: Engine,
+    sandbox: Sandbox,
+    task: AssignedTask,
+    check: Readiness,
+    container: ContainerState,
+    *,
+    await_accept: bool = False,
+    known_host: str = "",
+) -> ProbeResult:
+    """Like `run_probe`, but try the service's hostnames if the task rejects the default Host header.
+
+    `localhost` comes first, because a public name may get a redirect, which passes without testing anything.
+    """
+    rejections = {}
+    for host in (check.host,) if check.host else dict.fromkeys((known_host, "", *task.route_hosts)):
+        result = await run_probe(
+            engine, sandbox, task, replace(check, host=host), container, await_accept=await_accept
+        )
+        if not result.is_host_rejected:
+            return replace(result, host="" if check.host else host)
+        rejections[host] = result
+    return rejections[check.host]
 
 
 class ReadinessProber:
@@ -214,10 +277,14 @@ class ReadinessProber:
         self.state = state
         self._next_probe_at = 0.0
         """Monotonic time of the next probe."""
+        self._host = ""
+        """The accepted hostname, which is reused because applications log each rejected one as an error."""
+        self._has_passed = state.ready
+        self._rejected_since: float | None = None
 
-    def mark_unready(self, err: str) -> None:
+    def mark_unready(self, err: str, standby: Standby) -> None:
         """Make the task unready for another reason than its probe, and resume the frequent probes."""
-        self.state = ReadinessState(ready=False, err=err)
+        self.state = ReadinessState(ready=False, err=err, standby=standby)
         self._next_probe_at = 0.0
 
     def change_check(self, check: Readiness | None, status: TaskStatus) -> None:
@@ -228,6 +295,7 @@ class ReadinessProber:
         self.state = ReadinessState(
             ready=status.ready and status.state is TaskState.RUNNING, failures=failures
         )
+        self._has_passed, self._rejected_since = self.state.ready, None
         self._next_probe_at = 0.0
 
     async def probe(
@@ -236,7 +304,7 @@ class ReadinessProber:
         readiness: Readiness,
         container: ContainerState,
         *,
-        explain_closed_ports: Callable[[], Awaitable[str]],
+        ports: TaskPorts,
         wait_wakeup: Callable[[], Awaitable[object]],
         wait_stop_requested: Callable[[], Awaitable[None]],
     ) -> ReadinessState | None:
@@ -249,20 +317,56 @@ class ReadinessProber:
         if remaining > 0 and await wait_first(lambda: self._clock.sleep(remaining), wait_wakeup) == 1:
             return None
         started_at = self._clock.wall()
-        error = await self._probe_with_timeout(
+        result = await self._probe_with_timeout(
             task, readiness, container, wait_stop_requested=wait_stop_requested
         )
-        if error is None:
+        if result is None:
             return None
-        if not error and not self.state.ready:
-            error = await explain_closed_ports()
-        if error and self._freeze_tracker.may_have_been_frozen(container.id, started_at):
+        self._has_passed |= not result.error
+        standby = None
+        if not self._has_passed and await self._passes_previous_check(
+            task, container, ports, wait_stop_requested
+        ):
+            is_wrong = self._track_rejections(is_rejected=await _is_rejection(result, task, ports))
+            standby = Standby(rejected_check=readiness if is_wrong else None)
+        else:
+            self._rejected_since = None
+        if result.error and self._freeze_tracker.may_have_been_frozen(container.id, started_at):
             # The result is inconclusive, so retry soon.
             self._next_probe_at = self._clock.monotonic() + UNREADY_PROBE_INTERVAL / SECOND
             return None
-        self.state = apply_probe_result(self.state, readiness, error)
+        if not result.error and not self.state.ready and (error := await ports.explain_closed_ports()):
+            self.state = ReadinessState(err=error, standby=ports.standby)
+        elif standby is not None:
+            self.state = ReadinessState(err=result.error, standby=standby)
+        else:
+            self.state = apply_probe_result(self.state, readiness, result.error)
         self._next_probe_at = self._clock.monotonic() + next_probe_delay(readiness, self.state)
         return self.state
+
+    async def _passes_previous_check(
+        self,
+        task: AssignedTask,
+        container: ContainerState,
+        ports: TaskPorts,
+        wait_stop_requested: Callable[[], Awaitable[None]],
+    ) -> bool:
+        """Return True if the task's check is new, and the one that it replaces has no objection."""
+        check = task.previous_check
+        if check is None or not check.test:
+            return check is not None
+        result = await self._probe_with_timeout(
+            task, check, container, wait_stop_requested=wait_stop_requested
+        )
+        # The release may have removed the previous check's endpoint.
+        return result is not None and (not result.error or await _is_rejection(result, task, ports))
+
+    def _track_rejections(self, *, is_rejected: bool) -> bool:
+        """Record a result, and return True if the task has rejected its check for `REJECTION_PERIOD`."""
+        now = self._clock.monotonic()
+        since = now if self._rejected_since is None else self._rejected_since
+        self._rejected_since = since if is_rejected else None
+        return is_rejected and now - since >= REJECTION_PERIOD
 
     async def _probe_with_timeout(
         self,
@@ -271,23 +375,34 @@ class ReadinessProber:
         container: ContainerState,
         *,
         wait_stop_requested: Callable[[], Awaitable[None]],
-    ) -> str | None:
-        """Return the probe's error message, an empty string on success, or None if a stop is requested.
-
-        Raises EngineUnavailable.
-        """
-        results: list[str] = []
+    ) -> ProbeResult | None:
+        """Return the probe's result, or None if a stop is requested. Raises EngineUnavailable."""
+        results: list[ProbeResult] = []
 
         async def run() -> None:
             # A ready server that is merely busy must not lose its traffic.
-            result = await run_probe(
-                self._engine, self._sandbox, task, readiness, container, await_accept=not self.state.ready
+            result = await run_readiness_probe(
+                self._engine,
+                self._sandbox,
+                task,
+                readiness,
+                container,
+                await_accept=not self.state.ready,
+                known_host=self._host,
             )
-            results.append(result.error)
+            self._host = result.host
+            results.append(result)
 
         if (
             await wait_first(run, lambda: self._clock.sleep(probe_timeout(readiness)), wait_stop_requested)
             == 2
         ):
             return None
-        return results[0] if results else format_timeout_error(readiness)
+        return results[0] if results else ProbeResult(error=format_timeout_error(readiness))
+
+
+async def _is_rejection(result: ProbeResult, task: AssignedTask, ports: TaskPorts) -> bool:
+    """Return True if the result points to a wrong check, as opposed to a task that is still starting."""
+    if result.refused_port and result.refused_port not in task.listen_ports:
+        return await ports.is_listening()
+    return result.is_rejected

@@ -177,6 +177,7 @@ def build_task_status(
         container=container_status,
         ports=ports,
         ready=report.ready,
+        standby=report.standby,
         rejected=report.is_node_fault,
         end_cause=_get_end_cause(report, record, container),
         uptime=_measure_uptime(record, now) if report.state.is_terminal else None,

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from shoal_common.api.assignment import AssignedTask
 from shoal_common.api.network.port_mismatch import PortMismatch
-from shoal_common.api.reports import TaskStatus, TrialResult
+from shoal_common.api.reports import Standby, TaskStatus, TrialResult
 from shoal_common.api.services.exit_reasons import ENDED_UNSTARTED
 from shoal_common.api.services.roles import PRIMARY, REPLICA
 from shoal_common.api.states import TaskState
@@ -65,6 +65,9 @@ class TaskRecorder:
 
     def report(self, report: Report, container: ContainerState | None = None) -> None:
         """Journal and report a new status."""
+        is_waiting = report.state is TaskState.RUNNING and not (report.ready or report.err)
+        if is_waiting and self.task.readiness is None:
+            report = replace(report, standby=Standby())
         status = build_task_status(report, self.record, container, now=self._context.clock.wall())
         self.save(self.record.advance(status))
         if line := self._context.failure_log.format_if_due(
@@ -74,10 +77,10 @@ class TaskRecorder:
         if not self.unassigned:
             self._context.reporter.report(self.task.id, status)
 
-    def report_unready(self, err: str) -> None:
+    def report_unready(self, err: str, standby: Standby | None) -> None:
         """Report why a started task is not ready, if that has changed."""
         previous = self.record.status
-        status = replace(previous, err=self.with_memory_kills(err))
+        status = replace(previous, err=self.with_memory_kills(err), standby=standby)
         if previous.state is TaskState.RUNNING and previous.ready:
             status = replace(status, ready=False, timestamp=self._context.clock.wall())
         if status != previous:

@@ -719,7 +719,7 @@ class TaskRunner:
 
             # A running but unready task was deregistered before the daemon restart, and must remain so.
             was_running = self.record.state is TaskState.RUNNING
-            if was_running and task.readiness is not None and not self._prober.state.ready:
+            if was_running and task.readiness is not None and not self.record.status.may_get_traffic:
                 await context.sandbox.deregister(task.id)
         except SandboxError as error:
             self._recorder.set_final_state(TaskState.FAILED, str(error))
@@ -796,7 +796,7 @@ class TaskRunner:
             self.task,
             self.task.readiness,
             container,
-            explain_closed_ports=self._port_watcher.explain_closed_ports,
+            ports=self._port_watcher,
             wait_wakeup=lambda: self._wakeups.wait_change(revision),
             wait_stop_requested=self._wait_stop_requested,
         )
@@ -804,17 +804,20 @@ class TaskRunner:
             return
         previous = self.record.status
         err = state.err and self._recorder.with_memory_kills(state.err)
-        if (state.ready, err) == (previous.ready, previous.err):
+        if (state.ready, err, state.standby) == (previous.ready, previous.err, previous.standby):
             return
 
         # Update local routing immediately. Other nodes are updated through the managers.
-        if state.ready and not previous.ready:
+        may_get_traffic = state.ready or state.standby is not None
+        if may_get_traffic and not previous.may_get_traffic:
             await self._context.sandbox.reregister(self.task.id)
-        elif previous.ready and not state.ready:
+        elif previous.may_get_traffic and not may_get_traffic:
             await self._context.sandbox.deregister(self.task.id)
 
         message = "ready" if state.ready else "not ready"
-        report = do.Report(state=TaskState.RUNNING, message=message, err=err, ready=state.ready)
+        report = do.Report(
+            state=TaskState.RUNNING, message=message, err=err, ready=state.ready, standby=state.standby
+        )
         self._recorder.report(report, container)
         if state.ready:
             await self.check_ports()
@@ -828,19 +831,16 @@ class TaskRunner:
         """Report which exposed ports the task listens on, and make it unready if it has closed one."""
         if not (err := await self._port_watcher.check(self._is_running)):
             return
-        self._recorder.report_unready(err)
-        self._prober.mark_unready(err)
+        self._recorder.report_unready(err, self._port_watcher.standby)
+        self._prober.mark_unready(err, self._port_watcher.standby)
         self.wake()
-        # Without a probe, the managers decide, because a project's last task keeps its other traffic.
-        if self.task.readiness is not None:
-            await self._context.sandbox.deregister(self.task.id)
 
     def check_memory_kills(self) -> None:
         """Add memory kills to the error of a task that is not ready, whatever it is waiting for."""
         status = self.record.status
         is_unready = status.state is TaskState.STARTING or not status.ready
         if is_unready and self._is_active():
-            self._recorder.report_unready(status.err)
+            self._recorder.report_unready(status.err, status.standby)
 
     def _is_running(self) -> bool:
         return self.record.state is TaskState.RUNNING and self._is_active()

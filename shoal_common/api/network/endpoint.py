@@ -170,6 +170,13 @@ class Backend(Value, frozen=True, kw_only=True):
     """The container ports of an outdated task that differ from the service's, keyed by `format_port_key`.
     Only the task's own node needs them. An older one uses the service's ports.
     """
+    # Older nodes ignore the next three fields, and choose the same tasks for all ports and names.
+    standby: bool = False
+    """Set only with `fallback`. The service's own tasks can discover the task. See `reports.Standby`."""
+    closed_ports: tuple[int, ...] = ()
+    """With `standby`, the task counts as ready on all container ports but these."""
+    protocols: tuple[tuple[str, str], ...] = ()
+    """(route address, backend protocol) for the routes on which the task's version uses another protocol."""
     # Older nodes ignore the next four fields, and reset no connections.
     node_lost: bool = False
     """True if the task has started and its node was lost, so it may be unable to close its connections."""
@@ -217,6 +224,8 @@ class ServiceEndpoint(Value, frozen=True, kw_only=True):
     """Ingress ports that reach only the primary. They are not in `ports`, which an older node would route to
     every task.
     """
+    has_protocol_changes: bool = False
+    """False if no backend can have `protocols`, which spares nodes the search."""
 
     @property
     def all_ports(self) -> tuple[PortConfig, ...]:

@@ -98,7 +98,9 @@ class _NetworkIndex:
             return None
         return wire.encode_ptr_record(f"{name}.{self.zone.name}")
 
-    def find(self, name: bytes, stack: str = "", *, is_container: bool = False) -> "_Records | None":
+    def find(
+        self, name: bytes, stack: str = "", *, is_container: bool = False, client_service: Id = ""
+    ) -> "_Records | None":
         """Return the records for `name` or `name.network`.
 
         `stack` restricts the search to that stack's services. `is_container` selects container names instead
@@ -113,7 +115,7 @@ class _NetworkIndex:
             if name not in names:
                 return None
         records = [
-            entry.records
+            entry.peer_records if entry.service == client_service else entry.records
             for entry in self.contents.encoded.get(name) or self.contents.encode(name, self._prefix)
             if stack in ("", entry.stack) and entry.is_container is is_container
         ]
@@ -137,6 +139,9 @@ class _Entry(NamedTuple):
     stack: str
     records: _Records
     is_container: bool
+    service: Id
+    peer_records: _Records
+    """The records for the service's own tasks."""
 
 
 class _Contents:
@@ -174,6 +179,7 @@ class _Contents:
             # Forget the empty groups of a removed service.
             for targets in before.names.values():
                 self._encoded_from.pop((owner, targets.group), None)
+                self._encoded_from.pop((owner, targets.peer_group), None)
 
     def encode(self, name: bytes, ipv6_prefix: bytes) -> list[_Entry]:
         """Encode and cache the entries of a name, one for each service that has it."""
@@ -185,14 +191,17 @@ class _Contents:
         entries = self.encoded[name] = []
         for (service, stack, is_container), candidates in by_service.items():
             best = min(targets.rank for targets in candidates)
-            vips, tasks = list[str](), list[str]()
+            vips, tasks, peers = list[str](), list[str](), list[str]()
             for targets in (targets for targets in candidates if targets.rank == best):
                 vips += targets.vips
                 tasks += targets.tasks
-                if targets.group:
-                    tasks += sorted(self._members.get((service, targets.group), {}).values())
-                    self._encoded_from.setdefault((service, targets.group), set()).add(name)
-            entries.append(_Entry(stack, _encode_records(vips, tasks, ipv6_prefix), is_container))
+                for group, addresses in ((targets.group, tasks), (targets.peer_group, peers)):
+                    if group:
+                        addresses.extend(sorted(self._members.get((service, group), {}).values()))
+                        self._encoded_from.setdefault((service, group), set()).add(name)
+            records = _encode_records(vips, tasks, ipv6_prefix)
+            peer_records = _encode_records(vips, tasks + peers, ipv6_prefix) if peers else records
+            entries.append(_Entry(stack, records, is_container, service, peer_records))
         return entries
 
 
@@ -277,7 +286,9 @@ class Resolver:
         for stack in (client.stack, "") if client.stack else ("",):
             for is_container in (False, True):
                 for network in networks:
-                    records = network.find(query.name, stack, is_container=is_container)
+                    records = network.find(
+                        query.name, stack, is_container=is_container, client_service=client.service_id
+                    )
                     if records is not None:
                         return _answer_address_query(query, records, client, use_vips=use_vips, rng=rng)
             # The client's stack may define the name on a network whose records have not arrived, so don't

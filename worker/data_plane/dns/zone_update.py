@@ -9,7 +9,7 @@ from shoal_common.api.ids import Id
 from worker.data_plane.plan.shards import ShardedMap, diff_maps, to_dict
 from worker.data_plane.plan.zone import DnsClient, NetworkZone, ServiceNames, Zone
 
-PROTOCOL = 10
+PROTOCOL = 11
 T = TypeVar("T")
 
 

@@ -60,6 +60,7 @@ def _build_dns_client(
         is_pending=is_pending and bool(network_ids),
         has_egress=task.uses_gateway or any(not networks[key].internal for key in network_ids),
         stack="" if service is None else service.stack,
+        service_id=task.service_id,
         # As in Docker, nameservers in the service spec override the engine's.
         upstreams=task.upstreams or state.dns.nameservers,
         resolver=resolver,

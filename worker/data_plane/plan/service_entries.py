@@ -5,7 +5,7 @@ on a network. The service's entries are built from those totals. `service_model`
 tasks that change, and `service_state` aggregates the entries of all services.
 """
 
-from collections.abc import Hashable, Iterable, Mapping
+from collections.abc import Collection, Hashable, Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -26,6 +26,7 @@ from shoal_common.api.specs import PortConfig
 from shoal_common.api.values import Value
 from worker.data_plane.plan.node_state import LocalTask, NodeNetworkState
 from worker.data_plane.plan.object_names import routing_mesh_address
+from worker.data_plane.plan.protocols import Protocols
 from worker.data_plane.plan.published_ports import PublishedPort
 from worker.data_plane.plan.roles import RoleBackends
 from worker.data_plane.plan.shards import EMPTY_MAP, ShardedMap
@@ -34,8 +35,12 @@ from worker.data_plane.plan.zone import NameTargets, ServiceNames
 
 _SHORT_ID_LENGTH = 12
 """Length of a short container ID, which is also the container's default hostname."""
+_UNUSABLE_RANK = 100
+"""Exceeds every result of `rank_backend`."""
 _ALL = "tasks"
 """Like a role, selects some of a service's tasks: all that receive traffic."""
+_STANDBY = "standby"
+"""Selects the tasks on standby that receive no traffic."""
 
 Fact = tuple[Hashable, Hashable, Any]
 """(total, key, value): a task's item in one of its service's maps. If the value is None, the map counts the
@@ -94,6 +99,8 @@ class Standing(Value, frozen=True, kw_only=True):
     is_primary: bool
     """See `roles` for these three."""
     sticky_slot: int | None
+    split_ports: tuple[int, ...] = ()
+    """The published TCP ports that choose their tasks separately, and have chosen this one."""
 
 
 class NodeContext(Value, frozen=True, kw_only=True):
@@ -219,11 +226,37 @@ def rank_backend(
         return None, None, None  # the managers agree that the node is gone, so refuse clients at once
     # A node that catches up after a pause must not turn away the connections that others forward to it.
     is_ready = backend.ready or (backend.unconfirmed and local is not None)
-    # Among fallbacks, a task that was ready until its node fell silent beats one that is known not to be.
-    rank = 2 * is_unreachable if is_ready else 4 + 4 * is_unreachable + 2 * (not backend.unconfirmed)
+    # Among fallbacks, a task that has been ready beats one that is still starting.
+    was_ready = backend.unconfirmed or bool(backend.closed_ports)
+    rank = 2 * is_unreachable if is_ready else 4 + 4 * is_unreachable + 2 * (not was_ready)
+    # A VIP leads to all ports. Published ports that the task has closed are ranked by `rank_for_port`.
+    published = 2 * is_unreachable if backend.standby and backend.closed_ports else rank
     peer = nodes.peers.get(backend.node_id)
     is_firewalled = peer is not None and peer.firewalled
-    return rank, rank + is_firewalled, rank if backend.ready and backend.role == REPLICA else None
+    is_replica = (backend.ready or backend.standby) and backend.role == REPLICA
+    return rank, published + is_firewalled, rank if is_replica else None
+
+
+def list_unusable_ports(
+    service: ServiceEndpoint, backend: Backend | None, protocols: Protocols
+) -> frozenset[int]:
+    """Return the published TCP ports that the task has closed, or whose protocol it doesn't speak."""
+    if backend is None or (not backend.closed_ports and backend.protocols == protocols):
+        return frozenset()
+    closed = (
+        port.published_port
+        for port in service.ports
+        if port.protocol in ("", "tcp")
+        and backend.target_ports.get(format_port_key("tcp", port.published_port), port.target_port)
+        in backend.closed_ports
+    )
+    routed = () if service.web is None or backend.protocols == protocols else service.web.ports.values()
+    return frozenset((*closed, *routed))
+
+
+def rank_for_port(published_rank: int | None, *, is_usable: bool) -> int | None:
+    """Return a task's rank for a port that some tasks can't use. Those remain its last resort."""
+    return published_rank if published_rank is None or is_usable else published_rank + _UNUSABLE_RANK
 
 
 def _list_groups(standing: Standing) -> tuple[str, ...]:
@@ -239,12 +272,13 @@ def build_task_entries(
     while they shut down.
     """
     peer = nodes.get_remote_peer(backend)
+    groups = _list_groups(standing) + (_STANDBY,) * (backend.standby and not standing.is_serving)
     on_networks = {}
     for network in service.networks:
         if address := backend.addresses.get(network.network_id):
             on_networks[network.network_id] = ServiceOnNetwork(
                 remote={} if peer is None else {address: peer.addr},
-                dns_names=_build_task_names(backend, address, service.stack, _list_groups(standing)),
+                dns_names=_build_task_names(backend, address, service.stack, groups),
             )
     if peer is not None:
         for network_id, address in backend.addresses.items():
@@ -258,7 +292,9 @@ def _build_task_names(backend: Backend, address: str, stack: str, groups: Iterab
     if backend.names:
         # Hostnames resolve before a task is healthy, so that members of a clustered application can discover
         # each other. If tasks share one, ready tasks take precedence, then started tasks.
-        rank = 1 if backend.ready else 2 if backend.started else 3
+        rank = (
+            1 if backend.ready or (backend.standby and backend.closed_ports) else 2 if backend.started else 3
+        )
         names = dict.fromkeys(backend.names, NameTargets(tasks=(address,), is_container=True, rank=rank))
     own = NameTargets(tasks=(address,))
     if backend.container_name:
@@ -321,15 +357,33 @@ def _list_port_facts(
     facts: list[Fact] = []
     if local is not None and local.address:
         # The managers may report a task as not ready before its runner deregisters it.
-        is_listed_as_ready = backend is not None and (backend.ready or backend.fallback)
+        is_listed_as_ready = backend is not None and (backend.ready or standing.is_published)
         if not local.closed and (local.deregistered or (local.was_ready and not is_listed_as_ready)):
             facts.append(((group, "draining"), local.address, None))
         if local.ipv6:
             facts.append(((group, "local_ipv6"), (local.address, local.ipv6), None))
         for key, target in () if backend is None else backend.target_ports.items():
             facts.append(((group, "old_targets", key), (local.address, target), None))
-    if backend is None or not (standing.is_primary if group == PRIMARY else standing.is_published):
+    if backend is None:
         return facts
+    if standing.is_primary if group == PRIMARY else standing.is_published:
+        facts += _list_destination_facts(service, backend, local, standing, nodes, group=group)
+    for port in standing.split_ports if group == _ALL else ():
+        facts += _list_destination_facts(service, backend, local, standing, nodes, group=port)
+    return facts
+
+
+def _list_destination_facts(
+    service: ServiceEndpoint,
+    backend: Backend,
+    local: LocalBackend | None,
+    standing: Standing,
+    nodes: NodeContext,
+    *,
+    group: str | int,
+) -> list[Fact]:
+    """Return the facts of a task that gets new connections on a group's ports, or on one split port."""
+    facts: list[Fact] = []
     destination, peer = _find_destination(backend, local, nodes), nodes.get_remote_peer(backend)
     if not destination:
         return facts
@@ -372,8 +426,8 @@ def _build_network_names(service: ServiceEndpoint, network: ServiceNetwork) -> S
         names |= {f"{name}{suffix}".lower(): targets for name in (service.name, *network.aliases)}
     vips = (network.vip,) if network.vip and not service.dnsrr else ()
     for name in (service.name, *network.aliases):
-        names[name.lower()] = NameTargets(vips=vips, group=_ALL)
-        names[f"tasks.{name}".lower()] = NameTargets(group=_ALL)
+        names[name.lower()] = NameTargets(vips=vips, group=_ALL, peer_group=_STANDBY)
+        names[f"tasks.{name}".lower()] = NameTargets(group=_ALL, peer_group=_STANDBY)
     return ServiceNames(names=names, stack=service.stack, ptr_records=ptr_records)
 
 
@@ -385,6 +439,7 @@ def build_service_entries(
     nodes: NodeContext,
     *,
     previous: ServiceEntries,
+    split_ports: Collection[int] = (),
 ) -> ServiceEntries:
     """Compute a service's VIP translations and published ports from the totals of its tasks' facts."""
     on_networks = {}
@@ -410,18 +465,26 @@ def build_service_entries(
     return ServiceEntries(
         service=service.name,
         on_networks=on_networks,
-        published=_build_published_ports(service, service.ports, totals, _ALL)
+        published=_build_published_ports(service, service.ports, totals, _ALL, split_ports)
         + _build_published_ports(service, service.primary_ports, totals, PRIMARY),
     )
 
 
 def _build_published_ports(
-    service: ServiceEndpoint, configs: Iterable[PortConfig], totals: Totals, group: str
+    service: ServiceEndpoint,
+    configs: Iterable[PortConfig],
+    totals: Totals,
+    group: str,
+    split_ports: Collection[int] = (),
 ) -> tuple[PublishedPort, ...]:
     """Return the ingress-mode ports among `configs`, which lead to one group of tasks."""
 
     def get_total(*name: str) -> ShardedMap[Any, Any]:
         return totals.get((group, *name), EMPTY_MAP)
+
+    def get_destinations(port: PortConfig, name: str) -> ShardedMap[Any, Any]:
+        is_split = port.published_port in split_ports and port.protocol in ("", "tcp")
+        return totals.get((port.published_port if is_split else group, name), EMPTY_MAP)
 
     web_ports = () if service.web is None else service.web.ports.values()
     return tuple(
@@ -430,16 +493,18 @@ def _build_published_ports(
             port=port.published_port,
             target=port.target_port,
             host_ip=port.host_ip,
-            local=tuple(sorted(get_total("local"))),
+            local=tuple(sorted(get_destinations(port, "local"))),
             draining=tuple(sorted(get_total("draining"))),
-            remote=get_total("remote"),
-            non_mesh_nodes=frozenset(get_total("non_mesh_nodes")),
+            remote=get_destinations(port, "remote"),
+            non_mesh_nodes=frozenset(get_destinations(port, "non_mesh_nodes")),
             prefer_local=service.prefer_local,
-            affinity_backends=get_total("affinity_backends"),
+            affinity_backends=get_destinations(port, "affinity_backends"),
             local_ipv6=dict(sorted(get_total("local_ipv6"))),
-            ipv6_nodes=get_total("ipv6_nodes"),
+            ipv6_nodes=get_destinations(port, "ipv6_nodes"),
             web=port.published_port in web_ports,
-            sticky_slots=get_total("sticky_slots") if port.published_port in web_ports else EMPTY_MAP,
+            sticky_slots=get_destinations(port, "sticky_slots")
+            if port.published_port in web_ports
+            else EMPTY_MAP,
             primaries=dict(get_total("claims")) if group == PRIMARY else None,
             old_targets=dict(
                 sorted(get_total("old_targets", format_port_key(port.protocol, port.published_port)))

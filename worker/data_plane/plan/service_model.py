@@ -10,6 +10,7 @@ from typing import Any
 
 from shoal_common.api.ids import Id
 from shoal_common.api.network.endpoint import Backend, ServiceEndpoint
+from worker.data_plane.plan.protocols import Protocols, select_protocols
 from worker.data_plane.plan.roles import NO_ROLES, is_claimant, select_primary
 from worker.data_plane.plan.service_entries import (
     Fact,
@@ -21,7 +22,9 @@ from worker.data_plane.plan.service_entries import (
     build_service_names,
     build_task_entries,
     list_facts,
+    list_unusable_ports,
     rank_backend,
+    rank_for_port,
 )
 from worker.data_plane.plan.shards import EMPTY_MAP, ShardedMap
 from worker.data_plane.plan.sticky_slots import StickySlots
@@ -54,6 +57,9 @@ class _Ranking:
         old, self._best = self._best, min(self._members, default=-1)
         return () if old == self._best else (*self._members.get(old, ()), *self._members.get(self._best, ()))
 
+    def get(self, task_id: Id) -> int | None:
+        return self._ranks.get(task_id)
+
     def __contains__(self, task_id: Id) -> bool:
         return self._ranks.get(task_id) == self._best
 
@@ -69,6 +75,10 @@ class ServiceModel:
         self._local: Mapping[Id, LocalBackend] = {}
         self._rankings = _Ranking(), _Ranking(), _Ranking()
         """See `rank_backend`."""
+        self._unusable_ports: dict[Id, frozenset[int]] = {}
+        self._port_rankings: dict[int, _Ranking] = {}
+        """The ports that some task can't use. All others share one ranking."""
+        self._protocols: Protocols = ()
         self._claimants: dict[Id, Backend] = {}
         self._roles = NO_ROLES
         self._names = build_service_names(service)
@@ -100,6 +110,7 @@ class ServiceModel:
             self._local = local
         roles = self._roles
         self._select(task_ids, nodes)
+        self._select_by_port(task_ids)
 
         service = self._service
         entries: dict[str, ServiceEntries | None] = {}
@@ -123,7 +134,13 @@ class ServiceModel:
         self._is_built = True
         self._tally(retracted, asserted)
         self._entries = entries[service.service_id] = build_service_entries(
-            service, self._totals, self._roles, self._names, nodes, previous=self._entries
+            service,
+            self._totals,
+            self._roles,
+            self._names,
+            nodes,
+            previous=self._entries,
+            split_ports=self._port_rankings.keys(),
         )
         return entries
 
@@ -155,6 +172,28 @@ class ServiceModel:
                 task_ids.update(self._claimants)
             self._roles = roles
 
+    def _select_by_port(self, task_ids: set[Id]) -> None:
+        """Like `_select`, for the published ports that some task can't use."""
+        if self._service.has_protocol_changes:
+            previous, self._protocols = self._protocols, select_protocols(self.backends.values())
+            if previous != self._protocols:
+                task_ids.update(self.backends)
+        for task_id in task_ids:
+            if ports := list_unusable_ports(self._service, self.backends.get(task_id), self._protocols):
+                self._unusable_ports[task_id] = ports
+            else:
+                self._unusable_ports.pop(task_id, None)
+        split_ports = set[int]().union(*self._unusable_ports.values())
+        if split_ports != self._port_rankings.keys():
+            self._port_rankings = {port: _Ranking() for port in sorted(split_ports)}
+            task_ids.update(self.backends)
+        _, published, _ = self._rankings
+        for port, ranking in self._port_rankings.items():
+            for task_id in task_ids:
+                is_usable = port not in self._unusable_ports.get(task_id, ())
+                ranking.assign(task_id, rank_for_port(published.get(task_id), is_usable=is_usable))
+            task_ids.update(ranking.settle())
+
     def _get_standing(self, task_id: Id) -> Standing:
         serving, published, replicas = self._rankings
         return Standing(
@@ -165,6 +204,7 @@ class ServiceModel:
             is_uncontested=len(self._claimants) == 1,
             is_primary=self._roles.primary is not None and self._roles.primary.task_id == task_id,
             sticky_slot=None if self._slots is None else self._slots.get(task_id),
+            split_ports=tuple(port for port, ranking in self._port_rankings.items() if task_id in ranking),
         )
 
     def _tally(self, retracted: Iterable[Fact], asserted: Iterable[Fact]) -> None:

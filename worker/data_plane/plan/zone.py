@@ -25,6 +25,8 @@ class NameTargets(Value, frozen=True, kw_only=True):
     """True for a hostname or replica name. A service with the same name takes precedence."""
     group: str = ""
     """If set, the service's tasks that are in this group are added to `tasks`."""
+    peer_group: str = ""
+    """Like `group`, but only for queries from the service's own tasks."""
     rank: int = 0
     """If several tasks of a service have the name, or the service itself, only the lowest rank counts."""
 
@@ -94,6 +96,7 @@ class DnsClient(Value, frozen=True, kw_only=True):
     """True if the task may resolve external names, because one of its networks is not internal."""
     stack: str = ""
     """The task's stack, if any."""
+    service_id: Id = ""
     upstreams: tuple[str, ...] = ()
     """The task's upstream nameservers. If empty, the host's are used."""
     resolver: EngineResolver | None = None

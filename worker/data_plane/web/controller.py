@@ -10,6 +10,7 @@ from shoal_common.api.ingress.web import INGRESS_UNAVAILABLE_PREFIX, WebProxyCon
 from shoal_common.api.network.endpoint import ServiceEndpoint
 from shoal_common.api.reports import SSH_SERVER
 from worker.data_plane.plan.node_state import EndpointView
+from worker.data_plane.plan.protocols import resolve_site
 from worker.data_plane.plan.published_ports import PROXY_PORTS, SshListener, would_block_ssh
 from worker.data_plane.web.console_socket import ConsoleForwarder, ConsoleSocket, reject_connection
 from worker.data_plane.web.driver import ProxyUnavailable, WebProxy, lookup_proxy_owner
@@ -107,7 +108,7 @@ class IngressController:
         While `config` is None (not yet received from a manager), the proxy keeps its previous state. For
         `source`, see `WebProxy.ensure_running`.
         """
-        sites = tuple(service.web for service in services if service.web)
+        sites = tuple(filter(None, map(resolve_site, services)))
         desired = sites, config, sticky_backends, source, peer_addresses
         if not recheck and self._applied == desired:
             return

@@ -6,9 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from manager.dispatcher.assign import build_assigned_task
+from manager.dispatcher.service_endpoints import task_to_backend
 from shoal_common.api.changes import TaskChange
 from shoal_common.api.features import KEPT_CHECKS
-from shoal_common.api.reports import TrialResult
+from shoal_common.api.reports import Standby, TrialResult
 from shoal_common.api.services.extensions import Readiness
 from shoal_common.api.services.progress import ProgressCode
 from shoal_common.api.specs import UpdateConfig
@@ -17,10 +18,11 @@ from tests.unit.manager.deployments.rig import service, with_rig
 
 OLD, NEW, TYPO = (Readiness(test=("HTTP", f"80/{path}")) for path in ("old", "new", "typo"))
 ROLLS_BACK = UpdateConfig(parallelism=1, order="start-first", failure_action="rollback")
+PAUSES = UpdateConfig(parallelism=1)
 
 
-async def deploy(rig, image, check, *, rollback_on_failure=False, **fields):
-    web = service("web", image, readiness=check, update_config=ROLLS_BACK, **fields)
+async def deploy(rig, image, check, *, rollback_on_failure=False, config=ROLLS_BACK, **fields):
+    web = service("web", image, readiness=check, update_config=config, **fields)
     await rig.deploy(web, rollback_on_failure=rollback_on_failure)
     await sleep(2)
 
@@ -70,7 +72,7 @@ async def test_mistyped_check_fails_the_deployment_until_it_is_corrected(rig, ca
     await deploy(rig, "v1", case)
     await deploy(rig, "v2", case)
     (task,) = list_tasks(rig)
-    await deploy(rig, "v2", TYPO, labels={"note": "changed"})
+    await deploy(rig, "v2", TYPO, config=PAUSES, labels={"note": "changed"})
     await rig.change_leader()
     await report_trial(rig, TYPO, "404 Not Found")
     await sleep(100)
@@ -131,3 +133,56 @@ async def test_change_without_a_trial_applies_at_once(rig, case):
     await deploy(rig, "v1", OLD)
     await deploy(rig, "v1", check)
     assert (rig.states[-1], list_checks(rig)) == ("successful", [(check, None)])
+
+
+@pytest.mark.parametrize("case", [0, 100])
+@with_rig
+async def test_failure_action_undoes_only_the_check(rig, case):
+    await deploy(rig, "v1", OLD)
+    await deploy(rig, "v2", OLD)
+    await sleep(case)
+    (task,) = list_tasks(rig)
+    await deploy(rig, "v2", TYPO)
+    await sleep(15)
+    await report_trial(rig, TYPO, "404")
+    assert (rig.deployment.code, rig.get("web").extensions.readiness) == (ProgressCode.CHECK_FAILED, OLD)
+    assert rig.get("web").update_status.state == "rollback_completed"
+    assert (list_tasks(rig)[0].id, list_checks(rig)) == (task.id, [(OLD, None)])
+
+
+async def report_standby(rig, **fields):
+    task = list_tasks(rig)[-1]
+    reported = replace(task.status, ready=False, standby=Standby(**fields))
+    await rig.proposer.propose([TaskChange(id=task.id, status=reported)])
+    await sleep(3)
+
+
+def get_previous_check(rig):
+    return build_assigned_task(rig.snapshot, list_tasks(rig)[-1], previous=None, version=1).previous_check
+
+
+@pytest.mark.parametrize("case", [ROLLS_BACK, PAUSES])
+@with_rig
+async def test_rejected_check_fails_its_release_before_the_deadline(rig, case):
+    await deploy(rig, "v1", OLD, config=case)
+    assert get_previous_check(rig) is None
+    await deploy(rig, "unready", TYPO, config=case)
+    await report_standby(rig)
+    assert (rig.states[-1], get_previous_check(rig)) == ("running", OLD)
+    await report_standby(rig, rejected_check=TYPO)
+    assert rig.deployment.code == ProgressCode.CHECK_FAILED
+    (task,) = list_tasks(rig)
+    is_fallback = task_to_backend(rig.snapshot, task, "web").fallback
+    assert (rig.image("web"), is_fallback) == (("unready", True) if case is PAUSES else ("v1", False))
+    await deploy(rig, "v2", NEW, config=case)
+    await sleep(10)
+    assert (rig.states[-1], get_previous_check(rig)) == ("successful", None)
+
+
+@with_rig
+async def test_task_with_a_closed_port_serves_until_its_replacement_is_ready(rig):
+    await deploy(rig, "v1", None)
+    await report_standby(rig, closed_ports=(5005,))
+    for image in ("unready", "slow"):
+        await deploy(rig, image, None)
+        assert [task.closed_ports for task in list_tasks(rig)] == [(5005,), ()]

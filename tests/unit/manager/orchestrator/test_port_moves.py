@@ -14,6 +14,7 @@ from shoal_common.api.services.extensions import Extensions, Readiness
 from shoal_common.api.specs import EndpointSpec, PortConfig, UpdateConfig
 from tests.unit.manager.orchestrator.conftest import web
 from tests.unit.manager.orchestrator.test_port_history import ListeningWorld
+from worker.data_plane.plan.protocols import resolve_site
 
 ROUTE = WebRoute(host="a.example")
 
@@ -123,7 +124,6 @@ def test_correction_of_a_wrong_port_applies_to_the_old_task():
         (0, routed(80, auth="users"), routed(81)),
         (0, routed(80, allow=("10.0.0.0/8",)), routed(81)),
         (0, routed(80), routed(81, WebRoute(host="b.example", port=81))),
-        (0, routed(80), Extensions(web=Web(routes=(replace(ROUTE, port=81, protocol="h2c"),)))),
         (80, Extensions(publish_on={"8080/tcp": "127.0.0.1"}), Extensions()),
     ],
 )
@@ -136,3 +136,16 @@ def test_old_port_gets_no_wider_audience_and_the_update_warns(port, before, afte
     unchanged = replace(before, web=before.web and replace(before.web, routes=routed(81).web.routes))
     safe = replace(service, spec=spec("slow", port and 81), extensions=unchanged)
     assert not [*warn_interrupted_ports(world.now, service, safe)]
+
+
+@pytest.mark.parametrize("port", [80, 443])
+def test_route_keeps_the_protocol_of_the_tasks_that_serve_it(port):
+    world = deploy(port=0, extensions=routed(80))
+    secure = Extensions(web=Web(routes=(replace(ROUTE, port=port, protocol="https"),)))
+    for image, extensions, protocol in (
+        ("slow", secure, ""),
+        ("both", secure, "https"),
+        ("both", routed(port), ""),
+    ):
+        world.deploy(spec(image, 0), extensions=extensions)
+        assert resolve_site(build_service_endpoint(world.now, "s1")).routes[0].protocol == protocol

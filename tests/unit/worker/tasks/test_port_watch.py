@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from shoal_common.api.assignment import AssignedTask
 from shoal_common.api.network.port_mismatch import FIRST_PORT_TIMEOUT
+from shoal_common.api.reports import Standby
 from shoal_common.api.services.extensions import Readiness
 from shoal_common.api.services.run_options import RunOptions
 from shoal_common.api.specs import Limits, PortConfig, Resources
@@ -133,8 +134,32 @@ async def test_task_is_unready_while_its_port_is_closed(stage: Stage, kind: str,
 
         await listen(stage, {80}, 1.1)
         assert (stage.last("t1").ready, stage.last("t1").err) == (True, "")
-        routing = [call for call in daemon.sandbox.calls if call in ("withdraw t1", "return t1")]
-        assert routing[-2:] == (["withdraw t1", "return t1"] if kind == "probe" else [])
+        assert (status.standby, stage.last("t1").standby) == (Standby(), None)
+        assert "withdraw t1" not in daemon.sandbox.calls
+
+
+@pytest.mark.parametrize("kind", ["route", "published", "probe"])
+async def test_closed_port_is_named_also_after_a_daemon_restart(stage: Stage, kind: str) -> None:
+    async with stage.daemon() as daemon:
+        await serve(stage, daemon, SERVERS[kind], {80, 443})
+        await listen(stage, {80}, 13)
+        del stage.told[:-1]
+    async with stage.daemon() as daemon:
+        await daemon.complete(SERVERS[kind], settle=10)
+        assert {status.standby for _, status in stage.told} == {Standby(closed_ports=(443,))}
+        assert "withdraw t1" not in daemon.sandbox.calls
+
+
+async def test_failing_readiness_check_ends_the_standby(stage: Stage) -> None:
+    async with stage.daemon() as daemon:
+        await serve(stage, daemon, replace(SITE, readiness=Readiness(test=("TCP", "80"))), {80, 443})
+        await listen(stage, {80}, 13)
+        del daemon.sandbox.answers[80]
+        await stage.clock.advance(1.1)
+        assert stage.last("t1").may_get_traffic
+        await stage.clock.advance(3)
+        assert not stage.last("t1").may_get_traffic
+        assert "withdraw t1" in daemon.sandbox.calls
 
 
 async def test_port_that_reopens_in_time_changes_nothing(stage: Stage) -> None:

@@ -26,10 +26,10 @@ def on_network(*backends, name="db", vip="10.0.1.100", own=(), stack="", replica
     return with_service_entries(NO_SERVICES, entries).get_network("net")
 
 
-def resolve(name, *services, stack=""):
+def resolve(name, *services, stack="", client_service=""):
     names = {owner: own for service in services for owner, own in service.dns_names.items()}
     network = NetworkZone(network_id="net", name="back", services=names)
-    client = DnsClient(addresses=("10.0.1.10",), networks=("net",), stack=stack)
+    client = DnsClient(addresses=("10.0.1.10",), networks=("net",), stack=stack, service_id=client_service)
     zone = Zone(networks={"net": network}, clients=(client,))
     return {int(address.rpartition(".")[2]) for address in addresses(decide(name, zone=zone))}
 
@@ -76,3 +76,12 @@ def test_a_fallback_gets_traffic_only_while_no_task_is_ready():
     assert targets(starting, backend(4)) == ("10.0.1.2",)
     assert targets(starting, healthy) == ("10.0.1.3",)
     assert targets(starting, own={"t2": LocalBackend(deregistered=True, address="")}) == ()
+
+
+def test_tasks_on_standby_are_visible_to_their_peers_and_as_a_last_resort():
+    waiting = backend(2, fallback=True, standby=True)
+    service = on_network(waiting, backend(3, ready=True), backend(4), vip="")
+    for name in ("db", "tasks.db"):
+        assert resolve(name, service, client_service="db") == {2, 3}
+        assert resolve(name, service, client_service="web") == {3}
+    assert resolve("tasks.db", on_network(waiting, backend(4))) == {2}

@@ -1,0 +1,52 @@
+"""Acts on the result of a new readiness check. Pure.
+
+A check that has passed takes effect. One that has failed is rolled back if that is the service's failure
+action. Otherwise it keeps running, and the update continues if it passes after all. See
+`manager.store.readiness_checks`.
+"""
+
+from msgspec.structs import replace
+
+from manager.orchestrator.context import ReconcileContext
+from manager.orchestrator.policies import is_paused, is_updating
+from manager.orchestrator.update import fail_update, get_failure_action, iter_rollback_blockers
+from manager.store import readiness_checks as checks
+from manager.store.references import ROLLBACK
+from manager.store.snapshot import Snapshot
+from manager.store.update_order import is_rolling_back
+from shoal_common.api.objects import Service
+from shoal_common.api.services.progress import ProgressCode
+from shoal_common.api.update_codes import UpdateFailure
+
+
+def plan(service: Service, context: ReconcileContext) -> bool:
+    """Return True if the service was modified."""
+    snapshot = context.snapshot
+    if passed := checks.finish_trial(snapshot, service) or checks.confirm_check(snapshot, service):
+        context.put_service(passed)
+        return True
+    failure = checks.find_trial_failure(snapshot, service) or checks.find_rejection(snapshot, service)
+    if failure is None or (prepared := prepare_rollback(snapshot, service)) is None:
+        return False
+    task, error = failure
+    reason = f"because no task passed the new readiness check: {error.removeprefix('readiness: ')}"
+    context.put_service(
+        fail_update(prepared, UpdateFailure(ProgressCode.CHECK_FAILED, task.id), reason, context)
+    )
+    return True
+
+
+def prepare_rollback(snapshot: Snapshot, service: Service) -> Service | None:
+    """Return the service with the previous spec that a failed check restores, or None if it restores none."""
+    if get_failure_action(service) != ROLLBACK or is_rolling_back(service) or is_paused(service):
+        return None
+    if checks.has_trial(service):
+        # The stored target can predate a good release, which must stay and finish first.
+        past = checks.find_state_before_trial(service)
+        if past is None or is_updating(service) or service.canaries is not None:
+            return None
+        spec = replace(past.spec, mode=service.spec.mode)
+        service = replace(service, previous_spec=spec, previous_extensions=past.extensions)
+    return (
+        None if service.previous_spec is None or any(iter_rollback_blockers(snapshot, service)) else service
+    )
