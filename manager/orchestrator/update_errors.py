@@ -5,7 +5,8 @@ tasks' share of the ready tasks, and evaluates only periods in which a new task 
 excludes the downtime of a stop-first update. Rollbacks are never evaluated. `error_rate` has the statistics.
 
 An update also fails if the service hangs: it was completing requests, and now visitors abandon all of them.
-Abandoned requests are never counted as errors, because any visitor can cause them.
+While other requests complete, abandoned ones count only if they have displaced completed ones, because any
+visitor can add them.
 """
 
 from itertools import compress
@@ -29,7 +30,7 @@ from manager.web.traffic import (
     list_failing_paths,
     measure_stall,
 )
-from shoal_common.api.ingress.traffic import ErrorCheck, RequestCounts
+from shoal_common.api.ingress.traffic import ErrorCheck, RequestCounts, sum_counts
 from shoal_common.api.network.endpoint import CLIENT_IP
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import SECOND
@@ -81,6 +82,11 @@ def explain_failure(service: Service, context: ReconcileContext) -> str:
             f"because the new tasks are not responding: visitors gave up on {stall.abandoned} requests, "
             "and none completed"
         )
+    if hung := _find_partial_hang(service, context, limit):
+        return (
+            f"because the new tasks are not responding: visitors gave up on {hung.errors} of the service's "
+            f"{hung.requests} requests"
+        )
     baseline = _get_baseline(service.error_check)
     regression = find_regression(baseline, _observe(service, context), limit)
     if regression is None:
@@ -130,6 +136,42 @@ def _measure_new_stall(service: Service, context: ReconcileContext) -> Stall:
     if stall.abandoned and context.volatile.traffic.count(service.id, since).completed >= MIN_ERRORS:
         return stall
     return Stall()
+
+
+def _find_partial_hang(service: Service, context: ReconcileContext, limit: float) -> RequestCounts | None:
+    """Return the recent requests, with the abandoned ones as errors, if those exceed the limit."""
+    observed = [item for item in _observe(service, context) if item.age <= STALL_PERIOD]
+    if sum(item.counts.abandoned for item in observed) < MIN_ERRORS:
+        return None
+    now, started_at = context.timestamp.wall / SECOND, service.update_started_at / SECOND
+    earlier = [
+        Observation(now - sample.end, counts)
+        for sample, counts in context.volatile.traffic.iter_counts(service.id, started_at - STALL_PERIOD)
+        if sample.end <= started_at
+    ]
+    if len(earlier) < 2 or len(observed) < 2:
+        return None
+    (was_completed, was_abandoned), (completed, abandoned) = _get_rates(earlier), _get_rates(observed)
+    if was_completed - completed < (abandoned - was_abandoned) / 2:
+        return None
+    baseline = _count_abandoned(sum_counts(item.counts for item in earlier))
+    regression = find_regression(
+        baseline, [item._replace(counts=_count_abandoned(item.counts)) for item in observed], limit
+    )
+    return None if regression is None else regression.counts
+
+
+def _get_rates(reports: list[Observation]) -> tuple[float, float]:
+    """Return the completed and abandoned requests per second since the first report."""
+    counts, seconds = (
+        sum_counts(item.counts for item in reports[1:]),
+        max(reports[0].age - reports[-1].age, 1.0),
+    )
+    return counts.completed / seconds, counts.abandoned / seconds
+
+
+def _count_abandoned(counts: RequestCounts) -> RequestCounts:
+    return RequestCounts(counts.completed + counts.abandoned, counts.abandoned)
 
 
 def _get_baseline(check: ErrorCheck) -> RequestCounts:

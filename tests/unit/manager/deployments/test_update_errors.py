@@ -380,3 +380,30 @@ async def test_abandoned_update_leaves_no_baseline_for_later_ones(rig):
             await rig.deploy(app(image, action="pause"))
             await sleep(30)
     assert (rig.deployment.state, rig.get("app").error_check) == ("successful", ErrorCheck())
+
+
+@pytest.mark.parametrize("case", [CANARY, {"update_canary": "1"}])
+@with_rig
+async def test_canary_that_hangs_is_never_promoted(rig, case):
+    await start(rig, app(**case))
+    async with visitors(rig, per_second=4):
+        await sleep(60)
+        await rig.deploy(app("hangs", **case))
+        for _ in range(50):
+            await sleep(1)
+            assert rig.serving("app").count("v1") == 3
+    assert (rig.image("app"), rig.deployment.code) == ("v1", "error_rate_exceeded")
+
+
+@pytest.mark.parametrize("case", [1, 2])
+@with_rig
+async def test_lower_replica_count_waits_for_the_promotion_but_scaling_does_not(rig, case):
+    await start(rig, app(**CANARY))
+    await sleep(10)
+    await rig.deploy(app("v2", replicas=1, **CANARY))
+    await sleep(5)
+    await rig.update(*app("v2", replicas=case, **CANARY))
+    await sleep(5)
+    assert rig.serving("app") == ["v1"] * (3 if case == 1 else 2) + ["v2"]
+    await sleep(120)
+    assert (rig.serving("app"), rig.deployment.state) == (["v2"] * case, "successful")
