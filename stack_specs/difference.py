@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from shoal_common.api.services.service_options import Effect, iter_effects
+
 FIELD_DEFAULTS: Mapping[str, Any] = {
     "Isolation": "default",
     "Runtime": "container",
@@ -41,15 +43,16 @@ UNORDERED_LISTS = frozenset({"Aliases", "CapabilityAdd", "CapabilityDrop", "Env"
 """String lists whose order is not significant."""
 USER_KEYED_FIELDS = frozenset({"Env", "Labels"})
 """Maps with user-defined keys, in which an empty value differs from a missing one."""
+_OPTION_EFFECTS = {
+    key: effect
+    for name, path, effect in iter_effects()
+    for key in (f"Shoal.{path}", f"Labels.io.shoal.{name}")
+}
 TASK_TEMPLATE_PATHS = (
     "TaskTemplate.",
-    "Shoal.CompanionOf",
-    "Shoal.DeviceRequests",
-    "Shoal.Devices",
-    "Shoal.Run.",
-    "Shoal.Stateful",
+    *(path for path, effect in _OPTION_EFFECTS.items() if effect is Effect.NEW_TASKS),
 )
-"""Prefixes of the paths whose change replaces tasks. Must match `_normalize_template` in the orchestrator."""
+"""Prefixes of the paths whose change replaces tasks."""
 
 
 class FieldChange(NamedTuple):
@@ -89,13 +92,28 @@ def _is_nonzero(value: Any) -> bool:
     return bool(value)
 
 
-def should_restart_tasks(differences: list[FieldChange]) -> bool:
-    """Return True if the changes replace tasks, because the task template or a host-mode port changed."""
+def get_effect(change: FieldChange) -> Effect | None:
+    """Return how the change takes effect if it is part of one of Shoal's options."""
+    path = change.path.partition("[")[0]
+    while path and path not in _OPTION_EFFECTS:
+        path = path.rpartition(".")[0]
+    return _OPTION_EFFECTS.get(path)
+
+
+def should_restart_tasks(differences: list[FieldChange], *, runs_hooks: bool = False) -> bool:
+    """Return True if the changes replace tasks, because the task template or a host-mode port changed.
+
+    `runs_hooks` is True if the service has pre-start hooks afterward, and the change is no rollback.
+    """
     for change in differences:
         # Removing all constraints does not require moving any task.
         if change.path == "TaskTemplate.Placement.Constraints" and not change.after:
             continue
         if change.path.startswith(TASK_TEMPLATE_PATHS):
+            return True
+        if get_effect(change) is Effect.RERUN_HOOKS and (
+            change.after if "Labels" in change.path else runs_hooks
+        ):
             return True
         if "Ports" in change.path and "host" in (change.before, change.after):
             return True

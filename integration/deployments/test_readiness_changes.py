@@ -1,14 +1,15 @@
-"""A visitor loses no request when a readiness check is added, changed, mistyped or taken back."""
+"""A visitor loses no request when a readiness check or another option changes, or a port closes."""
 
 import json
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import pytest
 
 from integration.conftest import IMAGE
 from integration.deployments.test_request_errors import start_cluster
 from testkit.assertions import fails_with
+from testkit.certificates import self_signed
 from testkit.commands import CommandFailed
 from testkit.traffic import Traffic
 from testkit.waits import wait_until
@@ -35,6 +36,7 @@ def cluster(archive):
 class Site:
     def __init__(self, manager, directory, entry_point):
         self.manager, self.file, self.entry_point = manager, directory / "compose.yaml", entry_point
+        self.config = {"order": "start-first", "failure_action": "rollback"}
         self.service, self.hostname = f"{entry_point}_web", f"{entry_point}.test"
 
     def release(self, version, path=None, *, host="", wait=True):
@@ -52,7 +54,7 @@ class Site:
             "command": [word.replace("$", "$$") for word in ("sh", "-c", script, SERVER)],
             "environment": {"VERSION": version},
             "stop_grace_period": "0s",
-            "deploy": {"update_config": {"order": "start-first", "failure_action": "rollback"}},
+            "deploy": {"update_config": self.config},
             "x-shoal": {"web": {"routes": f"{self.hostname}=80", "plain": True}},
         }
         if path is not None:
@@ -68,12 +70,6 @@ class Site:
         else:
             flags = (detach, "--resolve-image=never", "-c", str(self.file))
             self.manager.shoal("stack", "deploy", *flags, self.entry_point)
-
-    def roll_back(self):
-        if self.entry_point == "update":
-            self.manager.shoal("service", "rollback", self.service)
-        else:
-            self.manager.shoal("stack", "rollback", self.entry_point)
 
     def get_task(self):
         return self.manager.wait_running(self.service, 1)[0]
@@ -111,15 +107,11 @@ def test_changes_of_the_check_lose_no_request(manager, tmp_path, entry_point):
         task_id = site.get_task()["ID"]
         with fails_with("/typo", "404"):
             site.release("v2", "typo")
-        wait_until(lambda: manager.problems("readiness_check_failed"), what="the check is reported")
-        site.roll_back()
+        assert "typo" not in str(manager.get(f"/services/{site.service}")["Shoal"]["Readiness"])
         expect("v2")
         assert site.get_task()["ID"] == task_id
 
-        site.release("v3", "", wait=False)
-        wait_until(lambda: "readiness.host" in str(manager.tasks(site.service)), what="the host is suggested")
-        expect("v2")
-        site.release("v3", "", host=site.hostname)
+        site.release("v3", "")
         task_id = site.get_task()["ID"]
         site.release("v3", "v3")
         expect("v3")
@@ -134,6 +126,7 @@ def test_failed_check_stays_out_of_effect_after_restarts_and_an_election(archive
         for name in cluster.daemons.keys() - {node.name}:
             node.shoal("node", "update", "--availability=pause", name)
         site = Site(node, tmp_path, "up")
+        site.config["failure_action"] = "pause"
         site.release("v1", "v1")
         with site.visit() as expect:
             site.release("v1", "typo", wait=False)
@@ -149,3 +142,122 @@ def test_failed_check_stays_out_of_effect_after_restarts_and_an_election(archive
                 site.release("v1", "typo")
             site.release("v1", "", host=site.hostname)
             expect("v1")
+
+
+def fetch(manager, port, host="localhost"):
+    with suppress(RuntimeError):
+        return manager.host.run("curl", "-fsm20", f"-HHost:{host}", f"{manager.address}:{port}").strip()
+
+
+def create(manager, name, script, *flags):
+    common = ("--no-resolve-image", "--stop-grace-period=0s", f"--name={name}", "--env=V=v1")
+    manager.shoal(
+        "service", "create", *common, *flags, IMAGE, "sh", "-c", f"echo $V >/tmp/index.html; {script}"
+    )
+
+
+def list_running(manager, name):
+    return [
+        task for task in manager.tasks(name) if task["Status"]["State"] == task["DesiredState"] == "running"
+    ]
+
+
+@pytest.mark.usefixtures("tidy")
+def test_closed_port_leaves_the_other_ports_their_traffic(manager):
+    script = "httpd -h /tmp; httpd -f -p 5005 & until [ -e /close ]; do sleep 1; done; kill $!; sleep 9999"
+    create(manager, "shop", script, "--web=shop.test=80", "--web-plain", "-p8080:80", "-p5005:5005")
+    manager.shoal("exec", "shop.1", "sh", "-c", "sleep 7; touch /close")
+    wait_until(
+        lambda: "5005" in str(manager.problems("task_not_ready")), what="the port is reported", every=1
+    )
+    for _ in range(10):
+        assert (fetch(manager, 8080), fetch(manager, 80, "shop.test")) == ("v1", "v1")
+
+
+@pytest.mark.usefixtures("tidy")
+def test_task_finds_itself_among_its_peers_before_it_listens(manager):
+    manager.shoal("network", "create", "--driver=overlay", "peers")
+    script = (
+        "until nslookup -type=a tasks.agent. | grep -qw $(hostname -i); do sleep 1; done; httpd -f -h /tmp"
+    )
+    create(
+        manager,
+        "agent",
+        script,
+        "--network=peers",
+        "--web=agent.test=80",
+        "--web-plain",
+        "--update-order=start-first",
+    )
+    manager.shoal("service", "update", "--env-add=V=v2", "agent")
+    wait_until(lambda: fetch(manager, 80, "agent.test") == "v2", what="the second task responds")
+
+
+@pytest.mark.parametrize("action", ["pause", pytest.param("rollback", marks=pytest.mark.soak)])
+@pytest.mark.usefixtures("tidy")
+def test_stop_first_release_serves_despite_a_mistyped_check(manager, action):
+    create(manager, "blog", "httpd -f -h /tmp", "-p8081:80", f"--update-failure-action={action}")
+    manager.shoal("service", "update", "--detach", "--env-add=V=v2", "--readiness-http=80/typo", "blog")
+    wait_until(lambda: fetch(manager, 8081) == "v2", what="the release responds")
+    assert [task["Shoal"]["Ready"] for task in list_running(manager, "blog")] == [False]
+    if action == "rollback":
+        wait_until(lambda: fetch(manager, 8081) == "v1", what="the release is undone", every=1, seconds=240)
+        assert "/typo" in manager.get("/services/blog")["UpdateStatus"]["Message"]
+
+
+@pytest.mark.usefixtures("tidy")
+def test_job_and_hook_run_again_after_their_options_change(manager, tmp_path):
+    def up(schema, **options):
+        common = {"image": IMAGE, "volumes": ["log:/log"], "stop_grace_period": "0s"}
+        web = {
+            "command": "httpd -f -h /log",
+            "ports": ["8082:80"],
+            "pre_start": [{"command": f"sh -c 'echo {schema} >>/log/index.html'"}],
+            "depends_on": {"migrate": {"condition": "service_completed_successfully"}},
+        }
+        job = {"command": "sh -c 'echo job >>/log/index.html'", **options}
+        file = tmp_path / "compose.yaml"
+        file.write_text(
+            json.dumps({"services": {"web": common | web, "migrate": common | job}, "volumes": {"log": {}}})
+        )
+        print(manager.shoal("project", "--file", str(file), "-p", "hooks", "up", "-d"))
+        return wait_until(lambda: fetch(manager, 8082), what="the site responds").split()
+
+    assert up(1) == ["job", "1"]
+    assert up(2, security_opt=["no-new-privileges:true"]) == ["job", "1", "job", "2"]
+    plan = manager.shoal("stack", "rollback", "--dry-run", "hooks")
+    print(plan)
+    assert "restarts" not in plan
+
+
+TLS_SERVER = """
+import http.server, os, ssl, time
+os.chdir("/tmp")
+while os.environ["V"] == "stuck": time.sleep(1)
+server = http.server.ThreadingHTTPServer(("", 80), http.server.SimpleHTTPRequestHandler)
+if os.environ["V"] != "v1":
+    open("pem", "w").write(os.environ["PEM"])
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain("pem")
+    server.socket = context.wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)
+server.serve_forever()
+"""
+
+
+@pytest.mark.soak
+@pytest.mark.usefixtures("tidy")
+def test_backend_protocol_follows_the_tasks(manager):
+    mounts = (f"--mount=type=bind,src={path},dst={path},ro" for path in ("/usr", "/lib", "/lib64"))
+    flags = (f"--env=PEM={self_signed('tls.test', 'tls.test').decode()}", f"--env=CODE={TLS_SERVER}", *mounts)
+    flags += ("--web=tls.test=80", "--web-plain", "--update-order=start-first", "--replicas=2")
+    create(manager, "tls", '/usr/bin/python3 -c "$CODE"', *flags)
+    wait_until(lambda: fetch(manager, 80, "tls.test"), what="the site responds")
+    with Traffic(
+        manager.host, [manager.address], port=80, target="/", pause=0.2, host_name="tls.test"
+    ) as traffic:
+        manager.shoal("service", "update", "--detach", "--env-add=V=stuck", "--web=tls.test=80/https", "tls")
+        wait_until(lambda: len(list_running(manager, "tls")) == 3, what="the new task runs")
+        assert (fetch(manager, 80, "tls.test"), traffic.failures) == ("v1", [])
+        manager.shoal("service", "update", "--env-add=V=v2", "tls")
+        assert fetch(manager, 80, "tls.test") == "v2"
+    print(f"{len(traffic.failures)} of {len(traffic.samples)} requests failed at the switch")

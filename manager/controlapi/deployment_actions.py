@@ -75,7 +75,7 @@ class AdmittedActions:
         """Roll back with the permissions and quota that the revision's author has now."""
         revision = snapshot.revisions[status.id]
         rollback = RollbackStack(
-            request_id=self._generate_id(), name=status.stack, to=to, reason=status.message
+            request_id=self._generate_id(), name=status.stack, to=to, reason=status.message, is_automatic=True
         )
         rollback = (await self._check_images(snapshot, rollback)).complete(rollback)
         user = revision.team_member or revision.administrator

@@ -35,6 +35,7 @@ from manager.store.secret_history import get_version_data
 from manager.store.secret_versions import get_file_references, with_data_versions
 from manager.store.snapshot import Snapshot
 from manager.store.stopped import is_stopped
+from manager.web.kept_access import keep_access_rules
 from manager.web.routes import get_traefik_config_names
 from shoal_common.api.commands import (
     CreateNetwork,
@@ -80,6 +81,15 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
     content = unpack_content(target)
     rotated = _find_rotated_secrets(snapshot, target)
     services = _pin_images(_with_versions(content.services, rotated), request.images)
+    restored = target
+    if request.is_automatic:
+        services = _keep_access_rules(snapshot, request.name, services)
+        passwords = {
+            (Kind.SECRET, item.extensions.web.auth) for item in services.values() if item.extensions.web
+        }
+        restored = replace(
+            target, files=tuple(file for file in target.files if (file.kind, file.name) not in passwords)
+        )
     # Derived IDs make the admission of a retry identical to the first.
     counter = count()
 
@@ -92,7 +102,7 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
     stale = {name for tree in trees for name in tree.services if _can_restart(snapshot, name)}
     parts = (
         *_restore_networks(snapshot, target, content, generate_id),
-        *_restore_files(snapshot, target, rotated, generate_id, warnings),
+        *_restore_files(snapshot, restored, rotated, generate_id, warnings),
         *_restore_services(snapshot, target, services, stale, generate_id, warnings=warnings),
     )
     if snapshot.stacks[request.name].spec.is_project and not content.spec.is_project:
@@ -320,6 +330,23 @@ def _is_shared(snapshot: Snapshot, stack: str, kind: Kind, file: Secret | Config
 
 
 # -- services ------------------------------------------------------------------------------------------------
+def _keep_access_rules(snapshot: Snapshot, stack: str, services: Services) -> Services:
+    """Return the services with their current access rules, and with the login services that those need."""
+    kept, needed = dict(services), []
+    for live in list_stack_services(snapshot, stack):
+        if (target := services.get(live.spec.name)) is not None:
+            spec, extensions = keep_access_rules(target.spec, target.extensions, live)
+            kept[live.spec.name] = replace(target, spec=spec, extensions=extensions)
+            if extensions.web is not None and extensions.web.login is not None:
+                needed.append(extensions.web.login.service)
+    current = capture_stack(snapshot, stack).services
+    while needed:
+        if (name := needed.pop()) in current and name not in kept:
+            kept[name] = current[name]
+            needed += (dependency.service for dependency in current[name].extensions.depends_on)
+    return kept
+
+
 def _pin_images(services: Services, image_ids: Mapping[str, str]) -> Services:
     """Return the services with the named ones pinned to an image that is copied from the nodes."""
     pinned = dict(services)

@@ -5,11 +5,14 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from shoal_common.api.objects import Template
+from shoal_common.api.services.extensions import list_fields
+from shoal_common.api.services.service_options import Effect
 from shoal_common.api.specs import SECOND, ContainerSpec, Mount, Resources, RestartPolicy
 from shoal_common.api.values import Value
 
 DEFAULT_RESTART_CONDITION = "any"
 DEFAULT_RESTART_DELAY = 5 * SECOND
+_IGNORED_OPTIONS = {field: getattr(Template(), field) for field in list_fields(Effect.NEXT_TASK)}
 
 
 def are_equivalent_templates(first: Template, second: Template) -> bool:
@@ -39,10 +42,7 @@ def normalize_template(template: Template) -> Template:
         service_labels={},
         spec=spec,
         host_ports=_sort_unique(template.host_ports),
-        image_from="",
-        post_start=(),
-        pre_stop=(),
-        sticky_paths=(),
+        **_IGNORED_OPTIONS,
     )
 
 

@@ -9,10 +9,12 @@ from manager.store.snapshot import Snapshot
 from manager.store.tables import Map, TableDraft
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task, Template
-from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.services.extensions import Extensions, list_fields
+from shoal_common.api.services.service_options import Effect
 from shoal_common.api.specs import ServiceSpec
 
 NO_EXTENSIONS = Extensions()
+_TASK_OPTIONS = (*list_fields(Effect.NEW_TASKS), *list_fields(Effect.NEXT_TASK))
 
 
 def build_task_template(spec: ServiceSpec, extensions: Extensions = NO_EXTENSIONS) -> Template:
@@ -23,15 +25,7 @@ def build_task_template(spec: ServiceSpec, extensions: Extensions = NO_EXTENSION
         service_labels=spec.labels,
         spec=spec.task_template,
         host_ports=ports,
-        devices=extensions.devices,
-        device_requests=extensions.device_requests,
-        run=extensions.run,
-        image_from=extensions.image_from,
-        post_start=extensions.post_start,
-        pre_stop=extensions.pre_stop,
-        companion_of=extensions.companion_of,
-        sticky_paths=extensions.sticky_paths,
-        stateful=extensions.stateful,
+        **{field: getattr(extensions, field) for field in _TASK_OPTIONS},
     )
 
 

@@ -7,8 +7,6 @@ console is the auth server.
 
 from collections.abc import Iterable, Iterator
 
-from msgspec.structs import replace
-
 from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.web.routes import (
@@ -20,7 +18,6 @@ from manager.web.routes import (
 )
 from shoal_common.api.ingress.web import WebLogin, WebRoute, WebSite, find_forward_auth_port, is_subpath
 from shoal_common.api.objects import Service
-from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.states import Kind
 from shoal_common.text.suggestion import Suggestion
 
@@ -178,23 +175,6 @@ def warn_exposed_routes(snapshot: Snapshot, before: Service, after: Service | No
                 f"{route.address} is now publicly accessible through service {fallback}. To restrict "
                 f"access, route it to a service with `--web {route.address}=PORT --web-auth SECRET`"
             )
-
-
-def preserve_access_control(previous: Extensions, current: Extensions) -> Extensions:
-    """Return the previous extensions with the service's current access control applied.
-
-    Rollback is automatic and must not drop a password that was added since.
-    """
-    if previous.web is None or current.web is None or not current.web.has_access_control:
-        return previous
-    current_web = current.web
-    plain = previous.web.plain and current_web.plain  # plain HTTP would expose the password
-    return replace(
-        previous,
-        web=replace(
-            previous.web, auth=current_web.auth, login=current_web.login, allow=current_web.allow, plain=plain
-        ),
-    )
 
 
 def _find_public_fallback(snapshot: Snapshot, service: Service, route: WebRoute) -> str | None:

@@ -408,6 +408,7 @@ def _feature_for_service(service: Service) -> Feature | None:
         features.HOSTNAME_APPROVALS: service.was_confined,
         features.REPLICA_IDENTITY: bool(service.adopted_hostnames),
         features.ROLLBACK_DECISIONS: service.rollback_decision is not None,
+        features.HOOK_EDITS: bool(service.hooks_edited_at),
         features.KEPT_CHECKS: bool(service.kept_checks),
         features.LIFECYCLE_HOOKS: service.hook_run is not None,
         features.UPDATE_CODES: service.update_status is not None and bool(service.update_status.code),

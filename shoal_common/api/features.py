@@ -370,6 +370,8 @@ SUCCESSOR_TASKS = Feature(16, "retrying a replacement task that never started")
 """Task.is_successor. Implicit: below this level, the restart policy applies to such a task."""
 ADDRESSED_ADVICE = Feature(16, "suggesting commands with the client's flags")
 """AttributedCommand.selection. Implicit: below this level, it is not set."""
+HOOK_EDITS = Feature(16, "running an edited pre-start hook")
+"""Service.hooks_edited_at. Implicit: below this level, the hook runs with the next version."""
 KEPT_CHECKS = Feature(16, "keeping the readiness check of a running task")
 """Service.kept_checks. Implicit: below this level, a changed check applies to all tasks at once."""
 

@@ -314,11 +314,18 @@ class Service(Value, frozen=True, kw_only=True, tag="service", tag_field="t"):
     """Earlier readiness checks that tasks keep, by template version. See `manager.store.readiness_checks`."""
     rollback_decision: RollbackDecision | None = None
     """Read it with `manager.store.rollback_decisions`."""
+    hooks_edited_at: int = 0
+    """The `force_update` count that an edit of the pre-start hooks has set. Read `hook_generation`."""
 
     @property
     def job_iteration(self) -> int:
         """A job's latest iteration; 0 for other services."""
         return 0 if self.job_status is None else self.job_status.job_iteration
+
+    @property
+    def hook_generation(self) -> int:
+        """Templates with a lower `force_update` count predate the pre-start hooks. 0 after a rollback."""
+        return self.hooks_edited_at if self.hooks_edited_at <= self.spec.task_template.force_update else 0
 
     @property
     def is_job_skipped(self) -> bool:

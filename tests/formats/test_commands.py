@@ -68,6 +68,7 @@ MEMBERS: dict[str, Feature | None] = {
     "command-30 user": REVISION_ADMINISTRATORS,
     **dict.fromkeys(("command-10 force", "command-13 force"), None),
     "command-41 images": REVISION_DETAILS,
+    "command-41 is_automatic": None,  # only the leader sets it
     "command-21 trees": FILE_REVISIONS,
     "command-41 files": None,  # it is empty unless a revision has files, which needs the newer leader
     "GitOpsState rejection_code": DEFERRED_COMMITS,

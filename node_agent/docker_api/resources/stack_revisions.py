@@ -188,6 +188,9 @@ class StackRevisionHandlers:
             previous = before.revisions.get(revision_id(stack, revision.number - 1)) if repeated else None
             old = capture_stack(before, stack) if previous is None else unpack_content(previous)
             steps = await asyncio.to_thread(diff_contents, before, old, unpack_content(revision), revision)
+            skipped = {job.spec.name for job in after.services_of_stack(stack).values() if job.is_job_skipped}
+            for step in steps:
+                step["Restarts"] &= step["Name"] not in skipped
         return _rollback_response(
             after, stack, to, revision=revision, steps=steps, warnings=(*checked.warnings, *warnings)
         )
@@ -388,6 +391,7 @@ def diff_contents(
 ) -> list[Json]:
     """Return the steps that lead from one state of a stack to another, which `revision` may have made."""
     files = () if revision is None else revision.summary.files
+    restored = 0 if revision is None else revision.options.rollback_to
     is_secret = make_secret_predicate(secret.spec.data for secret in snapshot.secrets.values())
     passwords = find_passwords(
         entry
@@ -410,9 +414,9 @@ def diff_contents(
             fields = diff_specs(normalize_for_diff(before, {}), normalize_for_diff(after, {}))
             changes = [_mask(change, is_secret, passwords) for change in fields]
             changes += _diff_data_versions(before, after)
-            is_restart = should_restart_tasks(fields) or (
-                len(changes) > len(fields) and not after.extensions.files_in_place
-            )
+            is_restart = should_restart_tasks(
+                fields, runs_hooks=bool(after.extensions.pre_start) and not restored
+            ) or (len(changes) > len(fields) and not after.extensions.files_in_place)
             if name in files:
                 changes.append(FieldChange("mounted files", "(content)", "(new content)"))
                 is_restart |= before.spec.task_template.force_update != after.spec.task_template.force_update

@@ -243,7 +243,11 @@ def apply_line_changes(
 
     # Diff the normalized forms, which have one path per option.
     after = _normalize_service({"Spec": spec, "Shoal": options}, networks)
-    return ChangedService(spec, options, should_restart_tasks(diff_specs(before, after)))
+    return ChangedService(
+        spec,
+        options,
+        should_restart_tasks(diff_specs(before, after), runs_hooks=bool(options.get("PreStart"))),
+    )
 
 
 def _add_stack_alias(spec: Json, before: Json, networks: Mapping[str, str]) -> None:

@@ -24,8 +24,9 @@ from shoal.client.services import extensions
 from shoal.deploy.plan import CREATE, KEEP, REJECTED, REMOVE, UPDATE, PlanStep
 from shoal.deploy.planner.existing import ExistingStack
 from shoal_common.api.images.images import strip_digest
+from shoal_common.api.services.service_options import Effect
 from shoal_common.text.humanize import format_count
-from stack_specs.difference import FieldChange, diff_specs, should_restart_tasks
+from stack_specs.difference import FieldChange, diff_specs, get_effect, should_restart_tasks
 from stack_specs.requests import FileRequest, NetworkRequest, ServiceRequest, StackRequests
 
 ACTION_SYMBOLS = {CREATE: "+", UPDATE: "~", REMOVE: "-", KEEP: "=", REJECTED: "!"}
@@ -272,7 +273,10 @@ def _plan_service_step(
     # Diff the options along with the spec, because some of them also restart tasks.
     differences = diff_specs({**before, "Shoal": options}, {**after, "Shoal": next_options})
     is_scheduled = "Runs" in current_extensions  # the new spec applies from the next run
-    is_restarted = should_restart_tasks(differences) and not is_scheduled
+    is_restarted = not is_scheduled and (
+        should_restart_tasks(differences, runs_hooks=bool(next_options.get("PreStart")))
+        or _moves_host_port(after, differences)
+    )
     note = ""
     if newer := auto_updates.get_auto_updated_image(request, service):
         note = (
@@ -291,6 +295,7 @@ def _plan_service_step(
         else:
             is_restarted = True
 
+    note = "; ".join(filter(None, (note, *_describe_effects(differences, is_restarted=is_restarted))))
     stops = max(0, _replicas(before) - _replicas(after))
     return PlanStep(
         kind="service",
@@ -305,6 +310,25 @@ def _plan_service_step(
         stop_count=stops,
         options=(options, next_options) if differences else None,
     )
+
+
+def _moves_host_port(spec: Mapping[str, Any], changes: Sequence[FieldChange]) -> bool:
+    """Return True if the address of a host-mode port changes, which is part of its container."""
+    paths = {
+        f"Shoal.PublishOn.{port.get('PublishedPort')}/{port.get('Protocol') or 'tcp'}"
+        for port in (spec.get("EndpointSpec") or {}).get("Ports") or ()
+        if port.get("PublishMode") == "host"
+    }
+    return any(change.path in paths for change in changes)
+
+
+def _describe_effects(changes: Sequence[FieldChange], *, is_restarted: bool) -> Iterator[str]:
+    """Name the changes that take effect earlier or later than the rest of the step."""
+    effects = set(map(get_effect, changes))
+    if Effect.ACCESS in effects:
+        yield "access rules apply at once"
+    if Effect.NEXT_TASK in effects and not is_restarted:
+        yield "applies from the next task" if len(effects) == 1 else "partly applies from the next task"
 
 
 def list_rotation_changes(spec: Mapping[str, Any], rotated: Set[tuple[str, str]]) -> list[FieldChange]:

@@ -43,6 +43,8 @@ _DIGEST = re.compile(r"\b([0-9a-f]{12})[0-9a-f]{52}\b")
 def describe_change(change: FieldChange) -> str:
     """Return a change for people: with its Compose key, the rest of its path, and short digests."""
     path = change.path
+    if (change.before, change.after) == ("(content)", "(new content)"):
+        return f"{path}: different content"
     if path == "Mode.Replicated.Replicas":
         path = "scale"
     elif " " not in path:

@@ -1,13 +1,14 @@
 """Shoal's extensions to Docker's service spec. Durations are in nanoseconds."""
 
 from collections.abc import Iterable, Mapping
+from functools import cache
 
 from shoal_common.api.ingress.web import Web
 from shoal_common.api.services.autoscale import Autoscale
 from shoal_common.api.services.hooks import Hook
 from shoal_common.api.services.run_options import RunOptions
 from shoal_common.api.services.schedules import Schedule
-from shoal_common.api.services.service_options import Option
+from shoal_common.api.services.service_options import Effect, Option, iter_effects
 from shoal_common.api.specs import Labels
 from shoal_common.api.values import Value
 
@@ -165,3 +166,22 @@ def options_by_field(options: Iterable[Option]) -> Mapping[str, Option]:
     # Options refer to fields by their JSON names.
     fields = dict(zip(Extensions.__struct_encode_fields__, Extensions.__struct_fields__, strict=True))
     return {fields[option.api_field]: option for option in options}
+
+
+@cache
+def list_fields(effect: Effect) -> tuple[str, ...]:
+    """Return the `Extensions` attributes that hold an option with this effect."""
+    names = {path.partition(".")[0] for _, path, own in iter_effects() if own is effect}
+    fields = zip(Extensions.__struct_encode_fields__, Extensions.__struct_fields__, strict=True)
+    return tuple(field for name, field in fields if name in names)
+
+
+def needs_new_tasks(before: Extensions, after: Extensions) -> bool:
+    """Return True if the options produce different containers."""
+    return any(getattr(before, field) != getattr(after, field) for field in list_fields(Effect.NEW_TASKS))
+
+
+def has_edited_hooks(before: Extensions, after: Extensions) -> bool:
+    """Return True if hooks were added or changed, and so must run."""
+    fields = list_fields(Effect.RERUN_HOOKS)
+    return any(getattr(after, field) and getattr(before, field) != getattr(after, field) for field in fields)

@@ -1,7 +1,8 @@
 """Table of the service options that Shoal adds to Docker's.
 
 Each row defines an option's flag (`--drain-timeout 5s`), label (`io.shoal.drain-timeout: 5s`) and `x-shoal`
-key (`drain_timeout: 5s`), along with its feature gate and whether team members may use it.
+key (`drain_timeout: 5s`), along with its feature gate, whether team members may use it, and how a change
+takes effect.
 
 Rows are plain data without parsers or formatters, so that the CLI, the manager and the stack file loaders can
 share them without importing each other. `stack_specs.service_options` has the parser for each syntax, and
@@ -81,6 +82,23 @@ class Inheritor(Flag):
     ALL = HOOK | ONE_OFF
 
 
+class Effect(StrEnum):
+    """How a change of an option takes effect."""
+
+    AT_ONCE = auto()
+    """It applies to the running tasks."""
+    ACCESS = auto()
+    """Like AT_ONCE, but an automatic rollback doesn't remove the restriction."""
+    PER_VERSION = auto()
+    """It applies to the running tasks, unless the same update replaces them."""
+    NEXT_TASK = auto()
+    """It applies to tasks that are created later."""
+    NEW_TASKS = auto()
+    """It replaces the tasks, after their pre-start hooks. An unscheduled job runs again."""
+    RERUN_HOOKS = auto()
+    """Like NEW_TASKS, unless the option is removed or rolled back."""
+
+
 class Option(NamedTuple):
     """Definition of an option or suboption."""
 
@@ -105,6 +123,8 @@ class Option(NamedTuple):
     """True if team members may use the option. When in doubt, restrict it to administrators."""
     inherited_by: Inheritor | None = None
     """Required in `OPTIONS`. Suboptions follow their option, and `RUN_OPTIONS` are always inherited."""
+    effect: Effect | None = None
+    """Required in `OPTIONS`. Suboptions follow their option by default, and `RUN_OPTIONS` need new tasks."""
 
 
 # -- option tables -------------------------------------------------------------------------------------------
@@ -118,6 +138,7 @@ OPTIONS = (
         default="5s",
         for_teams=True,
         inherited_by=Inheritor.ALL,
+        effect=Effect.AT_ONCE,
     ),
     Option(
         "restart-backoff",
@@ -127,6 +148,7 @@ OPTIONS = (
         default="5m",
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.AT_ONCE,
     ),
     Option(
         "depends-on",
@@ -136,6 +158,7 @@ OPTIONS = (
         complete="service",
         for_teams=True,
         inherited_by=Inheritor.ONE_OFF,
+        effect=Effect.AT_ONCE,
     ),
     # Host devices.
     Option(
@@ -145,6 +168,7 @@ OPTIONS = (
         "Host devices to expose to tasks (HOST[:CONTAINER][:PERMISSIONS])",
         flag="device",
         inherited_by=Inheritor.ALL,
+        effect=Effect.NEW_TASKS,
     ),
     Option(
         "gpus",
@@ -153,6 +177,7 @@ OPTIONS = (
         "GPUs to allocate to each task (all, a count, or device=ID)",
         for_teams=True,
         inherited_by=Inheritor.ALL,
+        effect=Effect.NEW_TASKS,
     ),
     # Node joins and disconnects.
     Option(
@@ -163,6 +188,7 @@ OPTIONS = (
         default="0",
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.AT_ONCE,
     ),
     Option(
         "on-disconnect",
@@ -173,6 +199,7 @@ OPTIONS = (
         complete="keep|stop",
         for_teams=True,
         inherited_by=Inheritor.ALL,
+        effect=Effect.AT_ONCE,
     ),
     # Load balancing for published ports and VIPs.
     Option(
@@ -185,6 +212,7 @@ OPTIONS = (
         feature=features.AFFINITY,
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.AT_ONCE,
     ),
     Option(
         "endpoint-prefer-local",
@@ -194,6 +222,7 @@ OPTIONS = (
         feature=features.AFFINITY,
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.AT_ONCE,
     ),
     Option(
         "network-ip",
@@ -204,6 +233,7 @@ OPTIONS = (
         feature=features.STATIC_VIPS,
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.AT_ONCE,
     ),
     # No flag, because the address is part of `--publish`.
     Option(
@@ -213,6 +243,7 @@ OPTIONS = (
         feature=features.PUBLISH_ADDRESSES,
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.ACCESS,
     ),
     # Images and updates.
     Option(
@@ -225,6 +256,7 @@ OPTIONS = (
         feature=features.SHARED_IMAGES,
         for_teams=True,
         inherited_by=Inheritor.ALL,
+        effect=Effect.NEXT_TASK,
     ),
     Option(
         "auto-update",
@@ -237,6 +269,7 @@ OPTIONS = (
         feature=features.AUTO_UPDATES,
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.AT_ONCE,
     ),
     Option(
         "keep-logs",
@@ -247,6 +280,7 @@ OPTIONS = (
         feature=features.RETAINED_LOGS,
         for_teams=True,
         inherited_by=Inheritor.ALL,
+        effect=Effect.AT_ONCE,
     ),
     Option(
         "update-canary",
@@ -257,6 +291,7 @@ OPTIONS = (
         feature=features.CANARIES,
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.AT_ONCE,
     ),
     Option(
         "update-promote-after",
@@ -266,6 +301,7 @@ OPTIONS = (
         feature=features.CANARIES,
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.AT_ONCE,
     ),
     Option(
         "update-progress-deadline",
@@ -276,6 +312,7 @@ OPTIONS = (
         feature=features.PROGRESS_DEADLINES,
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.AT_ONCE,
     ),
     Option(
         "update-max-error-rate",
@@ -286,6 +323,7 @@ OPTIONS = (
         feature=features.ERROR_RATES,
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.AT_ONCE,
     ),
     Option(
         "web-error-threshold",
@@ -296,6 +334,7 @@ OPTIONS = (
         feature=features.ERROR_RATES,
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.AT_ONCE,
     ),
     Option(
         "files-in-place",
@@ -306,6 +345,7 @@ OPTIONS = (
         feature=features.HOT_RELOAD,
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.AT_ONCE,
     ),
     # Volumes and backups.
     Option(
@@ -316,6 +356,7 @@ OPTIONS = (
         flag="sticky-path",
         feature=features.STICKY_PATHS,
         inherited_by=Inheritor.ALL,
+        effect=Effect.NEXT_TASK,
     ),
     Option(
         "volume-move-cmd",
@@ -325,6 +366,7 @@ OPTIONS = (
         feature=features.VOLUME_PINNING,
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.AT_ONCE,
     ),
     Option(
         "backup-schedule",
@@ -334,6 +376,7 @@ OPTIONS = (
         feature=features.BACKUPS,
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.AT_ONCE,
     ),
     Option(
         "backup-keep",
@@ -344,6 +387,7 @@ OPTIONS = (
         feature=features.BACKUPS,
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.AT_ONCE,
     ),
     Option(
         "backup-cmd",
@@ -354,6 +398,7 @@ OPTIONS = (
         feature=features.BACKUPS,
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.AT_ONCE,
     ),
     Option(
         "restore-cmd",
@@ -364,6 +409,7 @@ OPTIONS = (
         feature=features.BACKUPS,
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.AT_ONCE,
     ),
     # Lifecycle hooks and sidecars.
     Option(
@@ -374,6 +420,7 @@ OPTIONS = (
         feature=features.LIFECYCLE_HOOKS,
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.RERUN_HOOKS,
     ),
     Option(
         "post-start",
@@ -383,6 +430,7 @@ OPTIONS = (
         feature=features.LIFECYCLE_HOOKS,
         for_teams=True,
         inherited_by=Inheritor.ONE_OFF,
+        effect=Effect.NEXT_TASK,
     ),
     Option(
         "pre-stop",
@@ -392,6 +440,7 @@ OPTIONS = (
         feature=features.LIFECYCLE_HOOKS,
         for_teams=True,
         inherited_by=Inheritor.ONE_OFF,
+        effect=Effect.NEXT_TASK,
     ),
     Option(
         "companion-of",
@@ -403,6 +452,7 @@ OPTIONS = (
         former_flag="companion-of",
         feature=features.SIDECARS,
         inherited_by=Inheritor.ONE_OFF,
+        effect=Effect.NEW_TASKS,
     ),
     # Stateful services.
     Option(
@@ -413,6 +463,7 @@ OPTIONS = (
         feature=features.STATEFUL_SERVICES,
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.NEW_TASKS,
     ),
     Option(
         "ordered-start",
@@ -422,6 +473,7 @@ OPTIONS = (
         feature=features.STATEFUL_SERVICES,
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.AT_ONCE,
     ),
     Option(
         "max-unavailable",
@@ -432,6 +484,7 @@ OPTIONS = (
         feature=features.STATEFUL_SERVICES,
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.AT_ONCE,
     ),
     Option(
         "publish-primary",
@@ -441,9 +494,17 @@ OPTIONS = (
         feature=features.STATEFUL_SERVICES,
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.AT_ONCE,
     ),
     # These options have a flag per suboption; see SUBOPTIONS.
-    Option("readiness", "Readiness", ValueSyntax.READINESS, for_teams=True, inherited_by=Inheritor.NONE),
+    Option(
+        "readiness",
+        "Readiness",
+        ValueSyntax.READINESS,
+        for_teams=True,
+        inherited_by=Inheritor.NONE,
+        effect=Effect.PER_VERSION,
+    ),
     Option(
         "primary",
         "Primary",
@@ -451,6 +512,7 @@ OPTIONS = (
         feature=features.STATEFUL_SERVICES,
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.AT_ONCE,
     ),
     Option(
         "schedule",
@@ -459,6 +521,7 @@ OPTIONS = (
         feature=features.SCHEDULES,
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.AT_ONCE,
     ),
     Option(
         "autoscale",
@@ -468,6 +531,7 @@ OPTIONS = (
         feature=features.AUTOSCALING,
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.AT_ONCE,
     ),
     Option(
         "web",
@@ -476,6 +540,7 @@ OPTIONS = (
         feature=features.HTTP_INGRESS,
         for_teams=True,
         inherited_by=Inheritor.NONE,
+        effect=Effect.AT_ONCE,
     ),
 )
 """Options that exist for neither Docker services nor containers. Stored in `Extensions`."""
@@ -608,6 +673,7 @@ SUBOPTIONS: Mapping[str, tuple[Option, ...]] = {
             ValueSyntax.ROUTES,
             "HTTP ingress route (HOST[/PATH]=PORT[/h2c|/https]) or redirect (HOST=HOST)",
             flag="web",
+            effect=Effect.PER_VERSION,
         ),
         Option(
             "sticky",
@@ -621,6 +687,7 @@ SUBOPTIONS: Mapping[str, tuple[Option, ...]] = {
             ValueSyntax.TEXT,
             "Secret with basic auth credentials (one USER:PASSWORD per line)",
             complete="secret",
+            effect=Effect.ACCESS,
         ),
         Option(
             "login",
@@ -629,12 +696,14 @@ SUBOPTIONS: Mapping[str, tuple[Option, ...]] = {
             "Forward auth provider (swarm[,team=TEAM] for console accounts, or "
             "SERVICE=PORT/PATH[,except=/PATH])",
             complete="service",
+            effect=Effect.ACCESS,
         ),
         Option(
             "allow",
             "Allow",
             ValueSyntax.NETWORKS,
             "Allowed client IP addresses or subnets (e.g. 10.0.0.0/8,192.0.2.7)",
+            effect=Effect.ACCESS,
         ),
         Option(
             "cert",
@@ -650,6 +719,7 @@ SUBOPTIONS: Mapping[str, tuple[Option, ...]] = {
             "RateLimit",
             ValueSyntax.TEXT_OR_OFF,
             "Maximum requests from one client address to each node (e.g. 20/s, 100/m, 1000/h, or off)",
+            effect=Effect.ACCESS,
         ),
         Option(
             "log",
@@ -826,6 +896,23 @@ RUN_OPTIONS = (
     Option("uts", "UTSMode", ValueSyntax.TEXT, "UTS namespace mode (host)", complete="host"),
 )
 """Options that Docker offers only for `docker run`. Stored in `RunOptions`, behind a single feature gate."""
+
+
+def iter_effects() -> Iterator[tuple[str, str, Effect]]:
+    """Yield (name, API path, effect) for each simple option and each suboption, such as `web.auth`."""
+    for option in OPTIONS:
+        if option.effect is None:
+            raise TypeError(f"option {option.name} must set effect")
+        if option.name not in SUBOPTIONS:
+            yield option.name, option.api_field, option.effect
+        for part in SUBOPTIONS.get(option.name, ()):
+            yield (
+                f"{option.name}.{part.name}",
+                f"{option.api_field}.{part.api_field}",
+                part.effect or option.effect,
+            )
+    for option in RUN_OPTIONS:
+        yield option.name, f"Run.{option.api_field}", Effect.NEW_TASKS
 
 
 def iter_uninherited_options(inheritor: Inheritor) -> Iterator[Option]:

@@ -45,6 +45,7 @@ from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import format_count
 from shoal_common.text.suggestion import Suggestion
 from stack_specs.difference import FieldChange
+from stack_specs.reruns import RUN_FOR_LABEL
 
 TIMEOUT = Flag("timeout", TIME_LIMIT, "Same as --wait-timeout, except that 0 means no limit", hidden=True)
 _SYMBOLS = {"create": "+", "update": "~", "remove": "-"}
@@ -222,7 +223,7 @@ def _print_steps(session: Session, steps: Iterable[Json], *, project: str = "") 
             f"{_SYMBOLS[step['Action']]} {subject}{' (restarts tasks)' if step['Restarts'] else ''}"
         )
         for change in step["Changes"]:
-            if change["Path"] in IGNORED_LABELS:
+            if change["Path"] in (*IGNORED_LABELS, f"Labels.{RUN_FOR_LABEL}"):
                 continue
             field = FieldChange(change["Path"], change["Before"], change["After"])
             print_wrapped(session, f"    {describe_change(field) if step['Kind'] == 'service' else field}")
