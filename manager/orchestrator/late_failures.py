@@ -23,6 +23,7 @@ from manager.orchestrator.working_version import (
     has_crashed,
     is_recovering,
     is_routine_exit,
+    serves_visitors,
 )
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
@@ -269,7 +270,7 @@ def _list_current_tasks(snapshot: Snapshot, slot: Slot, is_current: Callable[[Ta
 
 
 def _is_serving(snapshot: Snapshot, task: Task) -> bool:
-    return task.is_desired and task.is_ready and not is_task_unreachable(snapshot, task)
+    return task.is_desired and serves_visitors(snapshot, task) and not is_task_unreachable(snapshot, task)
 
 
 def _list_unready_tasks(

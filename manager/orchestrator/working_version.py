@@ -126,9 +126,19 @@ def is_recovering(snapshot: Snapshot, task: Task) -> bool:
     return task.quick_failures > 0 and not task.has_recovered and (is_tracked or not task.is_ready)
 
 
+def serves_visitors(snapshot: Snapshot, task: Task) -> bool:
+    """Return True if the task is ready, or has only closed a secondary port, as an attached debugger does."""
+    if not task.is_partly_ready:
+        return task.is_ready
+    service = snapshot.services.get(task.service_id)
+    return service is not None and all(
+        route.port not in task.closed_ports for route in get_allocated_routes(service)
+    )
+
+
 def is_working(snapshot: Snapshot, task: Task) -> bool:
     """Return True if the task is ready, and not merely between two crashes."""
-    return task.is_desired and task.is_ready and not is_recovering(snapshot, task)
+    return task.is_desired and serves_visitors(snapshot, task) and not is_recovering(snapshot, task)
 
 
 def group_current_tasks(snapshot: Snapshot, service: Service) -> dict[Slot, list[Task]]:
@@ -185,7 +195,9 @@ def _failed_from_the_start(snapshot: Snapshot, service: Service, tasks: Iterable
     for task in tasks:
         if is_recovering(snapshot, task) and task.quick_failures == task.restarts:
             return True
-        is_unready = not task.is_ready and (task.restarts or task.state is TaskState.RUNNING)
+        is_unready = not serves_visitors(snapshot, task) and (
+            task.restarts or task.state is TaskState.RUNNING
+        )
         is_failing = has_crashed(snapshot, task) or task.was_rejected or is_unready
         if is_failing and task.state_since < rolled_out_at + PROBATION_PERIOD * SECOND:
             return True

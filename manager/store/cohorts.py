@@ -25,6 +25,7 @@ def get_cohort_key(task: Task) -> Hashable:
         task.port_history,
         status.state,
         status.ready,
+        status.standby,
         status.open_ports,
     )
 

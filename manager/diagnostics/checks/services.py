@@ -337,6 +337,10 @@ def _not_ready_problem(snapshot: Snapshot, service: Service, tasks: Sequence[Tas
         title = _format_title(
             snapshot, service, tasks, "is running but unhealthy", "are running but unhealthy"
         )
+    elif all(task.is_partly_ready for task in tasks):
+        title = _format_title(
+            snapshot, service, tasks, "has closed one of its ports", "have closed one of their ports"
+        )
     elif all(task.status.err.startswith(PROCESS_EXITED) for task in tasks):
         title = _format_title(
             snapshot, service, tasks, "has exited with an unknown result", "have exited with unknown results"

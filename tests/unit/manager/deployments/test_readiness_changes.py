@@ -8,11 +8,13 @@ from msgspec.structs import replace
 from manager.dispatcher.assign import build_assigned_task
 from manager.dispatcher.service_endpoints import task_to_backend
 from shoal_common.api.changes import TaskChange
+from shoal_common.api.commands import CreateNetwork
 from shoal_common.api.features import KEPT_CHECKS
+from shoal_common.api.ingress.web import Web, WebRoute
 from shoal_common.api.reports import Standby, TrialResult
 from shoal_common.api.services.extensions import Readiness
 from shoal_common.api.services.progress import ProgressCode
-from shoal_common.api.specs import UpdateConfig
+from shoal_common.api.specs import NetworkSpec, UpdateConfig
 from tests.remedies.admission import of_service, status
 from tests.unit.manager.deployments.rig import service, with_rig
 
@@ -186,3 +188,18 @@ async def test_task_with_a_closed_port_serves_until_its_replacement_is_ready(rig
     for image in ("unready", "slow"):
         await deploy(rig, image, None)
         assert [task.closed_ports for task in list_tasks(rig)] == [(5005,), ()]
+
+
+@pytest.mark.parametrize("case", [(5005, "v2"), (80, "v1")])
+@with_rig
+async def test_only_a_closed_route_port_fails_the_probation(rig, case):
+    port, live = case
+    await rig.execute(
+        CreateNetwork(id="in", spec=NetworkSpec(name="ingress", driver="overlay", ingress=True))
+    )
+    for image in ("v1", "v2"):
+        await deploy(rig, image, None, web=Web(routes=(WebRoute(host="a.test", port=80),), plain=True))
+        await sleep(15)
+    await report_standby(rig, closed_ports=(port,))
+    await sleep(150)
+    assert (rig.image("web"), rig.states[-1] == "successful") == (live, live == "v2")
