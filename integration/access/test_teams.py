@@ -21,7 +21,6 @@ from typing import Any, NamedTuple
 import pytest
 
 from node_agent.docker_api.http.audit_context import parse_actor_name
-from node_agent.docker_api.teams.routes import REQUIRED_ROLES
 from shoal.client.connection.endpoint import parse_endpoint
 from shoal.console.api_client import DaemonClient as ConsoleDaemon
 from shoal.console.live import StreamMultiplexer
@@ -33,6 +32,7 @@ from testkit.commands import CommandFailed, output, run
 from testkit.forked_cli import shoal
 from testkit.git_server import Repository, serve_repository
 from testkit.restic_repository import make_repository
+from testkit.team_routes import REQUIRED_ROLES
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]

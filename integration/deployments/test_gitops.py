@@ -15,7 +15,6 @@ from pathlib import Path
 import pyrage
 import pytest
 
-from node_agent.docker_api.teams.routes import REQUIRED_ROLES
 from testkit.api_client import get
 from testkit.api_client import send_request as request
 from testkit.assertions import mentions
@@ -23,6 +22,7 @@ from testkit.cluster_rig import REPOSITORY
 from testkit.forked_cli import shoal
 from testkit.git_server import Repository, serve_repository
 from testkit.netlab import terminate_process
+from testkit.team_routes import REQUIRED_ROLES
 from testkit.waits import wait_until
 
 Shoal = Callable[..., str]

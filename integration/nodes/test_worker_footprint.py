@@ -76,7 +76,7 @@ def list_manager_modules(cluster):
 def call_routes(worker):
     """Return the response of each route, except the one that loads the manager's code on any node."""
     responses = {}
-    for method, pattern, _ in daemon_routes(MagicMock(), ManualClock()):
+    for method, pattern, *_ in daemon_routes(MagicMock(), ManualClock()):
         if pattern in SKIPPED or (method, pattern) == ("POST", "/shoal/cluster/backups"):
             continue
         target = re.sub(r"\{.*?\}", "1", pattern) + f"?{QUERY}"

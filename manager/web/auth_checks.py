@@ -100,7 +100,9 @@ def _check_auth_endpoint(snapshot: Snapshot, auth_config: WebLogin) -> str:
         )
     site = _get_public_site(auth_service)
     if site is None or not find_forward_auth_port(auth_config, (site,)):
-        remediation = f"service update --web auth.example.org={auth_config.port} {auth_config.service}"
+        remediation = Suggestion(
+            "service update --web", f"auth.example.org={auth_config.port}", auth_config.service
+        )
         return (
             f"service {auth_config.service} has no public hostname for port {auth_config.port}. Add one with "
             f"`{remediation}`"

@@ -45,6 +45,7 @@ from shoal_common.api.ingress.web import (
 from shoal_common.api.objects import Config, Node, Service
 from shoal_common.api.specs import STACK_LABEL, Labels, Mode, ServiceSpec, replica_count, service_mode
 from shoal_common.api.states import Kind, NodeState
+from shoal_common.text.suggestion import Suggestion
 
 OUTDATED_NODE_REASON = "an older version of Shoal is installed"
 """Reason reported for a node that predates HTTP ingress."""
@@ -357,7 +358,7 @@ def format_route_removal_hint(route: WebRoute, owner: Service) -> str:
     """Return instructions for removing a route from the service that owns it."""
     if owner.extensions.web is None:
         return f"change the Traefik labels of {owner.spec.name}"
-    return f"service update --web-rm {route.address} {owner.spec.name}"
+    return str(Suggestion("service update --web-rm", route.address, owner.spec.name))
 
 
 # -- ingress nodes -------------------------------------------------------------------------------------------

@@ -21,7 +21,7 @@ from node_agent.docker_api.resources.networks import NetworksResource
 from node_agent.docker_api.resources.system import ProductInfo, SystemHandlers
 from node_agent.docker_api.teams.admin_listener import AdminTokenGateway
 from node_agent.image_gc.ledger import BuildTracker
-from node_agent.listeners.manager_routes import MANAGER_ROUTES, WEBHOOK_ROUTES, ManagerGateway, StandIns
+from node_agent.listeners.manager_routes import ManagerGateway, StandIns
 from node_agent.listeners.metrics_endpoint import MetricsEndpoint, NotFoundUpstream
 from node_agent.listeners.network_mapper import SwarmNetworkMapper
 from node_agent.listeners.sockets import DaemonSockets
@@ -105,8 +105,8 @@ class NodeApi:
             self._add_manager_handlers()
         else:
             loader.on_loaded = self._add_manager_handlers
-            StandIns(self.server, lifecycle, loader).install(self.routes, MANAGER_ROUTES)
-            StandIns(self.webhook_server, lifecycle, loader).install((), WEBHOOK_ROUTES)
+            StandIns(self.server, lifecycle, loader).install(self.routes)
+            StandIns(self.webhook_server, lifecycle, loader).install_webhooks()
 
     def _add_manager_handlers(self) -> None:
         role: ManagerRole = self.dependencies.manager_loader.get_role()

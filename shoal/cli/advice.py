@@ -8,16 +8,15 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable
 from contextlib import suppress
 
-from shoal.cli.framework.command import CommandGroup, find_scope
+from shoal.cli.framework.command import CommandGroup, find_scope, repeat_flags
 from shoal.cli.project_directory import find_project_name, has_other_tie
 from shoal.cli.session import Session
 from shoal.client.connection.endpoint import DEFAULT_HOST
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import Flags
-from shoal_common.text.suggestion import Suggestion, get_reader, repeat_flag
+from shoal_common.text.suggestion import Suggestion, get_reader
 
 _FILE_FLAGS = ("file", "env-file", "project-directory")
 
@@ -103,15 +102,3 @@ def _without_variables(session: Session) -> Session:
     plain = Session(host=None, tls=None, env=env, config_dir=session.config_dir)
     plain.piped_files = session.piped_files
     return plain
-
-
-def repeat_flags(flags: Flags, names: Iterable[str]) -> list[str]:
-    """Return the words that set these flags again. A converted value, such as a timeout, is omitted."""
-    words: list[str] = []
-    for name in names:
-        value = flags.value(name)
-        if isinstance(value, bool):
-            words.append(f"--{name}" if value else f"--{name}=false")
-        elif isinstance(value, str | list):
-            words += repeat_flag(f"--{name}", [value] if isinstance(value, str) else value)
-    return words

@@ -53,6 +53,16 @@ def find_project_name(session: Session, flags: Flags | None = None) -> str:
         return ""
 
 
+def list_defined_services(session: Session, directory: str) -> set[str]:
+    """Return the services of all Compose files in a directory, whether or not they are selected."""
+    from pathlib import Path  # noqa: PLC0415 - lazy import for startup time
+
+    from shoal.cli.commands.projects.project import load_service_names  # noqa: PLC0415 - lazy import for startup time
+
+    paths = filter(Path.is_file, Path(directory).glob("*.y*ml"))
+    return {name for path in paths for name in load_service_names(session, str(path))}
+
+
 def describe_node_scope(session: Session, flags: Flags, counterpart: Suggestion) -> str:
     """Return a notice if a table of one node's containers could be taken for the whole project, or ""."""
     if flags.has_any("quiet", "format", "filter") or not is_in_project(session):

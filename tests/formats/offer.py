@@ -104,7 +104,7 @@ def keys() -> Iterator[str]:
 
 def routes() -> Iterator[str]:
     """Yield the HTTP routes. Every path parameter is written as `{id}`, because its name is not public."""
-    for method, pattern, _ in daemon_routes(MagicMock(), ManualClock()):
+    for method, pattern, *_ in daemon_routes(MagicMock(), ManualClock()):
         path = re.sub(r"\{[^}]+\}", "{id}", pattern)
         yield f"route {method} {path}"
 

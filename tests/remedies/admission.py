@@ -61,6 +61,7 @@ from shoal_common.api.changes import ChangeSet, Put
 from shoal_common.api.errors import Conflict
 from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.images.images import ImageOffer
+from shoal_common.api.objects import Cluster
 from shoal_common.api.states import Kind
 from testkit.certificates import Authority
 from tests.remedies.commands import commands_in, parse
@@ -72,7 +73,7 @@ NOT_CONTROL_API = re.compile(
     r"|volume (ls|rm)|swarm (unlock|join-token)|.* --notify-test)"
 )
 """Commands that only read, or that a host executes. They are parsed here, and run in the integration tests."""
-NEEDS_USER_DATA = re.compile(r".*\b(FILE|SECRET|SERVICE)\b|shoal (cluster upgrade|up|down)$")
+NEEDS_USER_DATA = re.compile(r".*\b(FILE|PORT|SECRET|SERVICE)\b|shoal (cluster upgrade|up|down)$")
 """Only the user has these placeholders' values, the package or the project. The integration tests run such commands."""
 SAMPLES = {
     "io.shoal.web-address=ADDRESS": "io.shoal.web-address=192.0.2.1",
@@ -179,7 +180,7 @@ def _serve():
 
 def _with_root_ca(snapshot, certificate):
     """Most scenarios omit the cluster's CA, which the API shows with every node."""
-    cluster = snapshot.cluster
+    cluster = snapshot.cluster or Cluster(id="c")
     if cluster.root_ca.cert:
         return snapshot
     change = Put(object=replace(cluster, root_ca=RootCA(cert=certificate)), base=cluster.version)

@@ -7,7 +7,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from functools import cache
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 from urllib.parse import unquote
 
 from node_agent.docker_api.http.messages import Handler
@@ -19,6 +19,8 @@ class Route(NamedTuple):
     method: str
     pattern: str
     handler: Handler
+    role: Literal["view", "deploy", "lead", "admin"] = "admin"
+    """The role that a team member needs, if `build_team_routes` offers the route to members."""
 
 
 class RouteMatch(NamedTuple):
@@ -36,7 +38,7 @@ class Router:
         """Routes without parameters, keyed by method and path."""
         self._patterns: dict[tuple[str, str], list[tuple[str, Handler]]] = defaultdict(list)
         """Parameterized routes, keyed by method and first segment."""
-        for method, pattern, handler in routes:
+        for method, pattern, handler, _ in routes:
             if "{" not in pattern:
                 self._literal.setdefault((method, pattern), RouteMatch(handler, {}))
                 continue

@@ -21,7 +21,7 @@ class AuditResource:
         self._swarm, self._clock = swarm, clock
 
     def routes(self) -> Sequence[Route]:
-        return (Route("GET", "/shoal/audit", self.list),)
+        return (Route("GET", "/shoal/audit", self.list, role="view"),)
 
     async def list(self, request: ApiRequest) -> ApiResponse:
         """List the entries from `since` onward, optionally filtered by user and stack."""

@@ -166,7 +166,7 @@ class EventsResource:
         self._includes_source, self._matches, self._redact = includes_source, matches, redact
 
     def routes(self) -> Sequence[Route]:
-        return [Route("GET", "/events", self.stream)]
+        return [Route("GET", "/events", self.stream, role="view")]
 
     async def stream(self, request: ApiRequest) -> Response:
         """Stream the matching events, indefinitely unless `until` is given."""

@@ -41,7 +41,7 @@ class GitOpsResource:
 
     def routes(self) -> Sequence[Route]:
         return (
-            Route("GET", "/shoal/stacks", self.list),
+            Route("GET", "/shoal/stacks", self.list, role="view"),
             Route("DELETE", "/shoal/stacks/{name}/repository", self.disable_sync),
             Route("POST", "/shoal/stacks/{name}/sync", self.sync),
             Route("POST", "/shoal/stacks/{name}/pause", self.pause),

@@ -44,8 +44,8 @@ class NodeHandlers:
 
     def routes(self) -> Sequence[Route]:
         return (
-            Route("GET", "/nodes", self.list),
-            Route("GET", "/nodes/{id}", self.inspect),
+            Route("GET", "/nodes", self.list, role="view"),
+            Route("GET", "/nodes/{id}", self.inspect, role="view"),
             Route("POST", "/nodes/{id}/update", self.update),
             Route("DELETE", "/nodes/{id}", self.remove),
         )

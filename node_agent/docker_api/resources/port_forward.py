@@ -45,7 +45,7 @@ class PortForwardHandlers:
         self._swarm, self._authorize = swarm, authorize
 
     def routes(self) -> Sequence[Route]:
-        return (Route("POST", "/shoal/services/{id}/port-forward", self.forward),)
+        return (Route("POST", "/shoal/services/{id}/port-forward", self.forward, role="deploy"),)
 
     async def forward(self, request: ApiRequest) -> Response:
         query = request.query

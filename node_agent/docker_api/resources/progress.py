@@ -42,7 +42,7 @@ class ProgressHandlers:
         self._swarm, self._clock, self._unfiltered, self._redact = swarm, clock, unfiltered, redact
 
     def routes(self) -> Sequence[Route]:
-        return (Route("GET", "/shoal/progress", self.progress),)
+        return (Route("GET", "/shoal/progress", self.progress, role="view"),)
 
     async def progress(self, request: ApiRequest) -> ApiResponse:
         """Assess the listed services. A missing service is a failed row, so 404 means no such route."""

@@ -77,10 +77,10 @@ class ProjectFileHandlers:
 
     def routes(self) -> Sequence[Route]:
         return (
-            Route("GET", "/shoal/stacks/{name}/files", self.inspect),
-            Route("POST", "/shoal/stacks/{name}/files", self.upload),
-            Route("POST", "/shoal/stacks/{name}/files/compare", self.compare),
-            Route("POST", "/shoal/stacks/{name}/files/placement", self.place),
+            Route("GET", "/shoal/stacks/{name}/files", self.inspect, role="deploy"),
+            Route("POST", "/shoal/stacks/{name}/files", self.upload, role="deploy"),
+            Route("POST", "/shoal/stacks/{name}/files/compare", self.compare, role="deploy"),
+            Route("POST", "/shoal/stacks/{name}/files/placement", self.place, role="deploy"),
         )
 
     async def inspect(self, request: ApiRequest) -> ApiResponse:

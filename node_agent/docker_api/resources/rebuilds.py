@@ -21,7 +21,7 @@ class RebuildHandlers:
         self._swarm, self._unfiltered, self._user = swarm, unfiltered or swarm, user
 
     def routes(self) -> Sequence[Route]:
-        return (Route("POST", "/shoal/services/{id}/rebuild", self.rebuild),)
+        return (Route("POST", "/shoal/services/{id}/rebuild", self.rebuild, role="deploy"),)
 
     async def rebuild(self, request: ApiRequest) -> ApiResponse:
         """Rebuild a replica, and return the volumes whose data it gives up."""

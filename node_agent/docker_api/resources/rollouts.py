@@ -34,11 +34,11 @@ class RolloutHandlers:
 
     def routes(self) -> Sequence[Route]:
         return (
-            Route("GET", "/shoal/services/{id}/history", self.history),
-            Route("POST", "/shoal/services/{id}/rebalance", self.rebalance),
-            Route("POST", "/shoal/services/{id}/pause", self.pause),
-            Route("POST", "/shoal/services/{id}/continue", self.resume),
-            Route("POST", "/shoal/services/{id}/promote", self.promote),
+            Route("GET", "/shoal/services/{id}/history", self.history, role="view"),
+            Route("POST", "/shoal/services/{id}/rebalance", self.rebalance, role="deploy"),
+            Route("POST", "/shoal/services/{id}/pause", self.pause, role="deploy"),
+            Route("POST", "/shoal/services/{id}/continue", self.resume, role="deploy"),
+            Route("POST", "/shoal/services/{id}/promote", self.promote, role="deploy"),
         )
 
     async def history(self, request: ApiRequest) -> ApiResponse:

@@ -20,8 +20,8 @@ class JobRunHandlers:
 
     def routes(self) -> Sequence[Route]:
         return (
-            Route("GET", "/shoal/services/{id}/runs", self.list),
-            Route("POST", "/shoal/services/{id}/run", self.run),
+            Route("GET", "/shoal/services/{id}/runs", self.list, role="view"),
+            Route("POST", "/shoal/services/{id}/run", self.run, role="deploy"),
         )
 
     async def list(self, request: ApiRequest) -> ApiResponse:

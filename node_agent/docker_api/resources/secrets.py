@@ -61,12 +61,12 @@ class SecretConfigHandlers:
     def routes(self) -> Sequence[Route]:
         base_path = f"/{self._kind}s"
         return (
-            Route("GET", base_path, self.list),
-            Route("POST", f"{base_path}/create", self.create),
-            Route("GET", f"{base_path}/{{id}}", self.inspect),
-            Route("POST", f"{base_path}/{{id}}/update", self.update),
-            Route("DELETE", f"{base_path}/{{id}}", self.remove),
-            Route("GET", f"/shoal{base_path}/{{id}}/versions", self.versions),
+            Route("GET", base_path, self.list, role="view"),
+            Route("POST", f"{base_path}/create", self.create, role="deploy"),
+            Route("GET", f"{base_path}/{{id}}", self.inspect, role="view"),
+            Route("POST", f"{base_path}/{{id}}/update", self.update, role="deploy"),
+            Route("DELETE", f"{base_path}/{{id}}", self.remove, role="deploy"),
+            Route("GET", f"/shoal{base_path}/{{id}}/versions", self.versions, role="view"),
         )
 
     async def list(self, request: ApiRequest) -> ApiResponse:

@@ -53,8 +53,8 @@ class LogHandlers:
 
     def routes(self) -> Sequence[Route]:
         return (
-            Route("GET", "/services/{id}/logs", self.service_logs),
-            Route("GET", "/tasks/{id}/logs", self.task_logs),
+            Route("GET", "/services/{id}/logs", self.service_logs, role="view"),
+            Route("GET", "/tasks/{id}/logs", self.task_logs, role="view"),
         )
 
     async def service_logs(self, request: ApiRequest) -> StreamingResponse:

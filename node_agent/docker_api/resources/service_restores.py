@@ -69,7 +69,7 @@ class ServiceRestoreHandlers:
         self._list_backups = list_backups
 
     def routes(self) -> Sequence[Route]:
-        return (Route("POST", "/shoal/services/{id}/restore", self.restore),)
+        return (Route("POST", "/shoal/services/{id}/restore", self.restore, role="deploy"),)
 
     async def restore(self, request: ApiRequest) -> ApiResponse:
         """Start the restore in the background, and return what each volume gets."""

@@ -73,11 +73,11 @@ class ServiceHandlers:
 
     def routes(self) -> Sequence[Route]:
         return (
-            Route("GET", "/services", self.list),
-            Route("POST", "/services/create", self.create),
-            Route("GET", "/services/{id}", self.inspect),
-            Route("POST", "/services/{id}/update", self.update),
-            Route("DELETE", "/services/{id}", self.remove),
+            Route("GET", "/services", self.list, role="view"),
+            Route("POST", "/services/create", self.create, role="deploy"),
+            Route("GET", "/services/{id}", self.inspect, role="view"),
+            Route("POST", "/services/{id}/update", self.update, role="deploy"),
+            Route("DELETE", "/services/{id}", self.remove, role="deploy"),
         )
 
     async def list(self, request: ApiRequest) -> ApiResponse:

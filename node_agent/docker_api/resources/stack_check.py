@@ -85,8 +85,8 @@ class StackCheckHandlers:
 
     def routes(self) -> Sequence[Route]:
         return (
-            Route("GET", "/shoal/stacks/check", self.capabilities),
-            Route("POST", "/shoal/stacks/check", self.check),
+            Route("GET", "/shoal/stacks/check", self.capabilities, role="deploy"),
+            Route("POST", "/shoal/stacks/check", self.check, role="deploy"),
         )
 
     async def capabilities(self, request: ApiRequest) -> ApiResponse:

@@ -46,7 +46,7 @@ class StackDeployHandlers:
         self._swarm = swarm
 
     def routes(self) -> Sequence[Route]:
-        return (Route("POST", "/shoal/stacks/{name}/deploy", self.deploy),)
+        return (Route("POST", "/shoal/stacks/{name}/deploy", self.deploy, role="deploy"),)
 
     async def deploy(self, request: ApiRequest) -> ApiResponse:
         """Deploy a stack. Returns its version and its service IDs, keyed by name."""

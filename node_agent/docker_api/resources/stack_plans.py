@@ -315,9 +315,9 @@ class StackPlanHandlers:
 
     def routes(self) -> Sequence[Route]:
         return (
-            Route("POST", "/shoal/stacks/{name}/plan", self.plan),
-            Route("POST", "/shoal/stacks/{name}/deployments", self.apply),
-            Route("GET", "/shoal/stacks/{name}/fingerprint", self.fingerprint),
+            Route("POST", "/shoal/stacks/{name}/plan", self.plan, role="deploy"),
+            Route("POST", "/shoal/stacks/{name}/deployments", self.apply, role="deploy"),
+            Route("GET", "/shoal/stacks/{name}/fingerprint", self.fingerprint, role="deploy"),
         )
 
     async def plan(self, request: ApiRequest) -> ApiResponse:

@@ -93,10 +93,10 @@ class StackRevisionHandlers:
     def routes(self) -> Sequence[Route]:
         path = "/shoal/stacks/{name}"
         return (
-            Route("GET", f"{path}/deployments", self.history),
-            Route("GET", f"{path}/deployments/{{revision}}", self.status),
-            Route("GET", f"{path}/deployments/{{revision}}/diff", self.diff),
-            Route("POST", f"{path}/rollback", self.rollback),
+            Route("GET", f"{path}/deployments", self.history, role="view"),
+            Route("GET", f"{path}/deployments/{{revision}}", self.status, role="view"),
+            Route("GET", f"{path}/deployments/{{revision}}/diff", self.diff, role="view"),
+            Route("POST", f"{path}/rollback", self.rollback, role="deploy"),
         )
 
     async def history(self, request: ApiRequest) -> ApiResponse:

@@ -47,10 +47,10 @@ class StackFileHandlers:
     def routes(self) -> Sequence[Route]:
         path = "/shoal/stacks/{name}/file"
         return (
-            Route("GET", path, self.inspect),
-            Route("POST", path, self.store),
-            Route("DELETE", path, self.remove),
-            Route("POST", "/shoal/services/{id}/file", self.write_service_change),
+            Route("GET", path, self.inspect, role="view"),
+            Route("POST", path, self.store, role="deploy"),
+            Route("DELETE", path, self.remove, role="deploy"),
+            Route("POST", "/shoal/services/{id}/file", self.write_service_change, role="deploy"),
         )
 
     async def inspect(self, request: ApiRequest) -> ApiResponse:

@@ -73,9 +73,9 @@ class SystemHandlers:
 
     def routes(self) -> Sequence[Route]:
         return [
-            Route("GET", "/_ping", self.ping),
-            Route("HEAD", "/_ping", self.ping),
-            Route("GET", "/version", self.version),
+            Route("GET", "/_ping", self.ping, role="view"),
+            Route("HEAD", "/_ping", self.ping, role="view"),
+            Route("GET", "/version", self.version, role="view"),
             Route("GET", "/info", self.info),
         ]
 

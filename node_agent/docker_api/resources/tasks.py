@@ -32,7 +32,10 @@ class TaskHandlers:
         self._swarm = swarm
 
     def routes(self) -> Sequence[Route]:
-        return (Route("GET", "/tasks", self.list), Route("GET", "/tasks/{id}", self.inspect))
+        return (
+            Route("GET", "/tasks", self.list, role="view"),
+            Route("GET", "/tasks/{id}", self.inspect, role="view"),
+        )
 
     async def list(self, request: ApiRequest) -> ApiResponse:
         """List the tasks that match Docker's filters, in creation order.

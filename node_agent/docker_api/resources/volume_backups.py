@@ -72,14 +72,14 @@ class VolumeBackupHandlers:
 
     def routes(self) -> Sequence[Route]:
         return (
-            Route("GET", "/shoal/backups", self.list),
-            Route("POST", "/shoal/volumes/{name}/backup", self.start_backup),
-            Route("GET", "/shoal/volumes/{name}/backup", self.inspect_backup),
-            Route("DELETE", "/shoal/volumes/{name}/backup", self.cancel_backup),
-            Route("POST", "/shoal/volumes/{name}/backup/policy", self.set_policy),
-            Route("POST", "/shoal/volumes/{name}/restore", self.start_restore),
-            Route("GET", "/shoal/volumes/{name}/restore", self.inspect_restore),
-            Route("DELETE", "/shoal/volumes/{name}/restore", self.cancel_restore),
+            Route("GET", "/shoal/backups", self.list, role="view"),
+            Route("POST", "/shoal/volumes/{name}/backup", self.start_backup, role="deploy"),
+            Route("GET", "/shoal/volumes/{name}/backup", self.inspect_backup, role="view"),
+            Route("DELETE", "/shoal/volumes/{name}/backup", self.cancel_backup, role="deploy"),
+            Route("POST", "/shoal/volumes/{name}/backup/policy", self.set_policy, role="deploy"),
+            Route("POST", "/shoal/volumes/{name}/restore", self.start_restore, role="deploy"),
+            Route("GET", "/shoal/volumes/{name}/restore", self.inspect_restore, role="view"),
+            Route("DELETE", "/shoal/volumes/{name}/restore", self.cancel_restore, role="deploy"),
         )
 
     async def list(self, request: ApiRequest) -> ApiResponse:

@@ -17,7 +17,6 @@ from node_agent.docker_api.http.messages import (
     ApiRequest,
     ApiResponse,
     EnginePassthrough,
-    Handler,
     Json,
     Response,
     json_response,
@@ -92,24 +91,25 @@ class TeamContainerHandlers:
             if (method, verb) != ("POST", "exec")
         ]
         return (
-            Route("GET", "/info", self.info),
-            Route("GET", "/distribution/{name:*}/json", self.inspect_distribution),
-            *(Route("GET", path, self.not_found) for path in _NODE_OBJECT_PATHS),
-            Route("GET", "/containers/json", self.list),
-            Route("POST", "/containers/{id}/exec", self.create_exec),
+            Route("GET", "/info", self.info, role="view"),
+            Route("GET", "/distribution/{name:*}/json", self.inspect_distribution, role="deploy"),
+            *(Route("GET", path, self.not_found, role="view") for path in _NODE_OBJECT_PATHS),
+            Route("GET", "/containers/json", self.list, role="view"),
+            Route("POST", "/containers/{id}/exec", self.create_exec, role="deploy"),
+            *(self._build_route(method, verb) for method, verb in operations),
             *(
-                Route(method, f"/containers/{{id}}/{verb}", self._handler_for(verb))
-                for method, verb in operations
+                Route(method, f"/exec/{{id}}/{verb}", self.proxy, role="deploy")
+                for method, verb in ALLOWED_EXEC_REQUESTS
             ),
-            *(Route(method, f"/exec/{{id}}/{verb}", self.proxy) for method, verb in ALLOWED_EXEC_REQUESTS),
         )
 
-    def _handler_for(self, verb: str) -> Handler:
+    def _build_route(self, method: str, verb: str) -> Route:
+        path = f"/containers/{{id}}/{verb}"
         if verb in _INSPECT_VERBS:
-            return self.proxy
+            return Route(method, path, self.proxy, role="view")
         if verb in _READ_VERBS:
-            return self.proxy_read
-        return self.proxy_access
+            return Route(method, path, self.proxy_read, role="view")
+        return Route(method, path, self.proxy_access, role="deploy")
 
     async def proxy(self, request: ApiRequest) -> Response:
         """Proxy the request to the engine that runs the container."""

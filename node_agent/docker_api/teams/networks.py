@@ -30,10 +30,10 @@ class TeamNetworkHandlers:
 
     def routes(self) -> Sequence[Route]:
         return (
-            Route("GET", "/networks", self.list),
-            Route("POST", "/networks/create", self.create),
-            Route("GET", "/networks/{id}", self.inspect),
-            Route("DELETE", "/networks/{id}", self.remove),
+            Route("GET", "/networks", self.list, role="view"),
+            Route("POST", "/networks/create", self.create, role="deploy"),
+            Route("GET", "/networks/{id}", self.inspect, role="view"),
+            Route("DELETE", "/networks/{id}", self.remove, role="deploy"),
         )
 
     async def list(self, request: ApiRequest) -> ApiResponse:

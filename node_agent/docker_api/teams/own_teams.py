@@ -29,13 +29,13 @@ class TeamMemberHandlers:
 
     def routes(self) -> Sequence[Route]:
         return (
-            Route("GET", "/shoal/whoami", self.whoami),
-            Route("GET", "/shoal/teams", self.list),
-            Route("GET", "/shoal/teams/{name}", self.inspect),
-            Route("PUT", "/shoal/teams/{name}/members/{person}", self.put_member),
-            Route("DELETE", "/shoal/teams/{name}/members/{person}", self.remove_member),
-            Route("POST", "/shoal/teams/{name}/receivers", self.update_receivers),
-            Route("POST", "/shoal/teams/{name}/notify-test", self.notify_test),
+            Route("GET", "/shoal/whoami", self.whoami, role="view"),
+            Route("GET", "/shoal/teams", self.list, role="view"),
+            Route("GET", "/shoal/teams/{name}", self.inspect, role="view"),
+            Route("PUT", "/shoal/teams/{name}/members/{person}", self.put_member, role="lead"),
+            Route("DELETE", "/shoal/teams/{name}/members/{person}", self.remove_member, role="lead"),
+            Route("POST", "/shoal/teams/{name}/receivers", self.update_receivers, role="lead"),
+            Route("POST", "/shoal/teams/{name}/notify-test", self.notify_test, role="lead"),
         )
 
     async def _read_user_teams(self) -> tuple[Snapshot, Sequence[Json]]:

@@ -25,7 +25,7 @@ class TeamStatusHandlers:
         self._swarm, self._clock = swarm, clock
 
     def routes(self) -> Sequence[Route]:
-        return (Route("GET", "/shoal/status", self.get_status),)
+        return (Route("GET", "/shoal/status", self.get_status, role="view"),)
 
     async def get_status(self, _: ApiRequest) -> ApiResponse:
         # Without a leader, the local state may be stale.

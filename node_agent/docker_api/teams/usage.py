@@ -29,8 +29,8 @@ class TeamUsageHandlers:
 
     def routes(self) -> Sequence[Route]:
         return (
-            Route("GET", "/shoal/usage", self.usage),
-            Route("GET", "/shoal/services/{id}/load", self.load),
+            Route("GET", "/shoal/usage", self.usage, role="view"),
+            Route("GET", "/shoal/services/{id}/load", self.load, role="view"),
         )
 
     async def usage(self, request: ApiRequest) -> ApiResponse:

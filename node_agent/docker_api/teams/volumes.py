@@ -44,14 +44,14 @@ class TeamVolumeHandlers:
 
     def routes(self) -> Sequence[Route]:
         return (
-            Route("GET", "/volumes", self.list),
-            Route("GET", "/volumes/{name}", self.inspect),
-            Route("DELETE", "/volumes/{name}", self.remove),
-            Route("GET", "/system/df", self.disk_usage),
-            Route("GET", "/shoal/volumes", self.list_cluster_volumes),
-            Route("GET", "/shoal/nodes/{id}/volumes", self.list_on_node),
-            Route("GET", "/shoal/nodes/{id}/system/df", self.disk_usage_on_node),
-            Route("DELETE", "/shoal/nodes/{id}/volumes/{name}", self.remove_on_node),
+            Route("GET", "/volumes", self.list, role="view"),
+            Route("GET", "/volumes/{name}", self.inspect, role="view"),
+            Route("DELETE", "/volumes/{name}", self.remove, role="deploy"),
+            Route("GET", "/system/df", self.disk_usage, role="view"),
+            Route("GET", "/shoal/volumes", self.list_cluster_volumes, role="view"),
+            Route("GET", "/shoal/nodes/{id}/volumes", self.list_on_node, role="view"),
+            Route("GET", "/shoal/nodes/{id}/system/df", self.disk_usage_on_node, role="view"),
+            Route("DELETE", "/shoal/nodes/{id}/volumes/{name}", self.remove_on_node, role="deploy"),
         )
 
     # -- all nodes -------------------------------------------------------------------------------------------

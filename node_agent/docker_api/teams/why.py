@@ -32,8 +32,8 @@ class TeamExplainHandlers:
 
     def routes(self) -> Sequence[Route]:
         return (
-            Route("GET", "/shoal/services/{id}/why", self.explain_service),
-            Route("GET", "/shoal/tasks/{id}/why", self.explain_task),
+            Route("GET", "/shoal/services/{id}/why", self.explain_service, role="view"),
+            Route("GET", "/shoal/tasks/{id}/why", self.explain_task, role="view"),
         )
 
     async def explain_service(self, request: ApiRequest) -> ApiResponse:

@@ -7,7 +7,7 @@ structure and error messages match the Docker CLI, because users and scripts rel
 
 import enum
 import importlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple
 
 from shoal.cli.framework import usage
@@ -24,7 +24,7 @@ from shoal.client.flags.parser import (
     UnknownFlag,
     parse_args,
 )
-from shoal_common.text.suggestion import fill_template
+from shoal_common.text.suggestion import fill_template, repeat_flag
 
 HELP = Flag("help", SWITCH, "Show help for this command", short="h", hidden=True)
 WAIT_TIMEOUT = Flag("wait-timeout", TIME_LIMIT, "Maximum time to wait for the result (e.g. 90s or 5m)")
@@ -371,6 +371,18 @@ def to_long_flags(flags: Flags) -> Iterator[str]:
         value = flags.value(name)
         for text in value if isinstance(value, list) else [value]:
             yield f"--{name}={text}"
+
+
+def repeat_flags(flags: Flags, names: Iterable[str]) -> list[str]:
+    """Return the words that set these flags again. A converted value, such as a timeout, is omitted."""
+    words: list[str] = []
+    for name in names:
+        value = flags.value(name)
+        if isinstance(value, bool):
+            words.append(f"--{name}" if value else f"--{name}=false")
+        elif isinstance(value, str | list):
+            words += repeat_flag(f"--{name}", [value] if isinstance(value, str) else value)
+    return words
 
 
 def run_invocation(session: Session, invocation: Invocation) -> None:

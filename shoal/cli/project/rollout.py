@@ -12,6 +12,7 @@ from functools import cache
 
 from shoal.cli.confirmations import ALL_PROMPTS, check_plan, confirm_plan, plan_with_primary_node
 from shoal.cli.project import failures
+from shoal.cli.project_directory import list_defined_services
 from shoal.cli.prompts import ask
 from shoal.cli.services.convergence import warn_about_problems
 from shoal.cli.services.stack_rollout import wait_for_stack
@@ -22,7 +23,7 @@ from shoal.deploy.apply import apply_deployment, describe_conflict
 from shoal.deploy.pending import PendingDeployment, RenderedStack, upload
 from shoal.deploy.plan import OTHER_SERVICES, REPLICA_OUTAGE, UNREACHABLE_DATA, UNUSED_DATA, ApplyResult, Plan
 from shoal.deploy.progress import Target, WaitOptions
-from shoal.deploy.project.change_summary import find_text_column, format_project_plan
+from shoal.deploy.project.change_summary import describe_orphans, find_text_column, format_project_plan
 from shoal.deploy.project.files.resolve import Selection, prepare_files
 from shoal.deploy.project.files.scan import FileChanged
 from shoal.deploy.project.render import UpOptions, render_project
@@ -62,7 +63,9 @@ def deploy(
                 session.warn_once(f"! {warning}")
             upload(session, pending)  # an older node takes files without a revision
             return pending, None
-        for line in format_project_plan(plan):
+        directory = pending.manifest.file.directory.partition(":")[2]
+        others = list_defined_services(session, directory) if plan.orphans and directory else ()
+        for line in (*format_project_plan(plan), *describe_orphans(plan, others)):
             session.check_advice(line)
             print_wrapped(session, line, indent=find_text_column(line))
         check_plan(session, plan)

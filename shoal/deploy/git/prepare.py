@@ -32,7 +32,7 @@ from shoal.deploy.planner.existing import fetch_stack, fetch_stored_file
 from shoal.deploy.planner.images import get_image
 from shoal.deploy.planner.steps import format_plan, step_to_json
 from shoal.deploy.project.build_tags import Holds
-from shoal.deploy.project.change_summary import format_project_plan
+from shoal.deploy.project.change_summary import describe_orphans, format_project_plan
 from stack_specs.names import STACK_IMAGE_LABEL
 
 
@@ -187,7 +187,9 @@ def _format_preview(pending: PendingDeployment, builds: Sequence[str]) -> dict[s
     if not plan.steps and _explain_refusal(plan):
         return {}
     lines: Iterable[str] = (
-        format_project_plan(plan) if pending.manifest.file.is_project else format_plan(plan.steps)
+        (*format_project_plan(plan), *describe_orphans(plan))
+        if pending.manifest.file.is_project
+        else format_plan(plan.steps)
     )
     return {
         # Capitalize the field names to match the rest of the API.

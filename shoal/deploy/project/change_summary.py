@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 from shoal.deploy.plan import CREATE, KEEP, UPDATE, Plan, PlanStep
 from shoal.deploy.planner.steps import ACTION_SYMBOLS
 from shoal.deploy.project.changed_keys import format_names, to_compose_keys
 from shoal_common.text.humanize import format_count
+from shoal_common.text.suggestion import Suggestion
 from stack_specs.difference import FieldChange
 from stack_specs.plan_note import PlanNote
 
@@ -17,16 +18,21 @@ _MAX_LISTED_KEYS = 3
 
 
 def format_project_plan(plan: Plan) -> Iterator[str]:
-    """Yield the lines of the plan, followed by a warning about orphaned services."""
+    """Yield the lines of the plan, without the orphaned services that it keeps."""
     if plan.steps:
         yield from format_plan(
             plan.stack,
             [step for step in plan.steps if step.name not in plan.orphans or step.action != KEEP],
             plan.notes,
         )
-    if plan.orphans:
-        names = ", ".join(name.removeprefix(f"{plan.stack}_") for name in plan.orphans)
-        yield f"! {names}: no longer defined in the Compose files; use --remove-orphans to clean up"
+
+
+def describe_orphans(plan: Plan, defined_elsewhere: Collection[str] = ()) -> Iterator[str]:
+    """The advice names each service, because --remove-orphans also removes those of the other files."""
+    names = [name.removeprefix(f"{plan.stack}_") for name in plan.orphans]
+    if names := [name for name in names if name not in defined_elsewhere]:
+        command = Suggestion("down", *names, project=plan.stack)
+        yield f"! {', '.join(names)}: not defined in the selected Compose files. To clean up, run `{command}`"
 
 
 def format_plan(project: str, steps: Sequence[PlanStep], notes: Sequence[PlanNote]) -> Iterator[str]:

@@ -238,6 +238,14 @@ def try_load_project(session: Session, flags: Flags) -> Project | None:
         return None
 
 
+def load_service_names(session: Session, path: str) -> Iterable[str]:
+    """Return the services of one file, or none if it is not a Compose file."""
+    with suppress(CliError):
+        tree = _load_project_files(session, Flags({"file": [path]}), (), read_merged_files)
+        return as_mapping(tree.get("services"))
+    return ()
+
+
 def load_external_volumes(session: Session, flags: Flags) -> tuple[str, ...]:
     """Return the files' external volumes. Raises CliError if the files may have some, but are invalid.
 

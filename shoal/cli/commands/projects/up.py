@@ -11,7 +11,6 @@ from contextlib import closing
 
 from msgspec.structs import replace
 
-from shoal.cli.advice import repeat_flags
 from shoal.cli.commands.projects.project import (
     PROJECT_FLAGS,
     confirm_project,
@@ -31,7 +30,7 @@ from shoal.cli.commands.projects.project_logs import LOG_FLAGS, parse_log_option
 from shoal.cli.commands.stacks import stack_gitops
 from shoal.cli.commands.stacks.stack_gitops import ROLLBACK_FLAG
 from shoal.cli.confirmations import ALL_PROMPTS
-from shoal.cli.framework.command import Command, Waits
+from shoal.cli.framework.command import Command, Waits, repeat_flags
 from shoal.cli.project import abort_on_exit, failures, rollout
 from shoal.cli.project.data_loss import confirm_data_loss
 from shoal.cli.project.external_networks import ensure_external_networks, preview_external_networks

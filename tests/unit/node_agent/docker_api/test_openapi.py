@@ -18,7 +18,6 @@ from node_agent.docker_api.http.listeners import bind_unix
 from node_agent.docker_api.http.routing import Route, Router
 from node_agent.docker_api.resources.node_data import build_node_data_routes
 from node_agent.docker_api.teams.handlers import SharedDependencies, build_team_routes
-from node_agent.docker_api.teams.routes import REQUIRED_ROLES
 from node_agent.listeners.metrics_endpoint import NotFoundUpstream
 from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.supervise import background
@@ -29,6 +28,7 @@ from shoal_common.api.specs import Placement
 from testkit.daemon_routes import daemon_routes
 from testkit.populated_objects import filled
 from testkit.sign_in_rig import PASSWORD, SignInRig, sign_in_rig
+from testkit.team_routes import REQUIRED_ROLES
 from tests.unit.manager.orchestrator.conftest import World, web
 
 SPEC = yaml.load((Path(__file__).parents[4] / "docs/reference/openapi.yaml").read_text(), yaml.CSafeLoader)

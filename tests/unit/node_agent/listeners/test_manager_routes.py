@@ -2,6 +2,7 @@
 
 from unittest.mock import MagicMock, patch
 
+from node_agent.docker_api.http.routing import Route, Router
 from node_agent.listeners import manager_api, manager_routes
 from node_agent.listeners.node_api import NodeApi
 from node_agent.manager_role import ROLE
@@ -21,4 +22,8 @@ def test_stand_ins_match_the_managers_routes():
     api, webhooks = list_routes(manager_api, is_loaded=True)
     # Without a manager, this handler only passes the request to the engine, like a missing route.
     api.remove(("DELETE", "/volumes/{name}"))
-    assert list_routes(manager_routes, is_loaded=False) == (api, webhooks)
+    stand_ins, webhook_stand_ins = list_routes(manager_routes, is_loaded=False)
+    router = Router(Route(*route, MagicMock()) for route in stand_ins)
+    assert [route for route in api if not router.find(*route)] == []
+    assert not router.find("GET", "/plugins")
+    assert webhook_stand_ins == webhooks

@@ -289,8 +289,8 @@ def test_broken_file_leaves_the_original_error(notes):
 
 def test_advice_keeps_the_cluster_and_a_forced_removal_still_succeeds(notes):
     host = f"unix://{notes.socket}"
-    notes.run(f"context create b --docker host={host}")
-    assert "`shoal --context b service rm notes_web`" in notes.run("-c b service rm web")[1]
+    notes.run(f"context create staging --docker host={host}")
+    assert "`shoal --context staging service rm notes_web`" in notes.run("-c staging service rm web")[1]
     code, output = notes.run("rm -f web")
     assert (code, commands_in(output)[0].split()[:3]) == (0, ["shoal", "project", "rm"])
 

@@ -17,7 +17,6 @@ import pytest
 from manager.access.teams.scope import get_user_scope
 from manager.controlapi.control import admit
 from node_agent.docker_api.http.routing import Route, Router
-from node_agent.docker_api.teams.routes import REQUIRED_ROLES
 from node_agent.docker_api.teams.swarm import TeamSwarm
 from shoal_common.aio.clock import ManualClock
 from shoal_common.api import commands
@@ -26,6 +25,7 @@ from shoal_common.api.errors import Forbidden, ShoalError
 from shoal_common.api.states import Kind
 from testkit.daemon_routes import daemon_routes
 from testkit.populated_objects import filled
+from testkit.team_routes import REQUIRED_ROLES
 from tests.unit.node_agent.docker_api.teams.access_cases import (
     CLOSED_ROUTES,
     MEMBER_COMMANDS,

@@ -9,10 +9,11 @@ from typing import Any, cast
 from manager.access.teams.scope import get_user_scope
 from node_agent.docker_api.resources.system import SystemHandlers
 from node_agent.docker_api.teams.handlers import SharedDependencies, build_team_routes
-from node_agent.docker_api.teams.routes import REQUIRED_ROLES, DeployRoleRequired, filter_allowed_routes
+from node_agent.docker_api.teams.routes import DeployRoleRequired, filter_allowed_routes
 from node_agent.docker_api.teams.swarm import TeamSwarm
 from shoal_common.api.access.teams import Team, TeamRole, Teams
 from shoal_common.api.objects import Cluster
+from testkit.team_routes import REQUIRED_ROLES
 
 DENIED = {
     ("DELETE", "/nodes/{id}"): "nodes belong to administrators",

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from node_agent.docker_api.teams.routes import REQUIRED_ROLES
 from shoal.cli.commands.projects import project_status
 from shoal.cli.commands.status import status
 from shoal.cli.framework.command import Command
@@ -17,6 +16,7 @@ from shoal.client.errors import ApiError, SilentExit
 from shoal.client.util.humanize import utc_now
 from shoal.deploy.summary import build_services_request, list_requests
 from shoal_common.api.access.teams import TeamRole
+from testkit.team_routes import REQUIRED_ROLES
 
 HEALTHY = "Cluster is healthy: 2 nodes, 2 services, 2 tasks ready"
 
