@@ -8,7 +8,6 @@ Tasks are pinned to the primary node as soon as it may hold data (see `manager.s
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from shlex import quote
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -36,6 +35,7 @@ from shoal_common.api.objects import Task, Volume
 from shoal_common.api.states import Availability, Kind, NodeState, TaskState
 from shoal_common.api.storage.sticky_paths import describe_volume
 from shoal_common.api.storage.volumes import RestorePhase, VolumeClaim
+from shoal_common.text.suggestion import Suggestion
 
 
 class VolumeAffinity(Struct, frozen=True, kw_only=True, gc=False):
@@ -288,7 +288,7 @@ def describe_suspect_volume(snapshot: Snapshot, volume: Volume) -> str:
     return (
         f"the swarm was recovered from an earlier state, and {describe_volume(volume.id)} may have moved "
         f"from {format_primary_node(snapshot, volume)} since then. Select the node that has the latest data "
-        f"with `shoal volume set-primary {quote(volume.id)} NODE`"
+        f"with `{Suggestion('volume set-primary', volume.id, 'NODE')}`"
     )
 
 

@@ -30,10 +30,9 @@ def describe_selection(session: Session, root: CommandGroup) -> str:
     reader = get_reader()
     for line in re.findall(r"(?m)(?:`|^ +|: )shoal ([a-z][^`\n]*)", "\n".join(session.advice)):
         command = Suggestion(line)
-        if command.words[0] not in root.entries or find_scope(root, command.path) == "host":
-            continue
         lacks_project = command.is_for_project and "-p" not in command.words
-        if reader.select_cluster() or (lacks_project and reader.select_project() not in line):
+        lacks_flags = reader.select_cluster() or (lacks_project and reader.select_project() not in line)
+        if lacks_flags and command.words[0] in root.entries and find_scope(root, command.path) != "host":
             flags = " ".join(filter(None, (reader.select_cluster(), reader.select_project())))
             name = find_project_name(session, session.project_flags)
             subject = f"{name and f'project {name} on '}cluster {session.cluster_name}"

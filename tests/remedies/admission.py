@@ -73,7 +73,9 @@ NOT_CONTROL_API = re.compile(
     r"|volume (ls|rm)|swarm (unlock|join-token)|.* --notify-test)"
 )
 """Commands that only read, or that a host executes. They are parsed here, and run in the integration tests."""
-NEEDS_USER_DATA = re.compile(r".*\b(FILE|PORT|SECRET|SERVICE)\b|shoal (cluster upgrade|up|down)$")
+NEEDS_USER_DATA = re.compile(
+    r".*\b(FILE|PORT|SECRET|SERVICE)\b|.* auth\.example\.org=|shoal (cluster upgrade|up|down)$"
+)
 """Only the user has these placeholders' values, the package or the project. The integration tests run such commands."""
 SAMPLES = {
     "io.shoal.web-address=ADDRESS": "io.shoal.web-address=192.0.2.1",

@@ -12,7 +12,7 @@ from shoal.cli.framework.command import Command, find_scope, resolve_command
 from shoal.client.errors import DaemonUnavailable
 from shoal.client.flags.parser import Flags
 from shoal_common.text.suggestion import Reader, Suggestion, addressing
-from tests.remedies.commands import commands_in, parse, suggestions_in_source
+from tests.remedies.commands import commands_in, parse, plain_commands_in_source, suggestions_in_source
 
 STAGING = {"context": "staging"}
 SELECTORS = {
@@ -54,6 +54,20 @@ def test_every_suggestion_keeps_the_cluster_and_the_project():
             assert {*parse(command).flags} == {*before.flags, *SELECTORS}, location
         else:
             assert parse(command) == before, location
+
+
+@pytest.mark.slow
+def test_commands_for_the_cluster_are_values():
+    """These packages compose text for a reader, so a plain command would lose the reader's flags."""
+    packages = ("shoal/cli/", "shoal/deploy/p", "manager/controlapi/", "manager/diagnostics/checks/")
+    assert [
+        (location, command)
+        for location, command in plain_commands_in_source()
+        if location.startswith(packages)
+        and command.startswith("shoal ")
+        and "--help" not in command
+        and find_scope(cli.RootCommand(), command.split()[1:]) == "cluster"
+    ] == []
 
 
 @pytest.mark.parametrize(

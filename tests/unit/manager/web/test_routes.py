@@ -563,7 +563,7 @@ def test_a_path_with_a_password_stays_closed_while_traefik_serves_it() -> None:
     snapshot = done(snapshot, CreateService(id="t", spec=spec))
     assert names(snapshot, "s2") == ()
     assert endpoint(snapshot, "s1").web.routes == (APP, ADMIN)
-    said = "hostname: app.example.org/admin is blocked, because Traefik labels restrict access to it. To unblock it, run `service"
+    said = "hostname: app.example.org/admin is blocked, because Traefik labels restrict access to it. To unblock it, run `shoal service"
     assert any(reason.startswith(said) for reason in of_service(snapshot, snapshot.services["s1"]).reasons)
 
 
