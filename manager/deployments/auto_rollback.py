@@ -12,7 +12,13 @@ from shoal_common.api.changes import Change, Put
 from shoal_common.api.objects import Service
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import ServiceMode, ServiceSpec
-from shoal_common.api.stacks.deployments import Deployment, DeploymentSource, DeploymentState, Revision
+from shoal_common.api.stacks.deployments import (
+    REQUESTS_FAILING,
+    Deployment,
+    DeploymentSource,
+    DeploymentState,
+    Revision,
+)
 
 ROLLBACK_FAILED = "rollback_failed"
 """Code of a failed deployment whose automatic rollback was rejected."""
@@ -35,7 +41,8 @@ def choose_rollback(snapshot: Snapshot, deployment: Deployment) -> RollbackChoic
     earlier = [other for other in snapshot.revisions_of(deployment.stack) if other.number < revision.number]
     for state in (DeploymentState.SUCCESSFUL, DeploymentState.SUPERSEDED):
         for other in reversed(earlier):
-            if snapshot.deployments[other.id].state is not state:
+            candidate = snapshot.deployments[other.id]
+            if candidate.state is not state or candidate.code == REQUESTS_FAILING:
                 continue
             if state is DeploymentState.SUCCESSFUL or not _is_same_release(other, revision):
                 return RollbackChoice(to=other.number)

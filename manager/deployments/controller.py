@@ -1,4 +1,4 @@
-"""The leader's deployment controller, which stores the decisions of `outcome.py` and `probation.py`.
+"""The leader's deployment controller, which stores the decisions of `outcome`, `probation` and `verdict`.
 
 Every action shares a change set with the deployment's new status, and that change set is conditional on the
 deployment's version. A restart or rollback therefore happens exactly once, however often the leader changes.
@@ -12,19 +12,21 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Protocol
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from manager.deployments.auto_rollback import ROLLBACK_FAILED, choose_rollback, mark_commit_rejected
 from manager.deployments.images import uses_node_local_images
 from manager.deployments.outcome import NEVER, RolloutTimers, Step, mark_failed, plan_step
 from manager.deployments.probation import plan_probation
+from manager.deployments.verdict import RequestWatch, is_under_review, plan_verdict
 from manager.loops.commit import try_commit
 from manager.orchestrator.late_failures import HeartbeatCheck, Probation
 from manager.orchestrator.volatile_state import ClockReading
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Changes, Snapshot
 from manager.store.store import Store
+from manager.web.traffic import TrafficHistory
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.stall_detector import StallDetector
 from shoal_common.api.changes import Change, Put
@@ -64,6 +66,9 @@ class _Watch(Struct, kw_only=True):
     """Distinguishes a deployment from one of a removed stack that had the same name."""
     timers: RolloutTimers
     probations: dict[Id, Probation] = {}
+    requests: RequestWatch = field(default_factory=RequestWatch)
+    tasks_due_at: float = 0.0
+    """When the probation looks at the tasks again. The frequent passes for requests skip them."""
     due_at: float = 0.0
     not_before: float = 0.0
 
@@ -78,12 +83,13 @@ class DeploymentController:
         actions: DeploymentActions,
         remove_old_images: Callable[[str], Awaitable[None]],
         has_heartbeat: HeartbeatCheck,
+        traffic: TrafficHistory,
     ) -> None:
         """`remove_old_images` takes a stack name. It must finish in bounded time and not raise."""
         self.stall_detector = StallDetector("deployment controller")
         self._store, self._proposer, self._clock = store, proposer, clock
         self._actions, self._remove_old_images = actions, remove_old_images
-        self._has_heartbeat = has_heartbeat
+        self._has_heartbeat, self._traffic = has_heartbeat, traffic
         self._watches: dict[Id, _Watch] = {}
         self._cleaning: set[Id] = set()
         """Deployments whose image cleanup is in progress."""
@@ -136,7 +142,7 @@ class DeploymentController:
         )
         for key, watch in self._watches.items():
             if stacks is None or key in keys or snapshot.deployments[key].stack in stacks:
-                watch.due_at = min(watch.due_at, watch.not_before)
+                watch.due_at, watch.tasks_due_at = min(watch.due_at, watch.not_before), 0.0
 
     def _update_watch(self, snapshot: Snapshot, key: Id) -> None:
         deployment = snapshot.deployments.get(key)
@@ -158,17 +164,17 @@ class DeploymentController:
             return
         deployment = snapshot.deployments[key]
         watch.due_at = NEVER
-        if deployment.state is DeploymentState.SUCCESSFUL:
-            if deployment.pending_image_cleanup and key not in self._cleaning:
-                self._cleaning.add(key)
-                cleanups.create_task(self._clean_up(deployment))
-            if not deployment.probation:
-                return
-            step = plan_probation(snapshot, deployment, watch.probations, now, self._has_heartbeat)
+        is_successful = deployment.state is DeploymentState.SUCCESSFUL
+        if is_successful and deployment.pending_image_cleanup and key not in self._cleaning:
+            self._cleaning.add(key)
+            cleanups.create_task(self._clean_up(deployment))
+        reading = ClockReading(monotonic=now, wall=self._clock.wall())
+        if is_under_review(deployment) or (is_successful and deployment.probation):
+            step = self._plan_after_rollout(snapshot, deployment, watch, reading)
+        elif is_successful:
+            return
         else:
-            step = plan_step(
-                snapshot, deployment, watch.timers, ClockReading(monotonic=now, wall=self._clock.wall())
-            )
+            step = plan_step(snapshot, deployment, watch.timers, reading)
         services = {*deployment.services.values(), *deployment.probation}
         tasks = sum(1 + len(snapshot.tasks_of(service_id)) for service_id in services)
         watch.not_before = now + max(MIN_PASS_INTERVAL, tasks * PASS_INTERVAL_PER_TASK)
@@ -178,6 +184,21 @@ class DeploymentController:
         except (StaleSnapshot, Unavailable) as error:
             log.debug("deployment %s: commit failed, will retry: %s", key, error)
             watch.due_at = watch.not_before = self._clock.monotonic() + RETRY_DELAY
+            watch.tasks_due_at = watch.requests.due_at = 0.0
+
+    def _plan_after_rollout(
+        self, snapshot: Snapshot, deployment: Deployment, watch: _Watch, now: ClockReading
+    ) -> Step:
+        verdict = plan_verdict(
+            snapshot, deployment, self._traffic, watch.requests, now, has_heartbeat=self._has_heartbeat
+        )
+        step, deployment = verdict, verdict.deployment
+        if deployment.state is not DeploymentState.SUCCESSFUL or not deployment.probation:
+            return step
+        if watch.tasks_due_at <= now.monotonic:
+            step = plan_probation(snapshot, deployment, watch.probations, now.monotonic, self._has_heartbeat)
+            watch.tasks_due_at = step.wake_at
+        return replace(step, wake_at=min(verdict.wake_at, watch.tasks_due_at))
 
     async def _commit(self, snapshot: Snapshot, before: Deployment, step: Step, watch: _Watch) -> None:
         status = step.deployment
@@ -242,6 +263,8 @@ class DeploymentController:
 
 
 def _is_unfinished(deployment: Deployment) -> bool:
+    if is_under_review(deployment):
+        return True
     if deployment.state is DeploymentState.SUCCESSFUL:
         return deployment.pending_image_cleanup or bool(deployment.probation)
     return deployment.state is DeploymentState.RUNNING or bool(deployment.pending_restarts)

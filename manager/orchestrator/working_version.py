@@ -21,6 +21,7 @@ from manager.orchestrator.policies import (
 )
 from manager.store.indexes import Slot, slot_of
 from manager.store.readiness_checks import has_trial
+from manager.store.revisions import is_failing_requests
 from manager.store.sidecars import is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
 from manager.store.stopped import is_stopped
@@ -164,6 +165,7 @@ def is_unproven(snapshot: Snapshot, service: Service) -> bool:
     has_errors = is_paused(service) and get_update_code(service) == UpdateCode.ERROR_RATE_EXCEEDED
     if (
         has_errors
+        or is_failing_requests(snapshot, service)
         or has_trial(service)
         or is_checking_errors(service)
         or any(

@@ -12,6 +12,8 @@ from math import inf
 from typing import NamedTuple
 from urllib.parse import quote
 
+from msgspec.structs import replace
+
 from manager.web.routes import get_allocated_routes
 from shoal_common.api.ids import Id
 from shoal_common.api.ingress.traffic import (
@@ -72,7 +74,9 @@ class TrafficHistory:
         """Add a node's report."""
         sample = self._samples.get(now // SAMPLE_SECONDS, TrafficSample(now, now))
         start = min(sample.start, now - report.age_ms / 1000)
-        self.add([TrafficSample(start, now, merge_counts(sample.services, report.services))])
+        skew = now - (report.sent_at or now)
+        services = {key: _shift_times(counts, skew) for key, counts in report.services.items()}
+        self.add([TrafficSample(start, now, merge_counts(sample.services, services))])
 
     def add(self, samples: Iterable[TrafficSample]) -> None:
         """Store consecutive samples. They replace later ones, which a clock that ran ahead has dated."""
@@ -127,6 +131,21 @@ class TrafficHistory:
             return None
         counts, per_second = measured
         return per_second, counts.error_rate, counts.p95[0]
+
+
+def _shift_times(counts: RequestCounts, skew: float) -> RequestCounts:
+    """Convert a node's times to the leader's. A small difference is the delay of the report instead."""
+    if abs(skew) < PROPAGATION_DELAY:
+        return counts
+    paths = {
+        key: replace(
+            path,
+            worked_at=path.worked_at + skew,
+            failing_since=path.failing_since and path.failing_since + skew,
+        )
+        for key, path in counts.known_paths.items()
+    }
+    return replace(counts, known_paths=paths)
 
 
 def list_failing_paths(counts: RequestCounts) -> list[str]:

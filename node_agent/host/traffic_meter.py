@@ -3,10 +3,19 @@
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 
+from msgspec.structs import replace
+
 from node_agent.host.usage_meter import SAMPLE_INTERVAL
 from shoal_common.aio.clock import Clock, align_interval
 from shoal_common.api.ids import Id
-from shoal_common.api.ingress.traffic import NodeTraffic, RequestCounts, merge_counts
+from shoal_common.api.ingress.traffic import (
+    NodeTraffic,
+    PathFailures,
+    RequestCounts,
+    merge_counts,
+    select_worst_paths,
+)
+from shoal_common.api.specs import SECOND
 from worker.data_plane.web.metrics import SiteMetrics
 
 log = logging.getLogger(__name__)
@@ -27,7 +36,8 @@ class TrafficMeter:
         services, self._unreported = self._unreported, None
         if services is None:
             return None
-        return NodeTraffic(round(1000 * (self._clock.monotonic() - self._unreported_since)), services)
+        age_ms = round(1000 * (self._clock.monotonic() - self._unreported_since))
+        return NodeTraffic(age_ms, services, self._clock.wall() / SECOND)
 
     async def run(self) -> None:
         while True:
@@ -45,14 +55,18 @@ class TrafficMeter:
             if self._unreported is None or now - self._unreported_since > MAX_REPORT_AGE:
                 self._unreported, self._unreported_since = {}, self._measured_at
             changes = {id_: _subtract(self._totals[id_], previous[id_]) for id_ in measured}
-            active = {id_: counts for id_, counts in changes.items() if counts.requests or counts.abandoned}
+            active = {
+                id_: counts
+                for id_, counts in changes.items()
+                if counts.requests or counts.abandoned or counts.known_paths
+            }
             self._unreported = merge_counts(self._unreported, active)
         self._measured_at = now
 
 
 def _subtract(new: SiteMetrics, old: SiteMetrics) -> RequestCounts:
     if any(new.responses.get(status, 0) < count for status, count in old.responses.items()):
-        old = SiteMetrics(abandoned=old.abandoned)  # the counters were reset
+        old = SiteMetrics(abandoned=old.abandoned, known_paths=old.known_paths)  # the counters were reset
     errors = new.responses.get("5xx", 0) - old.responses.get("5xx", 0)
     return RequestCounts(
         requests=sum(new.responses.values()) - sum(old.responses.values()),
@@ -64,4 +78,15 @@ def _subtract(new: SiteMetrics, old: SiteMetrics) -> RequestCounts:
         failing_paths=new.failing_paths if errors else {},
         local=max(0, new.local_responses - old.local_responses),
         abandoned=max(0, new.abandoned - old.abandoned),
+        known_paths=_subtract_paths(new, old),
     )
+
+
+def _subtract_paths(new: SiteMetrics, old: SiteMetrics) -> dict[int, PathFailures]:
+    """Return the paths that have failed or recovered."""
+    changed = {}
+    for key, path in new.known_paths.items():
+        before = old.known_paths.get(key, PathFailures())
+        if (path.errors, path.failing_since) != (before.errors, before.failing_since):
+            changed[key] = replace(path, errors=max(0, path.errors - before.errors))
+    return select_worst_paths(changed)

@@ -15,7 +15,13 @@ from manager.store.snapshot import Snapshot
 from shoal_common.api.commands import RollbackStack
 from shoal_common.api.ids import Id
 from shoal_common.api.services.progress import ProgressState
-from shoal_common.api.stacks.deployments import Deployment, DeploymentState, Revision, format_rollback_command
+from shoal_common.api.stacks.deployments import (
+    REQUESTS_FAILING,
+    Deployment,
+    DeploymentState,
+    Revision,
+    format_rollback_command,
+)
 from shoal_common.api.states import Kind, UpdateState
 from shoal_common.text.suggestion import Suggestion
 
@@ -50,12 +56,13 @@ def check_deployments(
             )
             yield problem, list(cause.services.values())
         elif unhealthy := _list_unhealthy_services(snapshot, deployment, crashing):
+            watched = {**deployment.services, **_get_failing_sites(snapshot, deployment)}
             is_rejected = deployment.code == ROLLBACK_FAILED  # which is a cause of its own
             rollback = None if is_rejected else suggest_stack_rollback(snapshot, name)
             problem = _failure_problem(
                 snapshot, deployment, rollback or suggest_why(unhealthy[0]), is_note=False
             )
-            yield problem, [] if is_rejected else [deployment.services[service] for service in unhealthy]
+            yield problem, [] if is_rejected else [watched[service] for service in unhealthy]
         else:
             problem = replace(
                 _failure_problem(snapshot, deployment, _suggest_history(snapshot, deployment), is_note=True),
@@ -86,11 +93,17 @@ def _failure_problem(
     return add_origin(snapshot, problem, snapshot.revisions[deployment.id])
 
 
+def _get_failing_sites(snapshot: Snapshot, failed: Deployment) -> dict[str, Id]:
+    """Return the services whose requests failed the deployment and have not recovered."""
+    keys = failed.probation if failed.code == REQUESTS_FAILING else ()
+    return {snapshot.services[key].spec.name: key for key in keys if key in snapshot.services}
+
+
 def _list_unhealthy_services(
     snapshot: Snapshot, deployment: Deployment, crashing: Collection[Id]
 ) -> list[str]:
     """Return the deployment's services that have not recovered and have not been changed since it failed."""
-    since, names = snapshot.revisions[deployment.id].version, []
+    since, names = snapshot.revisions[deployment.id].version, [*_get_failing_sites(snapshot, deployment)]
     for name, service_id in sorted(deployment.services.items()):
         service = snapshot.services.get(service_id)
         if service is None or service.state_version > deployment.version:

@@ -11,6 +11,17 @@ from shoal_common.api.values import Value
 MAX_FAILING_PATHS = 5
 
 
+class PathFailures(Struct, frozen=True, gc=False, array_like=True):
+    """The 5xx responses, other than 503, on a path that has succeeded before. Times are Unix seconds."""
+
+    errors: int = 0
+    status: int = 0
+    """The status of the latest error."""
+    worked_at: float = 0.0
+    failing_since: float = 0.0
+    """The first error since the last success, or 0 if the path has recovered."""
+
+
 class RequestCounts(Struct, frozen=True, gc=False, array_like=True):
     """A service's responses in some period."""
 
@@ -25,6 +36,12 @@ class RequestCounts(Struct, frozen=True, gc=False, array_like=True):
     """Responses below 500 from the proxy itself, such as redirects to HTTPS."""
     abandoned: int = 0
     """Requests whose clients gave up waiting for a task. They had no response, and are not in `requests`."""
+    known_paths: Mapping[int, PathFailures] = {}
+    """The known paths with the most errors, by checksum. Older nodes report none."""
+
+    @property
+    def known_errors(self) -> int:
+        return sum(path.errors for path in self.known_paths.values())
 
     @property
     def completed(self) -> int:
@@ -48,6 +65,8 @@ class NodeTraffic(Struct, frozen=True, gc=False, array_like=True):
     age_ms: int
     """Time since the start of the period."""
     services: Mapping[Id, RequestCounts] = {}
+    sent_at: float = 0.0
+    """The node's time, against which the leader corrects the times in `PathFailures`."""
 
 
 class TrafficSample(Struct, frozen=True, gc=False, array_like=True):
@@ -75,7 +94,7 @@ class ErrorCheck(Value, frozen=True, kw_only=True):
 
 def sum_counts(parts: Iterable[RequestCounts]) -> RequestCounts:
     requests = errors = local = abandoned = 0
-    within, paths = Counter[int](), Counter[str]()
+    within, paths, known = Counter[int](), Counter[str](), dict[int, PathFailures]()
     for part in parts:
         requests += part.requests
         errors += part.errors
@@ -83,9 +102,22 @@ def sum_counts(parts: Iterable[RequestCounts]) -> RequestCounts:
         abandoned += part.abandoned
         within.update(part.within)
         paths.update(part.failing_paths)
-    return RequestCounts(
-        requests, errors, dict(within), dict(paths.most_common(MAX_FAILING_PATHS)), local, abandoned
-    )
+        for key, path in part.known_paths.items():
+            known[key] = _add_failures(known[key], path) if key in known else path
+    failing = dict(paths.most_common(MAX_FAILING_PATHS))
+    return RequestCounts(requests, errors, dict(within), failing, local, abandoned, select_worst_paths(known))
+
+
+def _add_failures(old: PathFailures, new: PathFailures) -> PathFailures:
+    since = min(filter(None, (old.failing_since, new.failing_since)), default=0.0)
+    worked_at = max(old.worked_at, new.worked_at)
+    if worked_at > since:  # it recovered in between
+        since = max(old.failing_since, new.failing_since) if new.failing_since else 0.0
+    return PathFailures(old.errors + new.errors, new.status, worked_at, since)
+
+
+def select_worst_paths(paths: Mapping[int, PathFailures]) -> dict[int, PathFailures]:
+    return dict(sorted(paths.items(), key=lambda item: -item[1].errors)[:MAX_FAILING_PATHS])
 
 
 def merge_counts(old: Mapping[Id, RequestCounts], new: Mapping[Id, RequestCounts]) -> dict[Id, RequestCounts]:

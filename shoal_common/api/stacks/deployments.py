@@ -19,6 +19,8 @@ from shoal_common.text.suggestion import Suggestion
 PROTECT_REVISIONS_LABEL = "io.shoal.protect-revisions"
 """Cluster label. If `true`, removing a revision's secret or config must be forced. New clusters set it."""
 DEFAULT_PROGRESS_DEADLINE = 600 * SECOND
+REQUESTS_FAILING = "requests_failing"
+"""Code of a deployment after which nearly all requests fail. See `manager.deployments.verdict`."""
 MAX_DEPLOY_BYTES = 32 * 1024 * 1024
 """Maximum size of an encoded request to check, plan or deploy a stack, including its secrets and configs."""
 
@@ -56,6 +58,16 @@ class RevisionOutcome(enum.StrEnum):
     FAILED = "failed"
     DRIFT = "drift"
     """Changes made outside a deploy, which have no revision yet."""
+
+
+class RevisionHealth(enum.StrEnum):
+    """What is wrong with a service of the live revision, the worst first. Derived, and never stored."""
+
+    DOWN = "down"
+    """Nearly all of its requests have been failing since the deployment."""
+    CHECKING = "checking"
+    """Its requests were failing, and it is too early to tell whether the deployment has ended that."""
+    DEGRADED = "degraded"
 
 
 class DeploymentOptions(Value, frozen=True, kw_only=True):

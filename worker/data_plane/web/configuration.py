@@ -53,7 +53,13 @@ from worker.data_plane.web.plan import (
     TRUSTED_PROXIES_MAP,
     USERS_MAP,
 )
-from worker.data_plane.web.request_log import LOG_FORMAT, MAX_LINE_BYTES, SLOW_REQUEST_MS, UPLOAD_CAUSE
+from worker.data_plane.web.request_log import (
+    LOG_FORMAT,
+    MAX_LINE_BYTES,
+    SAMPLE_CAUSE,
+    SLOW_REQUEST_MS,
+    UPLOAD_CAUSE,
+)
 from worker.data_plane.web.rules import CONSOLE_PORT, RATE_LIMIT_KEY, RULES_SCRIPT
 
 CRT_LIST_FILE = "certificates"
@@ -356,6 +362,16 @@ def _render_accounting(ruleset: str, status: str, condition: str = "") -> str:
 """
 
 
+def _render_sampling() -> str:
+    """Render the rules that log the first success of each second for each counter. See `known_paths`."""
+    is_unlogged = f"{{ status 200:399 }} {{ var(txn.took) -m int le {SLOW_REQUEST_MS} }} !{_LOGS_ALL}"
+    return f"""  http-response allow if {{ sc_get_gpt0(2),mul(1000),sub(txn.since) -m int -999:2000 }}
+  http-response sc-set-gpt0(2) date if {{ status lt 400 }}
+  http-response set-var(txn.cause) str({SAMPLE_CAUSE}) if {is_unlogged}
+  http-response set-log-level notice if {is_unlogged}
+"""
+
+
 def _render_response_rules() -> str:
     """Render the rules for responses. Only `http-after-response` sees the errors that HAProxy generates.
 
@@ -365,7 +381,7 @@ def _render_response_rules() -> str:
     is_generated = f"{{ res.hdr({_GENERATED_HEADER}) -m found }}"
     return f"""{_IF_LUA}  http-response lua.answer if {{ var(txn.edits_response) -m found }}
 .endif
-{_render_accounting("http-response", "status")}  http-response allow if {{ status lt 400 }}
+{_render_accounting("http-response", "status")}{_render_sampling()}  http-response allow if {{ status lt 400 }}
   http-response set-var(txn.cause) str(proxy) if {is_generated}
   http-response del-header {_GENERATED_HEADER}
   http-after-response set-var(res.count) sc_inc_gpc0(0) if {is_uncounted} {{ status 401:499 }}
@@ -374,7 +390,7 @@ def _render_response_rules() -> str:
 
 
 def _render_tables() -> Iterator[str]:
-    yield f"backend {METRICS_TABLE}\n  stick-table type integer size 1m store gpc0,http_req_cnt,gpc1\n"
+    yield f"backend {METRICS_TABLE}\n  stick-table type integer size 1m store gpt0,gpc0,http_req_cnt,gpc1\n"
     for seconds in _RATE_WINDOWS:
         yield f"backend rates-{seconds}\n"
         yield f"  stick-table type string len 64 size 100k expire {seconds}s store gpc0_rate({seconds}s)\n"

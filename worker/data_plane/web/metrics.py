@@ -14,6 +14,7 @@ from itertools import accumulate
 import msgspec
 
 from shoal_common.api.ids import Id
+from shoal_common.api.ingress.traffic import PathFailures
 from shoal_common.api.ingress.web import LATENCY_BUCKETS
 from shoal_common.api.values import Value
 
@@ -43,6 +44,7 @@ class SiteMetrics(Value, frozen=True, kw_only=True):
     """Responses below 500 from the proxy itself, such as redirects to HTTPS."""
     abandoned: int = 0
     """Requests whose clients gave up waiting for a task. They are counted from the request log."""
+    known_paths: Mapping[int, PathFailures] = {}
 
 
 class CounterReading(Value, frozen=True, kw_only=True):

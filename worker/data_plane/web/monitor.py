@@ -12,6 +12,7 @@ from shoal_common.api.ids import Id
 from shoal_common.api.ingress.web import LOG_ALL, LOG_OFF
 from shoal_common.api.network.endpoint import ServiceEndpoint
 from worker.data_plane.web.driver import WebProxy
+from worker.data_plane.web.known_paths import KnownPaths
 from worker.data_plane.web.metrics import RequestTotals, SiteMetrics, summarize_counters
 from worker.data_plane.web.request_log import READ_INTERVAL, RequestSampler
 from worker.interfaces import RequestBatch
@@ -28,6 +29,7 @@ class RequestMonitor:
         """Also has the ports that were released."""
         self._verbose = self._muted = frozenset[Id]()
         self._sampler = RequestSampler()
+        self._paths = KnownPaths()
         self._lock = asyncio.Lock()
         """Keeps the readings in order."""
         self._totals = RequestTotals()
@@ -47,6 +49,7 @@ class RequestMonitor:
                 self._sampler.exclude_earlier_requests(service_id, now=self._clock.wall())
         self._owners = owners
         self._last_owners |= owners
+        self._paths.retain(sites)
         self._verbose = frozenset(service_id for service_id, site in sites.items() if site.log == LOG_ALL)
         self._muted = frozenset(service_id for service_id, site in sites.items() if site.log == LOG_OFF)
 
@@ -59,6 +62,7 @@ class RequestMonitor:
                 summarize_counters(self._totals.by_service.get(service_id, {})),
                 failing_paths=self._sampler.get_failing_paths(service_id, now=self._clock.wall()),
                 abandoned=self._sampler.abandoned[service_id],
+                known_paths=self._paths.get_failures(service_id),
             )
             for service_id in self._owners.values()
         }
@@ -79,6 +83,7 @@ class RequestMonitor:
         await self._clock.sleep(READ_INTERVAL)
         await self._proxy.request_pipe.wait()
         content, has_overflowed = self._proxy.request_pipe.read()
+        self._paths.observe(content, self._owners)
         batch = self._sampler.sample(
             content, self._owners, verbose=self._verbose, muted=self._muted, at=self._clock.monotonic()
         )

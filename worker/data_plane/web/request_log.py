@@ -30,6 +30,8 @@ LOG_FORMAT = (
 """The path comes last, because HAProxy truncates long lines."""
 UPLOAD_CAUSE = "upload"
 """Marks a request whose body may have been incomplete when HAProxy passed it on."""
+SAMPLE_CAUSE = "sample"
+"""Marks a success that is logged only for `known_paths`, and never stored."""
 LINES_PER_SECOND, MAX_BURST_LINES = 100, 1000
 """Limits for each service on a node."""
 MAX_BATCH_LINES = 1000
@@ -39,6 +41,7 @@ _PIPE_BYTES = 1 << 20
 _LINE = re.compile(rb"\d+ (-?\d+) (\d+) (-?\d*) \+?(-?\d+) (\S+) (\S+) (\S+) (\S+) (\S+) (.*)")
 _ABANDONED = re.compile(rb"^(\d+) \S+ (\d+) - \+?(\d+) C[CHD] - ", re.MULTILINE)
 """Matches if the client left while HAProxy had the whole request, and was waiting for a task."""
+_SAMPLE = re.compile(rb"^\d+ [23](?:\S+ ){5}%b .*\n?" % SAMPLE_CAUSE.encode(), re.MULTILINE)
 _PATH_SUFFIX = re.compile(rb"([?;]|#23).*")
 """Queries, fragments and path parameters such as `;jsessionid=` can hold credentials."""
 _UNESCAPED = "/%:@!$&()*+,"
@@ -109,7 +112,7 @@ class RequestSampler:
         """Select the lines to store. Services in `verbose` log all requests, and those in `muted` none."""
         self._count_abandoned(content, owners)
         by_port = defaultdict[bytes, list[bytes]](list)
-        for line in content.splitlines():
+        for line in _SAMPLE.sub(b"", content).splitlines():
             by_port[line.partition(b" ")[0]].append(line)
         by_service = defaultdict[Id, list[bytes]](list)
         for port, lines in by_port.items():

@@ -223,6 +223,7 @@ class Rig:
                 clock,
                 actions=actions,
                 remove_old_images=self._remove_old_images,
+                traffic=self.traffic,
                 has_heartbeat=self._has_heartbeat,
             )
             controllers = (

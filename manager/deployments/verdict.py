@@ -1,0 +1,274 @@
+"""Judges a release by the responses that its visitors get through HTTP ingress. Pure.
+
+A site is down if nearly all of its requests fail, on paths that have worked. The release is to blame if those
+paths worked until it began, and never since it took over. The controller stores that verdict in the
+deployment, and clients, `status` and alerts display it:
+
+- Successful, with the code `REQUESTS_FAILING`: suspected. It is no rollback target meanwhile.
+- Failed, with that code: confirmed. `Deployment.probation` then names the service, because the release is
+  successful after all if the paths recover without a change.
+
+Times are Unix seconds.
+"""
+
+from collections.abc import Sequence
+from math import inf
+from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from manager.deployments.auto_rollback import find_outside_change
+from manager.deployments.outcome import Step, mark_failed
+from manager.orchestrator.drift import is_task_unreachable
+from manager.orchestrator.late_failures import CONFIRMATION_PERIOD, HeartbeatCheck
+from manager.orchestrator.outages import Outages
+from manager.orchestrator.volatile_state import ClockReading
+from manager.store.snapshot import Snapshot
+from manager.web.routes import get_allocated_routes
+from manager.web.traffic import MIN_ERRORS, PROPAGATION_DELAY, TrafficHistory, list_failing_paths
+from shoal_common.api.ingress.traffic import RequestCounts, TrafficSample, sum_counts
+from shoal_common.api.objects import Service
+from shoal_common.api.specs import SECOND
+from shoal_common.api.stacks.deployments import (
+    REQUESTS_FAILING,
+    Deployment,
+    DeploymentState,
+    RevisionHealth,
+    revision_id,
+)
+from shoal_common.api.states import TaskState
+from shoal_common.text.percentages import RATE_OFF
+
+NEARLY_ALL = 0.9
+MIN_SUSPICIOUS_ERRORS = 3
+MIN_SUCCESSES = 10
+GATEWAY_CONFIRMATION_PERIOD = 120.0
+"""Applies to 502 and 504, which a web server also sends while the application behind it starts."""
+CODE_CACHE_PERIOD = 3.0
+"""Seconds for which an application may run old files. PHP checks them every two seconds by default."""
+REPORT_DELAY = 15.0
+"""Seconds within which the leader has a report with only later requests."""
+CHECK_INTERVAL = 2.0
+_MAX_EVIDENCE_AGE = 60.0
+
+Reports = Sequence[tuple[TrafficSample, RequestCounts]]
+"""A service's requests, oldest first."""
+
+
+# -- evidence ------------------------------------------------------------------------------------------------
+class Downtime(NamedTuple):
+    """The time up to the latest report in which nearly all requests failed."""
+
+    counts: RequestCounts
+    seconds: float
+    reported_at: float
+
+    @property
+    def is_confirmed(self) -> bool:
+        may_be_starting = all(path.status in (502, 504) for path in self.counts.known_paths.values())
+        period = GATEWAY_CONFIRMATION_PERIOD if may_be_starting else CONFIRMATION_PERIOD
+        return self.counts.known_errors >= MIN_ERRORS and self.seconds >= period
+
+    @property
+    def message(self) -> str:
+        counts, paths = self.counts, ", ".join(list_failing_paths(self.counts))
+        text = f"{counts.errors} of {counts.errors + counts.completed} requests failed with 5xx"
+        return f"{text}; failing paths: {paths}" if paths else text
+
+
+def find_downtime(reports: Reports, since: float = 0.0) -> Downtime | None:
+    """Return the downtime that the reports end with, as far as it lies after `since`."""
+    reports = [
+        (sample, counts)
+        for sample, counts in reports
+        if sample.start >= since and (counts.known_errors or counts.completed > 0)
+    ]
+    if not reports or not _is_failing(reports[-1][1]):
+        return None
+    start, errors, completed = len(reports), 0, 0
+    for index, (_, counts) in reversed([*enumerate(reports)]):
+        errors, completed = errors + counts.errors, completed + counts.completed
+        if counts.known_errors and errors >= NEARLY_ALL * (errors + completed):
+            start = index
+    total, last = sum_counts(counts for _, counts in reports[start:]), reports[-1][0]
+    if total.known_errors < MIN_SUSPICIOUS_ERRORS or not _is_failing(total):
+        return None
+    began_at = min(path.failing_since or inf for path in total.known_paths.values())
+    # A report can arrive long after its last error, so only its start is certain.
+    return Downtime(total, last.start - max(since, began_at), last.end)
+
+
+def _is_failing(counts: RequestCounts) -> bool:
+    return counts.known_errors > max(0, counts.completed)
+
+
+def _has_recovered(reports: Reports) -> bool:
+    """Return True if a path that failed works again. Other successes may be only static files."""
+    last = max((index for index, (_, counts) in enumerate(reports) if _is_failing(counts)), default=-1)
+    paths = (path for _, counts in reports[max(0, last) :] for path in counts.known_paths.values())
+    completed = sum(counts.completed for _, counts in reports[last + 1 :])
+    return completed >= MIN_SUCCESSES and any(not path.failing_since for path in paths)
+
+
+def list_sites(snapshot: Snapshot, stack: str) -> list[Service]:
+    """Return the services whose requests count. An unchanged one may be a proxy for a changed one."""
+    services = sorted(snapshot.services_of_stack(stack).values(), key=lambda service: service.spec.name)
+    return [
+        service
+        for service in services
+        if get_allocated_routes(service) and service.extensions.web_error_threshold != RATE_OFF
+    ]
+
+
+# -- blame ---------------------------------------------------------------------------------------------------
+def broke_known_paths(counts: RequestCounts, began_at: float, took_over_at: float) -> bool:
+    """Return True if the paths worked until a release began, and not after its predecessor was gone."""
+    paths = counts.known_paths.values()
+    earlier = sum(path.errors for path in paths if 0 < path.failing_since < began_at)
+    return 2 * earlier < counts.known_errors and all(path.worked_at < took_over_at for path in paths)
+
+
+def _find_own_downtime(
+    snapshot: Snapshot, deployment: Deployment, service: Service, reports: Reports, since: float
+) -> Downtime | None:
+    """Return the service's downtime if it began with the release."""
+    if find_downtime(reports, since) is None:  # the usual case, which needs no look at the tasks
+        return None
+    ready_at = _get_ready_time(snapshot, deployment)
+    took_over_at = max(ready_at, _get_drain_time(snapshot, deployment, service))
+    downtime, first = find_downtime(reports, max(since, ready_at)), _find_first_attempt(snapshot, deployment)
+    began_at = first.created_at / SECOND
+    if downtime is None or not broke_known_paths(downtime.counts, began_at, took_over_at):
+        return None
+    # The totals cover the paths that the nodes did not list.
+    previous = snapshot.deployments.get(revision_id(first.stack, first.number - 1))
+    before = [(sample, counts) for sample, counts in reports if sample.end <= began_at]
+    if find_downtime(before, 0.0 if previous is None else previous.finished_at / SECOND):
+        return None
+    served = (counts for sample, counts in reports if sample.start >= took_over_at and not counts.errors)
+    return downtime if sum(counts.completed for counts in served) < MIN_SUCCESSES else None
+
+
+def _find_first_attempt(snapshot: Snapshot, deployment: Deployment) -> Deployment:
+    """Return the earliest of the unsuccessful releases that this one was meant to fix, or else itself."""
+    restored = snapshot.revisions[deployment.id].options.rollback_to
+    target = snapshot.deployments.get(revision_id(deployment.stack, restored))
+    if target is not None and target.state is DeploymentState.SUCCESSFUL:
+        return deployment  # if that version fails too, the cause lies elsewhere
+    while (previous := snapshot.deployments.get(revision_id(deployment.stack, deployment.number - 1))) and (
+        previous.code == REQUESTS_FAILING or previous.state is DeploymentState.SUPERSEDED
+    ):
+        deployment = previous
+    return deployment
+
+
+def _get_ready_time(snapshot: Snapshot, deployment: Deployment) -> float:
+    """Return the time from which new connections reached only the release."""
+    if snapshot.revisions[deployment.id].summary.files:
+        return deployment.finished_at / SECOND + CODE_CACHE_PERIOD
+    tasks = (task for key in deployment.services.values() for task in snapshot.tasks_of(key).values())
+    ready_at = max((task.state_since for task in tasks if task.is_desired), default=0)
+    # A change such as a reloaded config replaces no task.
+    is_replaced = deployment.created_at < ready_at < deployment.finished_at
+    return (ready_at if is_replaced else deployment.finished_at) / SECOND + PROPAGATION_DELAY
+
+
+def _get_drain_time(snapshot: Snapshot, deployment: Deployment, service: Service) -> float:
+    """Return the time until which the replaced tasks could respond on their open connections."""
+    times = (
+        inf if task.state is TaskState.RUNNING else task.state_since / SECOND
+        for task in snapshot.tasks_of(service.id).values()
+        if task.created_at < deployment.created_at
+        and not (task.is_desired or is_task_unreachable(snapshot, task))
+    )
+    return max(times, default=0.0)
+
+
+# -- the stored verdict --------------------------------------------------------------------------------------
+class RequestWatch(Struct, kw_only=True):
+    """What this leader has observed of one deployment's requests."""
+
+    due_at: float = 0.0
+    """Monotonic time of the next evaluation."""
+    excused_until: float = 0.0
+
+
+def is_under_review(deployment: Deployment) -> bool:
+    """Return True if later requests can still change the verdict, even after the probation."""
+    is_open = deployment.state is DeploymentState.SUCCESSFUL or bool(deployment.probation)
+    return deployment.code == REQUESTS_FAILING and is_open
+
+
+def plan_verdict(
+    snapshot: Snapshot,
+    deployment: Deployment,
+    traffic: TrafficHistory,
+    watch: RequestWatch,
+    now: ClockReading,
+    *,
+    has_heartbeat: HeartbeatCheck,
+) -> Step:
+    """Return the next step of a deployment that is on probation or under review."""
+    if now.monotonic < watch.due_at:
+        return Step(deployment=deployment, wake_at=watch.due_at)
+    sites = list_sites(snapshot, deployment.stack)
+    watch.due_at = now.monotonic + CHECK_INTERVAL if sites or deployment.code else inf
+    if deployment.state is DeploymentState.FAILED:
+        return Step(deployment=_review_failure(snapshot, deployment, traffic), wake_at=watch.due_at)
+    verdict, outages = replace(deployment, code="", message=""), Outages(snapshot)
+    for service in sites:
+        name, reports = service.spec.name, [*traffic.iter_counts(service.id, 0.0)]
+        downtime = _find_own_downtime(snapshot, deployment, service, reports, watch.excused_until)
+        if downtime is None:
+            continue
+        # A manual change can be the cause of new errors, but not of those that were known before it.
+        if outages.find_excuse(service, deployment.created_at) or (
+            not deployment.code and find_outside_change(snapshot, deployment)
+        ):
+            watch.excused_until = now.wall / SECOND
+            continue
+        # A lost node is marked as down only after several heartbeats.
+        since = now.monotonic - downtime.seconds
+        if downtime.is_confirmed and all(has_heartbeat(node, since) for node in outages.list_nodes(service)):
+            message = f"{name}: after the rollout, {downtime.message}"
+            failed = mark_failed(deployment, REQUESTS_FAILING, message)
+            # `apply` stamps the time again, which identifies the automatic rollback.
+            verdict = replace(failed, finished_at=0, probation=(service.id,))
+            break
+        message = f"{name}: after the rollout, nearly all requests failed"
+        verdict = replace(deployment, code=REQUESTS_FAILING, message=message)
+    return Step(deployment=verdict, wake_at=watch.due_at)
+
+
+def _review_failure(snapshot: Snapshot, deployment: Deployment, traffic: TrafficHistory) -> Deployment:
+    since = deployment.created_at / SECOND
+    if not all(_has_recovered([*traffic.iter_counts(key, since)]) for key in deployment.probation):
+        return deployment
+    revision = snapshot.revisions[deployment.id]
+    services = snapshot.services_of_stack(deployment.stack).values()
+    # Only the orchestrator's own rollback clears the previous spec.
+    has_reverted = any(
+        item.previous_spec is None and item.state_version > revision.version for item in services
+    )
+    if has_reverted or find_outside_change(snapshot, deployment):
+        return replace(deployment, probation=())
+    return replace(deployment, state=DeploymentState.SUCCESSFUL, code="", message="", probation=())
+
+
+# -- the displayed verdict -----------------------------------------------------------------------------------
+def assess_site(
+    deployment: Deployment, service: Service, traffic: TrafficHistory, now: float
+) -> tuple[RevisionHealth, str] | None:
+    """Return whether a site is down after a successful deployment, whatever the cause, and the evidence."""
+    reports, finished_at = [*traffic.iter_counts(service.id, 0.0)], deployment.finished_at / SECOND
+    if (downtime := find_downtime(reports)) is None or now - downtime.reported_at > _MAX_EVIDENCE_AGE:
+        return None
+    current = find_downtime(reports, finished_at)
+    if current is not None and current.is_confirmed:
+        return RevisionHealth.DOWN, current.message
+    # The deployment may have ended the downtime.
+    is_visited = now - max(finished_at, downtime.reported_at) < REPORT_DELAY
+    if is_visited and abs(now - finished_at) < CONFIRMATION_PERIOD + REPORT_DELAY:
+        return RevisionHealth.CHECKING, downtime.message
+    return None if current is None else (RevisionHealth.DEGRADED, current.message)
