@@ -140,3 +140,6 @@ export function reasonText(reason, image = "") {
     ? `image ${image.split("@")[0]} not found, or the registry is unreachable`
     : short;
 }
+
+/** True for an image that a project built, whose tag is a hash that says nothing to a reader. */
+export const isBuild = (/** @type {string} */ image) => /:[0-9a-f]{12}$/.test(image);

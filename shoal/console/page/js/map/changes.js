@@ -8,7 +8,7 @@ import { availabilityLabels } from "../nodes/lost.js";
 import { runningOf } from "../nodes/standing.js";
 import { maySend } from "../rights.js";
 import { leftOf } from "../service/update.js";
-import { bytes, count, lasting, plain, sentence, series, serving, shortened } from "../words.js";
+import { bytes, count, isBuild, lasting, plain, sentence, series, serving, shortened } from "../words.js";
 
 /** With more tasks than this, the progress is shown in batches. */
 const EACH = 30;
@@ -107,9 +107,9 @@ function update(service, tiles, model) {
   const name = spec.Name;
   const image = imageOf(spec);
   const before = previous && imageOf(previous);
+  const target = isBuild(before ?? "") ? "the previous build" : shortened(before ?? "", 28);
   const back = {
-    label:
-      before === image ? `Roll back ${shortened(name, 28)}` : `Roll back to ${shortened(before ?? "", 28)}`,
+    label: before === image ? `Roll back ${shortened(name, 28)}` : `Roll back to ${target}`,
     request: rollback(service),
   };
   return {

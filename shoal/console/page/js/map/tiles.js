@@ -67,6 +67,22 @@ export function tilesOf(model) {
   return tiles;
 }
 
+/** What the tile of a ready task says, by the code of its service's problem. */
+const REQUEST_PROBLEMS = { high_error_rate: "requests fail", requests_hanging: "requests hang" };
+
+/** Mark the ready tasks of the services whose visitors get errors. `status`: from map/status.js. */
+export function withRequestProblems(tiles, status) {
+  const problems = (status?.Troubles ?? []).filter(({ Code }) => Code in REQUEST_PROBLEMS);
+  if (!problems.length) return tiles;
+  const byService = new Map(problems.map((problem) => [problem.IDs[0], problem]));
+  return tiles.map((tile) => {
+    const problem = tile.state === "serves" && byService.get(tile.service);
+    return problem
+      ? { ...tile, state: "failed", says: REQUEST_PROBLEMS[problem.Code], reason: problem.Reason }
+      : tile;
+  });
+}
+
 const isBeingPlaced = (task, now) => NOWHERE.has(task.state) && !task.reason && now - task.since < PLACING;
 
 /** True if time alone may change a tile between `model.heard` and `until`, without an event for its task. */

@@ -17,7 +17,7 @@ import { createPointing } from "../map/pointing.js";
 import { portsOf } from "../map/ports.js";
 import { createStatus } from "../map/status.js";
 import { summaryOf } from "../map/summary.js";
-import { tilesOf } from "../map/tiles.js";
+import { tilesOf, withRequestProblems } from "../map/tiles.js";
 import { createTold } from "../map/told.js";
 import { soonOf, troublesOf } from "../map/troubles.js";
 import { createUsage } from "../map/usage.js";
@@ -104,7 +104,7 @@ export function show(root, { model, api, go, keys, parameters }) {
       ports.replaceChildren(...portsOf(now));
     }
     if (!layout) room = roomOf(map); // the map is below the ports
-    tiles = tilesOf(now);
+    tiles = withRequestProblems(tilesOf(now), status.now);
     const lanes = fading(
       view === "node" ? byNode(now, tiles, hues, usage.now, status.now?.Relayed) : byStack(now, tiles, hues),
     );

@@ -4,7 +4,7 @@
 import { path } from "../api.js";
 import { BACK, offerBack } from "../back.js";
 import { element } from "../dom.js";
-import { count, lasting, plain, series, shortened } from "../words.js";
+import { count, isBuild, lasting, plain, series, shortened } from "../words.js";
 import { createSharing } from "./check.js";
 import { LEAVES_DATA, leavesData } from "./data.js";
 import { RESTARTED, differences, imageOf, summary, whole } from "./differences.js";
@@ -291,9 +291,10 @@ export function goingBack({ RollbackConfig: config }, tasks) {
 /**
  * Return what a step back changes, in a few words for its button: "Roll back to nginx:1.26 (+2 more)". Pure.
  */
-export function stepBack(found, version) {
+export function stepBack(found, version, release = "") {
   const image = found.find(({ what }) => what === "image");
   if (!image) return `Roll back to version ${version}`;
+  if (release && isBuild(image.after)) return `Roll back to ${release}`;
   return `Roll back to ${short(image.after)}${found.length > 1 ? ` (+${found.length - 1} more)` : ""}`;
 }
 
@@ -304,7 +305,7 @@ const encoded = (options) => btoa(String.fromCharCode(...new TextEncoder().encod
  * Return the form that restores the previous spec, or `version` of the history with its options `shoal`.
  * Without them, only the specs are compared.
  */
-export function backTo({ api, id, model, spec, shoal, version, main, tasks }) {
+export function backTo({ api, id, model, spec, shoal, version, release, main, tasks }) {
   const service = () => model.now.services.get(id);
   const of = (one) => (version ? whole(one, model.now.networks) : one.Spec);
   const changes = () =>
@@ -317,7 +318,8 @@ export function backTo({ api, id, model, spec, shoal, version, main, tasks }) {
   const image = imageOf(spec);
   const isOther = image !== imageOf(service()?.Spec);
   if (version && !found.length) return undefined; // it is like this now
-  const name = version ? stepBack(found, version) : isOther ? `Roll back to ${short(image)}` : "Roll back";
+  const target = isBuild(image) ? "the previous build" : short(image);
+  const name = version ? stepBack(found, version, release) : isOther ? `Roll back to ${target}` : "Roll back";
   return {
     name,
     main,

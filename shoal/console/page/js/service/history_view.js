@@ -28,6 +28,7 @@ export function stepsOf(history, created, networks = new Map(), service = undefi
       shoal: one.Shoal,
       author: one.By,
       revision: one.Revision,
+      commit: one.RevisionCommit,
       failure: describeOutcome(history, place, service),
       at: older ? Date.parse(older.ReplacedAt) : history.length <= KEPT ? Date.parse(created) : 0,
       found: older && [...differences(whole(older, networks), whole(one, networks)), ...contents(older, one)],
@@ -100,8 +101,10 @@ export function createHistoryView({ api, id, model, tasks }) {
     render();
   }
 
-  function actionsOf({ version, spec, shoal, at, isCurrent }) {
-    const back = !isCurrent && mayDeploy(spec) && backTo({ api, id, model, spec, shoal, version, tasks });
+  function actionsOf({ version, spec, shoal, at, isCurrent, revision, commit }) {
+    const release = commit ? `commit ${plain(commit.slice(0, 7))}` : revision && `revision ${revision}`;
+    const back =
+      !isCurrent && mayDeploy(spec) && backTo({ api, id, model, spec, shoal, version, release, tasks });
     return [back && { ...back, of: at ? new Date(at).toLocaleString("en") : "oldest retained version" }];
   }
 

@@ -15,7 +15,7 @@ import { sortRows } from "../ui/table.js";
 import { plain, sentence } from "../words.js";
 import { stateOf } from "./repository.js";
 import { OUTCOMES, describeSource, outcomeBadge } from "./revisions.js";
-import { stacksOf } from "./stacks.js";
+import { isDegraded, stacksOf } from "./stacks.js";
 
 /** Milliseconds between requests for the stack list. No event reports deployments or commits. */
 const INTERVALS = { deploying: 1000, idle: 5000 };
@@ -33,6 +33,7 @@ const INTERVALS = { deploying: 1000, idle: 5000 };
  * @property {number} services
  * @property {number} tasks
  * @property {Revision} [deployment]
+ * @property {boolean} hasProblem
  * @property {string} source
  * @property {unknown} deployed
  * @property {string} text
@@ -72,9 +73,9 @@ const COLUMNS = [
     title: "Deployment",
     class: "nowrap",
     sortBy: ({ deployment }) => deployment && Object.keys(OUTCOMES).indexOf(deployment.State),
-    cell: ({ deployment }) =>
+    cell: ({ deployment, hasProblem }) =>
       deployment && [
-        outcomeBadge(deployment),
+        outcomeBadge(deployment, hasProblem),
         element("span", { class: "soft" }, ` revision ${deployment.Revision}`),
       ],
   },
@@ -125,6 +126,7 @@ export function buildRows(now, listed, status) {
       services: services.length,
       tasks: services.reduce((sum, service) => sum + service.tiles.length, 0),
       deployment,
+      hasProblem: Boolean(stack?.services.some(isDegraded)),
       source,
       deployed: deployment && timeOf(deployment.CreatedAt, now.heard),
       text: [

@@ -16,13 +16,9 @@ import { createStackLog } from "./logs.js";
 import { showRepository } from "./repository.js";
 import { createRevisionView } from "./revision_view.js";
 import { createServicesTable } from "./services_table.js";
-import { LABEL, othersOf, stacksOf } from "./stacks.js";
+import { LABEL, isDegraded, othersOf, stacksOf } from "./stacks.js";
 import { watchSummary } from "./summary.js";
 import { createStackVolumes } from "./volumes.js";
-
-/** True if a service has failed, or has tasks of which too few are ready. A job in progress is neither. */
-const isDegraded = ({ standing: { state, serve, wanted }, tiles }) =>
-  state === "failed" || state === "errors" || (state !== "runs" && tiles.length > 0 && serve < wanted);
 
 export function showStack(root, context) {
   const { model, api, go } = context;

@@ -23,11 +23,14 @@ import { createRollbackForm } from "./rollback.js";
 
 /** @typedef {import("./revisions.js").Revision} Revision */
 /** @typedef {import("./revision_watch.js").Progress} Progress */
-/** @typedef {Revision & {summary: string, created: unknown, isLatest: boolean}} RevisionRow */
+/**
+ * @typedef {Revision & {summary: string, created: unknown, isLatest: boolean, isDegraded: boolean}} RevisionRow
+ */
 
 /** @type {Record<string, [import("../ui/badge.js").Tone, string]>} In sort order, the worst first. */
 const PROGRESS_STATES = {
   failed: ["danger", "Failed"],
+  degraded: ["warning", "Degraded"],
   paused: ["warning", "Paused"],
   awaiting_promotion: ["warning", "Awaiting promotion"],
   waiting: ["neutral", "Waiting"],
@@ -50,7 +53,12 @@ const PROGRESS_COLUMNS = [
     sortBy: (row) => Object.keys(PROGRESS_STATES).indexOf(row.State),
     cell: (row) => badge(...(PROGRESS_STATES[row.State] ?? ["neutral", row.State])),
   },
-  { key: "updated", title: "Updated", class: "nowrap", cell: (row) => `${row.Updated}/${row.Desired}` },
+  {
+    key: "updated",
+    title: "Updated",
+    class: "nowrap",
+    cell: (row) => (row.IsRolledBack ? "Rolled back" : `${row.Updated}/${row.Desired}`),
+  },
   {
     key: "healthy",
     title: "Healthy",
@@ -86,7 +94,7 @@ const REVISION_COLUMNS = [
     title: "Outcome",
     class: "status",
     sortBy: (row) => Object.keys(OUTCOMES).indexOf(row.State),
-    cell: outcomeBadge,
+    cell: (row) => outcomeBadge(row, row.isDegraded),
   },
   {
     key: "summary",
@@ -97,6 +105,7 @@ const REVISION_COLUMNS = [
       plain(row.summary),
       note(row.State === "failed" && describeFailure(row)),
       note(row.RolledBackBy > 0 && `Rolled back by revision ${row.RolledBackBy}.`),
+      note(!row.RolledBackBy && row.Outcome === "rolled back" && "Its services rolled themselves back."),
     ],
   },
   {
@@ -188,6 +197,7 @@ export function createRevisionView(context) {
       revisions.map((row) => ({
         ...row,
         isLatest: row === revisions[0],
+        isDegraded: isDegraded && row === revisions[0],
         summary: summarize(stack, row),
         created: timeOf(row.CreatedAt, now),
       })),
@@ -196,6 +206,8 @@ export function createRevisionView(context) {
     if (!revision) return;
     const age = when(Date.parse(revision.CreatedAt), now);
     const notes = progress && revision.State === "running" ? describePendingWork(progress) : [];
+    const reverted = progress?.Services.filter((row) => row.IsRolledBack).map((row) => row.Name) ?? [];
+    if (reverted.length) notes.push(`Rolled back to the previous version: ${series(reverted)}.`);
     if (drift) notes.push(`Manual changes since this revision: ${summarize(stack, drift)}`);
     updateHeading = () => {
       const earlier = revision.State !== "successful" && serving?.number !== revision.Revision && serving;
@@ -214,6 +226,7 @@ export function createRevisionView(context) {
     end: watch.end,
     /** @param {boolean} value Whether a service has a problem now, whatever the outcome of its deployment. */
     setDegraded(value) {
+      if (value !== isDegraded) watch.refresh();
       isDegraded = value;
       updateHeading();
     },
@@ -261,7 +274,7 @@ function renderHeading(stack, revision, age, notes, isDegraded) {
       "div",
       { class: "title" },
       element("h2", {}, `Revision ${revision.Revision}`),
-      isDegraded && revision.State === "successful" ? badge("warning", "Degraded") : outcomeBadge(revision),
+      outcomeBadge(revision, isDegraded),
     ),
     commitLine(revision),
     element(

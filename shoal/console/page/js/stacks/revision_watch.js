@@ -20,6 +20,7 @@ const INTERVALS = { deploying: 1000, idle: 5000 };
  * @property {number} Healthy
  * @property {string} Message
  * @property {boolean} IsChanged
+ * @property {boolean} [IsRolledBack]
  */
 
 /**

@@ -12,6 +12,7 @@ import { few, plain } from "../words.js";
  * @typedef {object} Revision
  * @property {number} Revision
  * @property {string} State
+ * @property {string} [Code]
  * @property {string} Message
  * @property {string} Author
  * @property {string} Source
@@ -59,14 +60,20 @@ const FIELD_NAMES = [
   ["Mode.Replicated.Replicas", "replicas"],
   ["Labels.", "label "],
 ];
-/** Repeats the image. */
-const IMAGE_LABEL_PATH = "Labels.com.docker.stack.image";
+/** Labels that only follow from other changes. */
+const INTERNAL_PATHS = ["Labels.com.docker.stack.image", "Labels.shoal.run-for"];
 
 /** @type {Record<string, string>} */
 const PARTICIPLES = { create: "created", update: "updated", remove: "removed" };
 
-/** @param {Revision} revision */
-export function outcomeBadge({ State: state, RollbackCause: cause }) {
+/**
+ * @param {Revision} revision
+ * @param {boolean} isDegraded Whether one of its services has a problem now.
+ */
+export function outcomeBadge({ State: state, Code: code, RollbackCause: cause }, isDegraded) {
+  if (state === "successful" && (isDegraded || code === "requests_failing")) {
+    return badge("warning", "Degraded");
+  }
   // An automatic rollback that succeeds still means that the user's deployment did not.
   if (cause && state === "successful") return badge("warning", "Rolled back");
   const [tone, text] = OUTCOMES[state] ?? ["neutral", state];
@@ -124,7 +131,7 @@ export function describeChange({ Path: path, Before: before, After: after }) {
   );
   if (!before) return `${name}: ${to} (added)`;
   if (!after) return `${name}: ${from} (removed)`;
-  return before === after ? `${name}: changed` : `${name}: ${from} → ${to}`;
+  return before === after || path === "mounted files" ? `${name}: changed` : `${name}: ${from} → ${to}`;
 }
 
 /**
@@ -140,5 +147,5 @@ export const toPlanSteps = (steps, { isPreview }) =>
     effect: isPreview
       ? `will be ${PARTICIPLES[action]}${restarts ? " (restarts its tasks)" : ""}`
       : `${PARTICIPLES[action]}${restarts ? " (tasks restarted)" : ""}`,
-    changes: changes.filter(({ Path: path }) => path !== IMAGE_LABEL_PATH).map(describeChange),
+    changes: changes.filter(({ Path: path }) => !INTERNAL_PATHS.includes(path)).map(describeChange),
   }));

@@ -90,3 +90,7 @@ export function othersOf(now, stack) {
     ["configs", own(now.configs, (one) => one.Spec.Labels)],
   ].filter(([, names]) => names.length);
 }
+
+/** True if a service has failed, or has tasks of which too few are ready. A job in progress is neither. */
+export const isDegraded = ({ standing: { state, serve, wanted }, tiles }) =>
+  state === "failed" || state === "errors" || (state !== "runs" && tiles.length > 0 && serve < wanted);
