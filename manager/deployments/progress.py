@@ -56,7 +56,7 @@ from shoal_common.api.objects import Service, Task
 from shoal_common.api.services.exit_reasons import PROCESS_EXITED, format_task_error
 from shoal_common.api.services.progress import STABILITY_PERIOD_AFTER_FAILURE, ProgressCode, ProgressState
 from shoal_common.api.services.schedules import RunState
-from shoal_common.api.specs import Mode, replica_count
+from shoal_common.api.specs import STACK_LABEL, Mode, replica_count
 from shoal_common.api.states import Availability, TaskState, UpdateState
 from shoal_common.api.update_codes import UpdateCode, get_update_failure
 from shoal_common.text.humanize import format_count
@@ -153,7 +153,7 @@ def get_service_progress(
         updated=min(len(updated), desired),
         healthy=min(len(healthy), desired),
         steps=min(len(updated), desired) + min(len(healthy), desired) + _count_hook_steps(snapshot, service),
-        min_uptime=max(map(_get_min_uptime, healthy), default=0.0),
+        min_uptime=max((_get_min_uptime(snapshot, replica) for replica in healthy), default=0.0),
         is_down=desired > 0 and not (is_job or healthy or any(map(_may_be_serving, replicas))),
         old_serving=sum(task.is_desired and task.is_ready for replica in replicas for task in replica.others),
         skipped=skipped,
@@ -326,12 +326,23 @@ def _may_be_serving(replica: _Replica) -> bool:
     )
 
 
-def _get_min_uptime(replica: _Replica) -> float:
+def _get_min_uptime(snapshot: Snapshot, replica: _Replica) -> float:
     """Return how long a healthy replica must run, because a crash loop looks healthy between its crashes."""
     *earlier, last = replica.current
+    if not earlier and not last.state.is_terminal and _restarts_after_crash(snapshot, replica):
+        return STABILITY_PERIOD_AFTER_FAILURE
     if not last.quick_failures or last.state.is_terminal or (earlier and earlier[-1].never_ran):
         return 0.0
     return STABILITY_PERIOD_AFTER_FAILURE if last.quick_failures == 1 else QUICK_FAILURE_WINDOW
+
+
+def _restarts_after_crash(snapshot: Snapshot, replica: _Replica) -> bool:
+    """Return True if a user restarted a replica that was crashing, without changing its spec."""
+    old = replica.others[-1] if replica.others else None
+    if old is None or not old.quick_failures or old.has_recovered:
+        return False
+    before, after = (snapshot.template_of(task).spec for task in (old, replica.current[-1]))
+    return replace(before, force_update=after.force_update) == after
 
 
 def _is_updated(snapshot: Snapshot, service: Service, replica: _Replica) -> bool:
@@ -443,7 +454,7 @@ def _check_replica(
         return None
     # A version that is deployed again, or whose update is resumed, gets another attempt.
     attempted_at = last.updated_at if _is_failure(snapshot, last) else last.created_at
-    if not last.is_desired or attempted_at < service.update_started_at or _is_polling(snapshot, replica):
+    if not last.is_desired or attempted_at < _get_last_change(snapshot, service) or _is_polling(snapshot, replica):
         return None
     failed = [task for task in replica.current if task.version > since and _is_failure(snapshot, task)]
     # The task history may be too short to hold the failures.
@@ -452,6 +463,14 @@ def _check_replica(
     cause = next((task for task in reversed(replica.current) if _is_failure(snapshot, task)), last)
     message = f"{_name_replica(snapshot, last)} is failing repeatedly{_format_error(cause)}"
     return _fail(progress, ProgressCode.CRASH_LOOP, message, cause.id)
+
+
+def _get_last_change(snapshot: Snapshot, service: Service) -> int:
+    """Return when the service's update began, or when it got new files, whichever is later."""
+    revision = snapshot.current_revision(service.spec.labels.get(STACK_LABEL, ""))
+    if revision is None or service.spec.name not in revision.summary.files:
+        return service.update_started_at
+    return max(service.update_started_at, revision.created_at)
 
 
 def _is_failure(snapshot: Snapshot, task: Task) -> bool:
@@ -546,6 +565,8 @@ def _describe_pending(
     message = pending[0].state.api_name if pending else f"{progress.healthy} out of {progress.desired} tasks"
     if pending and pending[0].state is TaskState.RUNNING:
         message = "running, not ready yet"
+    elif pending and pending[0].state is TaskState.READY:  # which means prepared, and not serving
+        message = "waiting to restart" if pending[0].restarts else "waiting to start"
     if service.canaries is not None and service.update_status is not None:
         message = service.update_status.message
     return replace(progress, message=service.pending_reason or message)

@@ -6,6 +6,7 @@ this check, a user who has fixed the cause would also have to change the Compose
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 
 from shoal.client.connection.client import Json
@@ -65,6 +66,23 @@ def _should_restart(api: PlannerApi, service: Json, tasks: Sequence[ProjectTask]
     iteration = _get_iteration(service.get("JobStatus") or {})
     ids = {task["ID"] for task in current if _get_iteration(task) == iteration}
     return _has_ended_task(service, [task for task in tasks if task.task["ID"] in ids])
+
+
+def find_crash_loops(api: PlannerApi, services: Mapping[str, Json]) -> set[str]:
+    """Return the keys of the services that run no task, and wait for a restart after repeated failures."""
+    keys = {
+        service["ID"]: key
+        for key, service in services.items()
+        if not _is_job(service)
+        and _is_missing_tasks(service)
+        and not service["ServiceStatus"].get("RunningTasks")
+    }
+    tasks = api.list("/tasks", {"service": [*keys], "_up-to-date": ["true"]}) if keys else []
+    waiting = {task["ServiceID"] for task in tasks if task["DesiredState"] == "ready"}
+    failures = Counter(
+        task["ServiceID"] for task in tasks if task["Status"]["State"] in ("failed", "rejected")
+    )
+    return {keys[service_id] for service_id in waiting if failures[service_id] > 1}
 
 
 def find_failed_updates(services: Mapping[str, Json], *, hooks_only: bool) -> set[str]:

@@ -37,7 +37,7 @@ from shoal.deploy.plan import (
 from shoal.deploy.planner import confirmations, images, policies, prepare, reach
 from shoal.deploy.planner.api import PlanError, PlannerApi, is_transient
 from shoal.deploy.planner.existing import ExistingStack, fetch_repository_url, fetch_stack, fetch_stored_file
-from shoal.deploy.planner.exited_services import find_exited_services, find_failed_updates
+from shoal.deploy.planner.exited_services import find_crash_loops, find_exited_services, find_failed_updates
 from shoal.deploy.planner.host_groups import describe_host_groups, fetch_host_groups
 from shoal.deploy.planner.host_ports import publish_host_ports
 from shoal.deploy.planner.images import ImageLookups
@@ -293,9 +293,31 @@ def _find_restarts(
         steps = _build_steps(manifest, prepared, existing, (), {})
         failed &= {keys.get(step.name) for step in steps if step.kind == "service" and step.action == KEEP}
     exited = find_exited_services(api, services, jobs_only=not restart_all)
-    return dict.fromkeys(failed, "update failed, will be retried") | dict.fromkeys(
-        exited, "exited, will be restarted"
+    looping = find_crash_loops(api, services) if restart_all or manifest.trees else set()
+    if looping:
+        steps = _build_steps(manifest, prepared, existing, (), {})
+        looping = {key for key in looping if _may_be_fixed(manifest, services[key], steps)}
+    return (
+        dict.fromkeys(looping, "failing, will be restarted")
+        | dict.fromkeys(failed, "update failed, will be retried")
+        | dict.fromkeys(exited, "exited, will be restarted")
     )
+
+
+def _may_be_fixed(manifest: Manifest, service: Json, steps: Sequence[PlanStep]) -> bool:
+    """Return True if a crashing service with an unchanged spec gets an attempt before its backoff ends.
+
+    That attempt decides the revision's outcome, so a release of unrelated services makes none.
+    """
+    name = service["Spec"]["Name"]
+    changed = {step.name for step in steps if step.kind == "service" and step.action != KEEP}
+    files = {other for tree in manifest.trees for other in tree.services}
+    if name in changed or name in files:
+        return name not in changed
+    if manifest.options.rollback_on_failure or not manifest.policies.restart_exited:
+        return False
+    dependencies = {item["Service"] for item in (service.get("Shoal") or {}).get("DependsOn") or ()}
+    return not (changed or files) or not dependencies.isdisjoint(changed | files)
 
 
 def _build_steps(
