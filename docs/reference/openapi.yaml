@@ -2569,6 +2569,7 @@ components:
         Revision: {type: integer, description: 'The stack revision that deployed this spec, if any.'}
         Outcome: {type: string, description: What became of that revision for this service.}
         State: {type: string, description: The state of that revision's deployment.}
+        RevisionCommit: {type: string, description: 'The commit of that revision, or empty.'}
         DataVersions: {type: object, description: 'Versions of the secrets and configs, by name.'}
     JobRuns:
       type: object
@@ -3031,6 +3032,15 @@ components:
         Outcome:
           enum: [live, deploying, outgoing, replaced, rolled back, failed, drift]
           description: At most one revision is live. After a service has rolled itself back, it isn't the current one.
+        Health:
+          type: [object, 'null']
+          description: For the current revision, what is most wrong with its services since the deployment finished.
+          properties:
+            State:
+              enum: [down, checking, degraded]
+              description: A service that is down fails nearly all requests. One that is being checked did so before.
+            Service: {type: string}
+            Message: {type: string}
         Changes:
           type: array
           items: {type: string}
@@ -3073,6 +3083,7 @@ components:
           properties:
             Services: {type: array, items: {type: string}}
             RollbackTo: {type: integer, description: 'The revision to restore, or 0 if each service rolls back alone.'}
+            Sites: {type: array, items: {type: string}, description: The services whose requests can fail the revision.}
         RollbackOnFailure: {type: boolean}
         PendingRestarts:
           type: array

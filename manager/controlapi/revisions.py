@@ -26,7 +26,7 @@ from manager.store.stopped import as_started
 from manager.store.update_order import is_rolling_back
 from shoal_common.api.changes import Change, Expect, Put, Remove
 from shoal_common.api.commands import DeployStack
-from shoal_common.api.features import REVISION_DETAILS, REVISION_ORIGINS, ROLLBACK_DECISIONS
+from shoal_common.api.features import REVISION_DETAILS, REVISION_ORIGINS, ROLLBACK_DECISIONS, UNDONE_REVISIONS
 from shoal_common.api.images.images import split_tag
 from shoal_common.api.objects import DeployedService, Network, Service
 from shoal_common.api.registry_logins import format_logins, get_registry, get_saved_login
@@ -217,6 +217,8 @@ def _supersede(
     if previous.state is DeploymentState.RUNNING:
         message = f"superseded by revision {successor}"
         ended = replace(ended, state=DeploymentState.SUPERSEDED, code="superseded", message=message)
+    if previous.state is DeploymentState.FAILED and snapshot.feature_level >= UNDONE_REVISIONS.level:
+        ended = replace(ended, was_undone=bool(find_live_revision(snapshot, previous.stack)))
     if ended != previous:
         yield Put(object=ended, base=previous.version)
 
@@ -328,6 +330,34 @@ def _with_changed_files(summary: ChangeSummary, command: DeployStack, services: 
     files = {name for tree in command.trees for name in tree.services if name in services}
     files.difference_update(summary.created)
     return replace(summary, updated=tuple(sorted({*summary.updated, *files})), files=tuple(sorted(files)))
+
+
+def find_live_revision(snapshot: Snapshot, stack: str) -> int:
+    """Return the number of the successful revision that the stack runs, or 0 if there is none.
+
+    That is an earlier one if the current one failed and all its changes were undone by the services' own
+    rollbacks, which create no revision.
+    """
+    current, good = snapshot.current_revision(stack), find_last_successful(snapshot, stack)
+    if current is None or good is None:
+        return 0
+    if good.number == current.number:
+        return good.number
+    if snapshot.deployments[current.id].state is not DeploymentState.FAILED or good.trees != current.trees:
+        return 0
+    services = list_stack_services(snapshot, stack)
+    states = {service.update_status.state for service in services if service.update_status is not None}
+    if states - {UpdateState.COMPLETED} != {UpdateState.ROLLBACK_COMPLETED}:
+        return 0
+    recorded, running = unpack_content(good).services, capture_stack(snapshot, stack).services
+    return 0 if list_changed_services(snapshot, stack, recorded, running) else good.number
+
+
+def find_last_successful(snapshot: Snapshot, stack: str) -> Revision | None:
+    for revision in reversed(snapshot.revisions_of(stack)):
+        if snapshot.deployments[revision.id].state is DeploymentState.SUCCESSFUL:
+            return revision
+    return None
 
 
 # -- drift ---------------------------------------------------------------------------------------------------

@@ -23,6 +23,7 @@ from manager.deployments.outcome import Step, mark_failed
 from manager.orchestrator.drift import is_task_unreachable
 from manager.orchestrator.late_failures import CONFIRMATION_PERIOD, HeartbeatCheck
 from manager.orchestrator.outages import Outages
+from manager.orchestrator.policies import is_updating
 from manager.orchestrator.volatile_state import ClockReading
 from manager.store.snapshot import Snapshot
 from manager.web.routes import get_allocated_routes
@@ -258,12 +259,21 @@ def _review_failure(snapshot: Snapshot, deployment: Deployment, traffic: Traffic
 
 # -- the displayed verdict -----------------------------------------------------------------------------------
 def assess_site(
-    deployment: Deployment, service: Service, traffic: TrafficHistory, now: float
+    snapshot: Snapshot, deployment: Deployment, service: Service, traffic: TrafficHistory, now: float
 ) -> tuple[RevisionHealth, str] | None:
-    """Return whether a site is down after a successful deployment, whatever the cause, and the evidence."""
-    reports, finished_at = [*traffic.iter_counts(service.id, 0.0)], deployment.finished_at / SECOND
+    """Return whether a site is down after the stack's latest change, whatever the cause, and the evidence."""
+    reports = [*traffic.iter_counts(service.id, 0.0)]
     if (downtime := find_downtime(reports)) is None or now - downtime.reported_at > _MAX_EVIDENCE_AGE:
         return None
+    # A restart creates no revision. A late failure's time is that of its verdict.
+    is_failed = deployment.state is DeploymentState.FAILED
+    finished_at = (deployment.created_at if is_failed else deployment.finished_at) / SECOND
+    for other in snapshot.services_of_stack(deployment.stack).values():
+        if (status := other.update_status) and other.state_version > snapshot.revisions[
+            deployment.id
+        ].version:
+            ended_at = min(now, status.started_at / SECOND + _MAX_EVIDENCE_AGE) if is_updating(other) else 0
+            finished_at = max(finished_at, ended_at, status.completed_at / SECOND)
     current = find_downtime(reports, finished_at)
     if current is not None and current.is_confirmed:
         return RevisionHealth.DOWN, current.message

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from shoal.client.connection.client import Json
-from shoal_common.api.stacks.deployments import RevisionOutcome
+from shoal_common.api.stacks.deployments import RevisionHealth, RevisionOutcome
 from shoal_common.api.stacks.origins import Origin, describe_commit
 from shoal_common.text.humanize import join_names
 
@@ -32,6 +32,18 @@ def get_outcome(revision: Json) -> str:
     return RevisionOutcome.LIVE if revision["IsCurrent"] else RevisionOutcome.REPLACED
 
 
+def describe_outcome(revision: Json) -> str:
+    """Like `get_outcome`, but a revision is not called live while one of its services doesn't work."""
+    outcome = get_outcome(revision)
+    return RevisionHealth.DEGRADED if outcome == RevisionOutcome.LIVE and revision.get("Health") else outcome
+
+
+def describe_state(revision: Json) -> str:
+    """Return the state of a revision's deployment, with the same exception."""
+    is_degraded = revision["State"] == "successful" and revision.get("Health")
+    return RevisionHealth.DEGRADED if is_degraded else str(revision["State"])
+
+
 def name_revision(revision: Json, commit: str = "") -> str:
     """Return the subject of a sentence, such as "Revision 8" or "Revision 9, a rollback to 7,"."""
     name, note = f"Revision {revision['Revision']}", commit and f" ({commit})"
@@ -41,7 +53,11 @@ def name_revision(revision: Json, commit: str = "") -> str:
 
 def describe_live(status: Json) -> str:
     """Return the result of a deployment or rollback."""
-    text = f"{name_revision(status, format_commit(status))} is live"
+    name = name_revision(status, format_commit(status))
+    if health := status.get("Health"):
+        service = health["Service"].removeprefix(f"{status['Stack']}_")
+        return f"{name} is deployed, but {service} is degraded: {health['Message']}"
+    text = f"{name} is live"
     if urls := status.get("URLs"):
         return f"{text}: {' '.join(urls)}"
     if ports := [port.removesuffix("/tcp") for port in status.get("Ports") or ()]:
@@ -53,6 +69,13 @@ def iter_probation_notes(status: Json) -> Iterator[str]:
     """Yield what happens if the revision fails its probation, provided that anything is rolled back."""
     if not (probation := status.get("Probation")):
         return
-    names = " or ".join(name.removeprefix(f"{status['Stack']}_") for name in probation["Services"])
+    names, sites = (
+        " or ".join(name.removeprefix(f"{status['Stack']}_") for name in probation.get(key, ()))
+        for key in ("Services", "Sites")
+    )
     target = f"revision {probation['RollbackTo']}" if probation["RollbackTo"] else "its previous version"
-    yield f"If {names} fails within a minute, Shoal restores {target}."
+    yield f"If {names} crashes or stops being ready within a minute, Shoal restores {target}."
+    if sites and probation["RollbackTo"]:
+        yield f"It also does if {sites} fails nearly all requests for pages that worked before."
+    elif sites and not status["RollbackOnFailure"]:
+        yield "Error responses cause a rollback only with --rollback-on-failure."

@@ -17,9 +17,9 @@ from shoal.client.request_stats import format_requests
 from shoal.client.util.humanize import format_decimal_size, format_time_ago
 from shoal.client.util.names import natural_sort_key
 from shoal.deploy.deployed import NOT_READY, SERVING, TERMINAL_STATES, get_run_service
-from shoal.deploy.revisions import format_commit, get_outcome, name_revision
+from shoal.deploy.revisions import describe_outcome, format_commit, get_outcome, name_revision
 from shoal_common.api.services.exit_reasons import format_task_error
-from shoal_common.api.stacks.deployments import RevisionOutcome
+from shoal_common.api.stacks.deployments import RevisionHealth, RevisionOutcome
 from shoal_common.api.stacks.project_data import (
     format_tree_claim,
     is_file_volume,
@@ -34,6 +34,7 @@ MAX_LISTED_NODES = 3
 STOPPED = "stopped"
 _REVISION_STATES: Mapping[str, str] = {
     RevisionOutcome.LIVE: "is live",
+    RevisionHealth.DEGRADED: "is degraded",
     RevisionOutcome.OUTGOING: "is being replaced",
     RevisionOutcome.DEPLOYING: "is deploying",
     RevisionOutcome.ROLLED_BACK: "was rolled back",
@@ -154,7 +155,8 @@ def _iter_revisions(history: Sequence[Json], now: datetime) -> Iterator[Revision
             verb = "deployed" if revision["State"] == "successful" else "started"
             user = revision.get("User") or revision["Author"]
             age = f"{verb} {_format_age(revision['CreatedAt'], now)}{user and f' by {user}'}"
-            state = f"{name_revision(revision)} {_REVISION_STATES.get(outcome, 'is the latest')}"
+            result = _REVISION_STATES.get(describe_outcome(revision), "is the latest")
+            state = f"{name_revision(revision)} {result}"
             yield RevisionSummary(revision["Revision"], state, format_commit(revision), age)
 
 

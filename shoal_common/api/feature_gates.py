@@ -470,6 +470,8 @@ def _feature_for_history(change: Change) -> Feature:
             return features.REVISION_ORIGINS
         case Put(object=Revision(changed_at=changed_at)) if changed_at:
             return features.REVISION_DETAILS
+        case Put(object=Deployment(was_undone=True)):
+            return features.UNDONE_REVISIONS
         case Put(object=Deployment(observed_images=images)) if images:
             return features.REVISION_DETAILS
         case _:

@@ -372,6 +372,8 @@ ADDRESSED_ADVICE = Feature(16, "suggesting commands with the client's flags")
 """AttributedCommand.selection. Implicit: below this level, it is not set."""
 HOOK_EDITS = Feature(16, "running an edited pre-start hook")
 """Service.hooks_edited_at. Implicit: below this level, the hook runs with the next version."""
+UNDONE_REVISIONS = Feature(16, "recording that a revision's services rolled themselves back")
+"""Deployment.was_undone. Implicit: below this level, it is not set."""
 KEPT_CHECKS = Feature(16, "keeping the readiness check of a running task")
 """Service.kept_checks. Implicit: below this level, a changed check applies to all tasks at once."""
 

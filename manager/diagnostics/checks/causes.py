@@ -71,7 +71,10 @@ def merge_findings(snapshot: Snapshot, findings: Sequence[Problem], now: int) ->
     for index in set(by_service.values()):
         problem, revision = problems[index], failed.get(index)
         if stack := _find_stack_to_roll_back(snapshot, problem, has_failed=revision is not None):
-            problem = replace(problem, remediation=suggest_rollback(stack) or problem.remediation)
+            service = snapshot.services[problem.ids[0]]
+            # A restart would only run the failed migration again.
+            fallback = suggest_why(service.spec.name) if service.job_status else problem.remediation
+            problem = replace(problem, remediation=suggest_rollback(stack) or fallback)
         if revision is not None:
             problem = _add_revision(_mark_as_deployment_problem(problem), revision)
         elif (release := _find_release(snapshot, problem)) is not None:
@@ -143,7 +146,7 @@ def _find_stack_to_roll_back(snapshot: Snapshot, problem: Problem, *, has_failed
     Rolling back only the service would be recorded as a manual change, which the next deployment reverts.
     """
     service = snapshot.services.get(problem.ids[0]) if problem.kind is Kind.SERVICE else None
-    if service is None or len(problem.ids) > 1 or service.job_status is not None:
+    if service is None or len(problem.ids) > 1 or (service.job_status is not None and not has_failed):
         return ""
     code = _get_remedy(problem)
     is_vague = has_failed and code in _INSPECTIONS and _get_type(problem) != "update-paused"

@@ -5,25 +5,33 @@ from itertools import pairwise
 
 from msgspec.structs import replace
 
+from manager.deployments.verdict import REPORT_DELAY, Reports, broke_known_paths, find_downtime
+from manager.diagnostics.checks.deployments import suggest_stack_rollback
 from manager.diagnostics.checks.services import suggest_rollback
 from manager.diagnostics.problem import Problem, Remediation
+from manager.orchestrator.dependencies import find_all_dependencies
+from manager.orchestrator.error_rate import Observation, select_baseline
 from manager.orchestrator.policies import was_checked_for_errors
 from manager.store.snapshot import Snapshot
 from manager.store.update_order import is_rolling_back
+from manager.store.volumes import get_pinned_volumes
 from manager.web.routes import get_allocated_routes
 from manager.web.traffic import (
     MIN_ABANDONED,
     MIN_ERRORS,
     PROPAGATION_DELAY,
     RECENT_PERIOD,
+    TRAFFIC_RETENTION,
     TrafficHistory,
     list_failing_paths,
     measure_stall,
 )
 from shoal_common.api.ingress.traffic import RequestCounts, sum_counts
 from shoal_common.api.objects import Service
-from shoal_common.api.specs import SECOND
+from shoal_common.api.specs import SECOND, STACK_LABEL
+from shoal_common.api.stacks.deployments import REQUESTS_FAILING
 from shoal_common.api.states import Kind, UpdateState
+from shoal_common.api.storage.volumes import MovePhase
 from shoal_common.text.percentages import format_percentage, parse_percentage
 from shoal_common.text.suggestion import Suggestion
 
@@ -35,6 +43,8 @@ MIN_QUIET_PERIOD, _MAX_CHANCE = 14, 0.001
 _PARTIAL_HANG_PERIOD, _PARTIAL_HANG_SHARE = 15, 0.2
 """Some replicas hang if this share of the requests was abandoned in each of the last two periods."""
 RECENT_UPDATE_PERIOD = 3600 * SECOND
+_MOVE_RECOVERY_PERIOD = 60
+"""Seconds after a volume move in which its service may still be starting."""
 
 
 def check_requests(snapshot: Snapshot, traffic: TrafficHistory, at: int) -> Iterator[Problem]:
@@ -78,11 +88,13 @@ def find_request_problem(
         serving_since = max(
             (time for time in ready_times if time <= status.completed_at), default=serving_since
         )
+    history = [*traffic.iter_counts(service.id, 0.0)]
+    serving_since = max(serving_since, _get_repair_time(snapshot, service, history))
     since = max(now - RECENT_PERIOD, serving_since / SECOND + PROPAGATION_DELAY)
     reports = [(now - sample.end, counts) for sample, counts in traffic.iter_counts(service.id, since)]
 
     if problem := _find_hang(service, reports, ready_tasks=len(ready_times)):
-        return _add_remediation(problem, snapshot, service, at)
+        return _add_remediation(problem, snapshot, service, at, history)
 
     counts = sum_counts(counts for _, counts in reports)
     if counts.errors < MIN_ERRORS or counts.error_rate < threshold or _has_outage_ended(reports):
@@ -102,7 +114,17 @@ def find_request_problem(
         reason=f"{reason}; failing paths: {', '.join(paths)}" if paths else reason,
         details={"service": name, "requests": counts.requests, "errors": counts.errors, "paths": paths},
     )
-    return _add_remediation(problem, snapshot, service, at)
+    return _add_remediation(problem, snapshot, service, at, history)
+
+
+def _get_repair_time(snapshot: Snapshot, service: Service, history: Reports) -> int:
+    """Return when a deployment ended the service's downtime, perhaps without replacing its tasks, or 0."""
+    revision = snapshot.current_revision(service.spec.labels.get(STACK_LABEL, ""))
+    if revision is None or find_downtime(history):
+        return 0
+    deployment = snapshot.deployments[revision.id]
+    before = [(sample, counts) for sample, counts in history if sample.end * SECOND <= deployment.created_at]
+    return deployment.finished_at if find_downtime(before) else 0
 
 
 def _find_hang(
@@ -159,9 +181,64 @@ def _is_recently_updated(service: Service, at: int) -> bool:
     return not status.completed_at or at - status.completed_at < RECENT_UPDATE_PERIOD
 
 
-def _add_remediation(problem: Problem, snapshot: Snapshot, service: Service, at: int) -> Problem:
-    if _is_recently_updated(service, at) and (rollback := suggest_rollback(snapshot, service)):
-        return replace(problem, context="the service was updated within the last hour", remediation=rollback)
+def _began_with_update(service: Service, history: Reports, at: int) -> bool:
+    """Return True if the first requests after the update failed far more often than those before."""
+    status = service.update_status
+    if status is None or not _is_recently_updated(service, at):
+        return False
+    began_at, ended_at = status.started_at / SECOND, (status.completed_at or at) / SECOND
+    before, first, later = list[Observation](), list[RequestCounts](), list[RequestCounts]()
+    for sample, counts in history:
+        # Here, a request that hangs is a failure too.
+        outcomes = RequestCounts(counts.requests + counts.abandoned, counts.errors + counts.abandoned)
+        if sample.end <= began_at:
+            before.append(Observation(began_at - sample.end, outcomes))
+        elif not status.completed_at or sample.start >= ended_at:
+            later.append(counts)
+            if not status.completed_at or sum(part.requests for part in first) < RECOVERY_REQUESTS:
+                first.append(outcomes)
+    total, baseline = sum_counts(later), select_baseline(before).error_rate
+    # If paths have stopped working altogether, their own history is the best evidence.
+    if find_downtime(history) or at / SECOND - began_at > TRAFFIC_RETENTION:
+        return baseline < 0.5 and broke_known_paths(total, began_at, ended_at + REPORT_DELAY)
+    if not first:  # all errors are from the update itself
+        return baseline < 0.5
+    rate = sum_counts(first).error_rate
+    return rate > 2 * baseline or (not baseline and broke_known_paths(total, began_at, ended_at))
+
+
+def _find_move(snapshot: Snapshot, service: Service, history: Reports) -> str:
+    """Return a volume of the service's application whose move coincides with its latest errors, or ""."""
+    last = max((sample.start for sample, counts in history if counts.errors or counts.abandoned), default=0.0)
+    moved = {
+        volume.id
+        for volume in snapshot.volumes.values()
+        if (volume.move and volume.move.phase is MovePhase.SWITCHING)
+        or (volume.last_move and -REPORT_DELAY < last - volume.last_move.at / SECOND < _MOVE_RECOVERY_PERIOD)
+    }
+    if not moved:
+        return ""
+    stack = service.spec.labels.get(STACK_LABEL)
+    related = [service, *find_all_dependencies(snapshot, service).values()]
+    related += snapshot.services_of_stack(stack).values() if stack else ()
+    tasks = (task for other in related for task in snapshot.tasks_of(other.id).values() if task.is_desired)
+    return min(
+        (name for task in tasks for name in get_pinned_volumes(snapshot, task) if name in moved), default=""
+    )
+
+
+def _add_remediation(
+    problem: Problem, snapshot: Snapshot, service: Service, at: int, history: Reports
+) -> Problem:
+    revision = snapshot.current_revision(service.spec.labels.get(STACK_LABEL, ""))
+    if revision and snapshot.deployments[revision.id].code == REQUESTS_FAILING:
+        if rollback := suggest_stack_rollback(snapshot, revision.stack):
+            return replace(problem, remediation=rollback)
+    elif volume := _find_move(snapshot, service, history):
+        context = f"the requests failed while volume {volume} was being moved"
+        return replace(problem, context=context, details={**problem.details, "volume": volume})
+    elif _began_with_update(service, history, at) and (rollback := suggest_rollback(snapshot, service)):
+        return replace(problem, context="the errors began with the service's update", remediation=rollback)
     name = service.spec.name
     remediation = Remediation(
         code="view_requests",

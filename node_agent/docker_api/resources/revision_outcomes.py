@@ -3,45 +3,28 @@
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from manager.controlapi.revisions import capture_stack, list_changed_services, list_stack_services
+from manager.controlapi.revisions import (
+    find_last_successful,
+    find_live_revision,
+)
 from manager.deployments.auto_rollback import choose_rollback
+from manager.deployments.verdict import assess_site, list_sites
 from manager.orchestrator.late_rollback import can_roll_back
-from manager.store.revisions import unpack_content
 from manager.store.snapshot import Snapshot
 from manager.web.certificates.plan import get_acme_settings
 from manager.web.certificates.selection import iter_host_certificates
 from manager.web.routes import get_allocated_site
+from manager.web.traffic import TrafficHistory
 from shoal_common.api.objects import Service
-from shoal_common.api.stacks.deployments import DeploymentState, Revision, RevisionOutcome
+from shoal_common.api.services.progress import ProgressState
+from shoal_common.api.specs import SECOND
+from shoal_common.api.stacks.deployments import (
+    DeploymentState,
+    Revision,
+    RevisionHealth,
+    RevisionOutcome,
+)
 from shoal_common.api.states import UpdateState
-
-
-def find_live_revision(snapshot: Snapshot, stack: str) -> int:
-    """Return the number of the successful revision that the stack runs, or 0 if there is none.
-
-    That is an earlier one if the current one failed and all its changes were undone by the services' own
-    rollbacks, which create no revision.
-    """
-    current, good = snapshot.current_revision(stack), _find_last_successful(snapshot, stack)
-    if current is None or good is None:
-        return 0
-    if good.number == current.number:
-        return good.number
-    if snapshot.deployments[current.id].state is not DeploymentState.FAILED or good.trees != current.trees:
-        return 0
-    services = list_stack_services(snapshot, stack)
-    states = {service.update_status.state for service in services if service.update_status is not None}
-    if states - {UpdateState.COMPLETED} != {UpdateState.ROLLBACK_COMPLETED}:
-        return 0
-    recorded, running = unpack_content(good).services, capture_stack(snapshot, stack).services
-    return 0 if list_changed_services(snapshot, stack, recorded, running) else good.number
-
-
-def _find_last_successful(snapshot: Snapshot, stack: str) -> Revision | None:
-    for revision in reversed(snapshot.revisions_of(stack)):
-        if snapshot.deployments[revision.id].state is DeploymentState.SUCCESSFUL:
-            return revision
-    return None
 
 
 def get_outcome(snapshot: Snapshot, revision: Revision) -> RevisionOutcome:
@@ -56,9 +39,11 @@ def get_outcome(snapshot: Snapshot, revision: Revision) -> RevisionOutcome:
     if is_abandoned and state is not DeploymentState.SUCCESSFUL:
         return RevisionOutcome.ROLLED_BACK
     if state is DeploymentState.FAILED:
-        is_undone = revision is revisions[-1] and find_live_revision(snapshot, stack)
+        is_undone = snapshot.deployments[revision.id].was_undone or (
+            revision is revisions[-1] and find_live_revision(snapshot, stack)
+        )
         return RevisionOutcome.ROLLED_BACK if is_undone else RevisionOutcome.FAILED
-    if revision is not _find_last_successful(snapshot, stack):
+    if revision is not find_last_successful(snapshot, stack):
         return RevisionOutcome.REPLACED
     if snapshot.deployments[revisions[-1].id].state is DeploymentState.RUNNING:
         return RevisionOutcome.OUTGOING
@@ -80,7 +65,33 @@ def describe_probation(snapshot: Snapshot, revision: Revision) -> dict[str, Any]
         services = [
             item for item in services if item.spec.name in changed and _will_roll_back(item, revision)
         ]
-    return {"Services": sorted(item.spec.name for item in services), "RollbackTo": to} if services else None
+    if not services:
+        return None
+    sites = [item.spec.name for item in list_sites(snapshot, revision.stack)]
+    return {"Services": sorted(item.spec.name for item in services), "RollbackTo": to, "Sites": sites}
+
+
+def describe_health(
+    snapshot: Snapshot, revision: Revision, rows: Sequence[dict[str, Any]], traffic: TrafficHistory, at: int
+) -> dict[str, str] | None:
+    """Return what is most wrong with the services of a finished deployment. `rows` has their progress."""
+    deployment = snapshot.deployments.get(revision.id)
+    if not rows or deployment is None or deployment.state is DeploymentState.RUNNING:
+        return None
+    findings = [
+        (*verdict, service.spec.name)
+        for service in list_sites(snapshot, revision.stack)
+        if (verdict := assess_site(snapshot, deployment, service, traffic, at / SECOND))
+    ]
+    findings += [
+        (RevisionHealth.DEGRADED, row["Message"], row["Name"])
+        for row in rows
+        if row["State"] is ProgressState.DEGRADED or (row["IsDown"] and row["State"] is ProgressState.FAILED)
+    ]
+    if not findings:
+        return None
+    state, message, name = min(findings, key=lambda finding: [*RevisionHealth].index(finding[0]))
+    return {"State": state, "Service": name, "Message": message}
 
 
 def _will_roll_back(service: Service, revision: Revision) -> bool:

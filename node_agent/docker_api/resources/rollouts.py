@@ -60,6 +60,7 @@ class RolloutHandlers:
             if (revision := find_service_revision(snapshot, service, spec.version)) is not None:
                 row |= {"Revision": revision.number, "Outcome": get_outcome(snapshot, revision)}
                 row["State"] = snapshot.deployments[revision.id].state
+                row["RevisionCommit"] = revision.origin.commit
                 # The service and its stack can each have changed without the other.
                 if row["Outcome"] in (RevisionOutcome.LIVE, RevisionOutcome.REPLACED):
                     row["Outcome"] = RevisionOutcome.LIVE if spec is current else RevisionOutcome.REPLACED

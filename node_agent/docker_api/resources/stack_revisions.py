@@ -15,6 +15,7 @@ from manager.controlapi.control import dry_run_command
 from manager.controlapi.data_risks import check_no_outage
 from manager.controlapi.revisions import (
     capture_stack,
+    find_live_revision,
     find_pending_drift,
     is_same_file,
     list_changed_services,
@@ -22,6 +23,7 @@ from manager.controlapi.revisions import (
 )
 from manager.controlapi.rollback import find_rollback_target
 from manager.controlapi.rollback_images import CheckImages, check_no_images
+from manager.deployments.migrations import list_skipped_jobs
 from manager.deployments.progress import get_service_progress
 from manager.diagnostics.checks.requests import find_request_problem
 from manager.diagnostics.checks.slot_scan import has_crash_loop
@@ -36,8 +38,8 @@ from node_agent.docker_api.resources.interfaces import Swarm
 from node_agent.docker_api.resources.progress import Redact, progress_to_json, redact_rows
 from node_agent.docker_api.resources.requests import convert_json
 from node_agent.docker_api.resources.revision_outcomes import (
+    describe_health,
     describe_probation,
-    find_live_revision,
     get_outcome,
     iter_published_ports,
     iter_urls,
@@ -109,6 +111,8 @@ class StackRevisionHandlers:
         if not revisions and stack not in snapshot.stacks and not snapshot.services_of_stack(stack):
             require_revision(snapshot, stack)  # raises NotFound
         rows = [revision_to_json(snapshot, revision) for revision in reversed(revisions)]
+        if rows and rows[0]["State"] is DeploymentState.SUCCESSFUL:
+            rows[0]["Health"] = (await self._assess(snapshot, revisions[-1]))["Health"]
         if request.query.get_bool("check"):
             cluster, check = await self._unfiltered.read(), self._create_image_check()
             await asyncio.gather(*(_add_obstacle(cluster, check, row) for row in rows))
@@ -125,13 +129,16 @@ class StackRevisionHandlers:
 
     async def status(self, request: ApiRequest) -> ApiResponse:
         """Return a deployment and, if it is the current one, the progress of the stack's services."""
-        snapshot, revision = _get_revision(await self._read(), request)
+        return json_response(await self._assess(*_get_revision(await self._read(), request)))
+
+    async def _assess(self, snapshot: Snapshot, revision: Revision) -> Json:
         # A team member's view lacks the node labels that decide where tasks belong.
         full = snapshot if self._redact is None else await self._unfiltered.read()
         status = await asyncio.to_thread(deployment_to_json, snapshot, revision, full)
-        mark_degraded_services(status["Services"], full, self._get_traffic(), self._clock.wall())
+        traffic, now = self._get_traffic(), self._clock.wall()
+        mark_degraded_services(status["Services"], full, traffic, now)
         redact_rows(full, status["Services"], self._redact)
-        return json_response(status)
+        return {**status, "Health": describe_health(snapshot, revision, status["Services"], traffic, now)}
 
     async def diff(self, request: ApiRequest) -> ApiResponse:
         """Compare a revision with the one in `from`, by default its predecessor."""
@@ -338,6 +345,10 @@ def deployment_to_json(snapshot: Snapshot, revision: Revision, unfiltered: Snaps
     for name, service_id in sorted(services.items()):
         source = unfiltered if service_id in snapshot.services else snapshot
         progress = get_service_progress(source, name, service_id, since=since)
+        is_dead = deployment.state is DeploymentState.FAILED and service_id in deployment.probation
+        if is_dead and progress.state is ProgressState.HEALTHY:
+            message = "running, but nearly all requests fail"
+            progress = replace(progress, state=ProgressState.DEGRADED, code=deployment.code, message=message)
         rows.append(
             {
                 **progress_to_json(progress),
@@ -392,6 +403,8 @@ def diff_contents(
     """Return the steps that lead from one state of a stack to another, which `revision` may have made."""
     files = () if revision is None else revision.summary.files
     restored = 0 if revision is None else revision.options.rollback_to
+    target = revision and snapshot.revisions.get(revision_id(revision.stack, restored))
+    skipped = list_skipped_jobs(snapshot, target) if target else set()
     is_secret = make_secret_predicate(secret.spec.data for secret in snapshot.secrets.values())
     passwords = find_passwords(
         entry
@@ -420,6 +433,7 @@ def diff_contents(
             if name in files:
                 changes.append(FieldChange("mounted files", "(content)", "(new content)"))
                 is_restart |= before.spec.task_template.force_update != after.spec.task_template.force_update
+            is_restart &= name not in skipped
             steps.append(_build_step("service", name, "update", changes, restarts=is_restart))
     if old.spec.text and not is_same_file(old.spec, new.spec):
         steps.append(_build_step("file", new.spec.name, "update"))

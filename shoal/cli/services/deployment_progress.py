@@ -13,6 +13,7 @@ from shoal.cli.session import Session
 from shoal.client.connection.client import Json
 from shoal.client.util.humanize import parse_rfc3339
 from shoal.client.util.redraw import format_redraw
+from shoal.deploy.revisions import describe_state
 from shoal.deploy.wait import is_awaiting_promotion, wait_for_deployment
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import format_count
@@ -48,7 +49,7 @@ def watch_deployment(
 def format_headline(status: Json) -> str:
     """Return a line such as "Revision 4 of stack shop (rollback to 2): running"."""
     note = f" (rollback to {status['RolledBackTo']})" if status["RolledBackTo"] else ""
-    return f"Revision {status['Revision']} of stack {status['Stack']}{note}: {status['State']}"
+    return f"Revision {status['Revision']} of stack {status['Stack']}{note}: {describe_state(status)}"
 
 
 def build_service_table(status: Json, *, with_old_tasks: bool = False) -> list[list[str]]:

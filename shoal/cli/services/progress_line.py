@@ -24,7 +24,10 @@ def describe_wait(result: Result) -> str:
     serving = "the old version is still serving; " if row.is_old_version_serving else ""
     if row.is_down and row.update_state in ("updating", "rollback_started"):
         serving = "the service is down; "
-    return f"({serving}{DEADLINE_COUNTDOWN}{f'{minutes}m' if minutes else ''}{seconds}s)"
+    left = f"{minutes}m{seconds}s" if minutes else f"{seconds}s"
+    if minutes >= 60:
+        left = f"{minutes // 60}h{minutes % 60}m"
+    return f"({serving}{DEADLINE_COUNTDOWN}{left})"
 
 
 class ProgressDisplay:

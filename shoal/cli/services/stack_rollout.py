@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from shoal.cli.services.verdict import wait_for_verdict
 from shoal.cli.session import Session
 from shoal.client.errors import CliError
 from shoal.deploy.pending import PendingDeployment
@@ -48,3 +49,5 @@ def wait_for_stack(
             raise
         session.warn(f"{error.cause}\n{AWAITING_OUTCOME}")
         wait_for_outcome(session, options)
+    if options.stack:
+        wait_for_verdict(session, options.stack, options.revision, targets)

@@ -16,12 +16,13 @@ from stack_specs.difference import TASK_TEMPLATE_PATHS
 from stack_specs.names import NAMESPACE_LABEL, STACK_IMAGE_LABEL
 from stack_specs.reruns import RUN_FOR_LABEL
 
+RERUN_PATH = f"Labels.{RUN_FOR_LABEL}"
 _LABEL_KEYS: Mapping[str, str] = {
     f"Labels.{CONTAINER_NAME_LABEL}": "container_name",
     f"Labels.{ANONYMOUS_VOLUMES}": "volumes",
     f"Labels.{RESTARTS_AFTER_LABEL}": "depends_on",
     # A job reruns when a dependent service or one of its files changes.
-    f"Labels.{RUN_FOR_LABEL}": "job rerun",
+    RERUN_PATH: "job rerun",
 }
 """Internal labels that stand for a Compose key."""
 IGNORED_LABELS = (f"Labels.{STOPPED_REPLICAS}", f"Labels.{STACK_IMAGE_LABEL}", f"Labels.{NAMESPACE_LABEL}")
@@ -38,7 +39,7 @@ def describe_changed_services(stack: str, steps: Iterable[Mapping[str, Any]]) ->
         if step["Kind"] != "service":
             continue
         paths = [change["Path"] for change in step["Changes"]] if step["Action"] == "update" else []
-        changes = describe_changed_paths(paths, stack)
+        changes = describe_changed_paths([path for path in paths if path != RERUN_PATH], stack)
         effect = f": {changes}" if changes else f" {_VERBS[step['Action']]}"
         groups.setdefault(effect, []).append(step["Name"].removeprefix(f"{stack}_"))
     return [format_names(names, _MAX_LISTED_NAMES) + effect for effect, names in groups.items()]

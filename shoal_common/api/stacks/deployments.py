@@ -200,6 +200,8 @@ class Deployment(Value, frozen=True, kw_only=True, tag="deployment", tag_field="
     """The images of the services that have no digest, by service name. Recorded by the next deploy."""
     observed_trees: Mapping[str, str] = {}
     """The versions that `Revision.trees` lacks because it predates them. Recorded by the next deploy."""
+    was_undone: bool = False
+    """True if the services' own rollbacks undid all of its changes. Recorded by the next deploy."""
 
 
 def revision_id(stack: str, number: int) -> Id:

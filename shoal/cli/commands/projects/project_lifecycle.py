@@ -25,6 +25,7 @@ from shoal.cli.project.failures import STILL_STARTING, wait_until_running
 from shoal.cli.prompts import YES, ask, explain_refusal
 from shoal.cli.services import shared_volumes
 from shoal.cli.services.outages import send_confirmed
+from shoal.cli.services.verdict import wait_for_verdict
 from shoal.cli.session import Session
 from shoal.cli.stack_file_sync import sync_change_to_stack_file
 from shoal.client.connection.client import Json, get_or_none
@@ -236,6 +237,7 @@ def _restart_services(
             else nullcontext()
         ):
             _update_and_wait(session, project, "Restarting", {name: specs[name] for name in batch})
+    wait_for_verdict(session, project.name, services=[spec["Name"] for spec in specs.values()])
 
 
 def _update_and_wait(

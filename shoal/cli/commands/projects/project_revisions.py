@@ -18,8 +18,8 @@ from shoal.cli.session import Session
 from shoal.client.connection.client import Json
 from shoal.client.flags.parser import ParsedArguments
 from shoal.client.util import humanize
-from shoal.deploy.revisions import format_commit, get_outcome
-from shoal_common.api.stacks.deployments import RevisionOutcome
+from shoal.deploy.revisions import describe_outcome, format_commit, get_outcome
+from shoal_common.api.stacks.deployments import REQUESTS_FAILING, RevisionOutcome
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import format_count
 from shoal_common.text.suggestion import Suggestion
@@ -58,7 +58,7 @@ def format_history(revisions: Sequence[Json], *, now: datetime, width: int) -> I
                 [f"{'*' if outcome == RevisionOutcome.LIVE else ' '}{revision['Revision']:>{digits}}"],
                 [_format_age((now - humanize.parse_rfc3339(revision["CreatedAt"])).total_seconds())],
                 wrap_to_width(user, _MAX_USER_WIDTH) if width else [user],
-                [outcome],
+                [describe_outcome(revision)],
                 [escape_control_chars(text) for text in _describe(revision, previous)],
             ]
         )
@@ -95,15 +95,18 @@ def _describe(revision: Json, previous: Json) -> Iterator[str]:
         yield f"rollback to {revision['RolledBackTo']}{commit and f': {commit}'}"
     elif is_new_commit and revision["Source"] != "drift":
         yield commit
-        # The commit already stands for the new image.
-        yield from (change for change in changes if not change.endswith(": image changed"))
+        # The commit stands for the new images, but a list must be complete.
+        if not all(change.endswith(": image changed") for change in changes):
+            yield from changes
     else:
         yield from changes or ["no service changed"]
         if revision["Source"] == "drift":
             yield "changed outside a deployment"
         elif revision.get("IsDirty"):
             yield "with uncommitted changes"
-    if revision["State"] == "failed":
+    if health := revision.get("Health"):
+        yield f"{health['Service']}: {health['Message']}".removeprefix(f"{revision['Stack']}_")
+    if revision["State"] == "failed" or revision.get("Code") == REQUESTS_FAILING:
         yield " ".join(revision["Message"].removeprefix(f"{revision['Stack']}_").split())
     if missing := revision.get("Unavailable"):
         yield f"cannot be restored: {' '.join(filter(None, (missing['Kind'], missing['Name'])))} is missing"

@@ -25,6 +25,7 @@ from shoal.cli.prompts import YES
 from shoal.cli.services.convergence import wait_for_convergence
 from shoal.cli.services.deployment_progress import build_service_table, format_headline, watch_deployment
 from shoal.cli.services.outages import send_confirmed
+from shoal.cli.services.verdict import wait_for_verdict
 from shoal.cli.services.wrapping import print_wrapped
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json, Query
@@ -35,9 +36,9 @@ from shoal.client.util import humanize
 from shoal.client.waiting import WaitLimit
 from shoal.deploy.origin import get_local_user
 from shoal.deploy.progress import Target, WaitOptions
-from shoal.deploy.project.changed_keys import IGNORED_LABELS
+from shoal.deploy.project.changed_keys import IGNORED_LABELS, RERUN_PATH
 from shoal.deploy.project.field_names import describe_change
-from shoal.deploy.revisions import describe_live, format_commit, get_outcome
+from shoal.deploy.revisions import describe_live, describe_state, format_commit, get_outcome
 from shoal.deploy.stack_name import validate_stack_name
 from shoal.deploy.wait import check_outcome, fetch_deployment, stack_path, wait_for_deployment
 from shoal_common.api.services.progress import ProgressState
@@ -135,7 +136,7 @@ COLUMNS = (
     Column("Commit", "COMMIT", lambda row, cell: row["Commit"] if cell.no_trunc else row["Commit"][:7]),
     Column("CommitSubject", "COMMIT SUBJECT", lambda row, _: row["CommitSubject"]),
     Column("Dirty", "DIRTY", lambda row, _: bool(row.get("IsDirty"))),
-    Column("State", "STATE", lambda row, _: row["State"]),
+    Column("State", "STATE", lambda row, _: describe_state(row)),
     Column("Outcome", "OUTCOME", lambda row, _: get_outcome(row)),
     Column("Code", "CODE", lambda row, _: row["Code"]),
     Column("Message", "MESSAGE", lambda row, _: row["Message"]),
@@ -223,7 +224,10 @@ def _print_steps(session: Session, steps: Iterable[Json], *, project: str = "") 
             f"{_SYMBOLS[step['Action']]} {subject}{' (restarts tasks)' if step['Restarts'] else ''}"
         )
         for change in step["Changes"]:
-            if change["Path"] in (*IGNORED_LABELS, f"Labels.{RUN_FOR_LABEL}"):
+            if change["Path"] in (*IGNORED_LABELS, RERUN_PATH):
+                continue
+            if change["Path"] == "mounted files":
+                session.print_line("    mounted files changed")
                 continue
             field = FieldChange(change["Path"], change["Before"], change["After"])
             print_wrapped(session, f"    {describe_change(field) if step['Kind'] == 'service' else field}")
@@ -256,10 +260,12 @@ def _status(session: Session, parsed: ParsedArguments) -> None:
 
 def _check_degraded(status: Json) -> None:
     """Raise ConvergenceError if a service is degraded. Commands that deploy only warn of this."""
+    health = status.get("Health") or {}
     for row in status["Services"]:
-        if row["State"] == ProgressState.DEGRADED:
+        if row["State"] == ProgressState.DEGRADED or row["Name"] == health.get("Service"):
+            reason = row["Message"] if row["State"] == ProgressState.DEGRADED else health["Message"]
             message = (
-                f"stack {status['Stack']} is not healthy: {row['Name']}: {row['Message']}. For details, run "
+                f"stack {status['Stack']} is not healthy: {row['Name']}: {reason}. For details, run "
                 f"`{Suggestion('service why', row['Name'])}`"
             )
             raise ConvergenceError(escape_control_chars(message))
@@ -309,6 +315,7 @@ def roll_back(session: Session, stack: str, flags: Flags, *, is_project: bool = 
         session.print_line(f"{subject[0].upper()}{subject[1:]} already matches revision {target}")
         if not is_dry_run and not flags.is_enabled("detach"):
             _wait_for_unchanged(session, stack)
+            wait_for_verdict(session, stack)
             # A failed revision stays current after its services have rolled themselves back.
             if not is_quiet and (status := fetch_deployment(session, stack))["State"] == "successful":
                 print_wrapped(session, describe_live(status))
@@ -322,6 +329,9 @@ def roll_back(session: Session, stack: str, flags: Flags, *, is_project: bool = 
         _print_steps(session, response["Steps"], project=stack if is_project else "")
     if not is_dry_run and not flags.is_enabled("detach"):
         status = watch_deployment(session, stack, response["Revision"], quiet=is_quiet, is_project=is_project)
+        if status.get("Health"):
+            wait_for_verdict(session, stack, status["Revision"])
+            status = fetch_deployment(session, stack, status["Revision"])
         if not is_quiet:
             print_wrapped(session, describe_live(status))
             session.print_line("Data and migrations were not rolled back.")

@@ -1,0 +1,46 @@
+"""Ends a deployment, rollback or restart with the managers' verdict on the stack's requests."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+
+from shoal.cli.session import Session
+from shoal.client.connection.client import Json
+from shoal.client.errors import ApiError, ConvergenceError, DaemonUnavailable
+from shoal.client.waiting import Waiter
+from shoal.deploy.wait import describe_ongoing, fetch_deployment, wait_for_deployment
+from shoal_common.api.stacks.deployments import REQUESTS_FAILING, RevisionHealth
+from shoal_common.text.escape import escape_control_chars
+
+
+def wait_for_verdict(
+    session: Session, stack: str, revision: int = 0, services: Collection[str] | None = None
+) -> None:
+    """Raise ConvergenceError if one of the services, by default any, fails nearly all requests.
+
+    This waits only if one was doing so before. `revision` is the one that the command created, if any.
+    """
+    with Waiter(session, describe_ongoing(stack)) as waiter:
+        while status := _fetch_status(session, stack, revision):
+            if revision and status["State"] == "failed" and status["Code"] == REQUESTS_FAILING:
+                wait_for_deployment(session, stack, revision)  # raises, after any automatic rollback
+            health = status.get("Health")
+            if not health or (services is not None and health["Service"] not in services):
+                return
+            name = health["Service"]
+            if health["State"] == RevisionHealth.DOWN:
+                message = (
+                    f"{name} is running, but {health['Message']}. For details, run `shoal service why {name}`"
+                )
+                raise ConvergenceError(escape_control_chars(message))
+            if health["State"] != RevisionHealth.CHECKING or waiter.is_expired:
+                return
+            session.warn_once(f"Requests to {name} were failing. Checking whether they succeed now.")
+            waiter.pause()
+
+
+def _fetch_status(session: Session, stack: str, revision: int) -> Json:
+    with suppress(ApiError, DaemonUnavailable):  # the stack may have no revisions
+        return fetch_deployment(session, stack, revision)
+    return None
