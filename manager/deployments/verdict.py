@@ -137,7 +137,7 @@ def _find_own_downtime(
     if find_downtime(reports, since) is None:  # the usual case, which needs no look at the tasks
         return None
     ready_at = _get_ready_time(snapshot, deployment)
-    took_over_at = max(ready_at, _get_drain_time(snapshot, deployment, service))
+    took_over_at = max(ready_at, get_drain_time(snapshot, service, deployment.created_at))
     downtime, first = find_downtime(reports, max(since, ready_at)), _find_first_attempt(snapshot, deployment)
     began_at = first.created_at / SECOND
     if downtime is None or not broke_known_paths(downtime.counts, began_at, took_over_at):
@@ -175,13 +175,12 @@ def _get_ready_time(snapshot: Snapshot, deployment: Deployment) -> float:
     return (ready_at if is_replaced else deployment.finished_at) / SECOND + PROPAGATION_DELAY
 
 
-def _get_drain_time(snapshot: Snapshot, deployment: Deployment, service: Service) -> float:
-    """Return the time until which the replaced tasks could respond on their open connections."""
+def get_drain_time(snapshot: Snapshot, service: Service, released_at: int) -> float:
+    """Return the time until which the replaced tasks could respond on their open connections, or 0."""
     times = (
         inf if task.state is TaskState.RUNNING else task.state_since / SECOND
         for task in snapshot.tasks_of(service.id).values()
-        if task.created_at < deployment.created_at
-        and not (task.is_desired or is_task_unreachable(snapshot, task))
+        if task.created_at < released_at and not (task.is_desired or is_task_unreachable(snapshot, task))
     )
     return max(times, default=0.0)
 

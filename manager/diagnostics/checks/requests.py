@@ -5,7 +5,13 @@ from itertools import pairwise
 
 from msgspec.structs import replace
 
-from manager.deployments.verdict import REPORT_DELAY, Reports, broke_known_paths, find_downtime
+from manager.deployments.verdict import (
+    REPORT_DELAY,
+    Reports,
+    broke_known_paths,
+    find_downtime,
+    get_drain_time,
+)
 from manager.diagnostics.checks.deployments import suggest_stack_rollback
 from manager.diagnostics.checks.services import suggest_rollback
 from manager.diagnostics.problem import Problem, Remediation
@@ -181,7 +187,7 @@ def _is_recently_updated(service: Service, at: int) -> bool:
     return not status.completed_at or at - status.completed_at < RECENT_UPDATE_PERIOD
 
 
-def _began_with_update(service: Service, history: Reports, at: int) -> bool:
+def _began_with_update(snapshot: Snapshot, service: Service, history: Reports, at: int) -> bool:
     """Return True if the first requests after the update failed far more often than those before."""
     status = service.update_status
     if status is None or not _is_recently_updated(service, at):
@@ -198,13 +204,15 @@ def _began_with_update(service: Service, history: Reports, at: int) -> bool:
             if not status.completed_at or sum(part.requests for part in first) < RECOVERY_REQUESTS:
                 first.append(outcomes)
     total, baseline = sum_counts(later), select_baseline(before).error_rate
+    took_over_at = get_drain_time(snapshot, service, status.started_at) if status.completed_at else 0.0
+    took_over_at = (took_over_at or ended_at) + PROPAGATION_DELAY
     # If paths have stopped working altogether, their own history is the best evidence.
     if find_downtime(history) or at / SECOND - began_at > TRAFFIC_RETENTION:
-        return baseline < 0.5 and broke_known_paths(total, began_at, ended_at + REPORT_DELAY)
+        return baseline < 0.5 and broke_known_paths(total, began_at, took_over_at)
     if not first:  # all errors are from the update itself
         return baseline < 0.5
     rate = sum_counts(first).error_rate
-    return rate > 2 * baseline or (not baseline and broke_known_paths(total, began_at, ended_at))
+    return rate > 2 * baseline or (not baseline and broke_known_paths(total, began_at, took_over_at))
 
 
 def _find_move(snapshot: Snapshot, service: Service, history: Reports) -> str:
@@ -237,7 +245,9 @@ def _add_remediation(
     elif volume := _find_move(snapshot, service, history):
         context = f"the requests failed while volume {volume} was being moved"
         return replace(problem, context=context, details={**problem.details, "volume": volume})
-    elif _began_with_update(service, history, at) and (rollback := suggest_rollback(snapshot, service)):
+    elif _began_with_update(snapshot, service, history, at) and (
+        rollback := suggest_rollback(snapshot, service)
+    ):
         return replace(problem, context="the errors began with the service's update", remediation=rollback)
     name = service.spec.name
     remediation = Remediation(

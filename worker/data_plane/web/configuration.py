@@ -365,7 +365,7 @@ def _render_accounting(ruleset: str, status: str, condition: str = "") -> str:
 def _render_sampling() -> str:
     """Render the rules that log the first success of each second for each counter. See `known_paths`."""
     is_unlogged = f"{{ status 200:399 }} {{ var(txn.took) -m int le {SLOW_REQUEST_MS} }} !{_LOGS_ALL}"
-    return f"""  http-response allow if {{ sc_get_gpt0(2),mul(1000),sub(txn.since) -m int -999:2000 }}
+    return f"""  http-response allow if {{ sc_get_gpt0(2),add(1),mul(1000),sub(txn.since) -m int 1:3000 }}
   http-response sc-set-gpt0(2) date if {{ status lt 400 }}
   http-response set-var(txn.cause) str({SAMPLE_CAUSE}) if {is_unlogged}
   http-response set-log-level notice if {is_unlogged}

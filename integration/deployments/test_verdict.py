@@ -1,0 +1,166 @@
+"""Commands, the history and rollbacks agree with what the visitors of a release get."""
+
+import json
+from contextlib import suppress
+
+import pytest
+
+from integration.conftest import IMAGE
+from integration.deployments.test_request_errors import start_cluster
+from testkit.assertions import fails_with
+from testkit.commands import CommandFailed
+from testkit.netlab import run_parallel
+from testkit.traffic import Traffic
+from testkit.waits import wait_until
+
+pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.usefixtures("tidy")]
+
+SERVER = r"""
+read -r method path rest
+while read -r line && [ ${#line} -gt 1 ]; do :; done
+[ $path = / ] && [ ! -e /outage ] || STATUS=500
+printf 'HTTP/1.1 %s X\r\nConnection: close\r\nContent-Length: %s\r\n\r\n%s' $STATUS ${#VERSION} $VERSION
+"""
+"""Responds to `/` with `STATUS`. Every other path fails, and so does `/` while the file /outage exists."""
+
+
+@pytest.fixture(scope="module")
+def cluster(archive):
+    with start_cluster(archive, 1, name="verdict") as cluster:
+        yield cluster
+
+
+class Project:
+    def __init__(self, manager, directory, name):
+        self.manager, self.name, self.directory = manager, name, directory / name
+        self.directory.mkdir()
+
+    def run(self, *arguments):
+        return self.manager.shoal("project", "--file", str(self.directory / "compose.yaml"), *arguments)
+
+    def up(self, web, *flags):
+        web = {"image": IMAGE, "stop_grace_period": "0s", **web}
+        (self.directory / "compose.yaml").write_text(json.dumps({"services": {"web": web}}))
+        return self.run("up", "-d", *flags)
+
+    def release(self, version, status, *flags):
+        web = {
+            "command": ["nc", "-ll", "-p", "80", "-e", "sh", "-c", SERVER.replace("$", "$$")],
+            "environment": {"VERSION": version, "STATUS": status},
+            "x-shoal": {"web": {"routes": f"{self.name}.test=80", "plain": True}},
+        }
+        return self.up(web, *flags)
+
+    def visit(self, path="/"):
+        host, address = self.manager.host, self.manager.address
+        return Traffic(host, [address], port=80, target=path, pause=1, host_name=f"{self.name}.test")
+
+    @property
+    def status(self):
+        return self.manager.get(f"/shoal/stacks/{self.name}/deployments/current")
+
+    @property
+    def states(self):
+        return [row["State"] for row in reversed(self.manager.get(f"/shoal/stacks/{self.name}/deployments"))]
+
+
+def wait_for_body(traffic, body, count=8):
+    start = len(traffic.samples)
+    wait_until(
+        lambda: [item.failed or item.body for item in traffic.samples[start:][-count:]] == [body] * count,
+        what=f"visitors get {body}",
+    )
+
+
+def undo_dead_release(project):
+    with project.visit() as traffic:
+        wait_for_body(traffic, "one")
+        with suppress(CommandFailed):  # the verdict can precede the end of the command
+            project.release("two", 500, "--rollback-on-failure")
+        wait_until(lambda: project.states[1:] == ["failed", "successful"], what="the rollback", every=1)
+        wait_for_body(traffic, "one")
+
+
+def report_dead_release(project):
+    with project.visit() as traffic:
+        wait_for_body(traffic, "one")
+        with suppress(CommandFailed):
+            project.release("two", 500)
+        wait_until(lambda: project.states[1:] == ["failed"], what="the verdict", every=1)
+        with fails_with("5xx"):
+            project.run("restart")
+        assert "is live" in project.run("rollback")
+        wait_for_body(traffic, "one")
+        assert "revision 1" in project.run("rollback", "--dry-run")
+        with fails_with("5xx"):
+            project.run("rollback", "--to", "2")
+
+
+def assert_stays(project):
+    wait_until(lambda: not project.status["Probation"], what="the probation ends", every=2, seconds=200)
+    assert (project.status["Revision"], project.status["State"], project.status["Code"]) == (
+        2,
+        "successful",
+        "",
+    )
+
+
+def keep_despite_a_scanner(project):
+    with project.visit() as traffic:
+        wait_for_body(traffic, "one")
+    project.release("two", 200, "--rollback-on-failure")
+    with project.visit("/.env"):
+        assert_stays(project)
+
+
+def keep_in_maintenance_mode(project):
+    with project.visit() as traffic:
+        wait_for_body(traffic, "one")
+        project.release("two", 503, "--rollback-on-failure")
+        assert_stays(project)
+
+
+def keep_during_an_outage(project):
+    with project.visit() as traffic:
+        wait_for_body(traffic, "one")
+        project.release("two", 200, "--rollback-on-failure")
+        wait_for_body(traffic, "two")
+        project.run("exec", "-T", "web", "touch", "/outage")
+        assert_stays(project)
+        assert "degraded" in project.run("history")
+        with fails_with("5xx"):
+            project.release("two", 200)
+
+
+def run_side_by_side(manager, directory, *scenarios):
+    def run(scenario):
+        project = Project(manager, directory, scenario.__name__.replace("_", "-"))
+        project.release("one", 200)
+        scenario(project)
+
+    run_parallel(run, scenarios)
+
+
+def test_release_that_fails_every_request_is_undone(manager, tmp_path):
+    run_side_by_side(manager, tmp_path, undo_dead_release)
+
+
+@pytest.mark.soak
+def test_failing_requests_are_reported_and_blamed_only_on_evidence(manager, tmp_path):
+    good = (keep_despite_a_scanner, keep_in_maintenance_mode, keep_during_an_outage)
+    run_side_by_side(manager, tmp_path, report_dead_release, *good)
+
+
+def test_up_ends_the_backoff_of_a_crash_loop_that_was_fixed(manager, tmp_path):
+    project = Project(manager, tmp_path, "loop")
+    script = project.directory / "conf/run.sh"
+    script.parent.mkdir()
+    script.write_text("exit 1")
+    web = {"command": "sh /conf/run.sh", "restart": "always", "volumes": ["./conf:/conf"]}
+    with suppress(CommandFailed):
+        project.up(web)
+    wait_until(lambda: manager.problems("crash_loop"), what="the crash loop is reported", every=1)
+    script.write_text("touch /fixed; exec sleep 9999")
+    project.up(web)
+    project.run("exec", "-T", "web", "cat", "/fixed")
+    assert project.states[-1] == "successful"

@@ -1,0 +1,262 @@
+"""A release is blamed for failing requests only on evidence, from the proxy's log to the rollback."""
+
+from asyncio import sleep
+from collections import Counter
+from contextlib import asynccontextmanager
+
+import pytest
+
+from manager.controlapi.rollback import find_rollback_target
+from manager.deployments.verdict import assess_site, list_sites
+from node_agent.docker_api.resources.revision_outcomes import get_outcome
+from node_agent.host.traffic_meter import TrafficMeter
+from shoal_common.aio.supervise import background
+from shoal_common.api.objects import Volume
+from shoal_common.api.specs import SECOND, ContainerSpec, Mount, ReplicatedJobMode, ServiceMode
+from shoal_common.api.storage.volumes import MoveResult
+from tests.remedies.admission import status
+from tests.unit.manager.deployments.rig import ONE_SHOT, service, with_rig
+from tests.unit.manager.deployments.test_update_errors import app, start
+from worker.data_plane.web.known_paths import KnownPaths
+from worker.data_plane.web.metrics import SiteMetrics
+
+pytestmark = pytest.mark.slow
+
+
+def web(image, **fields):
+    return app(image, limit="", replicas=1, **fields)
+
+
+class Site:
+    """An ingress node and its visitors. An image such as `500` responds with that status."""
+
+    def __init__(self, rig):
+        self.rig, self.known, self.responses = rig, KnownPaths(), Counter()
+        self.paths = ["/"]
+        """Requested every second."""
+        self.statuses = {"/static": 200, "/probe": 500}
+        """The paths whose status doesn't depend on the image."""
+        self.skew = 0
+
+    def wall(self):
+        return self.rig.clock.wall() + self.skew * SECOND
+
+    def monotonic(self):
+        return self.rig.clock.monotonic()
+
+    async def fetch_totals(self):
+        key = self.rig.get("app").id
+        return {key: SiteMetrics(responses={**self.responses}, known_paths=self.known.get_failures(key))}
+
+    def request(self, path):
+        image = min(self.rig.serving("app"), default="503")
+        code = self.statuses.get(path) or (int(image) if image.isdigit() else 200)
+        self.responses[f"{code // 100}xx"] += 1
+        line = f"80 {code} {self.wall() // 1000} 1 1 -- - 192.0.2.1 GET a.test {path}\n"
+        self.known.observe(line.encode(), {80: self.rig.get("app").id})
+
+    async def run(self):
+        meter = TrafficMeter(self.fetch_totals, self)
+        await meter.measure()
+        while True:
+            for _ in range(5):
+                await sleep(1)
+                for path in self.paths:
+                    self.request(path)
+            await meter.measure()
+            self.rig.traffic.record(meter.pop_traffic(), now=self.rig.clock.wall() / SECOND)
+
+
+@asynccontextmanager
+async def visited(rig, *others, skew=0):
+    await start(rig, web("v1"))
+    await sleep(5)
+    if others:
+        await rig.deploy(*others)
+    site = Site(rig)
+    site.skew = skew
+    async with background(site.run):
+        await sleep(71)
+        yield site
+
+
+def list_problems(rig):
+    return status(rig.snapshot, at=rig.clock.wall(), traffic=rig.traffic).problems
+
+
+def assess(rig):
+    if not list_sites(rig.snapshot, "shop"):
+        return None
+    verdict = assess_site(
+        rig.snapshot, rig.deployment, rig.get("app"), rig.traffic, rig.clock.wall() / SECOND
+    )
+    return verdict and verdict[0]
+
+
+@pytest.mark.parametrize("case", [0, 90, -90])
+@with_rig
+async def test_dead_release_is_undone_despite_an_election_and_clock_skew(rig, case):
+    async with visited(rig, skew=case):
+        for _ in range(2):
+            await rig.deploy(web("500"), rollback_on_failure=True)
+            await sleep(20)
+            await rig.change_leader()
+            await sleep(25)
+            assert rig.serving("app") == ["v1"]
+        await sleep(100)
+    assert rig.states == ["successful", "failed", "successful", "failed", "successful"]
+
+
+@with_rig
+async def test_dead_release_stays_without_the_flag_but_is_no_way_back(rig):
+    async with visited(rig):
+        for image in ("500", "501"):
+            await rig.deploy(web(image))
+            await sleep(60)
+            (problem,) = list_problems(rig)
+            assert (problem.remediation.code, assess(rig)) == ("roll_back_stack", "down")
+            assert (rig.deployment.state, rig.serving("app")) == ("failed", [image])
+        await rig.deploy(web("slow"))
+        await sleep(10)
+        assert [problem.remediation.code for problem in list_problems(rig)] == ["view_requests"]
+        rig.held.clear()
+        await sleep(15)
+        assert (assess(rig), list_problems(rig)) == (None, ())
+    assert find_rollback_target(rig.snapshot, "shop").number == 1
+    assert rig.get("app").previous_spec.task_template.container.image == "v1"
+
+
+@with_rig
+async def test_release_that_is_replaced_while_suspected_is_no_way_back(rig):
+    async with visited(rig):
+        await rig.deploy(web("500"))
+        await sleep(15)
+        await rig.deploy(web("v3"))
+        await sleep(80)
+    assert rig.states == ["successful", "superseded", "successful"]
+
+
+GOOD = {
+    "scanner": ("v2", ["/probe"] * 20, {}),
+    "scanner and one broken page": ("500", ["/", "/static", "/static", *["/probe"] * 40], {}),
+    "maintenance mode": ("503", ["/"], {}),
+    "some pages work": ("500", ["/", "/", "/static"], {}),
+    "turned off": ("500", ["/"], {"web_error_threshold": "off"}),
+}
+
+
+@pytest.mark.parametrize("case", GOOD)
+@with_rig
+async def test_release_stays_without_evidence(rig, case):
+    image, paths, fields = GOOD[case]
+    async with visited(rig) as site:
+        site.paths = paths
+        await rig.deploy(web(image, **fields), rollback_on_failure=True)
+        await sleep(150)
+        assert (rig.states, assess(rig)) == (["successful"] * 2, None)
+
+
+@with_rig
+async def test_few_requests_undo_nothing(rig):
+    async with visited(rig) as site:
+        site.paths = []
+        await rig.deploy(web("500"), rollback_on_failure=True)
+        for _ in range(9):
+            await sleep(10)
+            site.request("/")
+        await sleep(700)
+    assert (rig.states, rig.deployment.code) == (["successful"] * 2, "")
+
+
+@pytest.mark.parametrize("case", [-30, -2, 5, 30])
+@with_rig
+async def test_outage_of_an_external_database_is_shown_but_not_blamed(rig, case):
+    """The outage begins that many seconds after the release."""
+    async with visited(rig) as site:
+        if case < 0:
+            site.statuses["/"] = 500
+            await sleep(-case)
+        await rig.deploy(web("v2"), rollback_on_failure=True)
+        await sleep(max(0, case))
+        site.statuses["/"] = 500
+        await sleep(120)
+        assert (rig.states, assess(rig)) == (["successful"] * 2, "down")
+        assert [problem.remediation.code for problem in list_problems(rig)] == ["view_requests"]
+
+
+DB = ContainerSpec(image="slow", mounts=(Mount(type="volume", source="data", target="/data"),))
+
+
+@with_rig
+async def test_database_that_goes_down_with_the_release_excuses_it(rig):
+    rig.held.clear()
+    async with visited(rig, service("db", container=DB)) as site:
+        await rig.deploy(web("v2"), rollback_on_failure=True)
+        await sleep(0.01)
+        site.statuses["/"] = 500
+        rig.held.add("slow")
+        await rig.report("db")
+        await sleep(120)
+    assert rig.states == ["successful"] * 3
+
+
+@pytest.mark.parametrize("case", [(90, "v2"), (150, "v1")])
+@with_rig
+async def test_gateway_errors_leave_time_for_a_slow_start(rig, case):
+    seconds, expected = case
+    async with visited(rig) as site:
+        await rig.deploy(web("v2"), rollback_on_failure=True)
+        site.statuses["/"] = 502
+        await sleep(seconds)
+        del site.statuses["/"]
+        await sleep(100)
+    assert (rig.serving("app"), rig.deployment.code) == ([expected], "")
+
+
+@with_rig
+async def test_release_is_successful_once_its_failed_paths_recover(rig):
+    async with visited(rig) as site:
+        await rig.deploy(web("500"))
+        await sleep(60)
+        site.paths = ["/static"]
+        await sleep(700)
+        assert (rig.deployment.state, len(list_problems(rig))) == ("failed", 1)
+        site.paths, site.statuses["/"] = ["/"], 200
+        await sleep(20)
+        assert (rig.deployment.state, list_problems(rig)) == ("successful", ())
+
+
+@with_rig
+async def test_errors_of_a_volume_move_name_it_and_recommend_nothing(rig):
+    rig.held.clear()
+    async with visited(rig, service("db", container=DB)) as site:
+        await rig.deploy(web("v2"))
+        await sleep(80)
+        site.statuses["/"] = 500
+        await sleep(15)
+        (task,) = rig.snapshot.tasks_of(rig.get("db").id).values()
+        await rig.put(
+            Volume(id="data", primary_node=task.node_id), last_move=MoveResult(id="m", at=rig.clock.wall())
+        )
+        site.paths = []
+        await sleep(50)
+        (problem,) = (item for item in list_problems(rig) if item.code == "high_error_rate")
+    assert (problem.details["volume"], problem.remediation) == ("data", None)
+
+
+@with_rig
+async def test_revision_that_a_service_undid_stays_rolled_back(rig):
+    await start(rig, web("v1"))
+    for image in ("crash", "v3"):
+        await sleep(70)
+        await rig.deploy(web(image))
+    assert get_outcome(rig.snapshot, rig.snapshot.revisions["shop/2"]) == "rolled back"
+
+
+@with_rig
+async def test_failed_migration_is_not_recommended_to_run_again(rig):
+    job = {"mode": ServiceMode(replicated_job=ReplicatedJobMode()), "restart": ONE_SHOT}
+    for image, expected in (("crash", ["explain_service"]), ("exit", []), ("crash", ["roll_back_stack"])):
+        await rig.deploy(service("migrate", image, **job))
+        await sleep(70)
+        assert [problem.remediation.code for problem in list_problems(rig)] == expected
