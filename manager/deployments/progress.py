@@ -454,7 +454,11 @@ def _check_replica(
         return None
     # A version that is deployed again, or whose update is resumed, gets another attempt.
     attempted_at = last.updated_at if _is_failure(snapshot, last) else last.created_at
-    if not last.is_desired or attempted_at < _get_last_change(snapshot, service) or _is_polling(snapshot, replica):
+    if (
+        not last.is_desired
+        or attempted_at < _get_last_change(snapshot, service)
+        or _is_polling(snapshot, replica)
+    ):
         return None
     failed = [task for task in replica.current if task.version > since and _is_failure(snapshot, task)]
     # The task history may be too short to hold the failures.

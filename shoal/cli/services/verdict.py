@@ -12,6 +12,7 @@ from shoal.client.waiting import Waiter
 from shoal.deploy.wait import describe_ongoing, fetch_deployment, wait_for_deployment
 from shoal_common.api.stacks.deployments import REQUESTS_FAILING, RevisionHealth
 from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.suggestion import Suggestion
 
 
 def wait_for_verdict(
@@ -30,9 +31,8 @@ def wait_for_verdict(
                 return
             name = health["Service"]
             if health["State"] == RevisionHealth.DOWN:
-                message = (
-                    f"{name} is running, but {health['Message']}. For details, run `shoal service why {name}`"
-                )
+                why = Suggestion("service why", name)
+                message = f"{name} is running, but {health['Message']}. For details, run `{why}`"
                 raise ConvergenceError(escape_control_chars(message))
             if health["State"] != RevisionHealth.CHECKING or waiter.is_expired:
                 return

@@ -46,7 +46,6 @@ from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import format_count
 from shoal_common.text.suggestion import Suggestion
 from stack_specs.difference import FieldChange
-from stack_specs.reruns import RUN_FOR_LABEL
 
 TIMEOUT = Flag("timeout", TIME_LIMIT, "Same as --wait-timeout, except that 0 means no limit", hidden=True)
 _SYMBOLS = {"create": "+", "update": "~", "remove": "-"}
