@@ -85,6 +85,7 @@ nav:
       - reference/http-ingress.md
       - reference/api.md
       - reference/daemon.md
+      - reference/node-failures.md
       - reference/metrics.md
       - reference/volumes.md
       - reference/engines.md
