@@ -100,11 +100,14 @@ def main() -> int:
     )
     directory = Path(tempfile.mkdtemp(prefix="chaos-"))
     cluster = MachineCluster(
-        directory, program=_MEASURED_SHOALD if arguments.no_restarts else kernel_state.PROGRAM
+        directory,
+        program=_MEASURED_SHOALD if arguments.no_restarts else kernel_state.PROGRAM,
+        without_live_restore="m1",
     )
     with cluster:
         archive = workloads.build_image(directory)
         cluster.bring_up(managers=3, workers=arguments.workers, archive=archive, image=workloads.IMAGE)
+        assert cluster.daemons["m1"].engine("info", "--format", "{{.LiveRestoreEnabled}}").strip() == "false"
         world = World(cluster, history)
         run, is_complete = Run(world, arguments.seed, features), False
         try:

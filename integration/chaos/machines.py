@@ -148,8 +148,12 @@ def read_command_name(pid: int) -> str:
 class MachineCluster(Cluster):
     """A cluster whose daemons each run on a `Machine`."""
 
-    def __init__(self, directory: Path, *, program: Sequence[str] = SHOALD) -> None:
+    def __init__(
+        self, directory: Path, *, program: Sequence[str] = SHOALD, without_live_restore: str = ""
+    ) -> None:
+        """`without_live_restore` names the node whose containers end when its Docker restarts."""
         super().__init__("chaos", directory, network="10.93.0", program=program)
+        self._without_live_restore = without_live_restore
         self.machines: dict[str, Machine] = {}
         self.host_path = directory / "srv"
         """A directory that has different contents on each machine."""
@@ -160,6 +164,8 @@ class MachineCluster(Cluster):
             # All engines would otherwise put their containers under /docker, which gets the CPU share
             # of one process. On a busy machine, that starves readiness probes for minutes.
             daemon.flags = ("--engine-option", "cgroup-parent=/")
+        if name == self._without_live_restore:
+            daemon.flags = (*daemon.flags, "--engine-option", "live-restore=false")
         machine = self.machines[name] = Machine(
             self.lab, daemon, self.folder / "disks" / name, self.host_path
         )

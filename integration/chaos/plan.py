@@ -42,7 +42,7 @@ class RoundKind(enum.StrEnum):
     CALM = "calm"
     """Only operations, so no request may fail and the disruption budget is exact."""
     BLIPS = "blips"
-    """Only faults that are shorter than the heartbeat timeout, so no container may be replaced."""
+    """Only faults of up to `_BLIP_SECONDS`, one at a time, so no container may be replaced."""
 
 
 class PlannedFault(NamedTuple):
@@ -73,6 +73,7 @@ _BLIPS = (
     Fault.PARTITION,
     Fault.ONE_WAY_PARTITION,
 )
+_BLIP_SECONDS = 12
 _OUTAGE_SECONDS = 95
 """Long enough to detect the loss and wait for the shortest `--failover-after`, which is a minute."""
 
@@ -102,10 +103,13 @@ def _draw_round(kind: RoundKind, enabled: Sequence[Fault], rng: Random) -> Round
     seconds = _OUTAGE_SECONDS + 10 if kind is RoundKind.OUTAGE else rng.uniform(30, 50)
     faults = []
     if kind is RoundKind.BLIPS:
-        seconds, blips = 24, [fault for fault in enabled if fault in _BLIPS] or [Fault.PAUSE_DAEMON]
-        for start in range(1, seconds, 8):
+        seconds, blips = 1, [fault for fault in enabled if fault in _BLIPS] or [Fault.PAUSE_DAEMON]
+        for fault in (Fault.PAUSE_DAEMON, Fault.PARTITION, rng.choice(blips)):
             target = rng.choice((Target.LEADER, Target.LEADER, Target.ANY, Target.ALL))
-            faults.append(PlannedFault(rng.choice(blips), target, start, start + rng.uniform(0.5, 4)))
+            # A daemon needs some of the time to start again.
+            length = rng.uniform(0.5, 4) if fault in _RESTARTING else min(_BLIP_SECONDS, rng.uniform(2, 20))
+            faults.append(PlannedFault(fault, target, seconds, seconds + length))
+            seconds += length + 8  # the node reconnects before the next fault
     elif kind is not RoundKind.CALM:
         for _ in range(rng.randint(2, 5)):
             (target,) = rng.choices(list(Target), weights=(6, 6, 6, 1))

@@ -8,20 +8,20 @@ import time
 from collections import defaultdict
 from collections.abc import Sequence, Set
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from itertools import pairwise
 from math import inf
 from pathlib import Path
 from random import Random
 
-from integration.chaos import checkpoints, etcd, growth, kernel_state, leaks, workloads
+from integration.chaos import checkpoints, etcd, growth, kernel_state, leaks, sentinels, workloads
 from integration.chaos.exit_codes import release_web
 from integration.chaos.healing import Healing, wait_for_none
 from integration.chaos.history import Invariant, format_time
 from integration.chaos.ledger import check_budget, check_ledgers
 from integration.chaos.operations import OPERATIONS, Operations
 from integration.chaos.plan import Features, Round, RoundKind, Target, draw_rounds
-from integration.chaos.world import HEARTBEAT, World
+from integration.chaos.world import World
 from testkit.api_client import send_request
 from testkit.histories import NamedObjectModel
 from testkit.host_state import TaskContainer, containers
@@ -31,6 +31,7 @@ from testkit.recording_clients import Clients
 
 _DISCONNECT_SECONDS = 10
 """How long a task with `--on-disconnect stop` keeps running without a leader."""
+_RECONNECT_SECONDS = 3
 _SAVED_PATHS = ("/nodes", "/services", "/tasks", "/shoal/volumes", "/shoal/status")
 
 
@@ -95,24 +96,21 @@ class Run:
     # -- one round -------------------------------------------------------------------------------------------
     def _run_round(self, planned: Round) -> None:
         world, daemons = self._world, list(self._world.cluster.daemons.values())
-        if planned.kind is RoundKind.BLIPS:
-            self._user.require("swarm", "update", "--dispatcher-heartbeat", "20s")
-            time.sleep(2 * float(HEARTBEAT.rstrip("s")))  # each node learns the period with a heartbeat
-        elif planned.kind is RoundKind.OUTAGE:
+        if planned.kind is RoundKind.OUTAGE:
             self._enable_failover()
         before, start, first_event = containers(daemons), time.monotonic(), len(world.witness.events)
         managers = [world.cluster.daemons[name] for name in self._user.managers]
         pause = 0.05 if planned.kind is RoundKind.BLIPS else 1
-        with Clients(managers, seed=planned.seed, count=3, pause=pause) as clients:
-            self._disturb(planned)
-        world.injector.end_all()
+        with sentinels.watching(world) if planned.kind is RoundKind.BLIPS else nullcontext():
+            with Clients(managers, seed=planned.seed, count=3, pause=pause) as clients:
+                self._disturb(planned)
+            world.injector.end_all()
         ended = time.monotonic()
         Healing(world).run()
         self.healing_times.append(time.monotonic() - ended)
 
         if planned.kind is RoundKind.BLIPS:
-            self._user.require("swarm", "update", "--dispatcher-heartbeat", HEARTBEAT)
-            self._check_blips_round(start, before ^ containers(daemons))
+            self._check_blips_round(planned, start, before ^ containers(daemons))
         if planned.kind is RoundKind.CALM:
             self._check_calm_round(start, first_event)
         self._check_kernels()
@@ -161,11 +159,13 @@ class Run:
                 self._history.counts[f"accepted {name}"] += result.is_accepted
 
     # -- invariants ------------------------------------------------------------------------------------------
-    def _check_blips_round(self, start: float, changed: Set[TaskContainer]) -> None:
-        """On a busy machine, daemons can take so long to restart that `--on-disconnect stop` must act."""
+    def _check_blips_round(self, planned: Round, start: float, changed: Set[TaskContainer]) -> None:
+        """Only `--on-disconnect stop` may act, and only if a node can have been without a leader for long."""
         times = [start, *(at for at in self._world.observed_at if at > start), time.monotonic()]
-        if (silence := max(later - earlier for earlier, later in pairwise(times))) >= _DISCONNECT_SECONDS:
-            self._history.record(f"no leader responded for {silence:.0f} s, so fenced tasks may restart")
+        gaps = [later - earlier for earlier, later in pairwise(times)]
+        gaps += (fault.end - fault.start + _RECONNECT_SECONDS for fault in planned.faults)
+        if (silence := max(gaps)) >= _DISCONNECT_SECONDS:
+            self._history.record(f"a node had no leader for {silence:.0f} s, so fenced tasks may restart")
             services = self._user.list_services().values()
             fenced = {one["ID"] for one in services if one.get("Shoal", {}).get("OnDisconnect") == "stop"}
             tasks = {task["ID"] for task in self._user.get("/tasks") if task["ServiceID"] in fenced}

@@ -19,9 +19,6 @@ from integration.chaos.user import NoManager, Result, User
 from testkit.restic_repository import make_repository
 from testkit.traffic import Traffic
 
-HEARTBEAT = "3s"
-"""Three times the default, because the nodes share this machine's processors."""
-
 
 class World:
     def __init__(self, cluster: MachineCluster, history: History) -> None:
@@ -63,7 +60,7 @@ class World:
         self.user.require("secret", "create", "backup-keys", "-", stdin=b"RESTIC_PASSWORD=chaos\n")
         self.user.require("network", "create", "--driver", "overlay", "--subnet", workloads.SUBNET, "back")
         self.user.require(
-            *("swarm", "update", "--dispatcher-heartbeat", HEARTBEAT, "--task-history-limit", "2"),
+            *("swarm", "update", "--task-history-limit", "2"),
             *("--backup-repository", str(repository), "--backup-keys", "backup-keys"),
         )
 

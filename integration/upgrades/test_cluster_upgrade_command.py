@@ -132,7 +132,7 @@ def site(tmp_path_factory):
                     pool.map(lambda server: install(server, venv, wheel.build_id, archive), servers.values())
                 )
             m1, address = servers["m1"], ADDRESSES["m1"]
-            m1.run(f"shoal swarm init --advertise-addr {address} --dispatcher-heartbeat 10s")
+            m1.run(f"shoal swarm init --advertise-addr {address}")
             for name, role in (("m2", "manager"), ("m3", "manager"), ("w1", "worker")):
                 token = m1.run(f"shoal swarm join-token -q {role}")
                 servers[name].run(

@@ -136,7 +136,8 @@ class Engine(MemoryEngine):
         super()._start(stored)
         schedule, command = self._world.loop.schedule, (*plan.spec.command, *plan.spec.args)
         if runs(command, JOB_COMMAND) or runs(command, FAILING_COMMAND):
-            schedule(self._host.rng.uniform(0, 3), self.kill, container.id, runs(command, FAILING_COMMAND))
+            seconds = self._host.rng.uniform(0, 3) + 60 * plan.spec.image.endswith(":long")
+            schedule(seconds, self.kill, container.id, runs(command, FAILING_COMMAND))
         elif plan.spec.healthcheck is not None:
             self.health(container.id, "starting")
             schedule(1.0, lambda: container.id in self.running and self.health(container.id, "healthy"))

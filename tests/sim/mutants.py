@@ -67,6 +67,14 @@ MUTANTS = {
     "snapshot-without-configs": Mutant(
         "manager.store.frames:_iter_objects", "snapshot.configs,", "", _CONSENSUS, "write_configs"
     ),
+    # Nodes.
+    "down-when-silent": Mutant(
+        "manager.dispatcher.dispatcher:LeaderDispatcher._mark_expired_nodes",
+        "get_down_after(snapshot)",
+        "0",
+        "no-needless-restart",
+        "only_blips",
+    ),
     # Deployments.
     "restart-without-record": Mutant(
         "manager.controlapi.deployment_actions:AdmittedActions.restart",

@@ -41,6 +41,8 @@ THEMES = {
     "reboots": "reboot_nodes stateful volume depends-on failover on-disconnect change_leader kill_daemon",
     "autoscaling": "autoscale set_load named-gpu one-per-node",
 }
+BLIPS = "blips"
+"""A theme with its own generator, which is never combined with another."""
 THEME_DRAWS = (*THEMES, "failover")
 """Failover has the most preconditions, so it is drawn twice as often."""
 DISCONNECTING_FAULTS = ("partition", "partition", "partition", "partition_one_way", "reboot", "shut_down")
@@ -81,7 +83,33 @@ class Script(NamedTuple):
 
 
 def generate_script(seed, theme=None):
+    if theme == BLIPS or (theme is None and seed % 20 == 19):
+        return _generate_blips(seed)
     return Generator(seed, theme).generate()
+
+
+def _generate_blips(seed):
+    """Pauses and link cuts of up to 12 s, one at a time, while a job and services with volumes run."""
+    rng = Random(f"blips {seed}")
+    managers, workers = rng.choice(((1, 1), (1, 2), (3, 0), (3, 1)))
+    definitions = {
+        "db": {"image": "app:1", "replicas": 2, "volume": "per-slot", "order": "start-first"},
+        "web": {"image": "app:1", "replicas": 1, "order": "start-first", "port": "ingress"},
+        "queue": {"image": "app:1", "replicas": 3},
+        "batch": {"image": "app:long", "replicas": 3, "mode": "job"},
+    }
+    steps = [
+        Step(0.5, "create_service", {"new_service": name, "definition": definition})
+        for name, definition in definitions.items()
+    ]
+    delay = 5
+    for name in rng.choices(("pause_daemon", "kill_daemon", "partition", "partition_one_way"), k=3):
+        host = rng.choice(("leader", *(f"host of {service}" for service in definitions)))
+        arguments = {"host": host, "seconds": rng.choice((4, 8, 12, 12)), "flag": rng.random() < 0.5}
+        steps.append(Step(delay, name, {key: arguments[key] for key in STEP_TYPES[name].parameters}))
+        delay = arguments["seconds"] + 8
+    settings = Settings(seed=seed, managers=managers, workers=workers, only_blips=True)
+    return Script(settings, (*steps, Step(delay, "set_load", {"load": 0})))
 
 
 class NoCandidate(Exception):

@@ -30,6 +30,7 @@ from shoal_common.api.objects import Cluster, Node, NodeStatus, RaftMember
 from shoal_common.api.specs import SECOND, NodeSpec
 from shoal_common.api.states import Role
 from tests.sim.hosts import Host
+from tests.sim.invariants.blips import BlipChecker
 from tests.sim.invariants.consensus import ConsensusChecker, ManagerObserver
 from tests.sim.invariants.containers import ContainerChecker
 from tests.sim.invariants.deployments import DeploymentChecker
@@ -59,6 +60,8 @@ class Settings(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Seconds per Raft tick. Idle heartbeats dominate the cost of a run, so long scripts use longer ticks."""
     heartbeat: int = 1
     """Seconds between node heartbeats."""
+    only_blips: bool = False
+    """True if the script gives no reason to replace a task."""
     feature_levels: dict[str, int] = {}
     """The hosts that run an older version until they are upgraded."""
 
@@ -102,6 +105,8 @@ class World:
             ReleaseChecker(self),
             self.ledger,
         ]
+        self.blips = BlipChecker(self)
+        self.entry_checkers += [self.blips] * settings.only_blips
         self.hosts = [Host(self, number) for number in range(settings.managers + settings.workers)]
         self._bootstrap()
 
@@ -186,6 +191,8 @@ class World:
         self.counts["containers started"] += 1
         with self.checking():
             self.containers.check_start(container)
+            if self.settings.only_blips:
+                self.blips.check_start(container)
             self.ledger.on_start(container)
         self.running[container] = None
 

@@ -81,7 +81,7 @@ class FailoverChecker:
         )
         return (
             target is not None
-            and target.status.state is NodeState.READY
+            and target.is_responsive
             and all(
                 item.replica and item.replica.at and item.replica.node_id == target.id and not item.restore
                 for item in group

@@ -93,6 +93,7 @@ def _check_allocations(snapshot):
         if TaskState.READY < task.desired_state <= TaskState.COMPLETE
         and not task.state.is_terminal
         and not task.canary_of
+        and not ((original := snapshot.tasks.get(task.stands_in_for)) and not original.state.is_terminal)
     )
     for slot, count in slots.items():
         if count > 2:  # a start-first update or a move adds one
