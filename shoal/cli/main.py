@@ -655,7 +655,7 @@ def _print_error(text: str) -> None:
     """Print to stderr, flushing stdout first to preserve ordering when both share a destination."""
     with suppress(BrokenPipeError):
         sys.stdout.flush()
-    sys.stderr.write(escape_control_chars(text, keep="\n\t") + "\n")
+    sys.stderr.write(output.wrap_for(sys.stderr, escape_control_chars(text, keep="\n\t")) + "\n")
 
 
 if __name__ == "__main__":

@@ -143,6 +143,15 @@ def get_terminal_width() -> int:
         return 80
 
 
+def wrap_for(stream: Any, message: str) -> str:
+    """Wrap a message at words if the stream is a terminal, which would break it anywhere."""
+    if not stream.isatty():
+        return message
+    from shoal.cli.formatting.text_width import wrap_prose  # noqa: PLC0415 - lazy import for startup time
+
+    return wrap_prose(message, get_terminal_width())
+
+
 def redirect_to_devnull(fd: int) -> None:
     """Discard further output to a descriptor, so that the interpreter's flush at exit does not fail."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), fd)

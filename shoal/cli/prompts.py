@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from shoal.cli.output import wrap_for
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import SWITCH, Flag
 
@@ -21,7 +22,7 @@ def ask(session: Session, question: str, *, choices: str = "[y/N]") -> bool:
     """Return True if the user answers yes, or has passed --yes. The answer may come from a pipe."""
     if session.assume_yes:
         return True
-    session.out.write(f"{question} {choices} ")
+    session.out.write(wrap_for(session.out, f"{question} {choices}") + " ")
     session.out.flush()
     answer = session.stdin.readline().strip().lower()
     session.close()  # the connection may have timed out during the prompt

@@ -171,7 +171,7 @@ class Session(ClientContext):
         """Print a message to stderr, flushing stdout first to preserve ordering on a terminal."""
         self.out.flush()
         self.check_advice(text)
-        self.err.write(escape_control_chars(text, keep="\n\t") + "\n")
+        self.err.write(output.wrap_for(self.err, escape_control_chars(text, keep="\n\t")) + "\n")
         self.err.flush()  # a pipe or file is block-buffered, which would hold the warning until exit
 
     def flush(self) -> None:

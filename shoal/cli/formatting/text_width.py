@@ -62,6 +62,21 @@ def wrap_words(text: str, max_width: int, *, indent: int = 0, keep_code: bool = 
     return lines or [""]
 
 
+def wrap_prose(message: str, max_width: int) -> str:
+    """Wrap the sentences of a message. Indented lines, tables and commands stay whole, to be copied."""
+    lines = []
+    for line in message.split("\n"):
+        if line.startswith(" ") or "  " in line or "\t" in line or display_width(line) <= max_width:
+            lines.append(line)
+            continue
+        # A command without backticks extends to the end of its line.
+        prose, *command = re.split(r"(?:^|(?<=:) )(?=(?:shoald?|docker|sudo) [^`]*$)", line, maxsplit=1)
+        lines += (
+            [*wrap_words(prose, max_width, indent=2), *(f"  {one}" for one in command)] if prose else command
+        )
+    return "\n".join(lines)
+
+
 def _char_width(character: str) -> int:
     import unicodedata  # noqa: PLC0415 - lazy import
 
