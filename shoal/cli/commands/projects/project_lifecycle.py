@@ -352,7 +352,8 @@ def _send_container_action(
     confirm_project(session, parsed.flags)
     project = fetch_selected_project(session, parsed.flags)
     failures = []
-    for task in fetch_project_tasks(session, project, select_targets(session, parsed, project)):
+    targets = select_targets(session, parsed, project)
+    for task in fetch_project_tasks(session, project, targets, with_predecessors=True):
         if not task.is_running:
             continue
         name = project.container_name(task)

@@ -185,8 +185,8 @@ def _fetch_running_tasks(
     session: Session, project: DeployedProject, names: Sequence[str]
 ) -> list[ProjectTask]:
     """Fetch the running tasks of the named services, or of all services if `names` is empty."""
-    tasks = fetch_project_tasks(session, project, project.resolve_targets(names))
-    return [task for task in tasks if task.is_running]
+    tasks = fetch_project_tasks(session, project, project.resolve_targets(names), with_predecessors=True)
+    return [task for task in _drop_lost_predecessors(session, tasks) if task.is_running]
 
 
 def _list_from_nodes(
@@ -430,7 +430,8 @@ def _ls(session: Session, parsed: ParsedArguments) -> None:
         name = names[service["ID"]] = str((service["Spec"].get("Labels") or {}).get(NAMESPACE_LABEL))
         # Include stopped projects, which have services but no tasks.
         projects.setdefault(name, Counter())
-    for task in select_current_tasks(session.client.list("/tasks", {"label": [NAMESPACE_LABEL]}), services):
+    tasks = session.client.list("/tasks", {"label": [NAMESPACE_LABEL]})
+    for task in select_current_tasks(tasks, services, with_predecessors=True):
         state = str(task["Status"]["State"])
         projects[names[task["ServiceID"]]][_COMPOSE_STATES.get(state, state)] += 1
     name_filters = group_filters(flags.get_list("filter"))
