@@ -255,3 +255,8 @@ def _print_task_log(session: Session, failure: Failure, name: str, service: Json
         print_log_tail(session, task, f"{name}-{slot}" if slot else name, _LOG_TAIL_LINES)
     except CliError as error:
         session.warn(error.message)  # the node may be down; the reason is still reported
+        return
+    from shoal.cli.services.mount_owners import explain_denied_writes  # noqa: PLC0415 - only needed after a failure
+
+    for text in explain_denied_writes(session.client, failure.task):
+        session.warn_once(f"! {text}")

@@ -53,11 +53,21 @@ def _print_explanations(
         if use_json:
             session.print_line(format_compact_json(explanation))
         else:
+            _add_mount_owners(session, explanation)
             session.print_advice(
                 format_page([*format_lines(explanation, max_node_lines=parsed.flags.value("nodes", 10))])
             )
     if errors:
         raise CliError("\n".join(errors))
+
+
+def _add_mount_owners(session: Session, explanation: Json) -> None:
+    tasks = explanation.get("Tasks", [explanation]) or ()
+    if failed := next((task for task in tasks if task.get("State") == "failed"), None):
+        from shoal.cli.services.mount_owners import explain_denied_writes  # noqa: PLC0415 - only needed after a failure
+
+        owners = explain_denied_writes(session.client, failed["ID"])
+        explanation["Reasons"] = [*(explanation.get("Reasons") or ()), *owners]
 
 
 def _add_problems(session: Session, explanations: Sequence[Json]) -> None:

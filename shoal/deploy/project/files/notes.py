@@ -98,17 +98,25 @@ def describe_conflicts(conflicts: Mapping[Transfer, Sequence[bytes]]) -> str:
 
 def describe_denied_write(bind: Bind, user: str, entry: Entry) -> str:
     """Warn if the service's user cannot write to a new mount, or return an empty string."""
+    text = describe_write_access(bind.service, user, bind.source.label, entry)
+    return text and f"{text}. If it needs to, run `{suggest_chown(bind.service, user, bind.target)}`"
+
+
+def describe_write_access(service: str, user: str, path: str, entry: Entry) -> str:
+    """Say that the user cannot write to the entry, or return an empty string."""
     name, _, group = user.partition(":")
     is_owner = name == str(entry.uid) and entry.mode & 0o200
     is_member = (group or "0") == str(entry.gid) and entry.mode & 0o020
     if name in ("", "0", "root") or is_owner or is_member or entry.mode & 0o002:
         return ""
-    arguments = (bind.service, "-R", user, bind.target)
     return (
-        f"{bind.service} runs as user {name}, which {'cannot' if name.isdecimal() else 'may not be able to'} "
-        f"write to {bind.source.label} (owner {entry.uid}). If it needs to, run "
-        f"`{Suggestion('project run --no-deps --user 0 --entrypoint chown', *arguments)}`"
+        f"{service} runs as user {name}, which {'cannot' if name.isdecimal() else 'may not be able to'} "
+        f"write to {path} (owner {entry.uid})"
     )
+
+
+def suggest_chown(service: str, user: str, target: str) -> Suggestion:
+    return Suggestion("project run --no-deps --user 0 --entrypoint chown", service, "-R", user, target)
 
 
 def _name(transfers: Sequence[Transfer], select: Callable[[Transfer], Iterable[bytes]]) -> str:
