@@ -438,6 +438,7 @@ paths:
                 SkipDamaged: {type: boolean, description: Restore without the files that cannot be read.}
                 Swarm: {type: string, description: The ID of another cluster whose backups to use.}
                 Backups: {type: array, items: {type: string}, description: Use exactly these backup IDs.}
+                Services: {type: array, items: {type: string}, description: Further services for the same job.}
       responses:
         '200':
           description: The job's ID, and the backup of each volume. A volume without one is emptied
@@ -455,6 +456,7 @@ paths:
                         Name: {type: string}
                         Node: {type: string}
                         Backup: {$ref: '#/components/schemas/Backup'}
+                  Services: {type: array, items: {type: string}, description: The services that are restored.}
                   SourceReplica: {type: integer}
                   OtherServices: {type: array, items: {type: string}, description: Services that share the volumes.}
                   Warnings: {type: array, items: {type: string}}
@@ -3350,6 +3352,7 @@ components:
         IsDump: {type: boolean, description: True for the output of a backup command.}
         StoodStill: {type: number, description: Seconds for which the tasks were frozen.}
         Doubt: {type: string, description: 'Reason that the backup is suspect, or empty.'}
+        Damaged: {type: boolean, description: Set if the backup could not be read completely.}
     BackupPolicy:
       type: object
       properties:

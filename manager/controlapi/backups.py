@@ -12,6 +12,7 @@ from manager.controlapi.backup_repository import check_cluster_active, require_b
 from manager.controlapi.volume_moves import resolve_pinned_volume
 from manager.controlapi.volumes import check_volume_idle, check_volume_name
 from manager.store.backup_policies import get_restore_command
+from manager.store.damaged_backups import mark_backup
 from manager.store.service_backups import list_placed_volumes
 from manager.store.snapshot import Snapshot
 from manager.store.volume_stacks import record_volume_stacks
@@ -41,6 +42,7 @@ from shoal_common.api.storage.volumes import (
     BackupRun,
     RestorePhase,
     RestoreSignal,
+    ServiceRestore,
     SkippedBackup,
     VolumeBackup,
     VolumeJobResult,
@@ -103,6 +105,7 @@ def restore(snapshot: Snapshot, command: RestoreVolume) -> Admission:
             stack for stack in command.source_stacks if name == command.source or name.startswith(f"{stack}_")
         )
         volume = record_volume_stacks(snapshot, volume, inherited if is_new else ())
+        volume = _mark_missing_backup(snapshot, volume, command)
         changes.append(Put(object=replace(volume, restore=job), base=volume.version))
     request_record = RecordRequest(request_id=command.request_id, object_id=command.request_id)
     return Admission(
@@ -119,12 +122,25 @@ def restore(snapshot: Snapshot, command: RestoreVolume) -> Admission:
 def restore_service(snapshot: Snapshot, command: RestoreService) -> Admission:
     """Start one job for all of the volumes, so that their tasks stop and start together."""
     require_backup_repository(snapshot)
-    service = snapshot.services.get(command.id)
+    first = ServiceRestore(id=command.id, backups=command.backups, source_slot=command.source_slot)
+    admissions = [_admit_part(snapshot, command, part) for part in (first, *command.others)]
+    return Admission(
+        id=command.request_id,
+        changes=(
+            *(change for admission in admissions for change in admission.changes),
+            RecordRequest(request_id=command.request_id, object_id=command.request_id),
+        ),
+        warnings=tuple(dict.fromkeys(text for admission in admissions for text in admission.warnings)),
+    )
+
+
+def _admit_part(snapshot: Snapshot, command: RestoreService, part: ServiceRestore) -> Admission:
+    service = snapshot.services.get(part.id)
     if service is None:
-        raise NotFound(f"service {command.id} not found", kind="service", name=command.id)
+        raise NotFound(f"service {part.id} not found", kind="service", name=part.id)
     volumes = {volume.id: volume for volume in list_placed_volumes(snapshot, service)}
     jobs, warnings = {}, list[str]()
-    for name, backup in command.backups.items():
+    for name, backup in part.backups.items():
         if (volume := volumes.get(name)) is None:
             raise NotFound(f"service {service.spec.name} has no volume {name}", kind="volume", name=name)
         check_volume_idle(snapshot, volume)
@@ -141,25 +157,29 @@ def restore_service(snapshot: Snapshot, command: RestoreService) -> Admission:
     changes = []
     for name, job in jobs.items():
         signal = job.signal
-        if command.source_slot:
-            signal = RestoreSignal(id=command.request_id, source_slot=command.source_slot)
+        if part.source_slot:
+            signal = RestoreSignal(id=command.request_id, source_slot=part.source_slot)
         elif signal is not None and signal.source_slot in emptied_slots:
             signal = None  # that replica was rebuilt since, so its peers must not wait for its data
         shared = replace(
             job, service_name=service.spec.name, signal=signal, skips_damaged=command.skips_damaged
         )
-        after = replace(volumes[name], restore=shared)
+        after = replace(_mark_missing_backup(snapshot, volumes[name], command), restore=shared)
         changes.append(Put(object=after, base=after.version))
     warnings += (
         f"{describe_volume(name)} has nothing to restore, and keeps its current data"
         for name in volumes
-        if name not in jobs
+        if name not in command.backups and not any(name in other.backups for other in command.others)
     )
-    return Admission(
-        id=command.request_id,
-        changes=(*changes, RecordRequest(request_id=command.request_id, object_id=command.request_id)),
-        warnings=tuple(dict.fromkeys(warnings)),
-    )
+    return Admission(id=command.request_id, changes=tuple(changes), warnings=tuple(warnings))
+
+
+def _mark_missing_backup(
+    snapshot: Snapshot, volume: Volume, command: RestoreVolume | RestoreService
+) -> Volume:
+    if volume.backup is None or volume.backup.id not in command.missing_backups:
+        return volume
+    return mark_backup(snapshot, volume, volume.backup.id, is_damaged=True)
 
 
 def _check_single_replica(snapshot: Snapshot, volume: Volume, backup: VolumeBackup) -> None:

@@ -82,6 +82,7 @@ PROBLEM_CODES: Mapping[str, str] = {
     "backup-ended": "backup_schedule_ended",
     "backup-none": "backup_not_scheduled",
     "backup-doubt": "backup_suspect",
+    "backup-damaged": "backup_damaged",
     "backup-skipped": "backup_skipped",
     "backup-said": "backup_warning",
     "backups-stay": "backup_retention_failed",

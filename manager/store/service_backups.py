@@ -5,13 +5,14 @@ Replicas are backed up at different times, so their backups disagree. The replic
 newer and would overwrite the rest: one without a backup is emptied.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from manager.store.replicas import get_replica_mounts
 from manager.store.snapshot import Snapshot
 from manager.store.stateful_volumes import get_replica_volumes
 from manager.store.volumes import VolumeUsers, is_primary_available, service_mounts_volume
+from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Volume
 from shoal_common.api.specs import replica_count
 from shoal_common.api.storage.volumes import EMPTY_BACKUP, VolumeBackup
@@ -55,9 +56,13 @@ def list_placed_volumes(snapshot: Snapshot, service: Service) -> Sequence[Volume
     return [volume for name in names if (volume := snapshot.volumes.get(name)) and volume.primary_node]
 
 
-def find_other_users(snapshot: Snapshot, service: Service, names: Iterable[str]) -> dict[str, list[str]]:
+def find_other_users(
+    snapshot: Snapshot, service_ids: Collection[Id], names: Iterable[str]
+) -> dict[str, list[str]]:
     """Return the other services that mount each of the volumes, for those that have any."""
-    others = [other for other in snapshot.services.values() if other.id != service.id and not other.hook_run]
+    others = [
+        other for other in snapshot.services.values() if other.id not in service_ids and not other.hook_run
+    ]
     users = {
         name: sorted(other.spec.name for other in others if service_mounts_volume(snapshot, other, name))
         for name in sorted(names)

@@ -11,6 +11,7 @@ from prometheus_client.registry import Collector
 from manager.deployments.progress import count_replicas
 from manager.diagnostics.codes import PROBLEM_CODES
 from manager.raft.status import RaftStatus
+from manager.store.damaged_backups import is_last_backup_damaged
 from manager.store.snapshot import Snapshot
 from manager.volumes.cluster_backups.coverage import get_enabled_backups
 from manager.web.certificates.selection import iter_host_certificates
@@ -187,7 +188,9 @@ def _store_metrics(snapshot: Snapshot) -> Iterator[GaugeMetricFamily]:
             backup_time.add_metric([volume.id], volume.backup.at / SECOND)
         if volume.backup_result is not None:
             is_suspect = volume.backup is not None and bool(volume.backup.suspect_reason)
-            backup_failed.add_metric([volume.id], is_suspect or bool(volume.backup_result.error))
+            backup_failed.add_metric(
+                [volume.id], is_suspect or is_last_backup_damaged(volume) or bool(volume.backup_result.error)
+            )
     yield backup_time
     yield backup_failed
     yield replica_time

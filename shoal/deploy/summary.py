@@ -22,7 +22,6 @@ from shoal_common.api.services.exit_reasons import format_task_error
 from shoal_common.api.stacks.deployments import RevisionHealth, RevisionOutcome
 from shoal_common.api.stacks.project_data import (
     format_tree_claim,
-    is_file_volume,
     is_stopped_json,
     is_tree_volume,
 )
@@ -132,7 +131,7 @@ def build_summary(
                 rollout=[] if _is_job(service) else _describe_rollout(service, tasks[key], nodes),
                 volumes=[
                     VolumeSummary(volume["Name"], label_volume(stack, volume), _describe_backup(volume, now))
-                    for volume in _select_volumes(service, known.get("volumes", ()))
+                    for volume in select_volumes(service, known.get("volumes", ()))
                 ],
             )
         )
@@ -237,15 +236,15 @@ def _iter_addresses(service: Json) -> Iterator[str]:
             yield f"port {port['PublishedPort']}/{port.get('Protocol', 'tcp')}".removesuffix("/tcp")
 
 
-def _select_volumes(service: Json, volumes: Sequence[Json]) -> Iterator[Json]:
+def select_volumes(service: Json, volumes: Sequence[Json]) -> Iterator[Json]:
     """Yield the volumes with the service's data, even if it is stopped."""
     spec = service["Spec"]
     mounts = spec["TaskTemplate"].get("ContainerSpec", {}).get("Mounts") or ()
     writable = {mount.get("Source") for mount in mounts if not mount.get("ReadOnly")}
     for volume in volumes:
         name = volume["Name"]
-        # A project's directory holds data only if a container can write to it.
-        if is_tree_volume(name) and (is_file_volume(name) or name not in writable):
+        # A project's file or directory holds data only if a container can write to it.
+        if is_tree_volume(name) and name not in writable:
             continue
         if (
             name in writable
@@ -269,6 +268,8 @@ def _describe_backup(volume: Json, now: datetime) -> str:
     text = "no backup"
     if backup := volume.get("Backup"):
         text = f"backed up {_format_age(backup['At'], now)} ({format_decimal_size(backup['Size'], digits=3)})"
-        if backup.get("Doubt"):
+        if backup.get("Damaged"):
+            text += ", damaged"
+        elif backup.get("Doubt"):
             text += ", may be unusable"
     return f"{text}, last attempt failed" if volume.get("BackupError") else text

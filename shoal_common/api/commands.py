@@ -27,7 +27,7 @@ from shoal_common.api.stacks.gitops import GitOpsState
 from shoal_common.api.states import Kind
 from shoal_common.api.storage.cluster_backups import RepositoryAccess
 from shoal_common.api.storage.file_deliveries import TreeUpdate
-from shoal_common.api.storage.volumes import PREVIOUS_FILES_ID, VolumeBackup
+from shoal_common.api.storage.volumes import PREVIOUS_FILES_ID, ServiceRestore, VolumeBackup
 
 
 # -- Building blocks -----------------------------------------------------------------------------------------
@@ -532,6 +532,8 @@ class RestoreVolume(_Command, frozen=True, kw_only=True, tag=32):
     source_stacks: tuple[str, ...] = ()
     """The stacks that are recorded in that backup."""
     skips_damaged: bool = False
+    missing_backups: tuple[str, ...] = ()
+    """The IDs of recorded backups that the repository doesn't list."""
 
     def audit_args(self) -> AuditArgs:
         backup = self.backups[self.name].id
@@ -552,6 +554,10 @@ class RestoreService(_Command, frozen=True, kw_only=True, tag=70):
     source_slot: int = 0
     """See `RestoreSignal`. 0 if the service is not stateful, and for an undo."""
     skips_damaged: bool = False
+    others: tuple[ServiceRestore, ...] = ()
+    """Further services in the same job. A volume that services share belongs to only one part."""
+    missing_backups: tuple[str, ...] = ()
+    """The IDs of recorded backups that the repository doesn't list."""
 
     def audit_args(self) -> AuditArgs:
         is_undo = any(backup.id.startswith(PREVIOUS_FILES_ID) for backup in self.backups.values())

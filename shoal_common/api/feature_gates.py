@@ -214,6 +214,8 @@ def feature_for_command(command: Command, current: Object | None = None) -> Feat
     """
     pinning_feature = features.VOLUME_PINNING if _enables_volume_pinning(command, current) else None
     inner = command.command if isinstance(command, AsUser) else command
+    if isinstance(inner, RestoreService) and inner.others:
+        return features.PROJECT_RESTORES
     if isinstance(inner, RestoreVolume | RestoreService | ControlClusterBackups) and inner.skips_damaged:
         return features.DAMAGED_BACKUPS
     return _highest_feature((pinning_feature, _feature_for_command_fields(command, current)))
@@ -496,6 +498,8 @@ def _feature_for_volume(volume: Volume) -> Feature:
     # Check in descending level order, because only the first match is returned.
     if volume.project is not None:
         return features.VOLUME_PROJECTS
+    if volume.damaged_backups or any(files.backup_at for files in volume.previous_files):
+        return features.RESTORE_FINDINGS
     if volume.skipped_backup is not None:
         return features.SKIPPED_BACKUPS
     if (volume.restore and volume.restore.skips_damaged) or (
@@ -506,6 +510,10 @@ def _feature_for_volume(volume: Volume) -> Feature:
         return features.VOLUME_STACKS
     if volume.delivery is not None:
         return features.FILE_REVISIONS
+    return _feature_for_older_volume_fields(volume)
+
+
+def _feature_for_older_volume_fields(volume: Volume) -> Feature:
     if volume.backup_policy is not None:
         return features.BACKUP_POLICIES
     if volume.restore_signal is not None or (volume.restore is not None and volume.restore.service_name):

@@ -374,6 +374,12 @@ HOOK_EDITS = Feature(16, "running an edited pre-start hook")
 """Service.hooks_edited_at. Implicit: below this level, the hook runs with the next version."""
 UNDONE_REVISIONS = Feature(16, "recording that a revision's services rolled themselves back")
 """Deployment.was_undone. Implicit: below this level, it is not set."""
+RESTORE_FINDINGS = Feature(16, "recording damaged backups and the age of restored data")
+"""Volume.damaged_backups and PreviousFiles.backup_at. Implicit: below this level, they are not set. Nodes at
+this level support OP_STAGE_RESTORE without `staged`.
+"""
+PROJECT_RESTORES = Feature(16, "restoring several services together")
+"""RestoreService.others. An older leader would restore only the first service."""
 KEPT_CHECKS = Feature(16, "keeping the readiness check of a running task")
 """Service.kept_checks. Implicit: below this level, a changed check applies to all tasks at once."""
 

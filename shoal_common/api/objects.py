@@ -699,6 +699,8 @@ class Volume(Value, frozen=True, kw_only=True, tag="volume", tag_field="t"):
     """Set if the data of a stateful replica derives from a restore of its service or of the cluster."""
     skipped_backup: SkippedBackup | None = None
     """Set in a restored cluster until the user restores that backup."""
+    damaged_backups: tuple[str, ...] = ()
+    """The IDs of backups that could not be read. See `manager.store.damaged_backups`."""
     delivery: FileDelivery | None = None
     """Set until the volume has the files of its project's current revision."""
 

@@ -29,6 +29,7 @@ from shoal_common.api.features import (
     PROBE_HOSTS,
     PROJECT_DIRECTORIES,
     PROJECT_FILES,
+    PROJECT_RESTORES,
     RATE_LIMITS,
     REQUEST_LOGS,
     REVISION_ADMINISTRATORS,
@@ -76,6 +77,8 @@ MEMBERS: dict[str, Feature | None] = {
     **{f"command-{tag} skips_damaged": DAMAGED_BACKUPS for tag in (32, 61, 70)},
     **dict.fromkeys(("command-60 is_repository_missing", "command-61 covers_all"), FULL_COVERAGE),
     **dict.fromkeys(("DeploymentOptions origin", "command-41 local_user"), None),  # only shown in the history
+    "command-70 others": PROJECT_RESTORES,
+    **{f"command-{tag} missing_backups": None for tag in (32, 70)},  # an older leader has no such record
     "command-31 trust": BACKUP_MAINTENANCE,
     "WebRoute protocol": HTTP2_BACKENDS,
     "WebRoute to": HTTP_REDIRECTS,

@@ -11,6 +11,7 @@ from manager.controlapi.volume_moves import resolve_pinned_volume
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.jobs.cron import load_timezone_or_utc, parse_schedule_or_never, parse_timezone_prefix
 from manager.store.backup_policies import get_backup_policy, get_stored_policy
+from manager.store.damaged_backups import is_last_backup_damaged
 from manager.store.snapshot import Snapshot
 from manager.store.volume_data import find_data_in_use
 from manager.store.volumes import format_node_name
@@ -278,7 +279,22 @@ def _check_last_results(volume: Volume, schedule: str | None, now: int) -> Itera
     `schedule` is the volume's backup schedule, if any. A failed restore expires after a day, because it is
     not retried and the user has already seen the error.
     """
-    if volume.backup is not None and volume.backup.suspect_reason:
+    if volume.backup is not None and is_last_backup_damaged(volume):
+        yield _make_problem(
+            "backup-damaged",
+            [volume.id],
+            "has a damaged latest backup",
+            f"backup {volume.backup.id[:8]} from {_format_in_schedule_zone(volume.backup.at, schedule)} "
+            "cannot be read completely",
+            Remediation(
+                code="back_up_volume",
+                text="Make a new backup. If it shares the damaged data, switch to a new repository",
+                command=Suggestion("volume backup", volume.id),
+                details={"volume": volume.id},
+            ),
+            context="older backups are retained",
+        )
+    elif volume.backup is not None and volume.backup.suspect_reason:
         yield _suspect_backup_problem(volume, volume.backup.suspect_reason, schedule)
     backup_result, restore_result = volume.backup_result, volume.restore_result
     # Scheduled backups are unattended, and a dump script can skip a database yet exit 0, so surface its

@@ -18,6 +18,7 @@ from manager.controlapi.backup_repository import (
     require_backup_repository,
 )
 from manager.controlapi.volumes import remove_terminated_tasks
+from manager.store.damaged_backups import mark_backup, should_read_back
 from manager.store.proposer import Proposer
 from manager.store.service_backups import is_replica_lagging
 from manager.store.snapshot import Snapshot
@@ -298,11 +299,19 @@ class BackupController:
             )
         # Record the repository, since the setting may change before a restore.
         backup = replace(result.backup, repository="" if settings is None else settings.repository)
+        is_damaged = False
+        if should_read_back(snapshot, volume):
+            request = self._build_request(name, OP_STAGE_RESTORE, backup=backup.id)
+            read = await self._execute_with_progress(source.node_id, request, report)
+            is_damaged = read.code in _DAMAGE_ERRORS
+            if read.error and not is_damaged:
+                raise NodeOperationError(f"cannot read the new backup: {read.error}", code=read.code)
 
         def build_changes(snapshot: Snapshot) -> Sequence[Change]:
             volume = _get_volume_if_running(snapshot, name, run)
             if volume is None:
                 return ()
+            volume = mark_backup(snapshot, volume, backup.id, is_damaged=is_damaged)
             return plan.record_backup(snapshot, volume, backup, at=self._clock.wall(), stderr=result.stderr)
 
         await self._jobs.commit(build_changes)
@@ -498,11 +507,17 @@ class BackupController:
         result = await self._execute_with_progress(
             restore.target, request, partial(self._plan_restore_progress, volume.id)
         )
+        is_damaged = result.code in _DAMAGE_ERRORS or (restore.skips_damaged and bool(result.omitted))
+        if is_damaged or (volume.damaged_backups and not result.error):
+            await self._jobs.commit(
+                partial(
+                    restores.record_damage, name=volume.id, backup_id=restore.backup.id, is_damaged=is_damaged
+                )
+            )
         if result.error:
             message = f"node {format_node_name(self._store.snapshot, restore.target)}: {result.error}"
             if result.code in _FINAL_READ_ERRORS:
-                is_damage = result.code in _DAMAGE_ERRORS
-                raise FailedPrecondition(result.error if is_damage else message, code=result.code)
+                raise FailedPrecondition(result.error if is_damaged else message, code=result.code)
             raise NodeOperationError(message)
         # Altered links are reported at any feature level, but older managers would drop the field.
         if self._store.snapshot.feature_level >= DAMAGED_BACKUPS.level:

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from manager.controlapi.volume_moves import resolve_pinned_volume
 from manager.jobs.cron import parse_schedule_or_never
 from manager.store.backup_policies import get_backup_command, get_backup_policy
+from manager.store.damaged_backups import is_last_backup_damaged
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import find_dump_tasks, format_node_name, is_volume_blocked
 from manager.volumes.backups.commands import build_dump_command
@@ -159,9 +160,14 @@ def get_wait_reason(snapshot: Snapshot, volume: Volume) -> str:
 
 
 def should_apply_retention(snapshot: Snapshot, name: str) -> bool:
-    """Return True if old backups should be removed. A suspect backup must not displace good ones."""
+    """Return True if old backups should be removed. A suspect or damaged one must not displace them."""
     volume = snapshot.volumes.get(name)
-    if volume is None or volume.restore is not None or volume.backup is None:
+    if (
+        volume is None
+        or volume.restore is not None
+        or volume.backup is None
+        or is_last_backup_damaged(volume)
+    ):
         return False
     return not volume.backup.suspect_reason and get_retention_policy(snapshot, name) != RETAIN_ALL
 

@@ -12,6 +12,7 @@ atomically once it has all of them, so after any failure a task starts with eith
 backup.
 
 The restore of a service is one job with a target for each replica, so all replicas change phase together.
+The services of a project share one job in the same way.
 
 Step results live only in the leader's memory. A new leader restarts the phase, or stops the tasks again if a
 dump may have been partially loaded.
@@ -26,6 +27,7 @@ from msgspec.structs import replace
 from manager.controlapi.volumes import reassign_primary_node
 from manager.orchestrator.drift import is_node_down
 from manager.store.backup_policies import get_restore_command
+from manager.store.damaged_backups import mark_backup
 from manager.store.disruption import find_budgets
 from manager.store.roles import get_primary
 from manager.store.snapshot import Snapshot
@@ -54,7 +56,7 @@ from manager.volumes.steps import (
 )
 from shoal_common.api.changes import Change, Put
 from shoal_common.api.errors import FailedPrecondition, ShoalError, Unavailable
-from shoal_common.api.features import DAMAGED_BACKUPS
+from shoal_common.api.features import DAMAGED_BACKUPS, RESTORE_FINDINGS
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task, Volume
 from shoal_common.api.states import Availability, Kind, NodeState
@@ -205,8 +207,11 @@ def next_step(snapshot: Snapshot, volumes: Sequence[Volume], progress: RestorePr
         return Wait(unavailable_reason, is_stuck=True)
     if name := _find_omitted_volume(snapshot, volumes):
         return Finish(f"the tasks started to use volume {name} during the restore. Back it up, then retry")
-    if slot := _find_omitted_replica(snapshot, volumes[0], tasks):
-        return Finish(f"replica {slot} was started during the restore, and may have newer data. Try again")
+    for volume in {require_restore(one).service_name: one for one in reversed(volumes)}.values():
+        if slot := _find_omitted_replica(snapshot, volume, tasks):
+            return Finish(
+                f"replica {slot} was started during the restore, and may have newer data. Try again"
+            )
     if not progress.is_loaded and (reason := _explain_inactive_target(snapshot, volumes)):
         return Finish(reason)
     match restore.phase:
@@ -547,14 +552,15 @@ def plan_prepare(
 
 def plan_stop(snapshot: Snapshot, volumes: Sequence[Volume]) -> Sequence[Change]:
     """Stop the tasks. For an undo, record which replica is the primary and therefore has every write."""
-    service, restore = _find_stateful_service(snapshot, volumes[0]), require_restore(volumes[0])
+    return plan_stop_tasks(snapshot, [_record_primary(snapshot, volume) for volume in volumes])
+
+
+def _record_primary(snapshot: Snapshot, volume: Volume) -> Volume:
+    service, restore = _find_stateful_service(snapshot, volume), require_restore(volume)
     if service and restore.phase is RestorePhase.FILLING and (primary := get_primary(snapshot, service.id)):
         signal = RestoreSignal(id=f"undo-{restore.id}", source_slot=primary.slot, is_undo=True)
-        volumes = [
-            replace(volume, restore=replace(require_restore(volume), undo_signal=signal))
-            for volume in volumes
-        ]
-    return plan_stop_tasks(snapshot, volumes)
+        return replace(volume, restore=replace(restore, undo_signal=signal))
+    return volume
 
 
 def plan_switch(snapshot: Snapshot, volumes: Sequence[Volume], *, at: int) -> Sequence[Change]:
@@ -581,7 +587,7 @@ def plan_switch(snapshot: Snapshot, volumes: Sequence[Volume], *, at: int) -> Se
                 updated,
                 restore=None,
                 restore_result=result,
-                previous_files=_build_previous_files(volume, at=at),
+                previous_files=_build_previous_files(snapshot, volume, at=at),
                 missing_since=0,
             )
             updated = _settle_skipped_backup(updated, restore)
@@ -624,7 +630,7 @@ def get_staging_id(volume: Volume) -> Id:
     return restore.staging_id if restore.undo_node == restore.target else ""
 
 
-def _build_previous_files(volume: Volume, *, at: int) -> tuple[PreviousFiles, ...]:
+def _build_previous_files(snapshot: Snapshot, volume: Volume, *, at: int) -> tuple[PreviousFiles, ...]:
     """Return the volume's pre-restore file sets, including the one from this restore.
 
     A set that this restore reinstates is dropped.
@@ -644,6 +650,9 @@ def _build_previous_files(volume: Volume, *, at: int) -> tuple[PreviousFiles, ..
             until=at + STALE_COPY_RETENTION,
             service_name=restore.service_name,
             signal=restore.undo_signal,
+            backup_at=0
+            if reinstated or snapshot.feature_level < RESTORE_FINDINGS.level
+            else restore.backup.at,
         ),
     )
 
@@ -661,7 +670,7 @@ def plan_finish(
             )
             changes.append(Put(object=replace(volume, restore=undoing), base=volume.version))
             continue
-        updated, previous_files = volume, _build_previous_files(volume, at=at)
+        updated, previous_files = volume, _build_previous_files(snapshot, volume, at=at)
         if error:
             previous_files = volume.previous_files
             if restore.previous_primary:
@@ -738,6 +747,16 @@ def record_omitted(volume: Volume | None, omitted: str) -> Sequence[Change]:
         return ()
     return [
         Put(object=replace(volume, restore=replace(volume.restore, omitted=omitted)), base=volume.version)
+    ]
+
+
+def record_damage(snapshot: Snapshot, name: str, backup_id: str, *, is_damaged: bool) -> Sequence[Change]:
+    """Record whether the restore of `name` could read a backup, which may be the last of another volume."""
+    return [
+        Put(object=marked, base=volume.version)
+        for volume in snapshot.volumes.values()
+        if volume.id == name or (volume.backup is not None and volume.backup.id == backup_id)
+        if (marked := mark_backup(snapshot, volume, backup_id, is_damaged=is_damaged)) is not volume
     ]
 
 

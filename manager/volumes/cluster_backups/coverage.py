@@ -29,6 +29,7 @@ from shoal_common.api.services.replicas import RUN_OF
 from shoal_common.api.specs import Mode, Mount, service_mode
 from shoal_common.api.storage.cluster_backups import LOST_NODE, PENDING_RESTORE_NODE, ClusterBackups
 from shoal_common.api.storage.sticky_paths import is_host_path, is_subpath, is_system_path
+from shoal_common.api.storage.system_paths import is_node_setting
 from shoal_common.api.storage.volume_options import is_local_volume
 from shoal_common.api.storage.volumes import SCHEDULE_OFF
 
@@ -235,6 +236,8 @@ def _iter_uncovered_mounts(
 def _explain_mount(service: Service, template: Template, mount: Mount, slot: int) -> Omission | None:
     if mount.type == "bind":
         if slot and any(is_subpath(mount.source, path) for path in service.extensions.sticky_paths):
+            return None
+        if is_node_setting(mount.source):
             return None
         if is_system_path(mount.source):
             return Omission.SYSTEM_PATH

@@ -1,9 +1,9 @@
 """`/shoal/services/ID/restore`: restore all volumes of a service in one job, undo that, or preview either.
 
-The job is monitored and canceled through any of its volumes.
+The job can include further services. It is monitored and canceled through any of its volumes.
 """
 
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 
 from msgspec import Struct
 
@@ -27,14 +27,17 @@ from node_agent.docker_api.resources.volume_backups import (
     get_selected_backups,
     has_moved_since,
     iter_selection_warnings,
+    list_missing_backups,
+    warn_changed_settings,
 )
 from node_agent.docker_api.resources.volumes import backup_to_json
 from shoal_common.api.commands import AsUser, RestoreService
 from shoal_common.api.errors import NotFound
+from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service
 from shoal_common.api.states import Kind
 from shoal_common.api.storage.sticky_paths import describe_volume
-from shoal_common.api.storage.volumes import EMPTY_BACKUP, VolumeBackup
+from shoal_common.api.storage.volumes import EMPTY_BACKUP, PreviousFiles, ServiceRestore, VolumeBackup
 from shoal_common.text.suggestion import Suggestion
 
 
@@ -50,6 +53,8 @@ class RestoreSelection(Struct, frozen=True, kw_only=True, rename="pascal"):
     """If set, consider only these IDs. Clients send those of the preview that the user confirmed."""
     skip_damaged: bool = False
     """Restore without the files that cannot be read, instead of failing."""
+    services: tuple[str, ...] = ()
+    """Further services to restore in the same job."""
 
     def allows(self, backup_id: str, at: int) -> bool:
         return (self.at is None or at <= self.at) and (not self.backups or backup_id in self.backups)
@@ -74,21 +79,29 @@ class ServiceRestoreHandlers:
     async def restore(self, request: ApiRequest) -> ApiResponse:
         """Start the restore in the background, and return what each volume gets."""
         selection, visible = await decode_body(request, RestoreSelection), await self._swarm.read()
-        service: Service = resolve_object(visible, Kind.SERVICE, request.params["id"])
-        selections: Mapping[str, BackupSelection] = {}
-        if selection.undo:
-            backups, source_slot = select_previous_files(visible, service, selection)
-        else:
-            available = await self._list_backups("")
-            backups, source_slot = select_service_backups(visible, service, available, selection)
-            selections = _select_own_backups(visible, service, available, selection)
+        named = (
+            resolve_object(visible, Kind.SERVICE, name)
+            for name in (request.params["id"], *selection.services)
+        )
+        services: dict[Id, Service] = {service.id: service for service in named}
+        available = () if selection.undo else await self._list_backups("")
+        first, *others = parts = select_parts(visible, services.values(), available, selection)
+        backups = {name: backup for part in parts for name, backup in part.backups.items()}
         _check_confirmed(selection, {backup.id for backup in backups.values()})
+        selections, missing = dict[str, BackupSelection](), list[str]()
+        for service in () if selection.undo else services.values():
+            selections |= _select_own_backups(visible, service, available, selection)
+            missing += list_missing_backups(
+                _select_own_backups(visible, service, available, RestoreSelection())
+            )
         command = RestoreService(
             request_id=self._swarm.generate_id(),
-            id=service.id,
-            backups=backups,
-            source_slot=source_slot,
+            id=first.id,
+            backups=first.backups,
+            source_slot=first.source_slot,
             skips_damaged=selection.skip_damaged,
+            others=tuple(others),
+            missing_backups=tuple(missing),
         )
         snapshot, job_id = await self._unfiltered.read(), ""
         scoped = AsUser(person=self._user, command=command) if self._user else command
@@ -99,25 +112,78 @@ class ServiceRestoreHandlers:
             {
                 "Name": name,
                 "Node": get_node_name(snapshot, snapshot.volumes[name].primary_node),
-                **({} if backup == EMPTY_BACKUP else {"Backup": backup_to_json(backup)}),
+                **(
+                    {}
+                    if backup == EMPTY_BACKUP
+                    else {"Backup": backup_to_json(backup, snapshot.volumes[name])}
+                ),
             }
             for name, backup in sorted(backups.items())
         ]
-        shared = find_other_users(visible, service, backups)
+        shared = find_other_users(visible, services, backups)
+        users = find_other_users(visible, [part.id for part in parts if part.backups], backups)
         sharing_warnings = (
             f"{describe_volume(name)} is restored as a whole, which also replaces the data of "
-            + ", ".join(users)
-            for name, users in shared.items()
+            + ", ".join(names)
+            for name, names in shared.items()
         )
         return json_response(
             {
                 "ID": job_id,
                 "Volumes": volumes,
-                "SourceReplica": source_slot,
-                "OtherServices": sorted({user for users in shared.values() for user in users}),
-                "Warnings": [*warnings, *sharing_warnings, *iter_selection_warnings(snapshot, selections)],
+                "Services": [services[part.id].spec.name for part in parts if part.backups],
+                "SourceReplica": 0 if any(part.backups for part in others) else first.source_slot,
+                "OtherServices": sorted({name for names in users.values() for name in names}),
+                "Warnings": [
+                    *warnings,
+                    *sharing_warnings,
+                    *iter_selection_warnings(snapshot, selections),
+                    *warn_changed_settings(visible, backups),
+                ],
             }
         )
+
+
+def select_parts(
+    snapshot: Snapshot,
+    services: Collection[Service],
+    available: Sequence[RepositoryBackup],
+    selection: RestoreSelection,
+) -> list[ServiceRestore]:
+    """Select what each service gets, those with something to restore first. Pure.
+
+    Raises NotFound if there is none. An undo covers only the last restore of any of the services.
+    """
+    selected, errors = dict[Id, ServiceBackups](), list[NotFound]()
+    # A replica's volume must go with its peers, even if another service mounts it too.
+    ordered = sorted(
+        services, key=lambda one: (not list_placed_volumes(snapshot, one), not one.extensions.stateful)
+    )
+    if selection.undo:
+        times = {
+            one.id: max((files.at for _, files in _list_previous_files(snapshot, one, selection)), default=0)
+            for one in ordered
+        }
+        selected = {
+            one.id: select_previous_files(snapshot, one, selection)
+            for one in ordered
+            if times[one.id] == max(times.values())
+        }
+    else:
+        for service in ordered:
+            try:
+                selected[service.id] = select_service_backups(snapshot, service, available, selection)
+            except NotFound as error:
+                selected[service.id] = ServiceBackups({})
+                errors.append(error)
+        if len(errors) == len(ordered):
+            raise errors[0]
+    parts, taken = [], set[str]()
+    for service_id, (backups, source_slot) in selected.items():
+        own = {name: backup for name, backup in backups.items() if name not in taken}
+        parts.append(ServiceRestore(id=service_id, backups=own, source_slot=source_slot))
+        taken.update(own)
+    return sorted(parts, key=lambda part: not part.backups)
 
 
 def _check_confirmed(selection: RestoreSelection, selected_ids: Collection[str]) -> None:
@@ -176,11 +242,10 @@ def _select_own_backups(
     }
 
 
-def select_previous_files(
+def _list_previous_files(
     snapshot: Snapshot, service: Service, selection: RestoreSelection
-) -> ServiceBackups:
-    """Select the files that the service's last restore replaced. Pure. Raises NotFound."""
-    retained = [
+) -> list[tuple[str, PreviousFiles]]:
+    return [
         (volume.id, files)
         for volume in list_placed_volumes(snapshot, service)
         for files in volume.previous_files
@@ -191,6 +256,13 @@ def select_previous_files(
         )
         and selection.allows(files.backup_id, files.at)
     ]
+
+
+def select_previous_files(
+    snapshot: Snapshot, service: Service, selection: RestoreSelection
+) -> ServiceBackups:
+    """Select the files that the service's last restore replaced. Pure. Raises NotFound."""
+    retained = _list_previous_files(snapshot, service, selection)
     last = max((files for _, files in retained), key=lambda files: files.at, default=None)
     for name, files in retained:
         # Undoing only the other volumes would leave this one with newer data, or empty it.

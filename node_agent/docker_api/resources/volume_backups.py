@@ -12,6 +12,7 @@ from manager.controlapi.backups import (
     format_skipped_restore_command,
     get_primary_node_id,
 )
+from manager.store.backup_revisions import describe_changes_since
 from manager.store.snapshot import Snapshot
 from manager.streams.stream_broker import get_node_name
 from manager.volumes.backups.nodes import RepositoryBackup
@@ -90,6 +91,14 @@ class VolumeBackupHandlers:
         name = request.query.get("volume", "")
         backups = [*await self._list_backups(name)]
         snapshot = await self._swarm.read()
+        # restic omits a snapshot that it cannot read.
+        listed = {entry.backup.id for entry in backups}
+        backups[:0] = (
+            RepositoryBackup(volume.id, snapshot.cluster_id, last)
+            for volume in snapshot.volumes.values()
+            if name in ("", volume.id) and (last := volume.backup) and last.id in volume.damaged_backups
+            if last.id not in listed
+        )
         if request.query.get_bool("former"):
             backups += (
                 RepositoryBackup(volume.id, snapshot.cluster_id, _as_backup(snapshot, files, files.backup_id))
@@ -169,7 +178,7 @@ class VolumeBackupHandlers:
             available = await self._list_backups("" if body.backup or related else name)
             selections, source = select_backups(snapshot, available, name, related, body.backup)
         backups = get_selected_backups(selections)
-        warnings = []
+        warnings = [*warn_changed_settings(snapshot, backups)]
         if source.volume != name:
             warnings.append(
                 f"backup {source.backup.id} was made from volume {source.volume}, not from {name}"
@@ -184,11 +193,15 @@ class VolumeBackupHandlers:
                 source=source.volume,
                 source_stacks=source.stacks or (),
                 skips_damaged=body.skip_damaged,
+                missing_backups=list_missing_backups(selections),
             )
         )
         response = {
             "ID": outcome.id,
-            "Backups": [{"Volume": volume, **backup_to_json(backup)} for volume, backup in backups.items()],
+            "Backups": [
+                {"Volume": volume, **backup_to_json(backup, snapshot.volumes.get(volume))}
+                for volume, backup in backups.items()
+            ],
             "Warnings": [*outcome.warnings, *warnings, *iter_selection_warnings(snapshot, selections)],
         }
         return json_response(response, status=201)
@@ -282,6 +295,16 @@ def get_selected_backups(selections: Mapping[str, BackupSelection]) -> dict[str,
     return {name: backup for name, (backup, _) in selections.items() if backup is not None}
 
 
+def list_missing_backups(selections: Mapping[str, BackupSelection]) -> tuple[str, ...]:
+    return tuple(skipped.backup.id for _, skipped in selections.values() if skipped and skipped.is_missing)
+
+
+def warn_changed_settings(snapshot: Snapshot, backups: Mapping[str, VolumeBackup]) -> Iterator[str]:
+    times = {name: one.at for name, one in backups.items() if not one.id.startswith(PREVIOUS_FILES_ID)}
+    for text in describe_changes_since(snapshot, times):
+        yield f"{text}. The settings are not restored, but a password that is stored in the data is"
+
+
 def iter_selection_warnings(snapshot: Snapshot, selections: Mapping[str, BackupSelection]) -> Iterator[str]:
     """Yield a warning for each selected backup that is suspect, and for each newer one that is skipped."""
     for name, (backup, skipped) in selections.items():
@@ -370,7 +393,7 @@ def _build_no_backup_error(available: Sequence[RepositoryBackup], name: str) -> 
 # -- JSON views ----------------------------------------------------------------------------------------------
 def backup_entry_to_json(snapshot: Snapshot, entry: RepositoryBackup) -> Json:
     return {
-        **backup_to_json(entry.backup),
+        **backup_to_json(entry.backup, snapshot.volumes.get(entry.volume)),
         "Volume": entry.volume,
         "Swarm": entry.cluster_id,
         "IsOurs": is_own_backup(snapshot, entry),
@@ -386,7 +409,7 @@ def backup_status_to_json(volume: Volume) -> Json:
     last = volume.backup
     return {
         **_job_result_to_json(volume.backup_result),
-        "Backup": None if last is None else backup_to_json(last),
+        "Backup": None if last is None else backup_to_json(last, volume),
     }
 
 

@@ -177,7 +177,7 @@ def _volume_state_to_json(snapshot: Snapshot, volume: Volume) -> Json:
 def _backup_state_to_json(snapshot: Snapshot, volume: Volume) -> Json:
     view: dict[str, Any] = {}
     if volume.backup is not None:
-        view["Backup"] = backup_to_json(volume.backup)
+        view["Backup"] = backup_to_json(volume.backup, volume)
     policy = get_backup_policy(snapshot, volume.id)
     if policy.schedule or policy.keep:
         view["BackupPolicy"] = {"Schedule": policy.schedule, "Keep": policy.keep}
@@ -240,7 +240,8 @@ def starting_task_ids(snapshot: Snapshot, volume: Volume) -> Sequence[Id]:
     return []
 
 
-def backup_to_json(backup: VolumeBackup) -> Json:
+def backup_to_json(backup: VolumeBackup, volume: Volume | None) -> Json:
+    is_damaged = volume is not None and backup.id in volume.damaged_backups
     return {
         "ID": backup.id,
         "At": format_rfc3339(backup.at),
@@ -250,6 +251,7 @@ def backup_to_json(backup: VolumeBackup) -> Json:
         "IsDump": backup.is_dump,
         "StoodStill": backup.freeze_duration / SECOND,
         "Doubt": backup.suspect_reason,
+        **({"Damaged": True} if is_damaged else {}),
     }
 
 

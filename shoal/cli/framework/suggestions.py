@@ -71,11 +71,12 @@ JOBS = {
     ),
     "dashboard, ui, gui, admin": "To open the web console, run `<console>`",
     "backup, snapshot, dump, volume snapshot": (
-        "To turn on backups, run `<cluster backup enable REPOSITORY>`. To make one, run `<volume "
-        "backup VOLUME>`. To list them, run `<volume backups>`"
+        "To turn on backups, run `<cluster backup enable REPOSITORY>`. To make one, run `<project "
+        "backup>` or `<volume backup VOLUME>`. To list them, run `<volume backups>`"
     ),
     "restore, backup restore, snapshot restore": (
-        "To restore a service's data, run `<service restore SERVICE>`"
+        "To restore a service's data, run `<service restore SERVICE>`. For all of the project's data, run "
+        "`<project restore>`"
     ),
     "metric, monitor, usage": "For resource usage, run `<project stats>`",
     "tail, log": "To follow the logs, run `<logs -f SERVICE>`",

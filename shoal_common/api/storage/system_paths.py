@@ -15,3 +15,8 @@ def is_system_path(path: str) -> bool:
     if path == "/" or path in _SYSTEM_FILES:
         return True
     return any(path == directory or path.startswith(f"{directory}/") for directory in _SYSTEM_DIRECTORIES)
+
+
+def is_node_setting(path: str) -> bool:
+    """Return True for a file that describes the node, such as its time zone, and holds no service's data."""
+    return path in _SYSTEM_FILES or f"{path}/".startswith(("/usr/share/zoneinfo/", "/etc/ssl/certs/"))

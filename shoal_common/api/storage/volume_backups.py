@@ -31,7 +31,7 @@ OP_STAGE_RESTORE = "stage-restore"
 """Read `backup` completely, without touching the volume, which may be in use. Responds with `BackupProgress`.
 
 The node keeps the files, so that an OP_RESTORE with the same `staged` only has to swap them in. Any other
-backup operation on the volume discards them. Requires feature level 15.
+backup operation on the volume discards them. Requires feature level 15. Without `staged`, nothing is kept.
 """
 OP_CLEAR = "empty"
 """Empty the volume by moving its files to a staging directory on the same disk.

@@ -178,6 +178,14 @@ class RestoreSignal(Value, frozen=True, kw_only=True):
     is_undo: bool = False
 
 
+class ServiceRestore(Value, frozen=True, kw_only=True):
+    """One service's part of a restore. See `RestoreService` for the fields."""
+
+    id: Id
+    backups: Mapping[str, VolumeBackup]
+    source_slot: int = 0
+
+
 class VolumeJobResult(Value, frozen=True, kw_only=True):
     """Outcome of a backup, restore or other volume job."""
 
@@ -214,6 +222,8 @@ class PreviousFiles(Value, frozen=True, kw_only=True):
     """Set if a whole service was restored."""
     signal: RestoreSignal | None = None
     """The volume's signal if these files are brought back."""
+    backup_at: int = 0
+    """The time of the backup that replaced them; 0 for an undo."""
 
     @property
     def backup_id(self) -> str:

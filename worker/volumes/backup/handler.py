@@ -328,7 +328,7 @@ class BackupRequestHandler:
         files = await self._find_volume_files(request)
         await self._clean_up(files)
         entry = await self._restic.find(store, request.swarm, request.name, request.backup)
-        if entry.backup.is_dump:
+        if entry.backup.is_dump or not request.staged:
             await self._restic.read_back(store, entry, on_progress)
             return _Outcome(entry.backup)
         restored = await self._fetch_files(request, store, entry, files, on_progress)

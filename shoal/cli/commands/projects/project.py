@@ -421,10 +421,12 @@ version = Command(
 _LIFECYCLE, _IMAGES, _EXEC, _LOGS, _VIEWS = (
     f"shoal.cli.commands.projects.project_{part}" for part in ("lifecycle", "images", "exec", "logs", "views")
 )
+_BACKUP = "shoal.cli.commands.projects.project_backup"
 group = CommandGroup(
     "project",
     {
         "attach": LazyCommand(_EXEC, "attach", "Attach the terminal to a service container's main process"),
+        "backup": LazyCommand(_BACKUP, "backup", "Back up the project's volumes"),
         "build": LazyCommand(_IMAGES, "build", "Build service images"),
         "commit": LazyCommand(_EXEC, "commit", "Create an image from a container's changes"),
         "config": config,
@@ -451,6 +453,7 @@ group = CommandGroup(
         "pull": LazyCommand(_IMAGES, "pull", "Pull service images for the next `up`"),
         "push": LazyCommand(_IMAGES, "push_", "Push the project's built images"),
         "restart": LazyCommand(_LIFECYCLE, "restart", "Restart services by replacing their containers"),
+        "restore": LazyCommand(_BACKUP, "restore", "Restore the project's volumes from backups"),
         "rm": LazyCommand(_LIFECYCLE, "rm", "Remove stopped services"),
         "rollback": LazyCommand(
             "shoal.cli.commands.projects.project_revisions",
@@ -493,7 +496,10 @@ group = CommandGroup(
     flags=(
         *PROJECT_FLAGS,
         Flag(
-            "dry-run", SWITCH, "Preview changes without applying them (`up` and `rollback` only)", hidden=True
+            "dry-run",
+            SWITCH,
+            "Preview changes without applying them (`up`, `rollback` and `restore` only)",
+            hidden=True,
         ),
     ),
     hints={

@@ -5,6 +5,7 @@ The cluster performs the restore. This command previews it, asks, and waits unti
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from decimal import Decimal
 
 from shoal.cli.commands.volumes.volume_backup import (
@@ -25,40 +26,53 @@ from shoal.client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.flags.service import DETACH
 from shoal.client.flags.timestamps import parse_timestamp
 from shoal.client.waiting import Waiter
+from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.humanize import join_names
 from shoal_common.text.suggestion import Suggestion
 
 
 def _restore(session: Session, parsed: ParsedArguments) -> None:
     (name,) = parsed.args
-    flags = parsed.flags
-    path, selection = f"/shoal/services/{escape_path_segment(name)}/restore", _parse_selection(flags)
+    undo = Suggestion("service restore --undo", name)
+    restore_services(session, [name], parsed.flags, subject=("service", name), undo=undo)
+
+
+def restore_services(
+    session: Session, services: Sequence[str], flags: Flags, *, subject: tuple[str, str], undo: Suggestion
+) -> None:
+    """Restore the services in one job. `subject` is the kind and the name of what the user has selected."""
+    (first, *others), (kind, name) = services, subject
+    path = f"/shoal/services/{escape_path_segment(first)}"
+    selection = _parse_selection(flags) | ({"Services": others} if others else {})
     with announcing_repository_wait(session):
-        preview = session.client.post(path, selection, query={"dryRun": True})
+        preview = session.client.post(f"{path}/restore", selection, query={"dryRun": True})
+    if others and "Services" not in preview:
+        raise CliError(
+            "this manager cannot restore several services together. Upgrade it, or name one service"
+        )
     _print_preview(session, preview)
     if flags.is_enabled("dry-run"):
         return
+    owners = join_names(preview.get("Services") or [first])
     if not flags.is_enabled("yes"):
-        summary = f"All tasks that use these volumes will stop, and the data of {name} will be replaced"
-        confirm_destructive_action(session, summary, "Continue?")
+        summary = f"All tasks that use these volumes will stop, and the data of {owners} will be replaced"
+        confirm_destructive_action(session, escape_control_chars(summary), "Continue?")
     confirmed = [volume["Backup"]["ID"] for volume in preview["Volumes"] if "Backup" in volume]
     with announcing_repository_wait(session):
-        job = session.client.post(path, {**selection, "Backups": confirmed})
+        job = session.client.post(f"{path}/restore", {**selection, "Backups": confirmed})
     if flags.is_enabled("detach"):
         session.print_line(name)
         return
     wait_for_restored_data(
-        session, [volume["Name"] for volume in job["Volumes"]], job["ID"], f"service {name}"
+        session, [volume["Name"] for volume in job["Volumes"]], job["ID"], f"{kind} {name}"
     )
-    undo = (
-        "The replaced data is retained for a day. To bring it back, run "
-        f"`{Suggestion('service restore --undo', name)}`"
-    )
-    # `name` may be a prefix of the ID.
-    service_id = Waiter(session).get(f"/services/{escape_path_segment(name)}")["ID"]
-    affected = Affected(fetch_targets(session, {service_id, *job["OtherServices"]}))
-    wait_for_restart(session, affected, f"the data of {name} was restored", undo=undo)
-    print_wrapped(session, undo)
-    print_result(session, name, f"Restored the data of service {name}.")
+    way_back = f"The replaced data is retained for a day. To bring it back, run `{undo}`"
+    # An older daemon doesn't name the service, and `first` may be a prefix of its ID.
+    restored = job.get("Services") or [Waiter(session).get(path)["ID"]]
+    affected = Affected(fetch_targets(session, {*restored, *job["OtherServices"]}))
+    wait_for_restart(session, affected, f"the data of {owners} was restored", undo=way_back)
+    print_wrapped(session, way_back)
+    print_result(session, name, f"Restored the data of {kind} {name}.")
 
 
 def _parse_selection(flags: Flags) -> Json:
@@ -86,22 +100,23 @@ def _print_preview(session: Session, preview: Json) -> None:
     session.report_warnings(preview)
 
 
+RESTORE_FLAGS = (
+    Flag("at", TEXT, 'Use the last backup before this time (e.g. 2h, "yesterday 14:00")'),
+    DETACH,
+    Flag("dry-run", SWITCH, "Show what would be replaced, without changing anything"),
+    Flag("latest", SWITCH, "Use the newest backups, even if they are suspect"),
+    SKIP_DAMAGED,
+    Flag("swarm", TEXT, "Use the backups of the swarm with this ID"),
+    Flag("undo", SWITCH, "Bring back the data that the last restore replaced"),
+    YES,
+)
 restore = Command(
     "restore",
     _restore,
     help="Restore all volumes of a service from backups",
     arguments="SERVICE",
     arity=ONE,
-    flags=(
-        Flag("at", TEXT, 'Use the last backup before this time (e.g. 2h, "yesterday 14:00")'),
-        DETACH,
-        Flag("dry-run", SWITCH, "Show what would be replaced, without changing anything"),
-        Flag("latest", SWITCH, "Use the newest backups, even if they are suspect"),
-        SKIP_DAMAGED,
-        Flag("swarm", TEXT, "Use the backups of the swarm with this ID"),
-        Flag("undo", SWITCH, "Bring back the data that the last restore replaced"),
-        YES,
-    ),
+    flags=RESTORE_FLAGS,
     complete="service",
     waits=Waits.SERVICES,
     names=Names("service", "confirm"),

@@ -93,7 +93,9 @@ def _format_backup(volume: Mapping[str, Any], context: CellContext) -> str:
     if backup is None:
         return "failed" if has_failed else "-"
     text = f"{humanize_duration(context.now - humanize.parse_rfc3339(backup['At']))} ago"
-    if backup.get("Doubt"):
+    if backup.get("Damaged"):
+        text += ", damaged"
+    elif backup.get("Doubt"):
         text += ", suspect"
     if has_failed:
         text += ", last attempt failed"

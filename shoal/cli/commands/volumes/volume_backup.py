@@ -76,11 +76,35 @@ def _back_up_volume(session: Session, name: str, flags: Flags) -> None:
     if flags.is_enabled("detach"):
         session.print_line(name)
         return
+    _follow_backup(session, name, response["ID"])
+
+
+def back_up_together(session: Session, names: Sequence[str], *, is_detached: bool) -> None:
+    """Start all backups before waiting for one, so that they are close in time and outlast the command."""
+    jobs, errors = {}, []
+    for name in names:
+        try:
+            jobs[name] = session.client.post(f"/shoal/volumes/{escape_path_segment(name)}/backup")["ID"]
+        except CliError as error:
+            errors.append(error.message)
+    for name, job_id in jobs.items():
+        session.print_line(name)
+        try:
+            if not is_detached:
+                _follow_backup(session, name, job_id)
+        except CliError as error:
+            errors.append(error.message)
+    if errors:
+        raise CliError("\n".join(dict.fromkeys(errors)))
+
+
+def _follow_backup(session: Session, name: str, job_id: str) -> None:
+    path = f"/shoal/volumes/{escape_path_segment(name)}/backup"
     ongoing = (
         f"The backup continues in the background. To follow it, run `{Suggestion('volume ls --long')}`. To "
         f"cancel it, run `{Suggestion('volume backup --stop', name)}`"
     )
-    result = _wait_for_job(session, path, response["ID"], format_backup_progress, ongoing)
+    result = _wait_for_job(session, path, job_id, format_backup_progress, ongoing)
     if result["Error"]:
         raise CliError(f"failed to back up volume {name}: {escape_control_chars(result['Error'])}")
     if result["Backup"]["IsDump"]:
@@ -88,6 +112,11 @@ def _back_up_volume(session: Session, name: str, flags: Flags) -> None:
     elif warning := result.get("Said"):
         session.warn(escape_control_chars(f"WARNING: volume {name}: {warning}"))
     session.print_line(describe_backup(result["Backup"]))
+    if result["Backup"].get("Damaged"):
+        raise CliError(
+            f"the new backup of volume {name} cannot be read, because it shares damaged data with an earlier "
+            "one. Switch to a new repository"
+        )
     if suspect_reason := result["Backup"].get("Doubt"):
         raise CliError(
             f"backup may be unusable: {escape_control_chars(suspect_reason)}. If this is expected, run "
@@ -144,7 +173,11 @@ def _is_pre_restore(backup: Mapping[str, Any]) -> bool:
 def _format_content(backup: Mapping[str, Any]) -> str:
     if _is_pre_restore(backup):
         return "pre-restore files"
-    return "command's output" if backup["IsDump"] else "files"
+    return ("command's output" if backup["IsDump"] else "files") + _format_damage(backup)
+
+
+def _format_damage(backup: Mapping[str, Any]) -> str:
+    return " (damaged)" if backup.get("Damaged") else ""
 
 
 COLUMNS = (
@@ -269,7 +302,8 @@ def describe_restore_source(backup: Mapping[str, Any]) -> str:
     created_at = humanize.parse_rfc3339(backup["At"]).strftime("%Y-%m-%d %H:%M UTC")
     if _is_pre_restore(backup):
         return f"pre-restore files from {created_at}"
-    return f"backup {backup['ID'][:SHORT_ID_LENGTH]} from {created_at}, {_format_backup_size(backup)}"
+    size = _format_backup_size(backup)
+    return f"backup {backup['ID'][:SHORT_ID_LENGTH]} from {created_at}, {size}{_format_damage(backup)}"
 
 
 def _fetch_source_volume(session: Session, reference: str) -> str:

@@ -132,6 +132,14 @@ def test_volume_that_an_image_declares_is_listed(mode):
     }
 
 
+def test_settings_of_the_node_are_not_listed():
+    world = World(2)
+    mounts = (Mount(type="bind", source=path, target=path) for path in ("/etc/localtime", "/etc/timezone"))
+    world.deploy(with_mounts(db(), *mounts), STATELESS)
+    world.enable()
+    assert find_uncovered_data(world.now) == {}
+
+
 def test_image_volume_of_a_stateful_service_is_covered():
     world = World()
     world.deploy(with_mounts(db(image="postgres", replicas=2)))

@@ -222,6 +222,8 @@ LINES: dict[str, tuple[str, ...]] = {
     "service ps": ("id1", "--no-trunc id1", "--format {{.Error}} id1", "--usage id1"),
     "service rebalance": ("-d id1",),
     "service rebuild": ("-d -y id1 2",),
+    "project backup": ("-d -p a",),
+    "project restore": ("-d -y -p a",),
     "service restore": ("-d -y a", "--dry-run --undo a"),
     "service rm": ("a",),
     "service rollback": ("-d a",),

@@ -154,6 +154,7 @@ function statusOf({ volume, id, isHome, job, missing, isUsed }) {
     if (volume.Move?.target === id) return ["info", JOBS.move];
     return volume.Copy?.NodeID === id ? ["info", "Replica"] : ["neutral", "Stale copy"];
   }
+  if (volume?.Backup?.Damaged) return ["warning", "Backup damaged"];
   if (volume?.BackupError) return ["warning", "Backup failed"];
   return isUsed ? ["success", "In use"] : ["neutral", "Unused"];
 }
@@ -181,7 +182,7 @@ function copyOf({ Node: node, At: at, Error: error }, now) {
   return state + failed;
 }
 
-/** `only`: {names, onChange(volumes), below}, to show these volumes with an element below them. */
+/** `only`: {names, isMounted(name), onChange(volumes), below}, to show these volumes above an element. */
 export function show(root, context, only) {
   const { api, model } = context;
   let known = [];
@@ -227,7 +228,7 @@ export function show(root, context, only) {
   async function ask() {
     if (isAdmin) {
       api.get("/shoal/cluster/backup").then(
-        (status) => clusterBackup.replaceChildren(renderClusterBackup(status)),
+        (status) => clusterBackup.replaceChildren(renderClusterBackup(status, only?.isMounted)),
         () => clusterBackup.replaceChildren(),
       );
     }

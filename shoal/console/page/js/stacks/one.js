@@ -38,7 +38,7 @@ export function showStack(root, context) {
   );
   const notes = element("div");
   const log = createStackLog(context, name);
-  const volumes = createStackVolumes(context);
+  const volumes = createStackVolumes(context, name);
   const openTab = (key) => ({ logs: log, backups: volumes })[key]?.open();
   const tabs = createTabs({
     label: "Stack",

@@ -16,6 +16,7 @@ import { bytes, plain } from "../words.js";
  * @property {boolean} IsDump
  * @property {boolean} IsOurs
  * @property {string} Doubt Why the backup may be unusable.
+ * @property {boolean} [Damaged]
  */
 
 /** @type {import("../ui/table.js").Column<Backup>[]} */
@@ -26,13 +27,19 @@ const COLUMNS = [
   {
     key: "content",
     title: "Content",
-    cell: (row) => [row.IsDump ? "Dump" : "Files", note(row.Doubt && `May be unusable: ${row.Doubt}`)],
+    cell: (row) => [
+      row.IsDump ? "Dump" : "Files",
+      note(row.Damaged ? "Damaged" : row.Doubt && `May be unusable: ${row.Doubt}`),
+    ],
   },
   { key: "id", title: "ID", cell: (row) => element("code", {}, plain(row.ID.slice(0, 8))) },
 ];
 
-/** @param {any} context */
-export function createStackVolumes(context) {
+/**
+ * @param {any} context
+ * @param {string} stack
+ */
+export function createStackVolumes(context, stack) {
   const list = element("div");
   const message = element("p", { class: "soft backups-message", role: "status" });
   const table = createTable({ label: "Backups", columns: COLUMNS, keyOf: (row) => row.ID, sort: "created" });
@@ -66,13 +73,27 @@ export function createStackVolumes(context) {
     }
   }
 
+  /** @param {string} name A volume, a host path, or SERVICE:PATH for an anonymous volume. */
+  function isMounted(name) {
+    /** @param {{Source?: string}} mount */
+    const isSource = (mount) => mount.Source === name;
+    return (
+      names.includes(name) ||
+      [...context.model.now.services.values()].some(
+        ({ Spec: spec }) =>
+          spec.Labels?.["com.docker.stack.namespace"] === stack &&
+          (name.startsWith(`${spec.Name}:`) || spec.TaskTemplate.ContainerSpec?.Mounts?.some(isSource)),
+      )
+    );
+  }
+
   function render() {
     close?.();
     list.replaceChildren();
     close = showVolumes(
       list,
       { ...context, isEmbedded: true },
-      { names, onChange: loadBackups, below: backups },
+      { names, isMounted, onChange: loadBackups, below: backups },
     );
   }
 

@@ -213,13 +213,13 @@ export function costOf(backup, row, isLost = false) {
   return [away, before].filter(Boolean).join(" ");
 }
 
-const textOf = ({ At: at, Size: size, IsDump: isDump, Doubt: doubt }) =>
+const textOf = ({ At: at, Size: size, IsDump: isDump, Doubt: doubt, Damaged: isDamaged }) =>
   [
     `${new Date(at).toLocaleDateString("en", { weekday: "long", day: "numeric", month: "short" })}, ` +
       `${clock(Date.parse(at)).slice(0, 5)}`,
     size > 0 && bytes(size),
     isDump && "dump",
-    doubt && "may be unusable",
+    isDamaged ? "damaged" : doubt && "may be unusable",
   ]
     .filter(Boolean)
     .join(", ");

@@ -30,8 +30,11 @@ function renderResult(title, time, error) {
   ];
 }
 
-/** @param {ClusterBackup} status */
-export function renderClusterBackup(status) {
+/**
+ * @param {ClusterBackup} status
+ * @param {(name: string) => boolean} isShown Selects the omitted data that belongs on the page.
+ */
+export function renderClusterBackup(status, isShown = () => true) {
   if (!status.Enabled) {
     return card(
       "Cluster backup",
@@ -48,7 +51,9 @@ export function renderClusterBackup(status) {
     const text = "Paused until this restored cluster is activated.";
     return card("Cluster backup", element("p", { class: "soft" }, text));
   }
-  const omitted = Object.entries(status.NotCovered).map(([name, reason]) => `${name} (${reason})`);
+  const omitted = Object.entries(status.NotCovered)
+    .filter(([name]) => isShown(name))
+    .map(([name, reason]) => `${name} (${reason})`);
   return card(
     "Cluster backup",
     ...renderResult("Last complete backup", status.BackedUpAt, status.BackupError),

@@ -10,6 +10,7 @@ from manager.access.teams.scope import get_user_scope
 from manager.controlapi.control import admit
 from manager.controlapi.volumes import collect_volume_warnings
 from manager.store.volumes import get_dump_volume
+from manager.volumes.backups.plan import should_apply_retention
 from node_agent.docker_api.http.messages import Query
 from node_agent.docker_api.resources.service_restores import ServiceRestoreHandlers
 from node_agent.docker_api.teams.swarm import TeamSwarm
@@ -18,6 +19,7 @@ from shoal_common.api.changes import Put
 from shoal_common.api.errors import FailedPrecondition, Forbidden, NotFound
 from shoal_common.api.specs import STACK_LABEL, Mount, VolumeOptions
 from shoal_common.api.stacks.project_data import DIRECTORY_LABEL
+from shoal_common.api.storage.volumes import BackupPolicy, VolumeBackup
 from testkit.assertions import mentions, raises_code
 from tests.unit.manager.volumes.backups.test_service_restores import RestoreWorld
 from tests.unit.manager.volumes.stateful_world import STATEFUL, STATELESS, db, with_mounts
@@ -98,6 +100,58 @@ async def test_services_that_share_a_volume_are_named_and_restarted():
     world.switch()
     (after,) = world.running("s2")
     assert after.id != before.id
+
+
+def add_uploads(world):
+    spec = db("shop_a", name="shop_web", labels={STACK_LABEL: "shop"}, replicas=1, sticky="true")
+    world.deploy(spec, STATELESS, "s2")
+    world.back_up("shop_a", 10)
+
+
+async def test_several_services_share_one_job_and_keep_their_own_signals():
+    world = Shop(shop(replicas=3), STATEFUL)
+    add_uploads(world)
+    job = await world.post(service="shop_web", Services=["shop_db"])
+    assert (job["Services"], job["Warnings"]) == (["shop_db", "shop_web"], [])
+    assert [volume.restore.signal is None for volume in world.job] == [True, False, False, False]
+
+
+async def test_volume_that_the_selected_services_share_is_restored_once():
+    world = Shop(shop())
+    world.deploy(shop("web"), STATELESS, "s2")
+    job = await world.post(Services=["shop_web"])
+    assert (len(job["Volumes"]), job["OtherServices"], job["Warnings"]) == (1, ["shop_web"], [])
+
+
+async def test_undo_of_several_services_leaves_an_earlier_restore_alone():
+    world = Shop(shop())
+    add_uploads(world)
+    for others in (["shop_web"], []):
+        await world.post(Services=others)
+        world.switch()
+    job = await world.post(service="shop_web", Services=["shop_db"], Undo=True)
+    assert [volume["Name"] for volume in job["Volumes"]] == ["shop_data"]
+
+
+async def test_member_cannot_add_the_service_of_another_team():
+    world = Shop(shop())
+    world.deploy(db("bank_data", name="bank_db", labels={STACK_LABEL: "bank"}), STATEFUL, "s2")
+    with pytest.raises(NotFound):
+        await world.post(Services=["bank_db"])
+
+
+async def test_last_backup_that_the_repository_omits_is_recorded_as_damaged():
+    world = Shop(shop())
+    policy = BackupPolicy(keep="1")
+    volume = replace(
+        world.now.volumes["shop_data"], backup=VolumeBackup(id="lost", at=20), backup_policy=policy
+    )
+    world.do(Put(object=volume, base=volume.version))
+    assert should_apply_retention(world.now, "shop_data")
+    await world.post(Backups=["shop_data@10"])
+    world.switch()
+    assert world.now.volumes["shop_data"].damaged_backups == ("lost",)
+    assert not should_apply_retention(world.now, "shop_data")
 
 
 async def test_member_cannot_replace_the_files_of_a_service_with_host_access():

@@ -1,0 +1,141 @@
+"""A project's data is backed up and restored together, and Shoal says what is wrong with it.
+
+The tests run in order, each on the previous result.
+"""
+
+import json
+import re
+import shlex
+import shutil
+
+import pytest
+
+from integration.rollouts.sites import BASE, Site, Topology, start_cluster
+from testkit.assertions import fails_with, mentions
+from testkit.engine_choice import skip_without_dockerd
+from testkit.forked_cli import shoal
+from testkit.images import busybox_archive
+from testkit.restic_repository import flip_bytes, locate_content, make_repository
+from testkit.waits import wait_until
+
+pytestmark = [
+    pytest.mark.root,
+    pytest.mark.engine,
+    pytest.mark.skipif(shutil.which("restic") is None, reason="needs restic (apt-get install restic)"),
+]
+IDLE = BASE | {"command": ["sleep", "inf"]}
+DATABASE = (
+    "[ -e /data/value ] || echo $$PASSWORD >/data/value; grep -q $$PASSWORD /data/value && exec sleep inf"
+)
+
+
+def deploy(site, password):
+    database = {"command": ["sh", "-c", DATABASE], "environment": {"PASSWORD": password}, "restart": "no"}
+    services = {
+        "cache": IDLE,
+        "db": BASE | database | {"volumes": ["tables:/data"]},
+        "web": IDLE | {"volumes": ["uploads:/data"]},
+    }
+    site.deploy({"services": services, "volumes": {"tables": {}, "uploads": {}}})
+
+
+def attempt(site, *arguments, status):
+    done = shoal("-H", site.manager.url, *arguments, cwd=site.directory)
+    text = (done.stdout + done.stderr).decode()
+    print(text)
+    assert done.returncode == status
+    return text
+
+
+def write(site, **values):
+    for service, value in values.items():
+        site.run("exec", service, "sh", "-c", f"echo {value} >/data/value")
+
+
+def read(site, *services):
+    return [site.run("exec", service, "cat", "/data/value") for service in services]
+
+
+@pytest.fixture(scope="module")
+def blog():
+    skip_without_dockerd()
+    with start_cluster(Topology("restore")) as (cluster, _):
+        site = Site("blog", "", cluster.daemons["m1"])
+        make_repository(repository := cluster.folder / "repository", "blog")
+        site.manager.shoal("secret", "create", "keys", "-", stdin=b"RESTIC_PASSWORD=blog\n")
+        site.run("swarm", "update", "--backup-repository", str(repository), "--backup-keys", "keys")
+        deploy(site, "alpha")
+        write(site, web="monday")
+        site.run("project", "backup")
+        write(site, web="tuesday", db="bravo")
+        deploy(site, "bravo")
+        yield site
+
+
+def test_restore_from_before_a_password_change_is_explained_and_undone(blog):
+    cache = blog.inspect_container("cache")
+    preview = attempt(blog, "project", "restore", status=1)
+    assert mentions(preview, "blog_tables", "blog_uploads", "revision 1", "PASSWORD", "--yes")
+    assert not re.search("alpha|bravo", preview)
+
+    blog.run("project", "restore", "--yes", "--detach")
+    wait_until(lambda: read(blog, "web") == ["monday"], what="the uploads are restored", every=1)
+    (problem,) = wait_until(lambda: blog.manager.problems("task_failed"), what="the database fails")
+    assert mentions(problem["Meanwhile"], "blog_tables", "PASSWORD")
+    undo = ["project", "restore", "--undo"]
+    assert [word for word in problem["Cure"]["Command"].split() if word in undo] == undo
+    attempt(blog, *shlex.split(problem["Cure"]["Command"])[1:], "--yes", status=0)
+    assert read(blog, "db", "web") == ["bravo", "tuesday"]
+    assert blog.inspect_container("cache") == cache
+
+
+def test_damage_is_reported_until_a_backup_is_readable(blog):
+    flip_bytes(*locate_content(blog.directory.parent / "repository", "blog", b"monday\n"))
+    attempt(blog, "project", "restore", "--yes", status=1)
+    assert read(blog, "db", "web") == ["bravo", "tuesday"]
+    assert [problem["IDs"] for problem in blog.manager.problems("backup_damaged")] == [["blog_uploads"]]
+    assert "damaged" in blog.run("volume", "backups", "uploads")
+    assert "damaged" not in blog.run("volume", "backups", "tables")
+
+    write(blog, web="monday")  # the repository already has this content, and doesn't store it again
+    attempt(blog, "project", "backup", "web", status=1)
+    assert ", damaged" in attempt(blog, "status", status=1)
+    write(blog, web="wednesday")
+    blog.run("volume", "backup", "blog_uploads")
+    assert not blog.manager.problems("backup_damaged")
+
+
+def test_mistaken_names_lead_to_the_right_command(blog):
+    with fails_with("blog_tables", "already"):
+        blog.run("volume", "move", "db", "m1")
+    with fails_with("blog_tables"):
+        blog.run("volume", "restore", "--force", "db")
+    with fails_with("up --dry-run"):
+        blog.run("diff")
+
+
+@pytest.mark.soak
+def test_owner_of_an_empty_directory_is_named(blog):
+    forge = blog._replace(name="forge")
+    (forge.directory / "data").mkdir()
+    archive = busybox_archive(forge.directory)
+    forge.manager.import_image("localhost/rootless", archive, "ENV PATH=/bin", "USER 1000:1000")
+    service = {"image": "localhost/rootless", "volumes": ["./data:/data"], "restart": "no"}
+    service["command"] = ["sh", "-c", "echo ok >/data/value && exec sleep inf"]
+    (forge.directory / "compose.yaml").write_text(json.dumps({"services": {"git": BASE | service}}))
+    assert mentions(attempt(forge, "up", "-d", status=2), "user 1000", "/data (owner 0)")
+    why = attempt(forge, "service", "why", "git", status=0)
+    forge.run(*shlex.split(re.search(r"`shoal [^`]*(project run [^`]*)`", why)[1]))
+    forge.run("up", "-d")
+    assert read(forge, "git") == ["ok"]
+
+
+@pytest.mark.soak
+def test_listings_show_both_containers_of_a_stalled_update(blog):
+    site = blog._replace(name="stalled")
+    site.deploy(site.build_file(1))
+    site.run("service", "update", "--detach", "--args", "sleep 9999", "stalled_web")
+    top = wait_until(lambda: "9999" in (text := site.run("project", "top")) and text, what="the release runs")
+    assert "httpd" in top
+    for listing in (("ps",), ("images",), ("stats", "--no-stream")):
+        assert len(site.run("project", *listing).splitlines()) == 3

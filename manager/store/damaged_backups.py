@@ -1,0 +1,32 @@
+"""The record of backups that could not be read. Pure.
+
+Backups share the data of unchanged files, so the successor of a damaged backup can have the same damage.
+It is therefore read back before it counts as intact.
+"""
+
+from msgspec.structs import replace
+
+from manager.store.snapshot import Snapshot
+from shoal_common.api.features import RESTORE_FINDINGS
+from shoal_common.api.objects import Volume
+
+MAX_RECORDED = 20
+
+
+def is_last_backup_damaged(volume: Volume) -> bool:
+    return volume.backup is not None and volume.backup.id in volume.damaged_backups
+
+
+def mark_backup(snapshot: Snapshot, volume: Volume, backup_id: str, *, is_damaged: bool) -> Volume:
+    """Return the volume with the result of an attempt to read one of its backups."""
+    if snapshot.feature_level < RESTORE_FINDINGS.level or is_damaged == (backup_id in volume.damaged_backups):
+        return volume
+    others = tuple(other for other in volume.damaged_backups if other != backup_id)
+    return replace(volume, damaged_backups=(*others, backup_id)[-MAX_RECORDED:] if is_damaged else others)
+
+
+def should_read_back(snapshot: Snapshot, volume: Volume) -> bool:
+    """Return True if the volume's next backup must be read, and its node can do that without a copy."""
+    node = snapshot.nodes.get(volume.primary_node)
+    is_able = node is not None and node.description.feature_level >= RESTORE_FINDINGS.level
+    return is_able and is_last_backup_damaged(volume)

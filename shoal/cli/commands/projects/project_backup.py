@@ -1,0 +1,68 @@
+"""`project backup` and `project restore`: the data of all services of a project at once."""
+
+from __future__ import annotations
+
+from shoal.cli.commands.projects.project import PROJECT_FLAGS, confirm_project, fetch_selected_project
+from shoal.cli.commands.services.service_restore import RESTORE_FLAGS, restore_services
+from shoal.cli.commands.volumes.volume_backup import back_up_together
+from shoal.cli.framework.command import Command, Waits
+from shoal.cli.prompts import YES
+from shoal.cli.session import Session
+from shoal.client.errors import CliError
+from shoal.client.flags.parser import ParsedArguments
+from shoal.client.flags.service import DETACH
+from shoal.deploy.deployed import DeployedProject
+from shoal.deploy.summary import select_volumes
+from shoal_common.text.suggestion import Suggestion
+
+
+def _select_services(session: Session, parsed: ParsedArguments) -> DeployedProject:
+    confirm_project(session, parsed.flags)
+    project = fetch_selected_project(session, parsed.flags)
+    if not (targets := project.resolve_targets(parsed.args)):
+        raise CliError(f"project {project.name} is not deployed. Run `{Suggestion('up -d')}` first")
+    for name, target in zip(parsed.args, targets, strict=False):
+        if target.slot:
+            raise CliError(f"{name} is not a service. For all replicas of {target.service}, use that name")
+    return project._replace(services={target.service: project.services[target.service] for target in targets})
+
+
+def _backup(session: Session, parsed: ParsedArguments) -> None:
+    project, records = _select_services(session, parsed), session.client.list("/shoal/volumes")
+    volumes = {
+        volume["Name"]: volume
+        for service in project.services.values()
+        for volume in select_volumes(service, records)
+    }
+    # A backup would pin the others to a node.
+    names = [name for name, volume in volumes.items() if volume.get("Home") and volume["HasData"]]
+    for name in sorted(volumes.keys() - names):
+        session.warn_once(f"WARNING: volume {name} is skipped, because it is not sticky or has no data yet")
+    if not names:
+        raise CliError(f"nothing to back up: no sticky volume has data of {', '.join(project.services)}")
+    back_up_together(session, names, is_detached=parsed.flags.is_enabled("detach"))
+
+
+def _restore(session: Session, parsed: ParsedArguments) -> None:
+    project = _select_services(session, parsed)
+    names = [service["Spec"]["Name"] for service in project.services.values()]
+    undo = Suggestion("project restore --undo", *parsed.args)
+    restore_services(session, names, parsed.flags, subject=("project", project.name), undo=undo)
+
+
+backup = Command(
+    "backup",
+    _backup,
+    help="Back up the project's volumes",
+    arguments="[SERVICE...]",
+    flags=(DETACH, YES, *PROJECT_FLAGS),
+    waits=Waits.OTHER,
+)
+restore = Command(
+    "restore",
+    _restore,
+    help="Restore the project's volumes from backups",
+    arguments="[SERVICE...]",
+    flags=(*RESTORE_FLAGS, *PROJECT_FLAGS),
+    waits=Waits.SERVICES,
+)
