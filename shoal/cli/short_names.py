@@ -33,6 +33,7 @@ from shoal.client.errors import (
     UsageError,
 )
 from shoal.client.flags.parser import Flags, ParsedArguments, UnknownFlag
+from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.suggestion import Suggestion
 
 if TYPE_CHECKING:
@@ -113,6 +114,8 @@ class _Resolver:
                 self._is_resolved = True
             elif full_names.keys() == {*self._list_names(parsed)}:
                 raise CliError(f"No such {rule.kind}: {', '.join(full_names)}")
+        elif rule.kind in _VOLUME_KINDS and rule.action != "advise" and "backup" not in parsed.flags:
+            parsed = self._resolve_services(parsed)
         if rule.pulls:
             self._warn_before_pull(parsed.args[0])
         if self._is_resolved and rule.action == "confirm":
@@ -147,6 +150,19 @@ class _Resolver:
             for text in args[positions]
         ]
         return self._parsed._replace(args=tuple(args))
+
+    def _resolve_services(self, parsed: ParsedArguments) -> ParsedArguments:
+        """Handle a service's name in place of a volume's."""
+        for name in self._list_names(parsed):
+            if not (volumes := self._project.list_service_volumes(self._rule.kind, name)):
+                continue
+            users = {frozenset(task["Name"] for task in volume["Tasks"]) for volume in volumes}
+            if self._rule.takes_service and (len(volumes) == 1 or frozenset.intersection(*users)):
+                self._is_resolved = True
+                return self._substitute({name: volumes[0]["Name"]})
+            names = ", ".join(volume["Name"] for volume in volumes)
+            raise CliError(f"{name} is a service. Name one of its volumes: {escape_control_chars(names)}")
+        return parsed
 
     def _resolve_flags(self, flags: Flags) -> Flags:
         """Resolve `--filter service=web`, and warn about other flags that have a short name.
@@ -240,6 +256,8 @@ class _Resolver:
                 return ""
             words = rule.counterpart.split() or [*self._path.split()[1:], *self._words, project.name]
             return f"For the project in this directory, run {self._format(words)}"
+        if is_usage and rule.without_names and not self._words:
+            return f"For the project in this directory, run {self._format(rule.without_names.split())}"
         if is_usage or rule.kind == "image":
             return self._advise_counterpart(is_usage=is_usage)
         if not (full_names := self._full_names):
@@ -377,6 +395,22 @@ class _ProjectNames:
             except CliError:
                 continue
         return full_names
+
+    def list_service_volumes(self, kind: NameKind, name: str) -> list[Json]:
+        """Return the sticky volumes of the service with this name, unless a volume has the name too."""
+        with suppress(ApiError):
+            if self._exists(kind, name):
+                return []
+            service = self._deployed_services.get(name.removeprefix(f"{self.name}_"))
+            if service is not None and not self._exists_elsewhere(kind, name):
+                from shoal.deploy.summary import select_volumes  # noqa: PLC0415 - lazy import for startup time
+
+                return [
+                    one
+                    for one in select_volumes(service, self._get("/shoal/volumes") or ())
+                    if one.get("Home")
+                ]
+        return []
 
     def _expand_service(self, name: str) -> str:
         if name in self._deployed_services:

@@ -98,6 +98,10 @@ class Names(NamedTuple):
     """True if the arguments are PATH or NAME:PATH."""
     pulls: bool = False
     """True if a missing image is pulled."""
+    takes_service: bool = False
+    """True if a service can stand for a volume, because the command acts on all volumes of its tasks."""
+    without_names: str = ""
+    """The command that someone in a project probably wants if they give no arguments."""
     force_skips_missing: bool = False
     is_top_level_only: bool = False
 

@@ -269,7 +269,7 @@ diff = Command(
     help="List filesystem changes in a container",
     arguments="CONTAINER",
     complete="container",
-    names=Names("container", "resolve"),
+    names=Names("container", "resolve", without_names="up --dry-run"),
 )
 inspect = Command(
     "inspect",

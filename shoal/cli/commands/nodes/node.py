@@ -210,7 +210,8 @@ def _update(session: Session, parsed: ParsedArguments) -> None:
         session.warn(stranded)
     if follow_drain is not None:
         follow_drain()
-    session.print_line(parsed.args[0])
+    else:
+        session.print_line(parsed.args[0])
 
 
 def _iter_label_warnings(labels: Iterable[str]) -> Iterator[str]:

@@ -84,6 +84,12 @@ def follow_drain(
     done = f"node {name} was set to drain"
     undo = f"To use the node again, run `{Suggestion('node update --availability active', name)}`"
     restarts.wait_for_restart(session, affected, done, undo=undo, is_maintenance=True)
+    if detach is False:
+        restarts.print_result(session, name, f"Drained node {name}.")
+    elif moves_volumes and not detach:
+        restarts.print_result(session, name, f"Node {name} is set to drain, and has no volumes left to move.")
+    else:
+        session.print_line(name)
 
 
 def wait_for_evictions(session: Session, waiter: Waiter, node_id: str) -> None:

@@ -14,7 +14,7 @@ from typing import Any
 from shoal.cli.cmdutil.replica_volumes import with_first_replica_hint
 from shoal.cli.framework.command import Arity, Command, Names, Waits
 from shoal.cli.services.progress_line import ProgressDisplay
-from shoal.cli.services.restarts import fetch_volume_users, wait_for_restart
+from shoal.cli.services.restarts import fetch_volume_users, print_result, wait_for_restart
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json, escape_path_segment
 from shoal.client.errors import ApiError, CliError
@@ -61,7 +61,9 @@ def _move(session: Session, parsed: ParsedArguments) -> None:
             _check_move(name, _follow_move(session, waiter, name, response["ID"]))
         affected = fetch_volume_users(session, name, volumes)
         wait_for_restart(session, affected, f"{describe_volume(name)} was moved")
-    session.print_line(name)
+        print_result(session, name, f"Moved {describe_volume(name)} to {node[0]}.")
+    else:
+        session.print_line(name)
 
 
 def _follow_move(session: Session, waiter: Waiter, name: str, move_id: str) -> Json:
@@ -181,5 +183,5 @@ move = Command(
     complete="volume",
     waits=Waits.SERVICES,
     scope="cluster",
-    names=Names("volume", "confirm", limit=1),
+    names=Names("volume", "confirm", limit=1, takes_service=True),
 )
