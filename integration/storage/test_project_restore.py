@@ -75,16 +75,17 @@ def blog():
 def test_restore_from_before_a_password_change_is_explained_and_undone(blog):
     cache = blog.inspect_container("cache")
     preview = attempt(blog, "project", "restore", status=1)
-    assert mentions(preview, "blog_tables", "blog_uploads", "revision 1", "PASSWORD", "--yes")
+    assert mentions(preview, "blog_db", "blog_web", "--yes")
+    assert mentions(preview, "revision 1", "PASSWORD")
     assert not re.search("alpha|bravo", preview)
 
     blog.run("project", "restore", "--yes", "--detach")
     wait_until(lambda: read(blog, "web") == ["monday"], what="the uploads are restored", every=1)
     (problem,) = wait_until(lambda: blog.manager.problems("task_failed"), what="the database fails")
-    assert mentions(problem["Meanwhile"], "blog_tables", "PASSWORD")
-    undo = ["project", "restore", "--undo"]
-    assert [word for word in problem["Cure"]["Command"].split() if word in undo] == undo
-    attempt(blog, *shlex.split(problem["Cure"]["Command"])[1:], "--yes", status=0)
+    assert re.search("blog_tables.*PASSWORD", problem["Meanwhile"])
+    undo = ["project", "restore", "-p", "blog", "--undo"]
+    assert shlex.split(problem["Cure"]["Command"])[1:] == undo
+    attempt(blog, *undo, "--yes", status=0)
     assert read(blog, "db", "web") == ["bravo", "tuesday"]
     assert blog.inspect_container("cache") == cache
 
@@ -132,7 +133,7 @@ def test_owner_of_an_empty_directory_is_named(blog):
 
 @pytest.mark.soak
 def test_listings_show_both_containers_of_a_stalled_update(blog):
-    site = blog._replace(name="stalled")
+    site = blog._replace(name="stalled", variant="start-first")
     site.deploy(site.build_file(1))
     site.run("service", "update", "--detach", "--args", "sleep 9999", "stalled_web")
     top = wait_until(lambda: "9999" in (text := site.run("project", "top")) and text, what="the release runs")

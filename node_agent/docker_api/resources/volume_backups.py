@@ -302,7 +302,7 @@ def list_missing_backups(selections: Mapping[str, BackupSelection]) -> tuple[str
 def warn_changed_settings(snapshot: Snapshot, backups: Mapping[str, VolumeBackup]) -> Iterator[str]:
     times = {name: one.at for name, one in backups.items() if not one.id.startswith(PREVIOUS_FILES_ID)}
     for text in describe_changes_since(snapshot, times):
-        yield f"{text}. The settings are not restored, but a password that is stored in the data is"
+        yield f"{text}. The service keeps its current settings, but a database gets its old passwords back"
 
 
 def iter_selection_warnings(snapshot: Snapshot, selections: Mapping[str, BackupSelection]) -> Iterator[str]:

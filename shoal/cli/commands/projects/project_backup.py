@@ -35,7 +35,7 @@ def _backup(session: Session, parsed: ParsedArguments) -> None:
         for volume in select_volumes(service, records)
     }
     # A backup would pin the others to a node.
-    names = [name for name, volume in volumes.items() if volume.get("Home") and volume["HasData"]]
+    names = [name for name, volume in volumes.items() if volume.get("Home") and volume.get("HasData")]
     for name in sorted(volumes.keys() - names):
         session.warn_once(f"WARNING: volume {name} is skipped, because it is not sticky or has no data yet")
     if not names:

@@ -39,16 +39,17 @@ def test_daemon_without_budgets_is_not_waited_for():
 def test_drain_returns_at_once_and_names_the_tasks_that_still_run(detach):
     session = Here(HELD + STOPPING)
     follow_drain(session, "n1", "w1", Affected({}), moves_volumes=False, detach=detach)
-    held, stopping, advice = session.said
+    held, stopping, advice, name = session.said
+    assert name == "w1"
     assert mentions(held, "db.1", "db.2")
     assert mentions(stopping, "db.1", "stopping")
     assert "--detach=false w1" in advice
 
 
-def test_drain_without_remaining_tasks_prints_nothing():
+def test_drain_without_remaining_tasks_prints_only_the_name():
     session = Here([])
     follow_drain(session, "n1", "w1", Affected({}), moves_volumes=False, detach=None)
-    assert session.said == []
+    assert session.said == ["w1"]
 
 
 def drain(preview):
