@@ -18,7 +18,7 @@ Step results live only in the leader's memory. A new leader restarts the phase, 
 dump may have been partially loaded.
 """
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from shlex import quote
 
 from msgspec import Struct
@@ -29,6 +29,8 @@ from manager.orchestrator.drift import is_node_down
 from manager.store.backup_policies import get_restore_command
 from manager.store.damaged_backups import mark_backup
 from manager.store.disruption import find_budgets
+from manager.store.indexes import slot_of
+from manager.store.revisions import is_revisioned
 from manager.store.roles import get_primary
 from manager.store.snapshot import Snapshot
 from manager.store.volume_stops import plan_stop_tasks
@@ -54,12 +56,12 @@ from manager.volumes.steps import (
     reset_failures,
     wait_for_budget,
 )
-from shoal_common.api.changes import Change, Put
+from shoal_common.api.changes import Change, Put, Remove
 from shoal_common.api.errors import FailedPrecondition, ShoalError, Unavailable
 from shoal_common.api.features import DAMAGED_BACKUPS, RESTORE_FINDINGS
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task, Volume
-from shoal_common.api.states import Availability, Kind, NodeState
+from shoal_common.api.states import Availability, Kind, NodeState, TaskState
 from shoal_common.api.storage.cluster_backups import PENDING_RESTORE_NODE
 from shoal_common.api.storage.volume_backups import BACKUP_DAMAGED
 from shoal_common.api.storage.volume_transfer import VolumeInfo
@@ -570,6 +572,7 @@ def plan_switch(snapshot: Snapshot, volumes: Sequence[Volume], *, at: int) -> Se
     for volume in volumes:
         restore, previous_primary = require_restore(volume), volume.primary_node
         updated, task_changes = reassign_primary_node(snapshot, volume, snapshot.nodes[restore.target])
+        task_changes += _clear_failed_slots(snapshot, volume)
         # A task can use several of the volumes.
         changes += (change for change in task_changes if change not in changes)
         if previous_primary and previous_primary != restore.target:
@@ -593,6 +596,21 @@ def plan_switch(snapshot: Snapshot, volumes: Sequence[Volume], *, at: int) -> Se
             updated = _settle_skipped_backup(updated, restore)
         changes.append(Put(object=updated, base=volume.version))
     return changes if has_dump else [*changes, *_record_data_times(snapshot, volumes)]
+
+
+def _clear_failed_slots(snapshot: Snapshot, volume: Volume) -> Iterator[Change]:
+    """Start the replicas again that have failed for good on the data of the previous restore."""
+    if not volume.previous_files:
+        return
+    for slot in sorted({slot_of(task) for task in find_mounting_tasks(snapshot, [volume])}):
+        tasks = snapshot.tasks_of_slot(*slot)
+        last = max(tasks, key=lambda task: task.created_at)
+        service = snapshot.services.get(last.service_id)
+        if service is None or service.job_status is not None or not is_revisioned(service):
+            continue
+        has_failed = last.state is TaskState.FAILED and last.updated_at >= volume.previous_files[-1].at
+        if has_failed and all(task.state.is_terminal and not task.is_desired for task in tasks):
+            yield from (Remove(kind=Kind.TASK, id=task.id) for task in tasks)
 
 
 def _record_data_times(snapshot: Snapshot, volumes: Sequence[Volume]) -> Sequence[Change]:
