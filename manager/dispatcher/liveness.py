@@ -79,6 +79,13 @@ class LivenessTracker:
         self._deadlines[node_id] = at + self._timeout_for(node_id)
         self._recent_connects.append(at)
 
+    def record_predecessor(self, node_id: Id, last_contact: float, *, at: float) -> None:
+        """Count the previous leader's silence from its last Raft message, but leave it time to connect.
+
+        Unlike the other nodes, it has no dead connection to give up on first.
+        """
+        self._deadlines[node_id] = max(last_contact + self._timeout_for(node_id), at + self.timeout / 2)
+
     def record_absence(self, node_id: Id, *, at: float, seconds: float) -> None:
         """Set the node's deadline to allow for a planned absence."""
         self._deadlines[node_id] = at + max(seconds, self._timeout_for(node_id))

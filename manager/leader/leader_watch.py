@@ -53,6 +53,8 @@ class LeaderWatch:
         self._last_contact: dict[MemberId, float] = {}
         self._last_logged: tuple[int, MemberId] | None = None
         """The term and leader that were last logged."""
+        self._predecessor: MemberId | None = None
+        """The last leader other than this manager."""
 
     async def run(self) -> None:
         """Track Raft leadership changes until canceled."""
@@ -63,6 +65,8 @@ class LeaderWatch:
         if leadership.leader is not None:
             self._leaderless_since = None
             self._log_leader(leadership.term, leadership.leader)
+            if leadership.leader != self._raft.me:
+                self._predecessor = leadership.leader
         elif self._leaderless_since is None:
             # Set only once. Each failed election starts a new term, which must not extend the grace period.
             self._leaderless_since = self._clock.monotonic()
@@ -83,6 +87,12 @@ class LeaderWatch:
     def record_contact(self, member: MemberId) -> None:
         """Record that a message was received from another manager."""
         self._last_contact[member] = self._clock.monotonic()
+
+    def get_predecessor_contact(self) -> tuple[Id, float] | None:
+        """Return the previous leader, and the monotonic time of its last message."""
+        if self._predecessor is None or self._predecessor not in self._last_contact:
+            return None
+        return self._predecessor, self._last_contact[self._predecessor]
 
     def is_reachable(self, member: MemberId) -> bool:
         """Return True if there was recent contact with the member.

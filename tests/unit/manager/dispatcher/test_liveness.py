@@ -342,3 +342,13 @@ async def test_silent_node_holds_up_no_drain(swarm):
         assert not settled.done()
         await swarm.pass_time(2, other)
         assert settled.done()
+
+
+@pytest.mark.parametrize(("elected_at", "silent_at"), [(1, 3), (60, 61.5)])
+def test_silence_of_the_previous_leader_includes_the_election(elected_at, silent_at):
+    liveness, nodes = LivenessTracker(timeout=3), ["m1", "w1"]
+    liveness.record_predecessor("m1", 0, at=elected_at)
+    assert liveness.find_expired(nodes, at=elected_at) == []
+    assert liveness.find_expired(nodes, at=silent_at - 0.1) == []
+    assert liveness.find_expired(nodes, at=silent_at) == ["m1"]
+    assert liveness.get_time_away("m1", at=silent_at) == silent_at - elected_at

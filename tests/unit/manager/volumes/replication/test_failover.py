@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 from msgspec.structs import replace
 
-from manager.dispatcher.nodes import plan_absence, plan_node_updates
+from manager.dispatcher.nodes import plan_absence, plan_node_updates, plan_silence
 from manager.maintenance.rolling import store_operation
 from manager.volumes.moves.transfer import NodeOperationError
 from manager.volumes.replication.controller import POLL_INTERVAL
@@ -239,3 +239,14 @@ async def test_volumes_that_fail_over_together_wait_for_the_longest_fence_timeou
     outage = replace(snapshot.nodes["n1"].status.outage, fence_timeouts=timeouts)
     for name in ("data", "logs"):
         assert fence_delay(snapshot, snapshot.volumes[name], outage) == 5 * MINUTE + FENCE_MARGIN
+
+
+async def test_delays_run_during_the_silence_but_only_a_down_node_fails_over() -> None:
+    cluster = Cluster()
+    async with cluster.replicated():
+        await cluster.propose(*plan_silence(cluster.store.snapshot, ["n1"], at=cluster.clock.wall()))
+        await cluster.clock.advance(90)
+        assert cluster.volume().primary_node == "n1"
+        await cluster.partition()
+        await cluster.clock.advance(POLL_INTERVAL)
+        assert cluster.volume().primary_node == "n2"

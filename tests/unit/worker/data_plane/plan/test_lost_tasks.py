@@ -117,3 +117,11 @@ def test_task_that_ended_unobserved_is_reset_unless_its_successor_may_have_clien
     assert Client().see(successor, is_resync=True) == NOTHING
     sibling = replace(successor, addresses={"net": "10.0.1.6"})
     assert Client().see(sibling, is_resync=True) == LostDestinations(addresses=ADDRESS)
+
+
+@pytest.mark.parametrize(("stateless", "expected"), [(True, EVERYTHING), (False, NOTHING)])
+def test_stateless_task_is_reset_once_another_is_ready(stateless: bool, expected: LostDestinations) -> None:
+    client, lost = Client(), replace(WAITING, stateless=stateless)
+    other = Backend(task_id="other", node_id="n3")
+    assert [client.see(lost, other), client.wait()] == [NOTHING] * 2
+    assert [client.see(lost, replace(other, ready=True)), client.wait()] == [NOTHING, expected]
