@@ -6,14 +6,20 @@ Runs on the leader; see manager/loops/leader_loop.py.
 from collections.abc import Iterable, Sequence
 from itertools import islice
 
+from msgspec.structs import replace
+
 from manager.loops.leader_loop import NEVER, Proposal, StoreDelta
 from manager.scheduler.feasibility_cache import FeasibilityCache
 from manager.scheduler.node_failures import FailureTracker
 from manager.scheduler.plan import schedule_tasks
+from manager.scheduler.requirements import build_requirements
+from manager.scheduler.restart_claims import has_claim
 from manager.store.indexes import TemplateKey, slot_of
 from manager.store.snapshot import Changes, Snapshot
+from manager.store.usage import holds_resources
 from shoal_common.aio.clock import Clock
 from shoal_common.api.ids import Id
+from shoal_common.api.objects import Task
 from shoal_common.api.states import TaskState
 
 PendingTaskKey = tuple[TemplateKey, Id]
@@ -36,6 +42,8 @@ class Scheduler:
         """Tasks for which no node is currently feasible."""
         self._retry_queue: dict[Id, TemplateKey] = {}
         """Previously unschedulable tasks, retried once `_pending` is empty."""
+        self._claims: dict[Id, Task] = {}
+        """Exited tasks whose resources are kept for their replacements."""
         self._failures = FailureTracker()
         self._feasibility_cache: FeasibilityCache | None = None
 
@@ -46,8 +54,29 @@ class Scheduler:
         self._failures.observe(snapshot, sorted(changed), self._clock.monotonic())
         # Skip unschedulable tasks: recording their error modifies them but does not warrant a retry.
         self.enqueue(filter_pending_tasks(snapshot, sorted(changed - self._unschedulable.keys())))
-        if self._unschedulable and may_free_capacity(snapshot, delta.before, delta.changes):
+        is_released = self._release_claims(snapshot)
+        self._record_claims(snapshot, delta)
+        if self._unschedulable and (is_released or may_free_capacity(snapshot, delta.before, delta.changes)):
             self._retry_unschedulable(snapshot, changed)
+
+    def _record_claims(self, snapshot: Snapshot, delta: StoreDelta) -> None:
+        for task_id in delta.changes.tasks:
+            old, task = delta.before.tasks.get(task_id), snapshot.tasks.get(task_id)
+            if old is None or task is None or not holds_resources(old) or not has_claim(snapshot, task):
+                continue
+            if build_requirements(snapshot.template_of(task)).consumes_capacity:
+                self._claims[task_id] = task
+
+    def _release_claims(self, snapshot: Snapshot) -> bool:
+        """Drop the claims that have ended. Return True if there were any."""
+        count = len(self._claims)
+        for task in list(self._claims.values()):
+            # With a history limit of 1, the task is deleted as soon as it has a replacement.
+            current = snapshot.tasks.get(task.id) or replace(task, desired_state=TaskState.REMOVE)
+            has_template = (task.service_id, task.template_version) in snapshot.templates
+            if not has_template or not has_claim(snapshot, current):
+                del self._claims[task.id]
+        return len(self._claims) < count
 
     def _retry_unschedulable(self, snapshot: Snapshot, changed: Iterable[Id]) -> None:
         """Requeue the unschedulable tasks.
@@ -70,6 +99,7 @@ class Scheduler:
 
     def resync(self, snapshot: Snapshot) -> None:
         # Retry everything, in case a change that freed capacity was missed.
+        self._release_claims(snapshot)
         self._unschedulable.clear()
         self.enqueue(filter_pending_tasks(snapshot, sorted(snapshot.tasks_by_state(TaskState.PENDING))))
 
@@ -101,7 +131,11 @@ class Scheduler:
         templates = {task_id: template for template, task_id in keys}
         failures = self._failures.count_recent(self._clock.monotonic())
         result = schedule_tasks(
-            snapshot, templates, feasibility_cache=self._feasibility_cache, failures=failures
+            snapshot,
+            templates,
+            feasibility_cache=self._feasibility_cache,
+            failures=failures,
+            claims=self._claims.values(),
         )
         for task_id in result.unschedulable:
             self._unschedulable[task_id] = templates[task_id]

@@ -15,9 +15,10 @@ from manager.scheduler.feasibility_cache import FeasibilityCache, FeasibleNodes
 from manager.scheduler.filters import NodeCapacity
 from manager.scheduler.requirements import Requirements
 from manager.store.snapshot import Snapshot
-from manager.store.usage import UsageDraft, counts_as_replica, holds_resources
+from manager.store.usage import NO_USAGE, UsageDraft, counts_as_replica, holds_resources
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Task
+from shoal_common.api.reports import TaskStatus
 from shoal_common.api.specs import NamedResource
 from shoal_common.api.states import TaskState
 
@@ -29,12 +30,14 @@ class NodeSet:
         feasibility_cache: FeasibilityCache,
         *,
         outgoing: Collection[Task] = (),
+        claims: Collection[Task] = (),
         overlapping: Collection[Task] = (),
     ) -> None:
         """`outgoing` lists running tasks that are about to be replaced.
 
         They still hold their resources but are ignored for spreading. `overlapping` tasks keep running
-        beside their replacements for a while, so they also still count toward the replica limit.
+        beside their replacements for a while, so they also still count toward the replica limit. `claims` are
+        exited tasks that hold their resources as if they were still stopping.
         """
         self.feasibility_cache = feasibility_cache
         self.visits = 0
@@ -46,11 +49,16 @@ class NodeSet:
             if task.id not in self._outgoing_ids:
                 self._overlapping.setdefault(task.service_id, Counter())[task.node_id] += 1
         self._usage = snapshot.indexes.usage
-        if outgoing:
+        if outgoing or claims:
             usage = UsageDraft(self._usage)
             for task in outgoing:
                 usage.subtract(task, snapshot.template_of(task))
                 usage.add(replace(task, desired_state=TaskState.SHUTDOWN), snapshot.template_of(task))
+            for task in claims:
+                stopping = replace(
+                    task, desired_state=TaskState.SHUTDOWN, status=TaskStatus(state=TaskState.RUNNING)
+                )
+                usage.add(stopping, snapshot.template_of(task))
             self._usage = usage.finish()
         self._loads = {node_id: usage.tasks for node_id, usage in self._usage.items() if usage.tasks}
         self._replica_counts: dict[Id, dict[Id, int]] = {}
@@ -100,7 +108,7 @@ class NodeSet:
         capacity = self._capacities.get(node_id)
         if capacity is None:
             capacity = self._capacities[node_id] = NodeCapacity(
-                self.feasibility_cache.nodes[node_id], self._snapshot.usage(node_id)
+                self.feasibility_cache.nodes[node_id], self._usage.get(node_id, NO_USAGE)
             )
         return capacity
 

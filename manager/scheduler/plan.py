@@ -5,7 +5,7 @@ require visiting every node. Global service tasks, and tasks pinned to a volume'
 node and only go through the filters. See docs/design/scheduling.md.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from operator import attrgetter
 
 from msgspec import UNSET, Struct
@@ -21,6 +21,7 @@ from manager.scheduler.requirements import (
     build_requirements,
     subtract_requirements,
 )
+from manager.scheduler.restart_claims import find_last_exit
 from manager.scheduler.spread import SpreadGroup
 from manager.scheduler.volume_affinity import (
     NO_AFFINITY,
@@ -92,10 +93,14 @@ def schedule_tasks(
     *,
     feasibility_cache: FeasibilityCache | None = None,
     failures: FailureCounts = NO_FAILURES,
+    claims: Collection[Task] = (),
     limit: int = MAX_CHANGES_PER_PASS,
     max_visits: int = MAX_VISITS_PER_PASS,
 ) -> SchedulingResult:
-    """Assign the tasks (default: all pending tasks) to nodes, or record why they are unschedulable."""
+    """Assign the tasks (default: all pending tasks) to nodes, or record why they are unschedulable.
+
+    `claims` are exited tasks whose resources are kept for their slots. See `restart_claims`.
+    """
     if tasks is None:
         tasks = sorted(snapshot.tasks_by_state(TaskState.PENDING))
     pending = []
@@ -110,16 +115,24 @@ def schedule_tasks(
     predecessors_by_task = {
         task.id: predecessors for task in pending if (predecessors := _find_predecessors(snapshot, task))
     }
-    pending.sort(key=lambda task: task.id not in predecessors_by_task)
-    groups: dict[TemplateKey, list[Task]] = {}
-    for task in pending:
-        groups.setdefault((task.service_id, task.template_version), []).append(task)
+    restarting = {*map(slot_of, claims)}.intersection(map(slot_of, pending)) if claims else set()
+
+    def rank(task: Task) -> tuple[bool, bool, int]:
+        # When a node returns, the tasks that it was running go ahead of those that were already pending.
+        last_exit = find_last_exit(snapshot, task) if task.status.err else 0
+        return slot_of(task) not in restarting, task.id not in predecessors_by_task, -last_exit
+
+    groups: dict[tuple[TemplateKey, bool], list[Task]] = {}
+    for task in sorted(pending, key=rank):
+        template = (task.service_id, task.template_version)
+        groups.setdefault((template, slot_of(task) in restarting), []).append(task)
 
     outgoing = [predecessor for predecessors in predecessors_by_task.values() for predecessor in predecessors]
     node_set = NodeSet(
         snapshot,
         FeasibilityCache.for_snapshot(snapshot, feasibility_cache),
         outgoing=outgoing,
+        claims=[task for task in claims if slot_of(task) not in restarting],
         overlapping=_find_overlapping(
             snapshot, [task for task in pending if task.id not in predecessors_by_task]
         ),

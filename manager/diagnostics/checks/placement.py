@@ -6,12 +6,14 @@ from itertools import chain
 from manager.diagnostics.problem import Remediation, RemediationAction
 from manager.orchestrator.drift import get_placement_constraints, is_node_down
 from manager.scheduler.explain import NodeRejection, find_bind_mount_node
+from manager.scheduler.feasibility_cache import is_schedulable
 from manager.store.snapshot import Snapshot
+from manager.store.usage import holds_resources
 from manager.store.volumes import VolumeUsers, format_node_name, get_movable_volumes
 from shoal_common.api.constraints import matches_constraint, matches_constraints
 from shoal_common.api.ids import Id
-from shoal_common.api.objects import Node, Service
-from shoal_common.api.specs import Mount, ServiceSpec
+from shoal_common.api.objects import Node, Service, Task
+from shoal_common.api.specs import Mount, Reservations, ServiceSpec
 from shoal_common.api.states import Availability
 from shoal_common.text.humanize import join_names
 from shoal_common.text.suggestion import Suggestion, repeat_flag
@@ -48,6 +50,10 @@ def suggest_placement_fix(
             target=service.id,
             details={"service": name},
         )
+    constraints = get_placement_constraints(placement)
+    matching = [node for node in snapshot.nodes.values() if matches_constraints(constraints, node)]
+    if matching and all(is_schedulable(node) for node in matching):
+        return None  # the node with the data is healthy, but full
     data_node = find_data_node(snapshot, service)
     if data_node:
         remediation = suggest_node_labels(
@@ -61,6 +67,26 @@ def suggest_placement_fix(
         command=Suggestion("service why", name),
         details={"services": [name], "goal": "recover_node"},
     )
+
+
+def describe_competitors(snapshot: Snapshot, task: Task, node_id: Id) -> str:
+    """Name the other services that reserve the CPU or memory that the task lacks on a node, or return ""."""
+    node, usage, needed = snapshot.nodes[node_id], snapshot.usage(node_id), _get_reservations(snapshot, task)
+    total = node.description.resources
+    lacks_cpu = total.nano_cpus - usage.nano_cpus < needed.nano_cpus <= total.nano_cpus
+    lacks_memory = total.memory_bytes - usage.memory_bytes < needed.memory_bytes <= total.memory_bytes
+    names = set()
+    for other in filter(holds_resources, snapshot.tasks_on(node_id).values()):
+        held = _get_reservations(snapshot, other)
+        competes = (lacks_cpu and held.nano_cpus) or (lacks_memory and held.memory_bytes)
+        if competes and other.service_id != task.service_id and other.service_id in snapshot.services:
+            names.add(snapshot.services[other.service_id].spec.name)
+    return f"capacity on {node.called} is reserved by {join_names(sorted(names))}" if names else ""
+
+
+def _get_reservations(snapshot: Snapshot, task: Task) -> Reservations:
+    resources = snapshot.template_of(task).spec.resources
+    return Reservations() if resources is None or resources.reservations is None else resources.reservations
 
 
 def has_unsatisfiable_constraints(snapshot: Snapshot, service: Service) -> bool:

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from manager.allocator.context import list_swarm_attachments
 from manager.diagnostics.checks.autoscaling import suggest_lower_max_replicas
 from manager.diagnostics.checks.placement import (
+    describe_competitors,
     has_unsatisfiable_constraints,
     suggest_node_labels,
     suggest_placement_fix,
@@ -534,6 +535,8 @@ def _unschedulable_problem(
             remediation=remediation,
             **_describe_affected_tasks(snapshot, service, tasks),
         )
+    if rejections and (competitors := describe_competitors(snapshot, tasks[0], rejections[0].node_id)):
+        reason = f"{reason}; {competitors}"
     # Some recovery options lose data, so let the user choose instead of suggesting a single command.
     if any(suggest_volume_recovery(snapshot, tasks[0])):
         return _make_problem(
