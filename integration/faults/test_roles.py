@@ -170,7 +170,7 @@ def test_a_copy_of_a_managers_machine_is_refused_and_the_original_goes_on(cluste
     shutil.copy(original.folder / "data" / "format", copy.folder / "data")
     try:
         copy.start()
-        with fails_with(original.address, "shoald purge"):
+        with fails_with(original.address, "shoal swarm leave"):
             copy.docker("node", "ls")
     finally:
         copy.destroy()

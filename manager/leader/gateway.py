@@ -351,7 +351,9 @@ class Gateway:
         return await (await self._wait_local_leader()).attachments.detach(caller, request)
 
     async def leave(self, caller: Caller, request: Ack) -> Ack:
-        return await (await self._wait_local_leader()).membership.leave(caller, request)
+        leader = await self._wait_local_leader()
+        await leader.dispatcher.reject_clone(caller)
+        return await leader.membership.leave(caller, request)
 
     async def _wait_local_leader(self) -> LeaderState:
         """Wait for any ongoing election, then return the local leader state.

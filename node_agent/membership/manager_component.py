@@ -312,7 +312,7 @@ async def _report_problems(deps: NodeDependencies, manager: Manager, local_addr:
     """Periodically report the problems that only this manager can observe.
 
     These are an unwritable log, nodes missing from a recovered cluster, managers unreachable from the leader,
-    and failing leader controllers.
+    rejected clones, and failing leader controllers.
     """
     loops, unreachable_since = set[str](), dict[str, float]()
     try:
@@ -340,6 +340,11 @@ async def _report_problems(deps: NodeDependencies, manager: Manager, local_addr:
             deps.inventory.report_cluster_problem(
                 "missed", f"{UNREACHABLE_MANAGERS_PREFIX}{', '.join(unreachable)}" if unreachable else ""
             )
+            clones = (
+                f"the host at {host} was rejected as a clone of node {name}, and must leave the swarm"
+                for name, host in manager.clones
+            )
+            deps.inventory.report_cluster_problem("clones", "; ".join(clones))
             failing = manager.failing_loops
             loops |= failing.keys()
             # An empty message clears the report for a controller that has recovered.
@@ -347,7 +352,7 @@ async def _report_problems(deps: NodeDependencies, manager: Manager, local_addr:
                 deps.inventory.report_cluster_problem(name, failing.get(name, ""))
             await deps.clock.sleep(align_interval(deps.clock.monotonic(), _REPORT_INTERVAL))
     finally:
-        for subject in ("log", "lacked", "missed", *loops):
+        for subject in ("log", "lacked", "missed", "clones", *loops):
             deps.inventory.report_cluster_problem(subject, "")
 
 

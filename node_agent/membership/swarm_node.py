@@ -43,7 +43,7 @@ from shoal_common.api.assignment import (
     Welcome,
 )
 from shoal_common.api.contracts import Ack, Membership, WireGuardAssignment
-from shoal_common.api.errors import Fenced, NodeRemoved, ShoalError, Unavailable
+from shoal_common.api.errors import DuplicateNode, Fenced, NodeRemoved, ShoalError, Unavailable
 from shoal_common.api.network.wireguard import WireGuardPlan
 from shoal_common.api.reports import MANAGER_FAILURE_PREFIX
 from shoal_common.api.states import Role
@@ -521,6 +521,8 @@ class SwarmNode:
                 async with asyncio.timeout(HANDOVER_TIMEOUT):
                     # a session opened after the request would mark the node as up again
                     await self._transfer_leadership()
+            if (rejection := self._diagnostics.error) is not None and rejection.code == DuplicateNode.code:
+                return  # the ID belongs to another host, which an older leader would mark as down
             await call_leader(pool, others, Membership.leave, Ack(), timeout=5)
         except ShoalError as error:
             log.warning("failed to notify the managers, leaving anyway: %s", error)

@@ -114,7 +114,7 @@ class DuplicateNode(Conflict):
     def __init__(self, other_addr: str) -> None:
         super().__init__(
             f"duplicate node ID: this node is also running at {other_addr}, so one of the hosts is a clone. "
-            "On the clone, stop the daemon, delete /var/lib/shoal/swarm, run `shoald purge`, and join it "
+            "On the clone, run `shoal swarm leave --force`, and join it "
             "as a new node",
             address=other_addr,
         )

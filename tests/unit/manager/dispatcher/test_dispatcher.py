@@ -12,6 +12,8 @@ from manager.dispatcher.batching import (
     MIN_BATCH_DELAY,
     PROGRESS_REPORT_DELAY,
 )
+from manager.dispatcher.dispatcher import LEAVE_TIMEOUT
+from manager.leader.membership import mark_node_left
 from shoal_common.aio.supervise import background
 from shoal_common.api.assignment import (
     Assignments,
@@ -31,7 +33,14 @@ from shoal_common.api.assignment import (
 )
 from shoal_common.api.changes import Change, Put, Remove, TaskChange
 from shoal_common.api.contracts import Caller
-from shoal_common.api.errors import InvalidArgument, NoLeader, StaleSnapshot, Unauthorized, Unavailable
+from shoal_common.api.errors import (
+    Conflict,
+    InvalidArgument,
+    NoLeader,
+    StaleSnapshot,
+    Unauthorized,
+    Unavailable,
+)
 from shoal_common.api.objects import Node, Service
 from shoal_common.api.reports import TaskStatus
 from shoal_common.api.specs import NodeSpec, ServiceSpec
@@ -533,3 +542,30 @@ async def test_an_order_that_no_message_can_carry_is_refused_and_the_session_sta
             )
         await swarm.clock.advance(0.1)
         assert line.pop_usage(LogStreamRequest) == []
+
+
+async def test_only_a_host_that_competed_for_the_session_is_treated_as_a_clone(swarm: Swarm) -> None:
+    caller = Caller(node_id="n1", role=Role.WORKER, peer="ipv4:10.0.0.7:1234")
+    async with swarm.dispatching("n1") as [line]:
+        await swarm.dispatcher.reject_clone(caller)
+        clone = Line(swarm.dispatcher, "n1", peer=caller.peer)
+        async with background(clone.run):
+            clone.say(HELLO)
+            await swarm.pass_time(2, line)
+        assert swarm.dispatcher.list_clones() == [("n1", "10.0.0.7")]
+        check = asyncio.ensure_future(swarm.dispatcher.reject_clone(caller))
+        await swarm.pass_time(30, line)
+        with raises_code(Conflict, "duplicate_node"):
+            await check
+        assert not swarm.dispatcher.list_clones()
+
+
+@pytest.mark.slow
+async def test_node_that_stays_connected_after_leaving_must_register_again(swarm: Swarm) -> None:
+    async with swarm.dispatching("n1") as [line]:
+        node = swarm.store.snapshot.nodes["n1"]
+        await swarm.put(Put(object=mark_node_left(node), base=node.version))
+        await swarm.pass_time(LEAVE_TIMEOUT - 10, line)
+        assert line.error is None
+        await swarm.pass_time(20, line)
+        assert isinstance(line.error, Unavailable)

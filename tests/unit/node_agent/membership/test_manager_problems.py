@@ -18,7 +18,11 @@ async def test_a_failing_loop_of_the_leader_is_reported_until_it_works() -> None
     inventory = SimpleNamespace(report_cluster_problem=troubles.__setitem__)
     parts = cast("NodeDependencies", SimpleNamespace(clock=clock, inventory=inventory))
     manager = SimpleNamespace(
-        storage_problem="", unknown_nodes=(), unreachable_managers=(), failing_loops={"autoscaler": FAILS}
+        storage_problem="",
+        unknown_nodes=(),
+        clones=(),
+        unreachable_managers=(),
+        failing_loops={"autoscaler": FAILS},
     )
     async with background(lambda: _report_problems(parts, cast("Manager", manager), "m1:2377")):
         await clock.advance(0)
@@ -36,7 +40,7 @@ async def test_a_manager_that_the_leader_does_not_reach_is_reported_after_some_s
     inventory = SimpleNamespace(report_cluster_problem=troubles.__setitem__)
     parts = cast("NodeDependencies", SimpleNamespace(clock=clock, inventory=inventory))
     manager = SimpleNamespace(
-        storage_problem="", unknown_nodes=(), unreachable_managers=("m3:2377",), failing_loops={}
+        storage_problem="", unknown_nodes=(), clones=(), unreachable_managers=("m3:2377",), failing_loops={}
     )
     async with background(lambda: _report_problems(parts, cast("Manager", manager), "m1:2377")):
         await clock.advance(0)
