@@ -26,6 +26,7 @@ from manager.orchestrator.drift import (
     is_task_unschedulable,
     make_up_to_date_predicate,
 )
+from manager.orchestrator.handover import explain_engine_wait
 from manager.orchestrator.modes import get_job_size
 from manager.orchestrator.new_checks import prepare_rollback
 from manager.orchestrator.peer_discovery import explain_discovery_deadlock, has_unhealthy_task
@@ -561,6 +562,8 @@ def _describe_pending(
         if task.is_desired and not task.is_ready and task.state is not TaskState.COMPLETE
     ]
     for task in pending:
+        if reason := explain_engine_wait(snapshot, task):
+            return replace(progress, message=reason, task_id=task.id)
         if task.status.err:
             code = ProgressCode.NO_ELIGIBLE_NODE if is_task_unschedulable(task) else ""
             return replace(

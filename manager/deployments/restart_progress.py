@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from manager.deployments.progress import ServiceProgress, get_service_progress
 from manager.orchestrator.dependencies import creation_order
 from manager.orchestrator.drift import is_task_unschedulable
+from manager.orchestrator.handover import explain_engine_wait, find_predecessor
 from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
@@ -53,6 +54,9 @@ def get_restart_progress(
         return replace(progress, state=ProgressState.PROGRESSING, message="rebalancing")
     task = max(pending, key=lambda task: bool(task.status.err))
     state = "running, not ready yet" if task.state is TaskState.RUNNING else task.state.api_name
+    if task.state is TaskState.PREPARING:
+        state = f"waiting for {snapshot.hostname_of(task.node_id)} to pull the image and create the container"
+    state = explain_engine_wait(snapshot, task) or state
     return replace(
         progress,
         state=ProgressState.PROGRESSING,
@@ -66,7 +70,7 @@ def _collect_moves(snapshot: Snapshot, service: Service, slot: int) -> dict[Id, 
     """Return the attempts to replace each task that keeps running until one of them is ready."""
     tasks, moves = snapshot.tasks_of(service.id), dict[Id, list[Task]]()
     for task in sorted(tasks.values(), key=creation_order):
-        old = tasks.get(task.replaces)
+        old = tasks.get(task.replaces) or find_predecessor(snapshot, task)
         if old is not None and old.is_desired and slot in (0, task.slot):
             moves.setdefault(old.id, []).append(task)
     return moves
@@ -85,4 +89,7 @@ def _find_final_failure(
     is_retried = service.rebalance is not None or (
         node is not None and node.spec.availability is Availability.DRAIN
     )
+    if failed and not failed[-1].replaces:
+        # A stop-first successor has no link to the earlier attempts, but counts them.
+        return failed[-1] if failed[-1].quick_failures + 1 >= CRASH_LOOP_THRESHOLD else None
     return failed[-1] if len(failed) >= (CRASH_LOOP_THRESHOLD if is_retried else 1) else None

@@ -136,6 +136,8 @@ def _create_replacements(snapshot: Snapshot, slots: Sequence[Slot]) -> Snapshot:
     id_counter, volatile = count(1), VolatileState(leader_since=-ELECTION_TIMEOUT)
     keys: Sequence[ReconcileKey] = slots
     while keys:
+        volatile = VolatileState(leader_since=-ELECTION_TIMEOUT)
+        volatile.skips_handovers = True
         # Each reconcile pass is bounded and returns the keys that it did not process.
         plan = orchestrator.plan(
             snapshot,

@@ -14,6 +14,7 @@ from manager.jobs.states import get_effective_mode
 from manager.orchestrator import policies
 from manager.orchestrator.dependencies import creation_order, get_wait_reason
 from manager.orchestrator.drift import is_node_down
+from manager.orchestrator.handover import explain_engine_wait
 from manager.orchestrator.working_version import has_left_port_unserved, has_quit
 from manager.scheduler.explain import lacks_generic_resources
 from manager.scheduler.volume_affinity import VolumeAffinityResolver, format_primary_node
@@ -170,7 +171,7 @@ def _format_node_suffix(node: Node | None) -> str:
 
 # -- start delays --------------------------------------------------------------------------------------------
 def explain_blocked_start(snapshot: Snapshot, task: Task) -> str:
-    """Return the unmet dependency or crash loop backoff that blocks a task from starting, or "" if none."""
+    """Return the dependency, crash loop backoff or engine that blocks a task from starting, or ""."""
     if task.state.is_terminal or task.desired_state is not TaskState.READY:
         return ""
     service = snapshot.services.get(task.service_id)
@@ -180,7 +181,7 @@ def explain_blocked_start(snapshot: Snapshot, task: Task) -> str:
     # Ordinary restart delays are too short to be worth reporting.
     if task.start_after and task.quick_failures >= policies.CRASH_LOOP_THRESHOLD:
         return _describe_start_time(task)
-    return ""
+    return explain_engine_wait(snapshot, task)
 
 
 def _explain_start_delay(snapshot: Snapshot, task: Task) -> str:
@@ -193,15 +194,7 @@ def _explain_start_delay(snapshot: Snapshot, task: Task) -> str:
     for other in snapshot.tasks_of_slot(*slot_of(task)):
         if not other.is_desired and not other.state.is_terminal and other.id != task.id:
             stopping.append(other)
-    if not stopping:
-        return ""
-    reason = "waiting for the previous task to stop"
-    for other in stopping:
-        node = snapshot.nodes.get(other.node_id)
-        if node is not None and _is_engine_unavailable(node):
-            # The engine cannot stop the old task, so the wait may be indefinite.
-            reason += f"; the container engine on {node.called} is not responding"
-    return reason
+    return "waiting for the previous task to stop" if stopping else ""
 
 
 def _describe_start_time(task: Task) -> str:

@@ -22,6 +22,7 @@ from manager.orchestrator.dependencies import (
     get_wait_reason,
 )
 from manager.orchestrator.drift import is_task_unreachable, is_task_unschedulable
+from manager.orchestrator.handover import explain_engine_wait
 from manager.orchestrator.policies import get_canary_period
 from manager.orchestrator.update import fail_update, get_failure_action, with_update_failure
 from manager.store.image_versions import is_automatic_update
@@ -162,6 +163,8 @@ def _explain_stall(service: Service, task: Task | None, context: ReconcileContex
         return reason
     if task is None:
         return "no further task was updated"
+    if reason := explain_engine_wait(context.snapshot, task):
+        return reason
     # A task's error can hold process output of any length.
     error = " ".join(task.status.err.split())[:MAX_CAUSE_LENGTH]
     return error or f"task {task.id} is {task.state.api_name}, and not ready"

@@ -102,7 +102,7 @@ def _can_continue(snapshot: Snapshot, volume: Volume) -> bool:
 
 def _is_ready(snapshot: Snapshot, node_id: Id) -> bool:
     node = snapshot.nodes.get(node_id)
-    return node is not None and node.is_responsive
+    return node is not None and node.is_responsive and not node.description.engine_unavailable
 
 
 def plan_stop_tasks(snapshot: Snapshot, volumes: Iterable[Volume]) -> Sequence[Change]:

@@ -112,6 +112,8 @@ class MoveController:
         self._active_moves: set[Id] = set()
         self._final_pass_times: dict[Id, int] = {}
         """When each move's final pass started, by the source node's clock."""
+        self._pulled_images: dict[Id, set[str]] = {}
+        """The images that each move's target has pulled."""
         self._failed_targets: dict[str, set[Id]] = {}
         """Nodes to which a move has failed, by volume. A drain tries other nodes first."""
 
@@ -153,6 +155,7 @@ class MoveController:
             # Also on error, because the move is then restarted.
             self._active_moves.discard(move_id)
             self._final_pass_times.pop(move_id, None)
+            self._pulled_images.pop(move_id, None)
 
     async def _execute_step(self, step: plan.Action, snapshot: Snapshot, volumes: Sequence[Volume]) -> None:
         match step:
@@ -162,6 +165,7 @@ class MoveController:
                 await self._copy_final(volumes)
             case Copy():
                 await self._precopy(volumes)
+                await self._pull_images(volumes)  # a service may have been updated during the pass
             case RunCommand():
                 for task_id, command in plan.get_move_commands(
                     snapshot, plan.find_mounting_tasks(snapshot, volumes)
@@ -213,14 +217,21 @@ class MoveController:
                         )
             raise
         await self._jobs.propose(changes)
+        await self._pull_images(volumes)
+
+    async def _pull_images(self, volumes: Sequence[Volume]) -> None:
         snapshot = self._store.snapshot
+        pulled = self._pulled_images.setdefault(require_move(volumes[0]).id, set())
         for image in plan.find_required_images(snapshot, plan.find_mounting_tasks(snapshot, volumes)):
+            if image.name in pulled:
+                continue
             request = self._build_request(
                 volumes[0], OP_PULL, image=image.name, registry_auth=image.registry_auth
             )
             await self._executor.pull_image(
                 require_move(volumes[0]).target, request, from_nodes=image.from_nodes
             )
+            pulled.add(image.name)
 
     async def _precopy(self, volumes: Sequence[Volume]) -> None:
         """Run one copy pass while the tasks keep running, reporting progress."""

@@ -213,6 +213,8 @@ def next_step(snapshot: Snapshot, volumes: Sequence[Volume], progress: MoveProgr
     for node in (snapshot.nodes[source], snapshot.nodes[move.target]):
         if node.status.state is not NodeState.READY:
             return Wait(f"node {format_node_name(snapshot, node.id)} is {node.status.state}", is_stuck=True)
+        if node.description.engine_unavailable and move.phase is MovePhase.COPYING:
+            return Wait(f"the container engine on {node.called} is not responding", is_stuck=True)
     tasks = list(find_mounting_tasks(snapshot, volumes))
     if move.phase is MovePhase.COPYING:
         step = _next_copying_step(snapshot, volumes, progress, tasks)

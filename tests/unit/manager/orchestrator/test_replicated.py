@@ -87,7 +87,8 @@ def test_a_drained_node_is_left_and_its_tasks_stop_before_their_successors_start
     world.create(make_web(replicas=3))
     world.settle()
     world.change_node("n2", availability=Availability.DRAIN)
-    world.orchestrate()
+    for step in (world.orchestrate, world.equip, world.place, world.work, world.orchestrate):
+        step()
     leaving = next(task for task in world.tasks() if task.node_id == "n2")
     successor = next(task for task in world.wanted() if task.slot == leaving.slot)
     assert (leaving.desired_state, successor.desired_state) == (TaskState.SHUTDOWN, TaskState.READY)

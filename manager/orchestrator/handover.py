@@ -1,0 +1,195 @@
+"""Stop-first handovers: a serving task keeps its traffic until its successor can follow at once. Pure.
+
+Marking a task for shutdown takes its traffic, and its successor starts only after it has stopped. So the task
+is not marked while its node or engine is unresponsive, or before the successor's node has the image.
+
+`slots` already prepares an update's new task first. This module does the same for an eviction, and holds both
+for the engine. An eviction waits until the progress deadline at most, because a drain must empty the node. An
+update waits for as long as the engine hangs: at its deadline it fails, and an outage would not help it.
+
+An eviction's successor is an ordinary task that is held at READY. If the eviction is canceled, `slots` shuts
+it down as a duplicate, and if the old task exits, `slots` starts it.
+"""
+
+import enum
+
+from manager.orchestrator.context import ReconcileContext, filter_desired
+from manager.orchestrator.dependencies import creation_order
+from manager.orchestrator.drift import (
+    EvictionReason,
+    is_task_unschedulable,
+    may_be_running,
+    should_drain_start_first,
+)
+from manager.orchestrator.volatile_state import HandoverWait
+from manager.store.disruption import assess_budget, decide_disruption, is_forced_drain, is_serving
+from manager.store.indexes import Slot, slot_of
+from manager.store.maintenance import get_node_reboot
+from manager.store.silence import is_on_silent_node
+from manager.store.snapshot import Snapshot
+from manager.store.update_order import should_start_first
+from manager.store.volumes import is_slot_pinned
+from shoal_common.api.objects import Service, Task
+from shoal_common.api.specs import SECOND
+from shoal_common.api.stacks.deployments import DEFAULT_PROGRESS_DEADLINE
+from shoal_common.api.states import TaskState
+
+MIN_RETRY_DELAY, MAX_RETRY_DELAY = 1.0, 60.0
+"""Bounds of the seconds between attempts to prepare a successor. The delay doubles with each attempt."""
+RESCHEDULING_GRACE_PERIOD = 5.0
+"""Seconds for the scheduler to place a successor that was unschedulable while the engine was unresponsive."""
+
+
+class Outcome(enum.Enum):
+    UNCHANGED = enum.auto()
+    CHANGED = enum.auto()
+    """The slot's tasks were modified, so an update must skip the slot in this pass."""
+
+
+def plan(slot: Slot, tasks: tuple[Task, ...], service: Service, context: ReconcileContext) -> Outcome | None:
+    """Advance the slot's handover. Return None if it has none, so that the rules of `slots` apply."""
+    old = _find_outgoing_task(context.snapshot, tasks)
+    if old is None or context.volatile.skips_handovers or context.must_release_volume(old):
+        return None
+    held = [task for task in filter_desired(tasks) if task is not old]
+    successor = next((task for task in held if _can_succeed(task, service, context)), None)
+    checkpoint, reason = len(context.changes), context.get_eviction_reason(old, service)
+    if reason is EvictionReason.NODE_INELIGIBLE and _can_prepare_elsewhere(old, service, context):
+        _advance_eviction(slot, old, successor, service, context)
+    elif reason is not None or successor is None or not _hold_update(old, successor, service, context):
+        return None
+    for task in held:
+        if task is not successor:
+            context.set_desired_state(task, TaskState.SHUTDOWN)
+    return Outcome.CHANGED if len(context.changes) > checkpoint else Outcome.UNCHANGED
+
+
+def _find_outgoing_task(snapshot: Snapshot, tasks: tuple[Task, ...]) -> Task | None:
+    """Return the slot's serving task, unless another has started or is part of a start-first move."""
+    desired = filter_desired(tasks)
+    started = [task for task in desired if task.desired_state > TaskState.READY]
+    if len(started) != 1 or started[0].desired_state is not TaskState.RUNNING:
+        return None
+    is_moving = any(task.replaces == started[0].id for task in desired)
+    return started[0] if not is_moving and is_serving(snapshot, started[0]) else None
+
+
+def _can_succeed(task: Task, service: Service, context: ReconcileContext) -> bool:
+    return context.is_up_to_date(task, service) and context.get_eviction_reason(task, service) is None
+
+
+def _is_unstoppable(snapshot: Snapshot, task: Task) -> bool:
+    node = snapshot.nodes[task.node_id]
+    return node.description.engine_unavailable or node.is_silent
+
+
+# -- updates -------------------------------------------------------------------------------------------------
+def _hold_update(old: Task, successor: Task, service: Service, context: ReconcileContext) -> bool:
+    """Return True if a stop-first update must wait for the old task's engine, or for a silent node."""
+    snapshot, recoveries = context.snapshot, context.volatile.engine_recovered_at
+    if successor.state.is_terminal or context.is_up_to_date(old, service):
+        return False
+    is_stuck = _is_unstoppable(snapshot, old) or is_on_silent_node(snapshot, successor)
+    if is_stuck and not should_start_first(snapshot, service, old.slot, old.node_id):
+        recoveries[old.id] = None
+        return True
+    if old.id not in recoveries or not is_task_unschedulable(successor):
+        return False
+    recovered_at = recoveries[old.id] = recoveries[old.id] or context.timestamp.monotonic
+    return _wait_until(recovered_at + RESCHEDULING_GRACE_PERIOD, slot_of(old), context)
+
+
+# -- evictions -----------------------------------------------------------------------------------------------
+def _can_prepare_elsewhere(old: Task, service: Service, context: ReconcileContext) -> bool:
+    """Return True if an evicted task is due to stop first, and its successor may run on another node."""
+    snapshot = context.snapshot
+    if not old.slot or old.main_task_id or is_slot_pinned(snapshot, service, old.slot):
+        return False
+    if is_forced_drain(snapshot, old.node_id) or should_drain_start_first(snapshot, old):
+        return False
+    return not context.get_wait_reason(service) and _is_within_budget(old, service, context)
+
+
+def _is_within_budget(old: Task, service: Service, context: ReconcileContext) -> bool:
+    """Forecast the decision of `budget`, which would remove a successor that was prepared out of turn."""
+    budget, ledger = context.get_budget(service), context.disruptions
+    if budget is None:
+        return True
+    if budget.main.id not in ledger.states:
+        ledger.states[budget.main.id] = assess_budget(context.snapshot, budget)
+    state = ledger.states[budget.main.id]
+    return decide_disruption(state, [old], planned=ledger.stops, is_eviction=True).is_allowed
+
+
+def _advance_eviction(
+    slot: Slot, old: Task, successor: Task | None, service: Service, context: ReconcileContext
+) -> None:
+    """Prepare a successor, retrying after failures, and then stop the old task."""
+    snapshot, now = context.snapshot, context.timestamp.monotonic
+    node_version = snapshot.nodes[old.node_id].spec_version
+    wait = context.volatile.handovers.get(old.id)
+    if wait is None or (successor is None and wait.node_version != node_version):
+        wait = HandoverWait(node_version=node_version, since=now, attempted_at=now)
+        context.volatile.handovers[old.id] = wait
+    deadline = (
+        wait.since + (service.extensions.update_progress_deadline or DEFAULT_PROGRESS_DEADLINE) / SECOND
+    )
+
+    if successor is None:
+        last = max(snapshot.tasks_of_slot(*slot), key=creation_order)
+        rejections = last.quick_failures + 1 if last.was_rejected else 0
+        # An eviction doesn't end a crash loop.
+        crashes = min(old.quick_failures, context.volatile.count_quick_failures(old, context.timestamp))
+        context.create_task(
+            service, slot, TaskState.READY, restarts=old.restarts, quick_failures=rejections or crashes
+        )
+        wait.attempted_at = now
+    elif not _is_worth_waiting(snapshot, old, successor) or not _wait_until(deadline, slot, context):
+        context.set_desired_state(old, TaskState.SHUTDOWN)
+        return
+    elif successor.state.is_terminal:
+        delay = min(max(wait.attempted_at - wait.since, MIN_RETRY_DELAY), MAX_RETRY_DELAY)
+        if not _wait_until(wait.attempted_at + delay, slot, context):
+            context.set_desired_state(successor, TaskState.SHUTDOWN)
+    if context.get_budget(service) is not None:
+        context.disruptions.stops.append(old)  # so that the primary cannot overtake it
+
+
+def _is_worth_waiting(snapshot: Snapshot, old: Task, successor: Task) -> bool:
+    if is_task_unschedulable(successor):
+        return False
+    # A reboot ends the task even if the engine can't.
+    is_stuck = _is_unstoppable(snapshot, old) and get_node_reboot(snapshot, old.node_id) is None
+    return is_stuck or successor.state is not TaskState.READY or is_on_silent_node(snapshot, successor)
+
+
+def _wait_until(deadline: float, slot: Slot, context: ReconcileContext) -> bool:
+    """Set a timer for the slot and return True, unless the deadline has passed."""
+    if context.timestamp.monotonic >= deadline:
+        return False
+    context.requeue_at(deadline, slot)
+    return True
+
+
+# -- explanations --------------------------------------------------------------------------------------------
+def find_predecessor(snapshot: Snapshot, task: Task) -> Task | None:
+    """Return the task that keeps serving while this one is held at READY, or None."""
+    if task.desired_state is not TaskState.READY:
+        return None
+    return _find_outgoing_task(snapshot, snapshot.tasks_of_slot(*slot_of(task)))
+
+
+def explain_engine_wait(snapshot: Snapshot, task: Task) -> str:
+    """Name the unresponsive engine or node that must stop the task's predecessor, or return ""."""
+    if task.desired_state is not TaskState.READY or task.state.is_terminal:
+        return ""
+    for old in snapshot.tasks_of_slot(*slot_of(task)):
+        if (
+            old.state is TaskState.RUNNING
+            and may_be_running(snapshot, old)
+            and _is_unstoppable(snapshot, old)
+        ):
+            node = snapshot.nodes[old.node_id]
+            subject = "node" if node.is_silent else "the container engine on"
+            return f"waiting for the previous task to stop; {subject} {node.called} is not responding"
+    return ""
