@@ -149,10 +149,10 @@ test-security-profiles: setup-demo  ## Compare Shoal's containerd security profi
 	@packaging/engines.sh newest
 	$(PY) -m pytest -q integration/engines/test_containerd_bundle.py
 
-VM_TESTS ?= cluster host
+VM_TESTS ?= cluster host memory
 
 # Without a mount namespace, programs that start meanwhile would hold the mounts of the disks.
-test-vm: setup-vm  ## Test on stock Debian VMs with systemd (root) [SUITE=bookworm|trixie] [VM_TESTS=cluster|host]
+test-vm: setup-vm  ## Test on stock Debian VMs with systemd (root) [SUITE=bookworm|trixie] [VM_TESTS=cluster|host|memory]
 	for part in $(VM_TESTS); do unshare --mount $(ALONE) integration.vm.stock_$$part || exit 1; done
 
 sim: setup  ## Simulate clusters, Raft and disaster recovery deterministically [SEEDS=n] [FIRST=n]

@@ -18,7 +18,7 @@ for name in shoal shoald; do
     if [ "$(readlink "/usr/local/bin/$name" || true)" = "$prefix/bin/$name" ]; then rm "/usr/local/bin/$name"; fi
 done
 rm -f /etc/systemd/system/shoald.service /etc/systemd/system/shoald.socket /etc/needrestart/conf.d/shoal-local.conf
-rmdir /etc/needrestart/conf.d /etc/needrestart 2>/dev/null || true
+rmdir /etc/needrestart/conf.d /etc/needrestart /sys/fs/cgroup/shoal-background 2>/dev/null || true
 rm -rf "${prefix%/*}/.${prefix##*/}-upgrade" # left by a canceled upgrade
 if [ -d /run/systemd/system ] && command -v systemctl >/dev/null; then systemctl daemon-reload; fi
 for file in /etc/bash_completion.d/shoal /usr/share/bash-completion/completions/shoal \

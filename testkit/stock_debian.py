@@ -116,7 +116,10 @@ class StockDebian:
     Call `boot` first. The guest ports in `ports` are forwarded to the host; see `address`.
     """
 
-    def __init__(self, suite: str, directory: Path, *, ports: Sequence[int] = ()) -> None:
+    def __init__(
+        self, suite: str, directory: Path, *, ports: Sequence[int] = (), memory_mib: int = 2048
+    ) -> None:
+        self._memory_mib = memory_mib
         self.suite, self._base = suite, ensure_base_image(suite)
         self._directory = directory
         self._disk = directory / "disk"
@@ -215,7 +218,7 @@ class StockDebian:
         command = (
             *("qemu-system-x86_64", "-accel", self.accelerator),
             *(_EMULATED_CPU if self.accelerator == "tcg" else ("-cpu", "max", "-smp", "2")),
-            *("-m", "2048", "-display", "none", "-serial", f"file:{self._console}"),
+            *("-m", str(self._memory_mib), "-display", "none", "-serial", f"file:{self._console}"),
             *("-kernel", str(self._base / "vmlinuz"), "-initrd", str(self._base / "initrd.img")),
             *("-append", _KERNEL_OPTIONS),
             *("-drive", f"file={self._disk},format=raw,if=virtio,cache=unsafe"),

@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from shoal_common.aio.supervise import run_shielded
+from shoal_common.system.background_priority import move_to_background
 from worker.interfaces import EngineError
 
 _INSTALL_SUBCOMMANDS = {
@@ -104,12 +105,14 @@ async def spawn_subprocess(
     stdout: int = PIPE,
     pass_fds: Sequence[int] = (),
     grace_period: float = 0,
+    is_background: bool = False,
     on_stderr: Callable[[str], None] = lambda _: None,
 ) -> AsyncIterator[Subprocess]:
     """Run a subprocess for the duration of the block, and terminate it on exit.
 
     The process gets only PATH, LC_ALL and `environment`, not the daemon's environment. `on_stderr` is called
-    for each stderr line. Raises EngineError if the executable is not installed.
+    for each stderr line. With `is_background`, the process yields CPU time and memory to running services.
+    Raises EngineError if the executable is not installed.
     """
     env = {"PATH": os.environ.get("PATH", os.defpath), "LC_ALL": "C", **environment}
     try:
@@ -131,6 +134,8 @@ async def spawn_subprocess(
         ) from None
     child = Subprocess(process, on_stderr)
     try:
+        if is_background:
+            await asyncio.to_thread(move_to_background, process.pid)
         yield child
     finally:
         # Wait even if cancelled, so that the process cannot outlive the caller.

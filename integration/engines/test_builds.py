@@ -451,3 +451,14 @@ def test_run_and_push_use_the_deployed_image_or_the_build_of_their_checkout(shoa
     finally:
         mine("down", "--rmi", "local")
     assert list_holds(site, name) == []
+
+
+def test_build_step_is_the_first_choice_of_the_oom_killer(shoal):
+    wait = "for _ in $(seq 300); do grep -x 1000 /proc/self/oom_score_adj >/out && break; sleep 0.1; done"
+    shoal.write({"Dockerfile": f"FROM {PUBLIC}\nRUN {wait}\n"})
+    assert shoal.output_of(shoal("build", "-q", ".")) == ["1000"]
+
+    shoal.write({"Dockerfile": f"FROM {PUBLIC}\nRUN exit 137\n"})
+    failed = shoal.run("build", ".")
+    assert mentions(failed.stderr, "137")
+    assert "out of memory" not in failed.stderr

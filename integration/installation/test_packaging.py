@@ -85,7 +85,7 @@ def test_the_unit_starts_the_program_that_was_installed(host: Host, prefix: str)
     said = host.run(f"""
         release 1; PREFIX='{prefix}' packaging/install.sh >/dev/null
         systemd-analyze verify /etc/systemd/system/shoald.service 2>&1 | grep -e 'not executable' -e URL
-        grep ^ExecStart /etc/systemd/system/shoald.service
+        grep ^ExecStart= /etc/systemd/system/shoald.service
         shoald here; '{prefix}/bin/shoald' there
     """)
     assert said == [

@@ -4,7 +4,6 @@ It follows docs/guides/install.md, docs/guides/upgrade.md and docs/reference/dae
 namespaces have no systemd and no AppArmor, and they run on the Python of this machine.
 """
 
-import subprocess
 import sys
 import urllib.request
 from pathlib import Path
@@ -19,7 +18,14 @@ from integration.vm.stock_speeds import (
     remove_second_node,
     speeds,
 )
-from integration.vm.stock_steps import RUNNING, check_haproxy_service, claim, run_on_debian, step
+from integration.vm.stock_steps import (
+    RUNNING,
+    check_haproxy_service,
+    claim,
+    copy_working_tree,
+    run_on_debian,
+    step,
+)
 from shoal_common.version import VERSION
 from testkit.cluster_rig import REPOSITORY
 from testkit.commands import run
@@ -121,20 +127,7 @@ def install(debian: StockDebian, scratch: Path) -> None:
     """
     archive = busybox_archive(scratch)
     with debian.files() as root:
-        checkout = root / "root/shoal"
-        checkout.mkdir()
-        listed = run(
-            ("git", "-C", str(REPOSITORY), "ls-files", "-z", "--cached", "--others", "--exclude-standard")
-        )
-        files = [name for name in listed.split("\0") if (REPOSITORY / name).is_file()]
-        files += ["shoal/console/vendor"] if (REPOSITORY / "shoal/console/vendor").exists() else []
-        packed = subprocess.run(
-            ("tar", "-C", str(REPOSITORY), "--null", "-T", "-", "-c"),
-            input="\0".join(files).encode(),
-            capture_output=True,
-            check=True,
-        )
-        run(("tar", "-C", str(checkout), "--no-same-owner", "-x"), stdin=packed.stdout)
+        copy_working_tree(root)
         run(("cp", str(archive), str(root / "root/image.tar")))
         run(
             (

@@ -1,4 +1,4 @@
-"""What the two parts of `make test-vm` share: steps, checks and the command line."""
+"""What the parts of `make test-vm` share: steps, checks and the command line."""
 
 import os
 import subprocess
@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from testkit.commands import CommandFailed
+from testkit.cluster_rig import REPOSITORY
+from testkit.commands import CommandFailed, run
 from testkit.stock_debian import SUITES, StockDebian, vm_skip_reason
 
 RUNNING = "docker ps --no-trunc --quiet --filter label=com.docker.swarm.task.id | sort"
@@ -27,6 +28,24 @@ def step(text: str) -> Iterator[None]:
 def claim(what: str, *, held: bool, shown: str = "") -> None:
     if not held:
         raise AssertionError(f"expected that {what}{f': {shown}' if shown else ''}")
+
+
+def copy_working_tree(root: Path) -> None:
+    """Copy the working tree to /root/shoal on a mounted disk."""
+    checkout = root / "root/shoal"
+    checkout.mkdir()
+    listed = run(
+        ("git", "-C", str(REPOSITORY), "ls-files", "-z", "--cached", "--others", "--exclude-standard")
+    )
+    files = [name for name in listed.split("\0") if (REPOSITORY / name).is_file()]
+    files += ["shoal/console/vendor"] if (REPOSITORY / "shoal/console/vendor").exists() else []
+    packed = subprocess.run(
+        ("tar", "-C", str(REPOSITORY), "--null", "-T", "-", "-c"),
+        input="\0".join(files).encode(),
+        capture_output=True,
+        check=True,
+    )
+    run(("tar", "-C", str(checkout), "--no-same-owner", "-x"), stdin=packed.stdout)
 
 
 def check_haproxy_service(host: StockDebian, *expected: str) -> None:

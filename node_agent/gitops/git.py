@@ -26,6 +26,7 @@ from shoal_common.http.external_client import request
 from shoal_common.http.protocol import RemoteProtocolError
 from shoal_common.http.trust import load_client_context
 from shoal_common.http.urls import strip_url_credentials
+from shoal_common.system.background_priority import move_to_background
 from shoal_common.system.ssh import ssh_command
 from shoal_common.text.escape import escape_control_chars, truncate_preserving_urls
 
@@ -161,6 +162,7 @@ class Checkout:
             start_new_session=True,
         )
         try:
+            await asyncio.to_thread(move_to_background, process.pid)
             async with asyncio.timeout(timeout):
                 output, errors = await process.communicate()
         except TimeoutError:

@@ -33,6 +33,7 @@ from shoal_common.api.stacks.gitops import (
     derive_project_name,
     normalize_path,
 )
+from shoal_common.system.background_priority import move_to_background
 from shoal_common.system.python import build_python_command, build_python_environment
 from shoal_common.text.escape import escape_control_chars
 
@@ -149,6 +150,7 @@ class DeployPlanner:
         )
         try:
             async with self._clock.timeout(PLAN_TIMEOUT):
+                await asyncio.to_thread(move_to_background, process.pid)
                 output, errors = await process.communicate(msgspec.json.encode(job))
         except TimeoutError:
             raise RepositoryError(f"deployment planning timed out after {PLAN_TIMEOUT:g} s") from None

@@ -9,7 +9,7 @@ import logging
 import re
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from pathlib import Path
 from urllib.parse import unquote
 
@@ -196,14 +196,19 @@ class BuildTracker:
     It also reserves an uploaded directory that is inspected, because a deploy that finds it skips the upload.
     """
 
-    def __init__(self, upstream: Upstream, ledger: ImageLedger) -> None:
-        self._upstream, self._ledger = upstream, ledger
+    def __init__(
+        self,
+        upstream: Upstream,
+        ledger: ImageLedger,
+        monitor_build: Callable[[], AbstractAsyncContextManager[None]] = nullcontext,
+    ) -> None:
+        self._upstream, self._ledger, self._monitor_build = upstream, ledger, monitor_build
 
     async def forward(self, exchange: Exchange, request: ApiRequest, passthrough: EnginePassthrough) -> None:
         if (match := _INSPECT_PATH.fullmatch(request.path)) and directory_image_tag(unquote(match[1])):
             await self._ledger.reserve(unquote(match[1]))
         if request.method == "POST" and request.path in _BUILD_PATHS:
-            async with self._ledger.track_build():
+            async with self._ledger.track_build(), self._monitor_build():
                 await self._upstream.forward(exchange, request, passthrough)
         else:
             await self._upstream.forward(exchange, request, passthrough)

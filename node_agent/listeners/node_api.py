@@ -20,6 +20,7 @@ from node_agent.docker_api.resources.membership import MembershipHandlers
 from node_agent.docker_api.resources.networks import NetworksResource
 from node_agent.docker_api.resources.system import ProductInfo, SystemHandlers
 from node_agent.docker_api.teams.admin_listener import AdminTokenGateway
+from node_agent.host.build_priority import BuildMonitor
 from node_agent.image_gc.ledger import BuildTracker
 from node_agent.listeners.manager_routes import ManagerGateway, StandIns
 from node_agent.listeners.metrics_endpoint import MetricsEndpoint, NotFoundUpstream
@@ -66,7 +67,8 @@ class NodeApi:
         rewriter = RequestRewriter(
             client, mapper, clock, api_socket=shoal_socket, sticky_volumes=swarm.sticky_volumes
         )
-        self.system = SystemHandlers(product, client, swarm, hostname=config.hostname)
+        self._builds = BuildMonitor(client, clock)
+        self.system = SystemHandlers(product, client, swarm, hostname=config.hostname, builds=self._builds)
         self.networks = NetworksResource(swarm, client, clock, mapper)
         self.metrics = MetricsEndpoint(VERSION, swarm, dependencies.snapshot_status, clock)
         event_stream = EventsResource(
@@ -93,7 +95,7 @@ class NodeApi:
         self._origin_guard = OriginGuard(config.hostname, *(parse_host(host).host for host in config.hosts))
         containers = NamedContainers(client, RemoteContainers(swarm, compose_names=True))
         self.proxy = EngineProxy(client, containers, dependencies.standstills, dependencies.start_gate)
-        upstream = BuildTracker(self.proxy, dependencies.image_ledger)
+        upstream = BuildTracker(self.proxy, dependencies.image_ledger, self._builds.track_build)
         self.server = ApiServer([], upstream, product=product.server, origin_guard=self._origin_guard)
         self.webhook_server = ApiServer([], NotFoundUpstream("webhooks are accepted"), product=product.server)
         self.team_gateway, self.console_gateway = ManagerGateway(lifecycle), ManagerGateway(lifecycle)
@@ -153,4 +155,5 @@ class NodeApi:
             partial(team_server.run, team_listeners),
             partial(console_server.run, sockets.console),
             self._run_manager_loops,
+            self._builds.run,
         )

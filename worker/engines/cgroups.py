@@ -144,15 +144,15 @@ def warm_up_cgroup_migration() -> None:
                 return
 
 
-def find_cgroup_dir(pid: int, container_id: str) -> Path | None:
+def find_cgroup_dir(pid: int, container_id: str, controller: str = "") -> Path | None:
     """Return the cgroup directory of the container that `pid` belongs to, or None if it is not visible."""
     cgroup_mounts = _read_cgroup_mounts()
     try:
         cgroup_paths = parse_container_cgroups(Path(f"/proc/{pid}/cgroup").read_text(), container_id)
     except OSError:
         return None
-    for controller in cgroup_paths:
-        for _, directory in _iter_cgroup_dirs(controller, cgroup_mounts, cgroup_paths):
+    for candidate in (controller,) if controller else cgroup_paths:
+        for _, directory in _iter_cgroup_dirs(candidate, cgroup_mounts, cgroup_paths):
             if os.path.isdir(directory):
                 return Path(directory)
     return None

@@ -210,6 +210,7 @@ async def _send(
             (*wrapper, *build_sender_command(directory, remote_shell, options)),
             environment=_ENVIRONMENT,
             pass_fds=(child_socket.fileno(),),
+            is_background=not options.is_urgent,
         ) as child:
             child_socket.close()  # close our copy, so that rsync's exit causes EOF
             async with scoped_task(_relay(local_socket, peer, add_sent)):
@@ -292,6 +293,7 @@ async def _receive(directory: str, peer: ByteStream, options: CopyOptions, basis
                 environment=_ENVIRONMENT,
                 stdin=child_socket.fileno(),
                 stdout=child_socket.fileno(),
+                is_background=not options.is_urgent,
             ) as child:
                 # Close our copy, so that rsync's exit causes EOF.
                 child_socket.close()

@@ -54,16 +54,27 @@ class SwarmStatus(Protocol):
         ...
 
 
+class BuildStatus(Protocol):
+    async def measure_time_since_kill(self) -> float | None: ...
+
+
 class SystemHandlers:
     """Handlers for `/_ping`, `/version` and `/info`."""
 
     def __init__(
-        self, product: ProductInfo, engine_client: EngineClient, swarm: SwarmStatus, *, hostname: str = ""
+        self,
+        product: ProductInfo,
+        engine_client: EngineClient,
+        swarm: SwarmStatus,
+        *,
+        hostname: str = "",
+        builds: BuildStatus | None = None,
     ) -> None:
         """`hostname` is the node's name in the cluster, if it differs from the system hostname.
 
         It is reported as `Name` in `/info`, which tools use to look up the node.
         """
+        self._builds = builds
         self._product, self._engine_client, self._swarm, self._hostname = (
             product,
             engine_client,
@@ -135,6 +146,8 @@ class SystemHandlers:
             debug=logging.getLogger().isEnabledFor(logging.DEBUG),
             hostname=self._hostname,
         )
+        if self._builds is not None and (seconds := await self._builds.measure_time_since_kill()) is not None:
+            view = {**view, "SecondsSinceBuildOOMKill": seconds}
         return json_response(view)
 
 

@@ -8,11 +8,13 @@ SSH agents. See docs/adr/0007-builds-with-buildx.md.
 from __future__ import annotations
 
 import json
+import math
 import os
 import subprocess
+import time
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from io import BytesIO, StringIO
 from pathlib import Path
 from typing import BinaryIO, TextIO
@@ -24,7 +26,7 @@ from shoal.client.connection.client import iter_json_stream
 from shoal.client.connection.docker_config import build_proxy_env, read_config
 from shoal.client.connection.http import Response
 from shoal.client.context import ClientContext
-from shoal.client.errors import CliError
+from shoal.client.errors import CliError, SilentExit
 from shoal.client.flags import values
 from shoal.client.flags.build import (
     BUILDKIT_SESSION_FLAGS,
@@ -47,12 +49,32 @@ BUILD_FLAGS = (*QUERY_PARAMS, *OTHER_FLAGS, *BUILDX_FLAGS)
 def build_quietly(session: ClientContext, arguments: Iterable[str]) -> None:
     """Run `build` with these arguments. Output is suppressed, and included in the CliError on failure."""
     flags, (source,) = parse_args(list(arguments), BUILD_FLAGS)
-    if not should_use_buildx(session, flags, source):
-        build_with_api(session, flags.with_value("quiet", True), source, BytesIO(), StringIO())
-        return
-    result = run_buildx(session, flags.with_value("progress", "plain"), source, capture=True)
-    if result.returncode:
-        raise CliError(result.stdout.decode("utf-8", "replace").strip())
+    with explain_oom_kill(session):
+        if not should_use_buildx(session, flags, source):
+            build_with_api(session, flags.with_value("quiet", True), source, BytesIO(), StringIO())
+            return
+        result = run_buildx(session, flags.with_value("progress", "plain"), source, capture=True)
+        if result.returncode:
+            raise CliError(result.stdout.decode("utf-8", "replace").strip())
+
+
+@contextmanager
+def explain_oom_kill(session: ClientContext) -> Iterator[None]:
+    """Add the cause to a build's failure if the node ran out of memory. BuildKit reports an exit code."""
+    started_at = time.monotonic()
+    try:
+        yield
+    except CliError as error:
+        info = {}
+        with suppress(CliError):
+            info = session.client.get("/info")
+        if info.get("SecondsSinceBuildOOMKill", math.inf) > time.monotonic() - started_at:
+            raise
+        cause = (
+            f"node {info['Name']} ran out of memory, and the kernel killed a build step. "
+            "Add memory or swap, or build the image on another machine"
+        )
+        raise CliError(cause if isinstance(error, SilentExit) else f"{error.message}\n{cause}") from error
 
 
 def find_buildx_only_feature(flags: Flags, source: str) -> str:

@@ -40,6 +40,7 @@ from shoal_common.api.storage.volume_backups import (
     parse_retention,
 )
 from shoal_common.api.storage.volumes import VolumeBackup
+from shoal_common.system.background_priority import expose_to_oom_killer
 from shoal_common.system.python import build_python_command
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import format_count
@@ -762,10 +763,12 @@ class Restic:
                         stdin=stdin,
                         stdout=stdout,
                         grace_period=STOP_GRACE_PERIOD,
+                        is_background=not is_urgent,
                         on_stderr=handle_stderr,
                     ) as child,
                     scoped_task(watchdog.run(child.process, partial(is_awaited, child))),
                 ):
+                    expose_to_oom_killer(child.process.pid)  # not even a restore may cost another service
                     yield child
             except EngineError as failure:
                 # restic's last message hides the cause if it was interrupted or ssh exited.

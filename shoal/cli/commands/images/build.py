@@ -10,6 +10,7 @@ from shoal.cli.session import Session
 from shoal.client.builder.build import (
     BUILD_FLAGS,
     build_with_api,
+    explain_oom_kill,
     find_buildx_only_feature,
     run_buildx,
     should_use_buildx,
@@ -22,11 +23,12 @@ from shoal.client.util.names import short_id
 def _build(session: Session, parsed: ParsedArguments) -> None:
     flags, (source,) = parsed.flags, parsed.args
     if not should_use_buildx(session, flags, source):
-        build_with_api(session, flags, source, session.stdin, session.out)
+        with explain_oom_kill(session):
+            build_with_api(session, flags, source, session.stdin, session.out)
         return
     # The ID is the only way to refer to an untagged image, so it is printed with either builder.
     prints_id = not flags.has_any("tag", "quiet") and not find_buildx_only_feature(flags, source)
-    with TemporaryDirectory() as directory:
+    with TemporaryDirectory() as directory, explain_oom_kill(session):
         if prints_id and "iidfile" not in flags:
             flags = flags.with_value("iidfile", f"{directory}/id")
         if code := run_buildx(session, flags, source, capture=False).returncode:
