@@ -154,6 +154,7 @@ class SwarmNode:
         """
         self._exit_reason = ExitReason.LEFT
         self._exit_requested = asyncio.Event()
+        self._is_manager_clone = False
         self._manager_retries = RetryTracker(deps.clock, deps.rng)
         self._endpoints: asyncio.Queue[Endpoints] = asyncio.Queue()
         """Ordered queue of incremental endpoint updates from the session to the data plane."""
@@ -375,6 +376,7 @@ class SwarmNode:
                 with self._get_role().quarantine_rolled_back_log(self._deps):
                     await self._run_manager_once(on_attempted)
             except* (ShoalError, OSError) as error:
+                self._is_manager_clone = error.subgroup(DuplicateNode) is not None
                 delay = self._manager_retries.record_failure(error)
                 log.error(
                     "manager failed, retrying in %.0f s: %s",
@@ -402,6 +404,7 @@ class SwarmNode:
                 # On a retry, the worker is already running.
                 if self.worker_side is not None:
                     manager.images.open_local_stream = self.worker_side.images.open_local
+                self._is_manager_clone = False
                 self.current_manager.set(manager)
                 on_attempted()
                 # Reset the backoff only after the manager has been stable for a while.
@@ -521,8 +524,9 @@ class SwarmNode:
                 async with asyncio.timeout(HANDOVER_TIMEOUT):
                     # a session opened after the request would mark the node as up again
                     await self._transfer_leadership()
-            if (rejection := self._diagnostics.error) is not None and rejection.code == DuplicateNode.code:
-                return  # the ID belongs to another host, which an older leader would mark as down
+            rejection = self._diagnostics.error
+            if self._is_manager_clone or (rejection is not None and rejection.code == DuplicateNode.code):
+                return  # the ID belongs to another host
             await call_leader(pool, others, Membership.leave, Ack(), timeout=5)
         except ShoalError as error:
             log.warning("failed to notify the managers, leaving anyway: %s", error)
