@@ -14,7 +14,6 @@ it down as a duplicate, and if the old task exits, `slots` starts it.
 import enum
 
 from manager.orchestrator.context import ReconcileContext, filter_desired
-from manager.orchestrator.dependencies import creation_order
 from manager.orchestrator.drift import (
     EvictionReason,
     is_task_unschedulable,
@@ -57,6 +56,7 @@ def plan(slot: Slot, tasks: tuple[Task, ...], service: Service, context: Reconci
     if reason is EvictionReason.NODE_INELIGIBLE and _can_prepare_elsewhere(old, service, context):
         _advance_eviction(slot, old, successor, service, context)
     elif reason is not None or successor is None or not _hold_update(old, successor, service, context):
+        context.volatile.handovers.pop(old.id, None)  # a wait for the budget doesn't use up the deadline
         return None
     for task in held:
         if task is not successor:
@@ -129,27 +129,28 @@ def _advance_eviction(
     node_version = snapshot.nodes[old.node_id].spec_version
     wait = context.volatile.handovers.get(old.id)
     if wait is None or (successor is None and wait.node_version != node_version):
-        wait = HandoverWait(node_version=node_version, since=now, attempted_at=now)
+        wait = HandoverWait(node_version=node_version, since=now)
         context.volatile.handovers[old.id] = wait
     deadline = (
         wait.since + (service.extensions.update_progress_deadline or DEFAULT_PROGRESS_DEADLINE) / SECOND
     )
 
     if successor is None:
-        last = max(snapshot.tasks_of_slot(*slot), key=creation_order)
+        last = max(snapshot.tasks_of_slot(*slot), key=lambda task: (task.created_at, task.id))
         rejections = last.quick_failures + 1 if last.was_rejected else 0
         # An eviction doesn't end a crash loop.
         crashes = min(old.quick_failures, context.volatile.count_quick_failures(old, context.timestamp))
         context.create_task(
             service, slot, TaskState.READY, restarts=old.restarts, quick_failures=rejections or crashes
         )
-        wait.attempted_at = now
+        wait.failed_at = None
     elif not _is_worth_waiting(snapshot, old, successor) or not _wait_until(deadline, slot, context):
         context.set_desired_state(old, TaskState.SHUTDOWN)
         return
     elif successor.state.is_terminal:
-        delay = min(max(wait.attempted_at - wait.since, MIN_RETRY_DELAY), MAX_RETRY_DELAY)
-        if not _wait_until(wait.attempted_at + delay, slot, context):
+        wait.failed_at = wait.failed_at or now
+        delay = min(max(wait.failed_at - wait.since, MIN_RETRY_DELAY), MAX_RETRY_DELAY)
+        if not _wait_until(wait.failed_at + delay, slot, context):
             context.set_desired_state(successor, TaskState.SHUTDOWN)
     if context.get_budget(service) is not None:
         context.disruptions.stops.append(old)  # so that the primary cannot overtake it

@@ -51,6 +51,8 @@ def test_drain_stops_the_task_only_once_the_successor_is_prepared(world: World, 
     assert describe_wait(world)
     world.wait(30)
     assert world.running() == [old]
+    progress = get_restart_progress(world.now, world.now.services["s1"], since=0)
+    assert (progress.state is ProgressState.FAILED) == (state is TaskState.REJECTED)
 
     def never_overlap(task: Task) -> TaskState | None:
         if task.id != old.id and task.desired_state is TaskState.RUNNING:
