@@ -14,7 +14,7 @@ from testkit.stock_debian import StockDebian
 DATABASE = """
 set -e
 systemctl start shoald
-shoal swarm init
+shoal swarm init || until shoal node ls; do sleep 5; done  # it continues after a timeout
 docker -H unix:///run/shoal/shoal.sock import --change 'ENV PATH=/bin' /root/image.tar localhost/stock
 shoal service create --quiet --no-resolve-image --name db --publish 8080:80 --stop-grace-period 1s localhost/stock \
     sh -c 'mkdir /www; hostname >/www/index.html; httpd -h /www; dd if=/dev/zero bs=300M count=1 | sleep 100000'

@@ -11,6 +11,7 @@ from manager.diagnostics.explain_task import (
     is_missing_generic_resources,
 )
 from manager.orchestrator.dependencies import creation_order
+from manager.orchestrator.handover import explain_engine_wait
 from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD, is_updating
 from manager.orchestrator.update_deadline import get_progress_timeout
 from manager.orchestrator.working_version import has_crashed, has_left_port_unserved, has_quit, takes_traffic
@@ -183,7 +184,7 @@ def _classify_slot(snapshot: Snapshot, tasks: Sequence[Task], issues: TaskIssues
             issues.pending.append(desired)
     elif _is_unready_too_long(desired, now):
         issues.unready.append(desired)
-    elif desired.state < TaskState.RUNNING and now - desired.created_at > SLOW_START_THRESHOLD:
+    elif _is_slow_to_start(snapshot, desired, now):
         issues.slow.append(desired)
     elif _has_missed_deadline(snapshot, desired, now):
         (issues.unready if desired.state is TaskState.RUNNING else issues.slow).append(desired)
@@ -191,6 +192,11 @@ def _classify_slot(snapshot: Snapshot, tasks: Sequence[Task], issues: TaskIssues
         issues.with_empty_volumes.append(desired)
     elif desired.status.warning:
         issues.with_warnings.append(desired)
+
+
+def _is_slow_to_start(snapshot: Snapshot, task: Task, now: int) -> bool:
+    threshold = READINESS_GRACE_PERIOD if explain_engine_wait(snapshot, task) else SLOW_START_THRESHOLD
+    return task.state < TaskState.RUNNING and now - task.created_at > threshold
 
 
 def _is_waiting_for_volume(snapshot: Snapshot, task: Task) -> bool:
