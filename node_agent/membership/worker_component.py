@@ -52,7 +52,7 @@ from worker.data_plane.plane import DataPlane
 from worker.data_plane.port_forward import TaskPortDialer
 from worker.engine_proxy import StreamRequestHandler
 from worker.engines.cgroups import has_oom_kills
-from worker.engines.processes import read_boot_id
+from worker.engines.processes import is_process_gone, read_boot_id
 from worker.images import ImageFetcher, ImageRequestHandler, TaskImageProvider, select_manager_addr
 from worker.logs.publisher import LogPublisher
 from worker.logs.requests import RequestLogs
@@ -295,6 +295,7 @@ def _build_worker(
         watchdog=WatchdogClient(deps.runtime / "fencing", deps.clock),
         report_volumes=deps.inventory.request_refresh,
         has_oom_kills=has_oom_kills,
+        is_process_gone=is_process_gone,
     )
     return Worker(host, ports, cores=os.cpu_count() or 1)
 

@@ -28,6 +28,14 @@ def identify_process(pid: int) -> Process | None:
     return Process(pid=pid, started=int(fields[_STARTTIME_INDEX]), boot=read_boot_id())
 
 
+def is_process_gone(pid: int) -> bool:
+    """Return True if no live process has this PID."""
+    try:
+        return pid > 0 and identify_process(pid) is None
+    except OSError:
+        return False
+
+
 def read_boot_id() -> str:
     return _BOOT_ID_PATH.read_text().strip()
 

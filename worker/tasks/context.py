@@ -43,6 +43,7 @@ class WorkerDependencies(Struct, frozen=True, kw_only=True):
     """Called when a container mounts a volume that the node's description must list, to update it at once."""
     has_oom_kills: Callable[[int, str], bool] = lambda _pid, _container_id: False
     """Returns True if the kernel has killed a process of a running container for lack of memory."""
+    is_process_gone: Callable[[int], bool] = lambda _pid: False
 
 
 class RunnerContext(WorkerDependencies, frozen=True, kw_only=True):

@@ -61,6 +61,19 @@ class ExitWatcher:
         """Wait until the process has exited."""
         await self._has_exited.wait_until(bool)
 
+    async def wait_for_early_exit(self, container_id: str) -> None:
+        """Wait until the engine confirms the exit of a process that was gone before it could be watched.
+
+        The wait is bounded, because the process may only be invisible, in another PID namespace.
+        """
+
+        async def poll() -> None:
+            with suppress(EngineUnavailable):
+                while (container := await self._engine.inspect(container_id)) and container.running:
+                    await self._clock.sleep(POLL_INTERVAL)
+
+        await wait_first(poll, lambda: self._clock.sleep(EXIT_CODE_TIMEOUT))
+
     def observe(self, container: ContainerState | None) -> None:
         """Record an inspect result, which confirms the exit unless it still shows the process running."""
         process = self._process.value

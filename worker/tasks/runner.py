@@ -733,6 +733,10 @@ class TaskRunner:
         if record != self.record:
             self._recorder.save(record)
         self._exit_watcher.watch(process)
+        # A busy engine can call a container running for seconds after its process has exited.
+        if process is None and not was_running and context.is_process_gone(container.pid):
+            await self._exit_watcher.wait_for_early_exit(container.id)
+            self._inspect_cache = None
 
     async def _adopt_volumes(self) -> None:
         """Preserve an existing container's anonymous volumes for its replica, and report them."""

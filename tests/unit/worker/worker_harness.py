@@ -44,7 +44,7 @@ class Stage:
         """How many calls the engine had taken when the manager learnt that a task had ended."""
         self.ports: dict[Id, frozenset[int]] = {}
         """Listening ports by task, which survive a daemon restart."""
-        self.has_oom_kills = False
+        self.has_oom_kills = self.is_process_gone = False
         self.version = 0
         self.swapped: list[str] = []
         """Paths in containers that got another file in one step."""
@@ -94,6 +94,7 @@ class Daemon:
             kept_logs=kept_logs,
             watchdog=stage.watchdog,
             has_oom_kills=lambda _pid, _container_id: stage.has_oom_kills,
+            is_process_gone=lambda _pid: stage.is_process_gone,
         )
         self.worker = Worker(stage.host, ports, cores=2)
 

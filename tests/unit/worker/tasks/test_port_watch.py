@@ -337,3 +337,16 @@ async def test_error_of_unready_task_names_memory_kills(
         reports = len(stage.told)
         await stage.clock.advance(30)
         assert len(stage.told) == reports
+
+
+@pytest.mark.parametrize("has_exited", [True, False])
+async def test_task_without_a_visible_process_waits_for_the_engine(stage: Stage, has_exited: bool) -> None:
+    """A busy engine reports an exit late. A process in another PID namespace only seems to be gone."""
+    stage.is_process_gone, stage.engine.find_process = True, lambda _: None
+    async with stage.daemon() as daemon:
+        await daemon.complete(SITE, settle=3)
+        if has_exited:
+            stage.engine.exit(stage.engine.container_of("t1").id, 1)
+        await stage.clock.advance(3)
+    assert stage.states("t1")[-1] == ("failed" if has_exited else "running")
+    assert ("running" in stage.states("t1")) != has_exited
