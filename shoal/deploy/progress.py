@@ -55,6 +55,8 @@ class WaitOptions(NamedTuple):
     """Nodes were taken out of service, so a service that still serves may have replicas without a node."""
     replica: int = 0
     """The only replica to wait for, or 0 for all."""
+    project_period: float = STABILITY_PERIOD
+    """Seconds that a project's service must stay healthy."""
 
 
 class Replica(NamedTuple):
@@ -223,7 +225,7 @@ class Tracker:
         since = self._healthy_since.setdefault(
             name, max(now - row.uptime, self._unhealthy_at.get(name, earliest))
         )
-        period = max(STABILITY_PERIOD if options.is_project else row.monitor_period, row.min_uptime)
+        period = max(options.project_period if options.is_project else row.monitor_period, row.min_uptime)
         stable_at = max(since + period, self._started_at + EVICTION_DELAY if options.is_maintenance else -inf)
         # A slow response can arrive after the period although it describes a moment within it.
         is_outdated = asked_at < stable_at and row.uptime < period

@@ -4,6 +4,8 @@ import enum
 
 STABILITY_PERIOD = 0.5
 """Seconds that a project's service must stay healthy. This catches a bad command or a missing variable."""
+RESTART_STABILITY_PERIOD = 1.5
+"""Applies without a deployment, whose confirmation by the leader leaves more time to notice a crash."""
 STABILITY_PERIOD_AFTER_FAILURE = 5.0
 """Minimum period once a service has stopped being healthy, to detect crash loops."""
 MAX_SERVICES_PER_REQUEST = 100

@@ -47,6 +47,7 @@ from shoal.deploy.progress import Target, WaitOptions
 from shoal.deploy.project import lifecycle
 from shoal.deploy.removal import remove_objects
 from shoal_common.api.images.images import directory_image_tag
+from shoal_common.api.services.progress import RESTART_STABILITY_PERIOD
 from shoal_common.api.stacks.project_data import is_tree_volume
 from shoal_common.text.suggestion import Suggestion, fill_template
 from stack_specs.compose.project import Project
@@ -255,7 +256,7 @@ def _update_and_wait(
         if specs[name] != service["Spec"]:
             lifecycle.update_service_spec(session, service, specs[name])
     targets = {name: Target.after(service) for name, service in services.items()}
-    wait_until_running(session, project.name, targets, WaitOptions())
+    wait_until_running(session, project.name, targets, WaitOptions(project_period=RESTART_STABILITY_PERIOD))
 
 
 def _scale(session: Session, parsed: ParsedArguments) -> None:
