@@ -11,7 +11,7 @@ from msgspec import Struct
 from node_agent.docker_api.http.exchange import Exchange
 from node_agent.docker_api.http.messages import ApiRequest, EnginePassthrough, Response
 from node_agent.docker_api.http.routing import Route, Router
-from node_agent.docker_api.http.server import SWARM_PATHS, ApiServer, Upstream
+from node_agent.docker_api.http.server import ApiServer, Upstream
 from node_agent.docker_api.resources.requests import decode_body
 from node_agent.manager_loader import ManagerLoader
 from node_agent.membership.lifecycle import NodeLifecycle
@@ -31,25 +31,19 @@ class StandIns:
         self._server, self._lifecycle, self._loader = server, lifecycle, loader
 
     def install(self, node_routes: Iterable[Route]) -> None:
-        """Serve every path below the swarm's prefixes that no route of the node matches."""
+        """Add the routes that can load the manager's code. The others reach the server's fallback."""
         special = (
             Route("POST", "/swarm/init", self._init),
             Route("POST", "/shoal/cluster/restore", self._restore),
             # Lists the backups of a recovery file, on any node.
             Route("POST", "/shoal/cluster/backups", self._load_and_dispatch),
         )
-        others = (
-            Route(method, pattern, self._require_manager)
-            for prefix in SWARM_PATHS
-            for pattern in (f"/{prefix}", f"/{prefix}/{{rest:*}}")
-            for method in ("GET", "POST", "PUT", "DELETE")
-        )
-        self._server.router = Router([*node_routes, *special, *others])
+        self._server.router = Router([*node_routes, *special])
 
     def install_webhooks(self) -> None:
-        self._server.router = Router([Route("POST", "/stacks/{name}", self._require_manager)])
+        self._server.router = Router([Route("POST", "/stacks/{name}", self.require_manager)])
 
-    async def _require_manager(self, request: ApiRequest) -> Response:
+    async def require_manager(self, request: ApiRequest) -> Response:
         await self._lifecycle.wait_for_manager()
         return await self._load_and_dispatch(request)
 
@@ -63,7 +57,7 @@ class StandIns:
     async def _restore(self, request: ApiRequest) -> Response:
         if self._lifecycle.enrollment is None:
             return await self._load_and_dispatch(request)
-        return await self._require_manager(request)
+        return await self.require_manager(request)
 
     async def _load_and_dispatch(self, request: ApiRequest) -> Response:
         await self._loader.load()

@@ -103,11 +103,13 @@ class NodeApi:
 
         self._manager_loops = WatchedValue[tuple[Loop, ...]](())
         loader = dependencies.manager_loader
+        stand_ins = StandIns(self.server, lifecycle, loader)
+        self.server.fallback = stand_ins.require_manager
         if loader.is_loaded:
             self._add_manager_handlers()
         else:
             loader.on_loaded = self._add_manager_handlers
-            StandIns(self.server, lifecycle, loader).install(self.routes)
+            stand_ins.install(self.routes)
             StandIns(self.webhook_server, lifecycle, loader).install_webhooks()
 
     def _add_manager_handlers(self) -> None:

@@ -23,6 +23,7 @@ from node_agent.docker_api.http.messages import (
     ApiRequest,
     ApiResponse,
     EnginePassthrough,
+    Handler,
     HijackedResponse,
     Peer,
     Query,
@@ -110,6 +111,8 @@ class ApiServer:
         `idle_timeout`, in seconds, closes idle connections. Set it for publicly reachable sockets.
         """
         self.router, self._upstream = Router(routes), upstream
+        self.fallback: Handler | None = None
+        """Serves the reserved paths that no route matches."""
         self._reserved_paths, self._origin_guard, self._idle_timeout = (
             reserved_paths,
             origin_guard,
@@ -322,7 +325,10 @@ class ApiServer:
             response = await match.handler(request)
         # The engine would report that it is not in a swarm.
         elif self._reserved_paths is None or path.split("/", 2)[1] in self._reserved_paths:
-            raise NotFound("page not found", code="unknown_route")
+            if self.fallback is None:
+                raise NotFound("page not found", code="unknown_route")
+            check_version(request.version)
+            response = await self.fallback(request)
         else:
             response = EnginePassthrough()
         await self._send_response(exchange, request, response)

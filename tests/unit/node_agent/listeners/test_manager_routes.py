@@ -2,7 +2,7 @@
 
 from unittest.mock import MagicMock, patch
 
-from node_agent.docker_api.http.routing import Route, Router
+from node_agent.docker_api.http.server import SWARM_PATHS
 from node_agent.listeners import manager_api, manager_routes
 from node_agent.listeners.node_api import NodeApi
 from node_agent.manager_role import ROLE
@@ -23,7 +23,6 @@ def test_stand_ins_match_the_managers_routes():
     # Without a manager, this handler only passes the request to the engine, like a missing route.
     api.remove(("DELETE", "/volumes/{name}"))
     stand_ins, webhook_stand_ins = list_routes(manager_routes, is_loaded=False)
-    router = Router(Route(*route, MagicMock()) for route in stand_ins)
-    assert [route for route in api if not router.find(*route)] == []
-    assert not router.find("GET", "/plugins")
+    assert stand_ins <= api
+    assert {path.split("/")[1] for _, path in api - stand_ins} <= SWARM_PATHS
     assert webhook_stand_ins == webhooks
