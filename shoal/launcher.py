@@ -4,12 +4,14 @@ Some of Shoal's packages have common names. With `PYTHONPATH=.`, a project's `wo
 be imported instead of them. This module reorders `sys.path` before it imports the rest.
 """
 
+import gc
 import os
 import sys
 
 
 def run_client() -> None:
     _search_pythonpath_last()
+    gc.disable()  # the imports leave no garbage, and `main` enables it again
     from shoal.cli.main import main  # noqa: PLC0415 - needs the reordered path
 
     main()

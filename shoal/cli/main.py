@@ -19,7 +19,6 @@ from functools import cache
 from typing import TYPE_CHECKING
 
 from shoal.cli import output
-from shoal.cli.framework import usage
 from shoal.cli.framework.command import (
     HELP,
     Command,
@@ -306,6 +305,8 @@ class RootCommand(CommandGroup):
         )
 
     def format_help(self, path: str) -> str:
+        from shoal.cli.framework import usage  # noqa: PLC0415 - lazy import for startup time
+
         sections = {
             title: {name: SUBCOMMAND_HELP.get(name) or COMMANDS[name].help for name in names}
             for title, names in FIRST_SECTIONS.items()
@@ -546,6 +547,7 @@ def main() -> None:
     output.ensure_utf8_mode()
     # Startup creates many objects but almost no garbage, so frequent collections only cost time.
     gc.set_threshold(GC_THRESHOLD)
+    gc.enable()
     if f"_{PROGRAM.upper()}_COMPLETE" in os.environ:
         from shoal.cli.framework.completion import run_completion  # noqa: PLC0415 - lazy import for startup time
 

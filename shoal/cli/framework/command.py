@@ -10,7 +10,6 @@ import importlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple
 
-from shoal.cli.framework import usage
 from shoal.cli.session import Session
 from shoal.client.connection.docker_config import read_config
 from shoal.client.errors import CliError, UsageError
@@ -231,6 +230,8 @@ class Command:
         return flags
 
     def format_help(self, path: str) -> str:
+        from shoal.cli.framework import usage  # noqa: PLC0415 - lazy import for startup time
+
         return usage.format_command_help(
             path, self.format_usage(path), self.help, aliases=self.aliases, flags=self.flags
         )
@@ -314,6 +315,8 @@ class CommandGroup:
         return [*self._canonical]
 
     def format_help(self, path: str) -> str:
+        from shoal.cli.framework import usage  # noqa: PLC0415 - lazy import for startup time
+
         commands = {name: entry.help for name, entry in self.entries.items()}
         return usage.format_group_help(self.format_usage(path), path, self.help, commands, self.flags)
 
