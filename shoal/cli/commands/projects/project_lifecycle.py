@@ -127,7 +127,7 @@ def _stop_services(
 ) -> None:
     tasks = fetch_project_tasks(session, project, [ProjectTarget(name) for name in services])
     if any(task.state not in TERMINAL_STATES for task in tasks):
-        session.print_line(f"Stopping {', '.join(services)}")
+        session.print_line(f"Stopping {', '.join(services)} in project {project.name}")
         # Flush first, because shutdown can be slow.
         session.out.flush()
     for task in lifecycle.stop_services(session, project, services, timeout=timeout):
@@ -249,7 +249,7 @@ def _update_and_wait(
     `action` is the progress label, such as "Restarting". It is printed first, because shutdown can be slow.
     """
     services = {name: project.services[name] for name in specs}
-    session.print_line(f"{action} {', '.join(services)}")
+    session.print_line(f"{action} {', '.join(services)} in project {project.name}")
     session.out.flush()
     for name, service in services.items():
         # `start` skips services that are already running.
@@ -286,7 +286,7 @@ def _scale(session: Session, parsed: ParsedArguments) -> None:
         )
         if dependencies := {name: service for name, service in needed.items() if name not in specs}:
             dependency_specs = _fetch_start_specs(session, project, dependencies)
-    session.print_line(f"Scaling {', '.join(summaries)}")
+    session.print_line(f"Scaling {', '.join(summaries)} in project {project.name}")
     session.out.flush()
     targets = {}
     for name, spec in (dependency_specs | specs).items():
