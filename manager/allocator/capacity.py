@@ -69,4 +69,6 @@ def _count_additional_addresses(snapshot: Snapshot, spec: ServiceSpec, network_i
     # Replicas of a stateful service hold their addresses even without a task.
     if service.endpoint is not None and network_id in service.endpoint.replica_addresses:
         return tasks - len(service.endpoint.replica_addresses[network_id])
-    return tasks - sum(not task.state.is_terminal for task in snapshot.tasks_of(service.id).values())
+    return tasks - sum(
+        count for task, count in snapshot.sample_tasks(service.id) if not task.state.is_terminal
+    )

@@ -106,11 +106,9 @@ def _allows_copy(task: Task, service: Service, context: ReconcileContext) -> boo
 def _serves_elsewhere(snapshot: Snapshot, service_id: Id) -> bool:
     """Return True if the service has a ready task, other than an extra copy, on a node that responds."""
     return any(
-        task.is_desired
-        and task.is_ready
-        and not (is_on_silent_node(snapshot, task) or is_task_unreachable(snapshot, task))
+        not (is_on_silent_node(snapshot, task) or is_task_unreachable(snapshot, task))
         and _find_original(snapshot, task) is None
-        for task in snapshot.tasks_of(service_id).values()
+        for task in snapshot.select_tasks(service_id, lambda task: task.is_desired and task.is_ready)
     )
 
 

@@ -230,7 +230,9 @@ class _Classifier:
     def _is_steady(self, tasks: tuple[Task, ...]) -> bool:
         live = [task for task in tasks if not task.status.state.is_terminal]
         if len(live) != 1:
-            return not live
+            # A slot that has used up its restarts gets new ones when their window has passed.
+            policy = self._service.spec.task_template.restart_policy
+            return not live and not (policy and policy.window)
         node = self._context.snapshot.nodes.get(live[0].node_id)
         return (
             live[0].is_desired

@@ -10,6 +10,7 @@ rejected proposal leaves nothing to undo.
 import heapq
 from bisect import bisect_left, insort
 from collections.abc import Hashable, Iterable, Iterator
+from itertools import islice
 from math import inf
 from typing import NamedTuple
 
@@ -20,6 +21,7 @@ from shoal_common.api.objects import Service, Task
 
 MIN_TABLE_TASKS = 32
 """For a service with fewer tasks, keeping a table costs more than visiting every slot."""
+MAX_RESYNCED_SLOTS = 250
 
 
 class SlotClass(NamedTuple):
@@ -151,8 +153,13 @@ class SlotTables:
             self.by_service[slot[0]].dirty[slot] = None
 
     def resync(self) -> None:
+        """Verify the unsteady slots, and the next batch of the others."""
         for table in self.by_service.values():
-            table.mark_unverified(table.classes)
+            table.surroundings = None
+            batch = [*islice(table.classes, MAX_RESYNCED_SLOTS)]
+            table.mark_unverified(batch)
+            for slot in batch:
+                table.classes[slot] = table.classes.pop(slot)  # moves it to the end
 
 
 def _iter_affected_tasks(snapshot: Snapshot, before: Snapshot, changes: Changes) -> Iterator[Task]:

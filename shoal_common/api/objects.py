@@ -375,6 +375,10 @@ class Attachment(Value, frozen=True, kw_only=True):
     aliases: tuple[str, ...] = ()
 
 
+# Looking up an enum's member takes longer than the rest of the properties that use these.
+_RUNNING, _COMPLETE = TaskState.RUNNING, TaskState.COMPLETE
+
+
 class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
     id: Id
     version: int = 0
@@ -446,12 +450,12 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
         """True if the task should run or complete. Other tasks are stopped, then retained as history or
         removed.
         """
-        return self.desired_state <= TaskState.COMPLETE
+        return self.desired_state <= _COMPLETE
 
     @property
     def is_ready(self) -> bool:
         """True if the task is running and may receive traffic."""
-        return self.status.state is TaskState.RUNNING and self.status.ready
+        return self.status.state is _RUNNING and self.status.ready
 
     @property
     def is_on_standby(self) -> bool:

@@ -32,7 +32,10 @@ class TaskState(enum.IntEnum):
     @property
     def is_terminal(self) -> bool:
         """True if the task's container is not running and will never run again."""
-        return self > TaskState.RUNNING
+        return self > _LAST_LIVE_STATE
+
+
+_LAST_LIVE_STATE = TaskState.RUNNING
 
 
 class InvalidTransition(Exception):

@@ -60,10 +60,10 @@ def test_new_port_resends_backends_only_to_older_nodes(supports_settings: bool) 
     )
 
     expected = EndpointCache(after).get_endpoint("s1")
-    assert update.awaited
+    assert update.awaited is True
     if supports_settings:
         [delta] = update.backend_changes
-        assert not (update.services or delta.backends or delta.settings.backends)
+        assert update.services == delta.backends == delta.settings.backends == ()
         assert delta.apply_to(sent.services["s1"]) == expected
     else:
         assert (update.services, update.backend_changes) == ((expected,), ())

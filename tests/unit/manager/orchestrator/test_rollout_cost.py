@@ -152,7 +152,7 @@ SCENARIOS: dict[str, tuple[Action | None, Action | None]] = {
     ),
     "rollback": (lambda world: world.release(state=UpdateState.ROLLBACK_STARTED), None),
     "paused": (lambda world: world.release(state=UpdateState.PAUSED), LargeService.crash),
-    "canaries": (lambda world: world.release(options=Extensions(update_canary="10%")), LargeService.crash),
+    "canaries": (lambda world: world.release(options=Extensions(update_canary="5")), LargeService.crash),
     "crash": (None, LargeService.crash),
     "scaling": (None, LargeService.grow),
     "job": (None, None),
