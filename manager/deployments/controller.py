@@ -43,6 +43,8 @@ PASS_INTERVAL_PER_TASK = 0.0001
 """Seconds between passes over one deployment. The interval grows with the number of its tasks, so that a
 large rollout uses a bounded share of the leader's CPU.
 """
+MAX_TASKS_ON_LOOP = 5_000
+"""A larger rollout is assessed in a thread, because the scan would hold up Raft."""
 RETRY_DELAY = 0.2
 """Seconds before a step is planned again after its change set was not committed."""
 RESTART_FAILED = "restart_failed"
@@ -169,14 +171,20 @@ class DeploymentController:
             self._cleaning.add(key)
             cleanups.create_task(self._clean_up(deployment))
         reading = ClockReading(monotonic=now, wall=self._clock.wall())
+        services = {*deployment.services.values(), *deployment.probation}
+        tasks = sum(1 + len(snapshot.tasks_of(service_id)) for service_id in services)
         if is_under_review(deployment) or (is_successful and deployment.probation):
             step = self._plan_after_rollout(snapshot, deployment, watch, reading)
         elif is_successful:
             return
+        elif tasks > MAX_TASKS_ON_LOOP:
+            step = await asyncio.to_thread(plan_step, snapshot, deployment, watch.timers, reading)
         else:
             step = plan_step(snapshot, deployment, watch.timers, reading)
-        services = {*deployment.services.values(), *deployment.probation}
-        tasks = sum(1 + len(snapshot.tasks_of(service_id)) for service_id in services)
+        if any(
+            probation.unobserved for key, probation in watch.probations.items() if key in deployment.probation
+        ):
+            tasks = 0  # the scan is bounded, and the verdict waits for it
         watch.not_before = now + max(MIN_PASS_INTERVAL, tasks * PASS_INTERVAL_PER_TASK)
         watch.due_at = step.wake_at
         try:

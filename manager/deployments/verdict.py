@@ -168,8 +168,12 @@ def _get_ready_time(snapshot: Snapshot, deployment: Deployment) -> float:
     """Return the time from which new connections reached only the release."""
     if snapshot.revisions[deployment.id].summary.files:
         return deployment.finished_at / SECOND + CODE_CACHE_PERIOD
-    tasks = (task for key in deployment.services.values() for task in snapshot.tasks_of(key).values())
-    ready_at = max((task.state_since for task in tasks if task.is_desired), default=0)
+    tasks = (
+        task
+        for key in deployment.services.values()
+        for task in snapshot.select_tasks(key, lambda task: task.is_desired)
+    )
+    ready_at = max((task.state_since for task in tasks), default=0)
     # A change such as a reloaded config replaces no task.
     is_replaced = deployment.created_at < ready_at < deployment.finished_at
     return (ready_at if is_replaced else deployment.finished_at) / SECOND + PROPAGATION_DELAY

@@ -60,9 +60,10 @@ def update_settings(
     """
     old, new = before.services.get(endpoint.service_id), snapshot.services.get(endpoint.service_id)
     if old is not None and new is not None:
+        unwritten = replace(snapshot, services=before.services)
         samples = [task for task, _ in snapshot.sample_tasks(new.id) if is_backend(task)]
         if all(
-            _get_backend_inputs(snapshot, old, task) == _get_backend_inputs(snapshot, new, task)
+            _get_backend_inputs(unwritten, old, task) == _get_backend_inputs(snapshot, new, task)
             and _find_backend(endpoint, task.slot, task.id) == task_to_backend(snapshot, task, new.spec.name)
             for task in samples
         ):
@@ -71,9 +72,11 @@ def update_settings(
 
 
 def _get_backend_inputs(snapshot: Snapshot, service: Service, task: Task) -> object:
-    """Return the facts about a service that can affect some backends of a cohort, but not others."""
+    """Return a sample's backend, and the service's facts that may affect only others of its cohort."""
     moved_ports = get_backend_ports(snapshot, service, replace(task, status=TaskStatus()))
     return (
+        task_to_backend(snapshot, task, service.spec.name),
+        get_backend_protocols(snapshot, service, replace(task, status=TaskStatus())),
         service.extensions.primary,
         service.spec.endpoint_spec if moved_ports else None,
         service.endpoint if moved_ports else None,
@@ -223,8 +226,22 @@ def drain_endpoint(endpoint: ServiceEndpoint) -> ServiceEndpoint | None:
         return None
     # Keep routing established connections, but accept no new ones.
     backends = tuple(
-        replace(backend, ready=False, fallback=False, standby=False, role="", target_ports={}, protocols=())
-        if backend.ready or backend.fallback or backend.role or backend.target_ports or backend.protocols
+        replace(
+            backend,
+            ready=False,
+            fallback=False,
+            standby=False,
+            role="",
+            protocols=(),
+            target_ports={},
+            protocols=(),
+        )
+        if backend.ready
+        or backend.fallback
+        or backend.role
+        or backend.target_ports
+        or backend.protocols
+        or backend.protocols
         else backend
         for backend in endpoint.backends
     )

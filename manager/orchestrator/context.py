@@ -347,6 +347,14 @@ class ReconcileContext:
         """Count selected slots together with those that they stand for."""
         return sum(map(self.get_weight, slots))
 
+    def expand_slots(self, slots: Iterable[Slot]) -> set[Slot]:
+        """Return selected slots together with the whole class of each one that stands for others."""
+        expanded = set(slots)
+        for slot in expanded & self.omitted.keys():
+            table = self.volatile.tables.by_service[slot[0]]
+            expanded.update(table.members[table.classes[slot]])
+        return expanded
+
     def count_tasks(self, tasks: Iterable[Task]) -> int:
         """Count the desired tasks of selected slots together with those that they stand for."""
         return self.count_slots(map(slot_of, tasks))

@@ -14,7 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from manager.orchestrator.dependencies import creation_order
-from manager.orchestrator.drift import is_task_unreachable, make_up_to_date_predicate
+from manager.orchestrator.drift import has_equivalent_template, is_task_unreachable, make_up_to_date_predicate
 from manager.orchestrator.outages import Outages
 from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD, is_paused
 from manager.orchestrator.working_version import (
@@ -41,6 +41,8 @@ CONFIRMATION_PERIOD = 20.0
 RECHECK_INTERVAL = 1.0
 """Seconds between observations of a service that is in trouble."""
 MAX_SCANNED_TASKS = 32
+SLOTS_PER_SCAN, SCAN_INTERVAL = 500, 0.05
+"""The size of each step of a scan, and the seconds between steps."""
 
 HeartbeatCheck = Callable[[Id, float], bool]
 """Dispatcher callback that returns True if the node is connected and has responded since a monotonic time."""
@@ -90,6 +92,10 @@ class Probation(Struct, kw_only=True):
     """The crash that the service has not yet recovered from."""
     seen: Snapshot | None = None
     """The snapshot of the last observation. The next one visits only the slots that have changed since."""
+    unobserved: list[Slot] = []
+    """The slots of a large service that a scan has yet to reach."""
+    is_partial: bool = True
+    """True until the first scan is complete. The totals allow no verdict until then."""
     serving: set[Slot] = set()
     suspects: dict[Slot, list[Task]] = {}
     """The current tasks of the slots that are neither working nor starting for the first time."""
@@ -127,6 +133,8 @@ class Probation(Struct, kw_only=True):
 
     def get_wake_time(self, now: float) -> float:
         """Return when to observe the service again, even if none of its tasks changes."""
+        if self.unobserved:
+            return now + SCAN_INTERVAL
         return self.ends_at if self.trouble_since is None else now + RECHECK_INTERVAL
 
 
@@ -185,7 +193,7 @@ class Judge:
             probation.crashes.setdefault(slot, []).append(now)
         probation.suspicion = crash
         failure, since = self._select_failure(service, unready, release, probation)
-        if failure is None:
+        if failure is None or probation.is_partial:
             return None
         failure = replace(failure, since=since, trial_slot=failing if is_tried else None)
         # A lost node is marked as down only after several heartbeats.
@@ -228,7 +236,10 @@ class Judge:
 def _observe_slots(snapshot: Snapshot, service: Service, probation: Probation) -> list[Slot]:
     """Classify the slots that have changed, and return those that were restarted after a crash."""
     is_current, crashed = make_up_to_date_predicate(snapshot), []
-    for slot in sorted(_find_changed_slots(snapshot, service, probation)):
+    slots = _find_changed_slots(snapshot, service, probation).union(probation.unobserved[:SLOTS_PER_SCAN])
+    del probation.unobserved[:SLOTS_PER_SCAN]
+    probation.is_partial &= bool(probation.unobserved)
+    for slot in sorted(slots):
         probation.serving.discard(slot)
         probation.suspects.pop(slot, None)
         if not (tasks := _list_current_tasks(snapshot, slot, is_current)):
@@ -248,6 +259,7 @@ def _observe_slots(snapshot: Snapshot, service: Service, probation: Probation) -
 
 
 def _find_changed_slots(snapshot: Snapshot, service: Service, probation: Probation) -> set[Slot]:
+    """Return the slots that have changed or, if that is unknown, queue all slots for a scan."""
     before, tasks = probation.seen, snapshot.tasks_of(service.id)
     # A small service is cheaper to scan than the changes of a busy cluster.
     changes = (
@@ -258,7 +270,13 @@ def _find_changed_slots(snapshot: Snapshot, service: Service, probation: Probati
         or changes is None
         or before.services[service.id].template_version != service.template_version
     ):
-        return {*probation.restarts, *map(slot_of, tasks.values())}
+        current = snapshot.select_tasks(
+            service.id, lambda task: has_equivalent_template(snapshot, task, service)
+        )
+        probation.unobserved += sorted(
+            {*probation.restarts, *map(slot_of, current)}.difference(probation.unobserved)
+        )
+        return set()
     changed = [snapshot.tasks.get(task_id) or before.tasks.get(task_id) for task_id in changes.tasks]
     changed += (task for node_id in changes.nodes for task in snapshot.tasks_on(node_id).values())
     return {slot_of(task) for task in changed if task is not None and task.service_id == service.id}

@@ -24,6 +24,7 @@ from manager.orchestrator.slot_table import SlotClass, SlotTable
 from manager.orchestrator.slots import is_slot_occupied, mark_recovered_tasks
 from manager.orchestrator.working_version import is_working
 from manager.store.indexes import Slot, slot_of
+from manager.store.rollback_decisions import is_trying_previous
 from manager.store.silence import is_on_silent_node
 from manager.store.update_order import get_update_config
 from shoal_common.api.objects import Service, Task
@@ -168,7 +169,9 @@ class _Classifier:
             service.canaries and canaries.get_stable_service(context.snapshot, service)
         ) or service
         self._is_job = get_effective_mode(service) in (Mode.REPLICATED_JOB, Mode.GLOBAL_JOB)
-        self._can_update = not (self._is_job or service.canaries or is_paused(service))
+        self._can_update = not (
+            self._is_job or service.canaries or is_paused(service) or is_trying_previous(service)
+        )
         self._progress = context.volatile.get_update_progress(service)
         self._context = context.fork()
 
@@ -275,7 +278,7 @@ def _select(table: SlotTable, service: Service, context: ReconcileContext) -> di
         if len(first) > MAX_SLOTS_PER_STEP:
             context.truncated.add(service.id)
     # Which canaries and moves are canceled depends on all of them.
-    is_shrinking = service.canaries is not None and _has_surplus_canaries(table, service)
+    is_shrinking = service.canaries is not None and _has_surplus_canaries(table, service, context)
     for slot_class, members in table.members.items():
         if (slot_class.has_canary and is_shrinking) or (
             slot_class.is_moving and service.rebalance is not None
@@ -313,7 +316,9 @@ def _count_missing_canaries(table: SlotTable, service: Service) -> int:
     return count_canaries(service.extensions.update_canary, active) - existing
 
 
-def _has_surplus_canaries(table: SlotTable, service: Service) -> bool:
-    is_replicated = get_effective_mode(service) is Mode.REPLICATED
-    is_scaling_down = is_replicated and len(table.occupied) > replica_count(service.spec)
-    return is_scaling_down or _count_missing_canaries(table, service) < 0
+def _has_surplus_canaries(table: SlotTable, service: Service, context: ReconcileContext) -> bool:
+    """Return True if this pass stops canaries. A scale-down comes first."""
+    stable = canaries.get_stable_service(context.snapshot, service) or service
+    if get_effective_mode(service) is Mode.REPLICATED and len(table.occupied) > replica_count(stable.spec):
+        return False
+    return _count_missing_canaries(table, service) < 0

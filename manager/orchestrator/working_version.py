@@ -11,7 +11,12 @@ from itertools import chain
 from msgspec.structs import replace
 
 from manager.orchestrator.dependencies import creation_order
-from manager.orchestrator.drift import is_task_unreachable, make_up_to_date_predicate, with_template
+from manager.orchestrator.drift import (
+    has_equivalent_template,
+    is_task_unreachable,
+    make_up_to_date_predicate,
+    with_template,
+)
 from manager.orchestrator.policies import (
     allows_clean_exit,
     get_restart_policy,
@@ -146,7 +151,8 @@ def group_current_tasks(snapshot: Snapshot, service: Service) -> dict[Slot, list
     """Return each slot's tasks that have the service's current spec, oldest first."""
     is_current = make_up_to_date_predicate(snapshot)
     by_slot: dict[Slot, list[Task]] = {}
-    for task in sorted(snapshot.tasks_of(service.id).values(), key=creation_order):
+    tasks = snapshot.select_tasks(service.id, lambda task: has_equivalent_template(snapshot, task, service))
+    for task in sorted(tasks, key=creation_order):
         if task.desired_state is not TaskState.REMOVE and is_current(task):
             by_slot.setdefault(slot_of(task), []).append(task)
     return by_slot
@@ -169,11 +175,19 @@ def is_unproven(snapshot: Snapshot, service: Service) -> bool:
         or has_trial(service)
         or is_checking_errors(service)
         or any(
-            task.is_desired and not is_current(task) and not is_task_unreachable(snapshot, task)
-            for task in snapshot.tasks_of(service.id).values()
+            not is_current(task) and not is_task_unreachable(snapshot, task)
+            for task in snapshot.select_tasks(service.id, lambda task: task.is_desired)
         )
     ):
         return True
+    # A slot's only desired task is its latest, so a working service needs no scan of its history.
+    if any(
+        is_working(snapshot, task)
+        and is_current(task)
+        and snapshot.indexes.desired_counts[slot_of(task)] == 1
+        for task in snapshot.select_tasks(service.id, lambda task: task.is_desired and task.is_ready)
+    ):
+        return False
     latest = [tasks[-1] for tasks in group_current_tasks(snapshot, service).values()]
     if any(is_working(snapshot, task) for task in latest):
         return False

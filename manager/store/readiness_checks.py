@@ -65,7 +65,7 @@ def _find_replaced_check(snapshot: Snapshot, before: Service, after: Service) ->
     """Return the check that last let tasks serve, if the new one differs. An empty test stands for none."""
     check, replaced = after.extensions.readiness, before.kept_checks.get(_PREVIOUS)
     if replaced is None:
-        tasks = snapshot.tasks_of(before.id).values()
+        tasks = snapshot.select_tasks(before.id, lambda task: task.is_desired)
         serving = [task for task in tasks if task.is_desired and (task.is_ready or task.is_partly_ready)]
         if serving:
             replaced = get_check(before, max(task.template_version for task in serving)) or Readiness()
@@ -97,7 +97,7 @@ def _without_trial(service: Service, kept: dict[int, Readiness | None]) -> Servi
 def _find_survivor(snapshot: Snapshot, service: Service) -> Task | None:
     """Return a serving task that the service's new spec doesn't replace."""
     template, reloads = _build_template(service), bool(get_hot_reload_option(service))
-    tasks = snapshot.tasks_of(service.id).values()
+    tasks = snapshot.select_tasks(service.id, lambda task: task.is_desired)
     serving = {
         task.template_version: task
         for task in tasks
@@ -212,14 +212,18 @@ def find_state_before_trial(service: Service) -> PastSpec | None:
 def _list_trial_tasks(snapshot: Snapshot, service: Service) -> list[Task]:
     if not has_trial(service):
         return []
+    tasks = snapshot.select_tasks(
+        service.id,
+        lambda task: (
+            task.is_desired
+            and task.state is TaskState.RUNNING
+            and get_trial_check(snapshot, service, task) is not None
+        ),
+    )
     return [
         task
-        for _, task in sorted(snapshot.tasks_of(service.id).items())
-        if task.is_desired
-        and task.state is TaskState.RUNNING
-        and (node := snapshot.nodes.get(task.node_id)) is not None
-        and node.status.state is not NodeState.DOWN
-        and get_trial_check(snapshot, service, task) is not None
+        for task in sorted(tasks, key=lambda task: task.id)
+        if (node := snapshot.nodes.get(task.node_id)) is not None and node.status.state is not NodeState.DOWN
     ]
 
 

@@ -11,6 +11,9 @@ _MAX_RECORD_SIZE = 16 * 1024
 """Maximum TLS record payload, and so the most that one read returns. Larger buffers are slower to allocate.
 """
 
+_MAX_WRITE_SIZE = 64 * 1024
+"""OpenSSL's buffer never shrinks, so each connection would keep the memory of its largest message."""
+
 
 class TlsCodec:
     """Client or server side of a TLS session, over memory BIOs.
@@ -62,6 +65,9 @@ class TlsCodec:
         """Return the bytes to send. Plaintext is queued until the handshake completes."""
         if not self.handshake_done:
             self._pending_writes.append(plaintext)
+        elif len(plaintext) > _MAX_WRITE_SIZE:
+            starts = range(0, len(plaintext), _MAX_WRITE_SIZE)
+            return b"".join([self.encrypt(plaintext[start : start + _MAX_WRITE_SIZE]) for start in starts])
         else:
             self._write(plaintext)
         return self.take_output()

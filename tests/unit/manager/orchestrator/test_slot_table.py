@@ -44,7 +44,8 @@ class CheckedWorld(World):
         keys, first_id = None if keys is None else [*keys], next(self._ids)
         self.volatile.observe_tasks(self.now, self.now.tasks, self.at)
         self.volatile.observe_services(self.now, self.now.services, self.at)
-        oracle = deepcopy(self.volatile, {id(self.volatile.tables): SlotTables()})
+        snapshots = {id(each.seen): each.seen for _, each in self.volatile.probations.values() if each}
+        oracle = deepcopy(self.volatile, {id(self.volatile.tables): SlotTables(), **snapshots})
         oracle.tables.min_tasks, self.volatile.tables.min_tasks = inf, 0
         results = []
         for volatile in (oracle, self.volatile):
@@ -172,6 +173,10 @@ class Scenario:
                     world.change_node(other, state=NodeState.READY, availability=Availability.ACTIVE)
             case 7 if random.random() < 0.3:
                 world.volatile, world._seen = VolatileState(leader_since=world.time), EMPTY_SNAPSHOT
+            case 8:
+                node = world.now.nodes[node_id]
+                status = replace(node.status, silent_since=0 if node.status.silent_since else world.at.wall)
+                world.do(Put(object=replace(node, status=status), base=node.version))
         world.time += random.choice([0, 0.5, 3])
         world.want()  # a proposal that is rejected
         world.orchestrate()
