@@ -18,6 +18,7 @@ from manager.dispatcher.assign import to_overlay_network
 from manager.dispatcher.chunks import split_endpoint_update
 from manager.dispatcher.peers import DataPlaneSettings, data_plane_settings, list_peers
 from manager.dispatcher.service_endpoints import (
+    build_endpoint_in_steps,
     build_service_endpoint,
     diff_endpoints,
     drain_endpoint,
@@ -26,6 +27,7 @@ from manager.dispatcher.service_endpoints import (
     update_settings,
 )
 from manager.store.snapshot import Snapshot
+from shoal_common.aio.time_slicing import BATCH_SIZE, Steps
 from shoal_common.api.assignment import Endpoints
 from shoal_common.api.ids import Id
 from shoal_common.api.ingress.web import WebProxyConfig
@@ -94,6 +96,16 @@ class EndpointCache:
         """Recently sent updates and their messages."""
         self._backend_deltas: dict[Id, deque[BackendDelta]] = {}
         """The deltas to each service's latest endpoint. Nodes whose own tasks changed are ahead of others."""
+
+    def preload(self) -> Steps[None]:
+        """Build the endpoints of large services, which a new leader's first session would build at once."""
+        snapshot = self.snapshot
+        for service_id, tasks in snapshot.indexes.by_service.items():
+            if len(tasks) > BATCH_SIZE and not _is_unreachable(snapshot, service_id):
+                endpoint = yield from build_endpoint_in_steps(snapshot, service_id)
+                if self.snapshot is not snapshot:
+                    return
+                self._services.setdefault(service_id, endpoint)
 
     def advance(self, snapshot: Snapshot, affected: AffectedObjects) -> UpdateScope:
         """Advance to a later snapshot, recomputing only the affected objects."""

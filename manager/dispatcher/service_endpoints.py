@@ -21,6 +21,7 @@ from manager.store.roles import get_role
 from manager.store.snapshot import Snapshot
 from manager.store.unconfirmed_tasks import has_writable_mounts
 from manager.web.port_moves import get_backend_ports, get_backend_protocols, has_protocol_changes
+from shoal_common.aio.time_slicing import Steps, iter_batches, run_at_once
 from shoal_common.api.ids import Id
 from shoal_common.api.network.endpoint import (
     CLIENT_IP,
@@ -43,12 +44,20 @@ _COMPARED_AT_ONCE = 128
 
 def build_service_endpoint(snapshot: Snapshot, service_id: Id) -> ServiceEndpoint | None:
     """Return the service's endpoint, or None if the service was removed and has no tasks left."""
+    return run_at_once(build_endpoint_in_steps(snapshot, service_id))
+
+
+def build_endpoint_in_steps(snapshot: Snapshot, service_id: Id) -> Steps[ServiceEndpoint | None]:
     service = snapshot.services.get(service_id)
     tasks = list(snapshot.select_tasks(service_id, lambda task: not task.state.is_terminal))
     if service is None:
         return _build_draining_endpoint(snapshot, service_id, tasks)
     version = max((task.version for task in tasks), default=0)
-    return _build_endpoint(snapshot, service, _build_backends(snapshot, tasks, service.spec.name), version)
+    backends: list[Backend] = []
+    for batch in iter_batches(tasks):
+        backends += _build_backends(snapshot, batch, service.spec.name)
+        yield len(batch)
+    return _build_endpoint(snapshot, service, sort_backends(backends), version)
 
 
 def update_settings(
@@ -232,16 +241,10 @@ def drain_endpoint(endpoint: ServiceEndpoint) -> ServiceEndpoint | None:
             fallback=False,
             standby=False,
             role="",
-            protocols=(),
             target_ports={},
             protocols=(),
         )
-        if backend.ready
-        or backend.fallback
-        or backend.role
-        or backend.target_ports
-        or backend.protocols
-        or backend.protocols
+        if backend.ready or backend.fallback or backend.role or backend.target_ports or backend.protocols
         else backend
         for backend in endpoint.backends
     )
