@@ -233,6 +233,7 @@ def test_job_and_hook_run_again_after_their_options_change(manager, tmp_path):
 TLS_SERVER = """
 import http.server, os, ssl, time
 os.chdir("/tmp")
+http.server.SimpleHTTPRequestHandler.protocol_version = "HTTP/1.1"
 while os.environ["V"] == "stuck": time.sleep(1)
 server = http.server.ThreadingHTTPServer(("", 80), http.server.SimpleHTTPRequestHandler)
 if os.environ["V"] != "v1":
