@@ -137,6 +137,14 @@ def test_release_that_fails_during_probation_is_rolled_back(
     start = time.monotonic()
     bad = site.release(f"start_timer({LIFETIME}, {function})\n", dockerfile)
     broke_at = wait_until(lambda: site.observer.find_breakdown(bad, start), what="a request fails", every=1)
+    wait_until(
+        lambda: site.rig.manager.get("/services/guestbook_web")["UpdateStatus"]["State"].startswith(
+            "rollback"
+        ),
+        what="the trial confirms the rollback",
+        seconds=2 * ROLLBACK_SECONDS,
+        every=1,
+    )
     site.wait_for(good)
     assert site.observer.watch(time.monotonic()) == {good}
     seconds = site.observer.find_steady_time({good}, broke_at) - broke_at

@@ -204,6 +204,10 @@ class Judge:
     def _judge_automatic_rollback(self, broke_at: float) -> None:
         entry, observer = self._entry, self._observer
 
+        def is_restored() -> bool:
+            status = entry.rig.manager.get(f"/services/{entry.service}").get("UpdateStatus", {})
+            return str(status.get("State")).startswith("rollback")
+
         def is_undone() -> bool:
             return observer.get_responses(time.monotonic() - 3) == {entry.old.response}
 
@@ -211,6 +215,9 @@ class Judge:
             broke_at, AGREEMENT_SECONDS, lambda: is_undone() or self._list_problems(), "`status` agrees"
         )
         assert self._require_by(broke_at + 3, ROLLBACK_SECONDS, is_undone, "the old version responds"), "down"
+        # The release runs beside the old version until its next crash confirms the rollback.
+        limit = ROLLBACK_SECONDS + entry.new.release.cycle
+        self._require_by(broke_at + 3, limit, lambda: is_restored() and is_undone(), "the release is gone")
         seen = observer.watch(time.monotonic())
         self.require(seen == {entry.old.response}, f"visitors see {seen} after the automatic rollback")
         self.require(self._list_problems(), "`status` reports no problem")
