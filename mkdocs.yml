@@ -144,3 +144,4 @@ nav:
           - adr/0009-one-planner.md
           - adr/0010-cluster-backups.md
           - adr/0011-project-files.md
+          - adr/0012-evidence-before-action.md

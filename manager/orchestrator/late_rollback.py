@@ -90,9 +90,7 @@ def _handle_failure(
         service, failure, probation, context
     ):
         probation.forget_failures()
-        if get_outcome(service) is RollbackOutcome.KEPT or context.judge.outages.find_excuse(
-            service, service.update_started_at
-        ):
+        if get_outcome(service) is RollbackOutcome.KEPT or _is_excused(service, context):
             return False
         context.put_service(
             replace(service, rollback_decision=replace(decision, outcome=RollbackOutcome.KEPT))
@@ -104,11 +102,18 @@ def _handle_failure(
     if decision.trials >= rollback_trial.MAX_TRIALS or context.get_wait_reason(previous):
         probation.forget_failures()  # the previous version has failed too, or could not start either
         return False
+    if not rollback_trial.has_same_checks(service, previous) and _is_excused(service, context):
+        probation.forget_failures()
+        return False
     task_id = context.create_task(previous, failure.trial_slot, TaskState.RUNNING)
     period = rollback_trial.get_trial_period(service, failure, probation)
     decision = replace(decision, trials=decision.trials + 1, task_id=task_id, period=period)
     context.put_service(replace(service, rollback_decision=decision))
     return True
+
+
+def _is_excused(service: Service, context: ReconcileContext) -> bool:
+    return bool(context.judge.outages.find_excuse(service, service.update_started_at))
 
 
 def _serves_most_requests(

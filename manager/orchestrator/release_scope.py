@@ -28,7 +28,8 @@ def was_restored(snapshot: Snapshot, service: Service) -> bool:
 
 def is_past_migration(snapshot: Snapshot, service: Service) -> bool:
     """Return True if a rollback that only the web defaults ask for would go back past a migration."""
-    revision = get_stack_revision(snapshot, service)
+    revisions = reversed(snapshot.revisions_of(service.spec.labels.get(STACK_LABEL, "")))
+    revision = next((item for item in revisions if item.version <= service.state_version), None)
     if revision is None or revision.options.rollback_on_failure or is_automatic_update(service):
         return False
     is_default = service.spec.name in revision.options.default_failure_actions

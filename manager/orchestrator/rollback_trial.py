@@ -27,6 +27,7 @@ from manager.orchestrator.working_version import (
 from manager.store.indexes import Slot
 from manager.store.rollback_decisions import get_decision, is_trying_previous
 from manager.store.sidecars import find_sidecars
+from manager.store.silence import is_on_silent_node
 from manager.store.snapshot import Snapshot
 from manager.store.update_order import should_start_first
 from shoal_common.api.features import ROLLBACK_DECISIONS
@@ -86,6 +87,15 @@ def get_trial_version(snapshot: Snapshot, service: Service) -> Service:
     )
 
 
+def has_same_checks(service: Service, previous: Service) -> bool:
+    """Return False if the previous version could be ready merely because it checks less."""
+    own, other = (
+        (each.extensions.readiness, each.spec.task_template.container.healthcheck)
+        for each in (service, previous)
+    )
+    return own == other
+
+
 def get_trial_period(service: Service, failure: Failure, probation: Probation) -> int:
     """Return how long the release takes to fail, or to notice that it works again, in nanoseconds."""
     if failure.code == ProgressCode.CRASH_LOOP:
@@ -113,7 +123,7 @@ def evaluate(
     if task is None or not _is_evidence(snapshot, task):
         return RollbackOutcome.INCONCLUSIVE
     is_overdue = now - started_at >= get_progress_timeout(snapshot, service)
-    if not task.is_ready:
+    if not task.is_ready or is_on_silent_node(snapshot, task):
         # Until the deadline, a task that has never been ready may merely be slow to start.
         has_failed = task.state.is_terminal or task.is_unhealthy
         probation.trial_ready_at.pop(task.id, None)

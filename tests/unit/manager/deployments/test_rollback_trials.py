@@ -20,6 +20,7 @@ from shoal_common.api.specs import (
     SECOND,
     ContainerSpec,
     GlobalMode,
+    HealthConfig,
     Mount,
     Placement,
     ReplicatedJobMode,
@@ -141,6 +142,20 @@ async def test_release_is_rolled_back_if_there_can_be_no_trial(rig, case):
         await rig.put(node, spec=replace(node.spec, availability=Availability.PAUSE))
     await sleep(30)
     assert rig.image("web") == "v1"
+
+
+@pytest.mark.parametrize("case", ["same checks", "new check"])
+@with_rig
+async def test_outage_of_a_neighbor_counts_only_if_the_versions_have_different_checks(rig, case):
+    await create_ingress(rig)
+    await rig.deploy(web("v1"), service("api"))
+    await sleep(10)
+    check = HealthConfig(test=("CMD", "call-api")) if case == "new check" else None
+    await rig.deploy(web("", container=ContainerSpec(image="close-10", healthcheck=check)))
+    await sleep(8)
+    await rig.update(*service("api", replicas=0))
+    await sleep(50)
+    assert rig.image("web") == ("close-10" if check else "v1")
 
 
 @with_rig
