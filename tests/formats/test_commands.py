@@ -79,6 +79,7 @@ MEMBERS: dict[str, Feature | None] = {
     **dict.fromkeys(("DeploymentOptions origin", "command-41 local_user"), None),  # only shown in the history
     "command-70 others": PROJECT_RESTORES,
     **{f"command-{tag} missing_backups": None for tag in (32, 70)},  # an older leader has no such record
+    "DeploymentOptions default_failure_actions": None,  # a newer leader drops it too, below its level
     "command-31 trust": BACKUP_MAINTENANCE,
     "WebRoute protocol": HTTP2_BACKENDS,
     "WebRoute to": HTTP_REDIRECTS,
