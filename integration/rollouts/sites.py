@@ -9,8 +9,9 @@ import os
 import tempfile
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
@@ -27,7 +28,7 @@ from testkit.waits import engine_start_lock
 IMAGE = "localhost/site"
 BASE: dict[str, Any] = {"image": IMAGE, "pull_policy": "never", "init": True, "restart": "always"}
 CONTROL, DEFAULTS = "control", "defaults"
-VISIT_INTERVAL = 0.5
+VISIT_INTERVAL = 1.0
 _UNWATCHED_RUNTIME = "unwatched"
 _SERVER = r"""
 mkdir -p /tmp/cgi-bin
@@ -154,10 +155,15 @@ def visit(client: Host, sites: Sequence[Site]) -> Iterator[list[Visit]]:
             return NO_RESPONSE
 
     def keep_visiting() -> None:
+        # Waiting for slow responses would hide most of an outage.
+        pending = deque[tuple[float, list[Future[str]]]]()
         while not stop.wait(VISIT_INTERVAL):
-            visits.append(Visit(time.monotonic(), list(pool.map(request, sites))))
+            pending.append((time.monotonic(), [pool.submit(request, site) for site in sites]))
+            while pending and all(response.done() for response in pending[0][1]):
+                at, responses = pending.popleft()
+                visits.append(Visit(at, [response.result() for response in responses]))
 
-    with ThreadPoolExecutor(len(sites) + 1) as pool:
+    with ThreadPoolExecutor(32 * len(sites)) as pool:
         visitor = pool.submit(keep_visiting)
         try:
             yield visits

@@ -38,7 +38,9 @@ CONCURRENCY = int(os.environ.get("DISTURBANCES_AT_ONCE", "4"))
 SAMPLE = ("closed_second_port", "maintenance_mode")
 """The results of these rows don't depend on the machine's speed."""
 OLD, NEW = "v1", "v2"
-STEADY_VISITS = 8
+STEADY_VISITS = 4
+MAX_SLOWDOWN = 3
+"""A larger allowance for a busy machine would exceed the outages themselves."""
 
 
 def run_row(name: str, shared: tuple[Cluster, Host] | None) -> tuple[list[str], str]:
@@ -97,7 +99,7 @@ def find_faults(row: Disturbance, visits: Sequence[Visit], slowdown: float) -> I
         yield f"the control lost {control} requests, so the row doesn't test what it describes"
     if row.jitter is not None:
         # An outage can end between the requests of one visit.
-        allowed += 1 + round(row.jitter * slowdown / VISIT_INTERVAL)
+        allowed += 1 + round(row.jitter * min(slowdown, MAX_SLOWDOWN) / VISIT_INTERVAL)
     for index, site in enumerate(row.sites):
         if (lost := count_lost(visits, index)) > allowed:
             yield f"{site.variant}: lost {lost} requests, and the control {control}"
