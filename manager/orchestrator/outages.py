@@ -4,7 +4,8 @@ This is a guess, for the failures that no trial of the previous version can deci
 
 Only what happened since the release began is an excuse, because the previous version ran with everything
 before that. Few files declare every dependency, so the services of the same stack or network count too, if
-the release is an unlikely cause of their outage. So does restored data, even the failing service's own.
+the release is an unlikely cause of their outage. So does restored data, even the failing service's own,
+and so does a move of their data, after which a database can be running long before it serves.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -49,8 +50,12 @@ class Outages:
         self._removed: dict[str, list[str]] = {}
 
     @cached_property
-    def _restored(self) -> Sequence[Volume]:
-        return [item for item in self._snapshot.volumes.values() if item.restore or item.restore_result]
+    def _replaced(self) -> Sequence[Volume]:
+        return [
+            item
+            for item in self._snapshot.volumes.values()
+            if item.restore or item.restore_result or item.last_move
+        ]
 
     def find_excuse(self, service: Service, since: int, known: str = "") -> str:
         """Return the name of a service that `service` may need and that is down, removed or restored, or "".
@@ -77,7 +82,7 @@ class Outages:
             for outage in self._by_group[group]:
                 if outage.began_at >= since and _may_explain(snapshot, outage, service):
                     return outage.service.spec.name
-        return self._find_removed(service, since) or self._find_restored(service, since)
+        return self._find_removed(service, since) or self._find_replaced_data(service, since)
 
     def _find_removed(self, service: Service, since: int) -> str:
         """Return a service of the same stack that a user has removed since the release began, or ""."""
@@ -94,15 +99,22 @@ class Outages:
                 return name
         return ""
 
-    def _find_restored(self, service: Service, since: int) -> str:
-        """Return the service or possible dependency whose data was restored after `since`, or ""."""
+    def _find_replaced_data(self, service: Service, since: int) -> str:
+        """Return the service or possible dependency whose data was replaced after `since`, or ""."""
         snapshot = self._snapshot
-        if not (volumes := {item.id for item in self._restored if _is_restored_since(item, since)}):
+        restored = {item.id for item in self._replaced if _is_restored_since(item, since)}
+        moved = {
+            item.id
+            for item in self._replaced
+            if item.last_move and not item.last_move.error and item.last_move.at >= since
+        }
+        if not restored and not moved:
             return ""
         for other in (service, *self._list_related(service)):
             tasks = snapshot.tasks_of(other.id).values()
-            is_restored = any(volumes.intersection(get_pinned_volumes(snapshot, task)) for task in tasks)
-            if is_restored and service.spec.name not in find_all_dependencies(snapshot, other):
+            volumes = restored if other.id == service.id else restored | moved
+            is_affected = any(volumes.intersection(get_pinned_volumes(snapshot, task)) for task in tasks)
+            if is_affected and service.spec.name not in find_all_dependencies(snapshot, other):
                 return other.spec.name
         return ""
 
