@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from integration.rollouts.sites import BASE, Site, Topology, run_on_all
+from manager.orchestrator.working_version import PROBATION_PERIOD
 from testkit.cluster_rig import Cluster
 from testkit.waits import wait_until
 
@@ -170,6 +171,10 @@ def _call_api(file: File, host: str) -> None:
 class DependencyOutage(Disturbance):
     jitter = 7  # the checks of both services run at their own times
 
+    def prepare(self) -> None:
+        self.deploy(1)
+        time.sleep(PROBATION_PERIOD)  # otherwise the dependency is itself a new release that fails
+
     def adapt(self, file: File, site: Site, version: int) -> None:
         check = {"cmd": "test ! -e /tmp/signal", "interval": "3s", "timeout": "10s", "retries": 1}
         web = file["services"]["web"]
@@ -198,6 +203,9 @@ class UndeclaredOutage(Disturbance):
         _call_api(file, "auth_api")
 
     def disturb(self) -> None:
+        # Errors that begin while the previous version is still stopping can't be told from the release's own.
+        run_on_all(Site.wait_for_takeover, self.sites)
+        time.sleep(5)
         self.sites[0].run("service", "scale", "--detach", "auth_api=0")
         time.sleep(OUTAGE_SECONDS)
         self.sites[0].run("service", "scale", "--detach", "auth_api=1")

@@ -18,12 +18,13 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from integration.rollouts.observer import NO_RESPONSE
+from testkit.api_client import filtered
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.commands import output
 from testkit.forked_cli import shoal
 from testkit.images import busybox_archive
 from testkit.netlab import Host
-from testkit.waits import engine_start_lock
+from testkit.waits import engine_start_lock, wait_until
 
 IMAGE = "localhost/site"
 BASE: dict[str, Any] = {"image": IMAGE, "pull_policy": "never", "init": True, "restart": "always"}
@@ -121,6 +122,14 @@ class Site(NamedTuple):
     def inspect_container(self, service: str) -> dict[str, Any]:
         (task,) = self.manager.wait_running(f"{self.name}_{service}", 1)
         return dict(task["Status"]["ContainerStatus"])
+
+    def wait_for_takeover(self) -> None:
+        path = filtered("/tasks", service=[f"{self.name}_web"])
+        wait_until(
+            lambda: sum(task["Status"]["State"] == "running" for task in self.manager.get(path)) == 1,
+            what="the previous version has stopped",
+            every=1,
+        )
 
     def run(self, *arguments: str) -> str:
         env = {**os.environ, "HOME": str(self.directory)}

@@ -23,7 +23,7 @@ from shoal_common.api.specs import (
     UpdateConfig,
 )
 from shoal_common.api.states import Availability, NodeState, TaskState, UpdateState
-from shoal_common.api.storage.volumes import VolumeBackup, VolumeJobResult, VolumeRestore
+from shoal_common.api.storage.volumes import MoveResult, VolumeBackup, VolumeJobResult, VolumeRestore
 from testkit.assertions import mentions
 from tests.remedies.admission import status
 from tests.soak import soak_except
@@ -258,6 +258,9 @@ async def test_faulty_release_is_rolled_back_once_its_database_is_back(rig):
 
 
 RESTORES = {
+    "moved database": ("data", 10, "", "v2"),
+    "move before the release": ("data", -10, "", "v1"),
+    "move of its own volume": ("own", 10, "", "v1"),
     "own data, monitor period": ("own", 2, "", "v2"),
     "own data": ("own", 10, "", "v2"),
     "database": ("data", 10, "", "v2"),
@@ -285,7 +288,11 @@ async def test_restored_data_is_not_the_fault_of_the_release(rig, case):
     await rig.deploy(app("v2"), rollback_on_failure=at > 2)
     result = VolumeJobResult(id="restore", at=rig.clock.wall() + at * SECOND, error=error)
     await sleep(max(at, 2))
-    await rig.put(rig.snapshot.volumes[volume], restore_result=result)
+    move = MoveResult(id="move", at=result.at, error=error)
+    await rig.put(
+        rig.snapshot.volumes[volume],
+        **({"last_move": move} if "move" in case else {"restore_result": result}),
+    )
     await crash(rig, times=5)
     await sleep(400)
     assert (rig.serving("web"), rig.states[1] == "successful") == ([expected], expected == "v2")
