@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from manager.ca.authority import CAKeyPair, issue_node_certificate
 from node_agent.main import main
+from node_agent.process.memory import collect_if_cheap, trim_heap
 from node_agent.process.system import generate_id, generate_serial
 from shoal_common.api.changes import Put
 from shoal_common.api.states import Role, TaskState
@@ -102,6 +103,11 @@ class Probe:
             signal.signal(signal.SIGPROF, self._sample)
             signal.siginterrupt(signal.SIGPROF, False)
             signal.setitimer(signal.ITIMER_PROF, SAMPLE_INTERVAL, SAMPLE_INTERVAL)
+
+    async def release_memory(self) -> None:
+        """Do what the daemon does every 30 s, so that a reading doesn't depend on its moment."""
+        collect_if_cheap()
+        trim_heap()
 
     async def read_profile(self) -> dict[str, list[tuple[str, int]]]:
         return {"profile": self._samples.most_common(45), "longest stall": self._stalled_in.most_common(20)}

@@ -7,6 +7,7 @@ Each line on stdin sets the seconds per step, and is answered with counters.
 import asyncio
 import gc
 import json
+import logging
 import sys
 import time
 from collections import Counter
@@ -125,4 +126,5 @@ async def _serve(address: str, path: str) -> None:
 
 
 def run() -> None:
+    logging.disable(logging.WARNING)  # every node would report each election
     loop.run(_serve(*sys.argv[1:]))

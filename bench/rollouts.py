@@ -72,6 +72,7 @@ class Run:
         self._cluster.set_step(STEP_SECONDS)
 
     def _record_memory(self, name: str) -> None:
+        probe(self._cluster.leader, "release_memory")
         pages = int(Path(f"/proc/{self._cluster.leader.pid}/statm").read_text().split()[1])
         self._record(name, "MiB", pages * os.sysconf("SC_PAGE_SIZE") / 2**20)
 

@@ -10,8 +10,7 @@ import ssl
 _MAX_RECORD_SIZE = 16 * 1024
 """Maximum TLS record payload, and so the most that one read returns. Larger buffers are slower to allocate.
 """
-
-_MAX_WRITE_SIZE = 64 * 1024
+_MAX_WRITE_SIZE = 4 * _MAX_RECORD_SIZE
 """OpenSSL's buffer never shrinks, so each connection would keep the memory of its largest message."""
 
 

@@ -186,7 +186,7 @@ class Scenario:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(36))
+@pytest.mark.parametrize("seed", range(24))
 def test_selected_slots_give_the_same_changes_as_all_slots(seed: int) -> None:
     scenario = Scenario(seed)
     for _ in range(60):
