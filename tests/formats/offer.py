@@ -22,7 +22,7 @@ from node_agent.docker_api.resources.extensions import parse_extension_labels
 from node_agent.listeners import metrics, node_metrics
 from node_agent.main import main as shoald
 from shoal.cli.framework.command import resolve_command
-from shoal.cli.main import RootCommand, run
+from shoal.cli.main import FIRST_SECTIONS, RootCommand, run
 from shoal.client.errors import CliError
 from shoal.client.services import extensions as stack_keys
 from shoal_common.aio.clock import ManualClock
@@ -74,7 +74,7 @@ def commands(
             yield from commands(program, page_of, tuple(alias.split()[1:]))
     for line in page.splitlines():
         part = line if line.endswith(":") and not line.startswith(" ") else part  # a text may be broken there
-        if part.endswith("Commands:") and (found := COMMAND.match(line)):
+        if part.removesuffix(":").endswith(("Commands", *FIRST_SECTIONS)) and (found := COMMAND.match(line)):
             yield from commands(program, page_of, (*path, found[1]))
         elif part != "Aliases:" and (flag := FLAG.match(line)):
             yield from (f"{name} {one}" for one in flag.groups() if one)

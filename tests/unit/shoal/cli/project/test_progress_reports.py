@@ -28,7 +28,7 @@ def test_the_reason_is_shown_although_the_node_with_the_logs_is_down(monkeypatch
         "/shoal/services/s1/why": {"Name": "shop_web", "Reasons": [], "Tasks": [task]},
         "/tasks/t1": {"Status": {"ContainerStatus": {"ContainerID": "c1"}}},
     }
-    session: Any = MagicMock()
+    session: Any = MagicMock(up_command="shoal up")
     session.client.get = lambda path, _: answers[path]
     monkeypatch.setattr(
         failures, "wait_for_services", MagicMock(side_effect=ServicesFailed({"web": Progress()}))
