@@ -75,9 +75,9 @@ class RolloutCluster:
             time.sleep(2)
 
     def call(self, method: str, path: str, body: Any = None) -> Any:
-        for _ in range(30):  # outlasts an election
-            response = send_request(self.leader, method, path, body, timeout=TIMEOUT)
-            if response.status < 500:
+        deadline = time.monotonic() + 60  # outlasts an election
+        while (response := send_request(self.leader, method, path, body, timeout=TIMEOUT)).status >= 500:
+            if time.monotonic() > deadline:
                 break
             time.sleep(1)
         assert response.status < 300, response.message

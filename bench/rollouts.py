@@ -119,6 +119,8 @@ class Run:
                 with self._measure(step):
                     cluster.call("DELETE", "/services/web")
                     wait_for(lambda: not cluster.read("tasks"))
+            case _:
+                raise ValueError(f"unknown step {step}")
 
     def service(self) -> None:
         self._fill(is_attached=True, EndpointSpec=PORT)
