@@ -5,6 +5,7 @@ Each row adapts the Compose file of a small application, and then disturbs all i
 
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -75,7 +76,9 @@ class ManualRestart(Disturbance):
     def disturb(self) -> None:
         def restart(site: Site) -> None:
             assert site.manager.host_engine is not None
-            site.manager.host_engine.docker("restart", site.inspect_container("web")["ContainerID"])
+            container = site.inspect_container("web")["ContainerID"]
+            with suppress(RuntimeError):  # the node may replace the task before a slow engine starts it again
+                site.manager.host_engine.docker("restart", container)
 
         run_on_all(restart, self.sites)
         time.sleep(25)
