@@ -606,7 +606,7 @@ def _format_interruption(message: str) -> str:
     """On a terminal, move past the echoed ^C, and wrap the message at words."""
     if not sys.stderr.isatty():
         return message
-    from shoal.cli.formatting.text_width import wrap_words  # noqa: PLC0415 - lazy import for startup time
+    from shoal.cli.text_width import wrap_words  # noqa: PLC0415 - lazy import for startup time
 
     width = output.get_terminal_width()
     return "".join(f"\n{part}" for line in message.split("\n") for part in wrap_words(line, width))

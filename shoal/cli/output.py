@@ -147,7 +147,7 @@ def wrap_for(stream: Any, message: str) -> str:
     """Wrap a message at words if the stream is a terminal, which would break it anywhere."""
     if not stream.isatty():
         return message
-    from shoal.cli.formatting.text_width import wrap_prose  # noqa: PLC0415 - lazy import for startup time
+    from shoal.cli.text_width import wrap_prose  # noqa: PLC0415 - lazy import for startup time
 
     return wrap_prose(message, get_terminal_width())
 

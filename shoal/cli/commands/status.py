@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING
 
 from shoal.cli.formatting.json_format import format_compact_json
 from shoal.cli.formatting.render import JSON_FORMAT, format_page, is_json_format
-from shoal.cli.formatting.text_width import display_width, wrap_words
 from shoal.cli.framework.command import Command
 from shoal.cli.output import get_terminal_width
 from shoal.cli.project_directory import find_project_name
 from shoal.cli.session import Session
+from shoal.cli.text_width import display_width, wrap_words
 from shoal.cli.views.explanations import format_problem_details
 from shoal.client.connection.client import Json
 from shoal.client.errors import CliError, SilentExit

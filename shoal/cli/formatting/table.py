@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from itertools import zip_longest
 from typing import NamedTuple
 
-from shoal.cli.formatting.text_width import display_width, split_words, wrap_words
+from shoal.cli.text_width import display_width, split_words, wrap_words
 
 NAME_COLUMNS = frozenset({"NAME", "NAMES", "VOLUME NAME", "HOSTNAME", "CONTAINER"})
 """Columns that identify a row, and therefore stay in it."""

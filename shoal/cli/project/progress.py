@@ -10,10 +10,10 @@ import shutil
 import time
 from collections.abc import Callable, Mapping
 
-from shoal.cli.formatting.text_width import wrap_to_width
 from shoal.cli.services.convergence import fetch_node_rejections
 from shoal.cli.services.progress_line import describe_wait
 from shoal.cli.session import Session
+from shoal.cli.text_width import wrap_to_width
 from shoal.client.util.redraw import format_redraw
 from shoal.deploy.progress import Result
 from shoal_common.api.services.exit_reasons import WAITING_FOR_SERVICE

@@ -8,8 +8,8 @@ from __future__ import annotations
 import shutil
 
 from shoal.cli.formatting.render import format_table
-from shoal.cli.formatting.text_width import truncate_to_width, wrap_to_width
 from shoal.cli.session import Session
+from shoal.cli.text_width import truncate_to_width, wrap_to_width
 from shoal.client.connection.client import Json
 from shoal.client.util.humanize import parse_rfc3339
 from shoal.client.util.redraw import format_redraw

@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from math import ceil
 from typing import Any, NamedTuple, TextIO
 
-from shoal.cli.formatting.text_width import truncate_to_width, wrap_to_width
 from shoal.cli.services.progress_line import DEADLINE_COUNTDOWN, describe_wait
+from shoal.cli.text_width import truncate_to_width, wrap_to_width
 from shoal.client.tasks import PROGRESS_STATES
 from shoal.client.util.humanize import format_time_in_zone
 from shoal.client.util.redraw import format_redraw

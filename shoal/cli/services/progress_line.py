@@ -5,8 +5,8 @@ from __future__ import annotations
 from math import ceil
 from typing import TYPE_CHECKING
 
-from shoal.cli.formatting.text_width import wrap_to_width
 from shoal.cli.session import Session
+from shoal.cli.text_width import wrap_to_width
 from shoal.client.util.redraw import format_redraw
 from shoal_common.text.escape import escape_control_chars
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from shoal.cli.formatting.text_width import wrap_words
 from shoal.cli.output import get_terminal_width
 from shoal.cli.session import Session
+from shoal.cli.text_width import wrap_words
 from shoal_common.text.escape import escape_control_chars
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 
-from shoal.cli.formatting.text_width import display_width, wrap_words
+from shoal.cli.text_width import display_width, wrap_words
 from shoal.client.connection.client import Json
 from shoal.client.util.names import natural_sort_key, short_id
 from shoal_common.text.humanize import format_count, join_names

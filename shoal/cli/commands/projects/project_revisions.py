@@ -11,10 +11,10 @@ from itertools import zip_longest
 
 from shoal.cli.commands.projects.project import PROJECT_FLAGS, confirm_project, resolve_project_name
 from shoal.cli.commands.stacks import stack_revisions
-from shoal.cli.formatting.text_width import display_width, wrap_to_width
 from shoal.cli.framework.command import Command, Waits
 from shoal.cli.output import get_terminal_width
 from shoal.cli.session import Session
+from shoal.cli.text_width import display_width, wrap_to_width
 from shoal.client.connection.client import Json
 from shoal.client.flags.parser import ParsedArguments
 from shoal.client.util import humanize

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from shoal.cli.commands.projects.project_revisions import format_history
-from shoal.cli.formatting.text_width import display_width
+from shoal.cli.text_width import display_width
 from shoal.client.util.humanize import utc_now
 from shoal.deploy.revisions import get_outcome
 from shoal.deploy.summary import _iter_revisions

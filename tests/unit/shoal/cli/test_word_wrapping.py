@@ -5,10 +5,10 @@ import sys
 
 import pytest
 
-from shoal.cli.formatting.text_width import wrap_prose
 from shoal.cli.main import _print_error
 from shoal.cli.prompts import ask
 from shoal.cli.session import Session
+from shoal.cli.text_width import wrap_prose
 
 SENTENCE = " ".join(["migration"] * 20)
 

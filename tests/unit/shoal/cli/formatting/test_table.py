@@ -26,8 +26,8 @@ from shoal.cli.formatting.table import (
     format_terminal_table,
     get_cell_color,
 )
-from shoal.cli.formatting.text_width import display_width, truncate_to_width, wrap_words
 from shoal.cli.session import Session
+from shoal.cli.text_width import display_width, truncate_to_width, wrap_words
 from shoal.cli.views import task_table
 
 HEADERS = ["CONTAINER ID", "IMAGE", "COMMAND", "STATUS", "PORTS", "NAMES"]
