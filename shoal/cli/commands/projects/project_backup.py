@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from shoal.cli.commands.projects.project import PROJECT_FLAGS, confirm_project, fetch_selected_project
+from shoal.cli.commands.projects.project import (
+    PROJECT_FLAGS,
+    confirm_project,
+    fetch_selected_project,
+    select_targets,
+)
 from shoal.cli.commands.services.service_restore import RESTORE_FLAGS, restore_services
 from shoal.cli.commands.volumes.volume_backup import back_up_together
 from shoal.cli.framework.command import Command, Waits
@@ -19,8 +24,10 @@ from shoal_common.text.suggestion import Suggestion
 def _select_services(session: Session, parsed: ParsedArguments) -> DeployedProject:
     confirm_project(session, parsed.flags)
     project = fetch_selected_project(session, parsed.flags)
-    if not (targets := project.resolve_targets(parsed.args)):
-        raise CliError(f"project {project.name} is not deployed. Run `{Suggestion('up -d')}` first")
+    if not (targets := select_targets(session, parsed, project)):
+        raise CliError(
+            f"no selected service of {project.name} is deployed. Run `{Suggestion('up -d')}` first"
+        )
     for name, target in zip(parsed.args, targets, strict=False):
         if target.slot:
             raise CliError(f"{name} is not a service. For all replicas of {target.service}, use that name")

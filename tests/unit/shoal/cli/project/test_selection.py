@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from shoal.cli.commands.projects import project_logs
+from shoal.cli.commands.projects import project_backup, project_logs
 from shoal.deploy.project import lifecycle
 from testkit.command_tree import iter_commands
 from tests.unit.shoal.cli import test_redeploy
@@ -26,6 +26,7 @@ SELECTING = {
     "up": "-d --force-recreate",
 }
 """The commands that select among deployed services, with the flags that make them act."""
+FOR_DATA = ("backup", "restore")
 LISTINGS = {"events", "images", "ps", "stats", "top", "volumes"}
 READ_ONLY_THE_FILES = {"build", "config", "pull", "push", "watch"}
 
@@ -67,7 +68,7 @@ def test_every_command_with_optional_services_is_classified():
         for path, command in iter_commands()
         if path.startswith("project ") and command.arguments.startswith("[SERVICE")
     }
-    assert commands == {*SELECTING, *LISTINGS, *READ_ONLY_THE_FILES}
+    assert commands == {*SELECTING, *LISTINGS, *READ_ONLY_THE_FILES, *FOR_DATA}
 
 
 @pytest.mark.parametrize("command", SELECTING)
@@ -109,3 +110,16 @@ def test_empty_selection_names_the_deployed_services(shoal, name, affected, comm
     assert not affected(command)
     output = str(shoal(f"project {command}"))
     assert all(service in output for service in ALL)
+
+
+@pytest.mark.parametrize("command", FOR_DATA)
+def test_data_of_other_files_and_profiles_is_left_alone(shoal, name, command, monkeypatch):
+    reached = []
+    monkeypatch.setattr(
+        project_backup, "select_volumes", lambda one, _: reached.append(one["Spec"]["Name"]) or ()
+    )
+    monkeypatch.setattr(
+        project_backup, "restore_services", lambda _, names, *__, **___: reached.extend(names)
+    )
+    shoal(f"project {command}", int(command == "backup"))
+    assert reached == [f"{name}_db"]
