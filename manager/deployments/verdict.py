@@ -153,8 +153,7 @@ def _find_own_downtime(
 
 def _find_first_attempt(snapshot: Snapshot, deployment: Deployment) -> Deployment:
     """Return the earliest of the unsuccessful releases that this one was meant to fix, or else itself."""
-    restored = snapshot.revisions[deployment.id].options.rollback_to
-    target = snapshot.deployments.get(revision_id(deployment.stack, restored))
+    target = _find_restored(snapshot, deployment)
     if target is not None and target.state is DeploymentState.SUCCESSFUL:
         return deployment  # if that version fails too, the cause lies elsewhere
     while (previous := snapshot.deployments.get(revision_id(deployment.stack, deployment.number - 1))) and (
@@ -162,6 +161,11 @@ def _find_first_attempt(snapshot: Snapshot, deployment: Deployment) -> Deploymen
     ):
         deployment = previous
     return deployment
+
+
+def _find_restored(snapshot: Snapshot, deployment: Deployment) -> Deployment | None:
+    number = snapshot.revisions[deployment.id].options.rollback_to
+    return snapshot.deployments.get(revision_id(deployment.stack, number))
 
 
 def _get_ready_time(snapshot: Snapshot, deployment: Deployment) -> float:
@@ -266,17 +270,14 @@ def assess_site(
 ) -> tuple[RevisionHealth, str] | None:
     """Return whether a site is down after the stack's latest change, whatever the cause, and the evidence."""
     reports = [*traffic.iter_counts(service.id, 0.0)]
-    if (downtime := find_downtime(reports)) is None or now - downtime.reported_at > _MAX_EVIDENCE_AGE:
+    if not reports or now - reports[-1][0].end > _MAX_EVIDENCE_AGE:
         return None
-    # A restart creates no revision. A late failure's time is that of its verdict.
-    is_failed = deployment.state is DeploymentState.FAILED
-    finished_at = (deployment.created_at if is_failed else deployment.finished_at) / SECOND
-    for other in snapshot.services_of_stack(deployment.stack).values():
-        if (status := other.update_status) and other.state_version > snapshot.revisions[
-            deployment.id
-        ].version:
-            ended_at = min(now, status.started_at / SECOND + _MAX_EVIDENCE_AGE) if is_updating(other) else 0
-            finished_at = max(finished_at, ended_at, status.completed_at / SECOND)
+    downtime, finished_at = find_downtime(reports), _get_last_change(snapshot, deployment, now)
+    if downtime is None or now - downtime.reported_at > _MAX_EVIDENCE_AGE:
+        restored = _find_restored(snapshot, deployment)
+        if restored and restored.code == REQUESTS_FAILING and abs(now - finished_at) < REPORT_DELAY:
+            return RevisionHealth.CHECKING, f"nearly all requests failed in revision {restored.number}"
+        return None
     current = find_downtime(reports, finished_at)
     if current is not None and current.is_confirmed:
         return RevisionHealth.DOWN, current.message
@@ -285,3 +286,16 @@ def assess_site(
     if is_visited and abs(now - finished_at) < CONFIRMATION_PERIOD + REPORT_DELAY:
         return RevisionHealth.CHECKING, downtime.message
     return None if current is None else (RevisionHealth.DEGRADED, current.message)
+
+
+def _get_last_change(snapshot: Snapshot, deployment: Deployment, now: float) -> float:
+    """Return when the deployment or a later restart, which creates no revision, took effect."""
+    is_failed = deployment.state is DeploymentState.FAILED  # its end is then the time of the verdict
+    times = [(deployment.created_at if is_failed else deployment.finished_at) / SECOND]
+    version = snapshot.revisions[deployment.id].version
+    for service in snapshot.services_of_stack(deployment.stack).values():
+        if (status := service.update_status) and service.state_version > version:
+            times.append(status.completed_at / SECOND)
+            if is_updating(service):
+                times.append(min(now, status.started_at / SECOND + _MAX_EVIDENCE_AGE))
+    return max(times)

@@ -75,6 +75,8 @@ export function show(root, { model, api, go, keys, parameters }) {
   let view = parameters.by in VIEWS ? parameters.by : "node";
   let room;
   let tiles = [];
+  /** Without the marks for failing requests, which say nothing about the progress of an update. */
+  let taskTiles = [];
   let layout;
   let hues;
   let services;
@@ -104,7 +106,8 @@ export function show(root, { model, api, go, keys, parameters }) {
       ports.replaceChildren(...portsOf(now));
     }
     if (!layout) room = roomOf(map); // the map is below the ports
-    tiles = withRequestProblems(tilesOf(now), status.now);
+    taskTiles = tilesOf(now);
+    tiles = withRequestProblems(taskTiles, status.now);
     const lanes = fading(
       view === "node" ? byNode(now, tiles, hues, usage.now, status.now?.Relayed) : byStack(now, tiles, hues),
     );
@@ -141,7 +144,7 @@ export function show(root, { model, api, go, keys, parameters }) {
     const told = new Set(status.now?.Troubles.flatMap((trouble) => trouble.IDs));
     const changes = !status.now
       ? []
-      : changesOf(now, tiles, told, status.now.VolumeJobs).map((entry) => ({
+      : changesOf(now, taskTiles, told, status.now.VolumeJobs).map((entry) => ({
           ...entry,
           hue: hues.get(entry.service),
         }));
