@@ -23,7 +23,7 @@ shoal service create --quiet --no-resolve-image --name db --publish 8080:80 --st
 OBSERVE = """
 set -e
 curl -sS --max-time 60 http://127.0.0.1:8080/
-pgrep -f '^dd .*bs=300M'
+pgrep -x dd
 pidof dockerd
 systemctl show --value -p MainPID shoald
 """

@@ -3,11 +3,15 @@
 BuildKit's steps inherit dockerd's protection from the OOM killer, and no setting or API parameter changes
 that. While a build request is open, the daemon therefore watches the directory in which BuildKit creates each
 step's bundle, and finds the step's cgroup by that name. This works with any local dockerd and any client.
+
+Before the kernel kills anything, it evicts and rereads the code of running programs, which can freeze a host
+for minutes. The daemon ends that by killing the largest step itself.
 """
 
 import asyncio
 import logging
 import os
+import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -23,6 +27,12 @@ log = logging.getLogger(__name__)
 
 POLL_INTERVAL = 0.05
 """Seconds for which a new step may still have the engine's priority."""
+MAX_POLL_INTERVAL = 0.5
+THRASHING_PERIOD, THRASHING_SHARE = 5.0, 0.5
+"""A host is thrashing if processes wait for memory for this share of so many seconds."""
+LOW_MEMORY = 256 << 20
+"""With more memory and swap available, the waits have another cause, such as a container's limit."""
+MIN_VICTIM_SIZE = 64 << 20
 _VMSTAT = Path("/proc/vmstat")
 
 
@@ -53,24 +63,47 @@ class BuildMonitor:
         while True:
             await self._requests.wait_until(lambda _: self._steps is not None)
             try:
+                duration = 0.0
                 while self._requests.value:
-                    await self._clock.sleep(POLL_INTERVAL)
+                    # On a slow host, polling must not take the CPU that the build is giving up.
+                    await self._clock.sleep(min(max(POLL_INTERVAL, 10 * duration), MAX_POLL_INTERVAL))
+                    started_at = self._clock.monotonic()
                     await self._poll()
+                    duration = self._clock.monotonic() - started_at
             finally:
                 if self._steps is not None:
                     self._steps.restore_shared_weights()
                 self._steps = None
 
     async def measure_time_since_kill(self) -> float | None:
-        """Return the seconds since the OOM killer last ended a process of a build, or None."""
+        """Return the seconds since a build's process was last killed for lack of memory, or None."""
         await self._poll()
         return None if self._killed_at is None else self._clock.monotonic() - self._killed_at
 
     async def _poll(self) -> None:
         async with self._lock:
-            if self._steps is not None and await asyncio.to_thread(self._steps.poll):
-                log.warning("the node ran out of memory, and the kernel killed a build step")
+            if self._steps is not None and await asyncio.to_thread(self._steps.poll, self._clock.monotonic()):
+                log.warning("the node ran out of memory, so a build step was killed")
                 self._killed_at = self._clock.monotonic()
+
+
+class ThrashingDetector:
+    """Compares successive readings of /proc/pressure/memory and /proc/meminfo."""
+
+    def __init__(self) -> None:
+        self._read_at = float("-inf")
+        self._stalled = 0.0
+
+    def is_due(self, now: float) -> bool:
+        return now - self._read_at >= THRASHING_PERIOD
+
+    def observe(self, now: float, pressure: str, meminfo: str) -> bool:
+        """Return True if the host is out of memory, and has mostly waited for it since the last reading."""
+        stalled = int(pressure.partition("total=")[2].split()[0]) / 1e6
+        share = (stalled - self._stalled) / (now - self._read_at)
+        self._read_at, self._stalled = now, stalled
+        lines = (line for line in meminfo.splitlines() if line.startswith(("MemAvailable:", "SwapFree:")))
+        return share >= THRASHING_SHARE and sum(int(line.split()[1]) for line in lines) * 1024 < LOW_MEMORY
 
 
 class _BuildSteps:
@@ -84,9 +117,10 @@ class _BuildSteps:
         self._exposed: set[int] = set()
         self._shared_weights: dict[Path, str] = {}
         self._host_kills = _read_oom_kills(_VMSTAT)
+        self._thrashing = ThrashingDetector()
 
-    def poll(self) -> bool:
-        """Lower the priority of new steps. Return True if one has lost a process to the OOM killer."""
+    def poll(self, now: float) -> bool:
+        """Lower the priority of new steps. Return True if one has lost a process for lack of memory."""
         names = _list_directories(self._bundles) - self._ignored_names
         for name in names - self._cgroups.keys():
             self._adopt(name)
@@ -98,7 +132,25 @@ class _BuildSteps:
         before, self._host_kills = self._host_kills, _read_oom_kills(_VMSTAT)
         was_killed = self._host_kills > before and any(map(_may_be_victim, self._cgroups.values()))
         self._cgroups = {name: cgroup for name, cgroup in self._cgroups.items() if name in names}
-        return was_killed
+        return was_killed or self._end_thrashing(now)
+
+    def _end_thrashing(self, now: float) -> bool:
+        """Kill the largest step if the host is thrashing, and return True if so."""
+        if not self._cgroups or not self._thrashing.is_due(now):
+            return False
+        try:
+            pressure, meminfo = Path("/proc/pressure/memory").read_text(), Path("/proc/meminfo").read_text()
+        except OSError:
+            return False  # the kernel doesn't measure pressure
+        if not self._thrashing.observe(now, pressure, meminfo):
+            return False
+        pids = max(map(list_cgroup_pids, self._cgroups.values()), key=_measure_resident_size)
+        if _measure_resident_size(pids) < MIN_VICTIM_SIZE:
+            return False
+        for pid in pids:
+            with suppress(OSError):
+                os.kill(pid, signal.SIGKILL)
+        return True
 
     def _adopt(self, name: str) -> None:
         """Find the step's cgroup, if its first process has started, and lower its CPU weight."""
@@ -124,6 +176,14 @@ class _BuildSteps:
         for file, weight in list(self._shared_weights.items()):
             with suppress(OSError):
                 file.write_text(weight)
+
+
+def _measure_resident_size(pids: list[int]) -> int:
+    pages = 0
+    for pid in pids:
+        with suppress(OSError):
+            pages += int(Path(f"/proc/{pid}/statm").read_text().split()[1])
+    return pages * os.sysconf("SC_PAGE_SIZE")
 
 
 def _may_be_victim(cgroup: Path) -> bool:

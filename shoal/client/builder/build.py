@@ -71,7 +71,7 @@ def explain_oom_kill(session: ClientContext) -> Iterator[None]:
         if info.get("SecondsSinceBuildOOMKill", math.inf) > time.monotonic() - started_at:
             raise
         cause = (
-            f"node {info['Name']} ran out of memory, and the kernel killed a build step. "
+            f"node {info['Name']} ran out of memory, so a build step was killed. "
             "Add memory or swap, or build the image on another machine"
         )
         raise CliError(cause if isinstance(error, SilentExit) else f"{error.message}\n{cause}") from error
