@@ -151,7 +151,7 @@ def test_restarted_container_goes_on_and_stopped_job_is_not_complete(node, engin
         wait_state(node, name, "running")["ContainerStatus"]["ContainerID"] for name in ("app", "job")
     )
     engine.docker("stop", job)
-    engine.docker("restart", app)
+    engine.docker("restart", "-t", "0", app)
     wait_state(node, "job", "failed")
     wait_state(node, "app", "failed")
     engine.docker("exec", wait_state(node, "app", "running")["ContainerStatus"]["ContainerID"], "true")

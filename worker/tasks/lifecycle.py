@@ -114,8 +114,8 @@ class Observations(Value, frozen=True, kw_only=True):
     """Whether the engine is stopped or hung, and not merely slow."""
     has_pending_signal: bool = False
     """Whether the container received a stop signal whose cause is not known yet (see `engine_watch`)."""
-    has_awaited_restart: bool = False
-    """Whether a container that an operator stopped has had the time to start again."""
+    may_restart: bool = False
+    """Whether the container got its stop signal, as in a restart, and has had no time to start again."""
     passed_early_probes: bool = False
     """Whether the early health probes have passed (see `worker.tasks.health`)."""
     main_state: MainState = msgspec.field(default=MainState.RUNNING, name="Main")
@@ -260,7 +260,7 @@ def _next_run_action(
         return SetFinalState(state=TaskState.FAILED, err=EXTERNAL_RESTART_ERROR, end_cause=ENDED_BY_RESTART)
     if not container.running:
         # A restart begins like a stop, and the difference matters if the task might not be replaced.
-        may_restart = record.end_cause == ENDED_BY_OPERATOR and not observations.has_awaited_restart
+        may_restart = record.end_cause == ENDED_BY_OPERATOR and observations.may_restart
         return (
             AwaitRestart()
             if may_restart and _needs_exit_code(task) and not _is_one_off(task)

@@ -134,7 +134,7 @@ class TaskRunner:
         self._stop_signal = 0
         """The container's stop signal, or 0 until it has been inspected."""
         self._pending_signals = 0
-        self._has_awaited_restart = False
+        self._may_restart = False
         """Number of stop signals from outside whose cause is not known yet."""
         self._recreate_attempts = 0
         """Consecutive external removals of the container, image or network before the task ran."""
@@ -231,6 +231,7 @@ class TaskRunner:
         if is_own or not is_stop_signal or not self.has_process:
             return False
         self._pending_signals += 1
+        self._may_restart |= signal != SIGKILL or self._stop_signal == SIGKILL
         return True
 
     def on_signal_cause(self, *, is_engine_stopping: bool) -> None:
@@ -363,7 +364,7 @@ class TaskRunner:
             engine_unresponsive=self._exit_watcher.engine_unresponsive,
             is_engine_down=self._context.is_engine_down(),
             has_pending_signal=self._pending_signals > 0,
-            has_awaited_restart=self._has_awaited_restart,
+            may_restart=self._may_restart,
             passed_early_probes=self._early_prober.has_passed,
             main_state=self._context.get_main_task(self.task).state
             if self.task.main_task_id
@@ -400,7 +401,7 @@ class TaskRunner:
                 await self._probe_readiness(container)
             case do.AwaitRestart():
                 await self._context.clock.sleep(RESTART_TIMEOUT)
-                self._has_awaited_restart, self._inspect_cache = True, None
+                self._may_restart, self._inspect_cache = False, None
             case do.ReloadFiles():
                 await self._reload_files(container)
             case _:
