@@ -48,6 +48,10 @@ class RolloutCluster:
     def __init__(self, cluster: Cluster, workers: "subprocess.Popen[str]") -> None:
         self.managers, self.leader = [*cluster.daemons.values()], cluster.leader()
         self._workers, self._step_seconds = workers, 0.0
+        self._cluster = cluster
+
+    def find_leader(self) -> None:
+        self.leader = self._cluster.leader()
 
     def read(self, counter: str) -> float:
         return float(probe(self.leader, "read")[counter])

@@ -150,6 +150,7 @@ class Run:
     @contextmanager
     def _count_terms(self) -> Iterator[None]:
         cluster = self._cluster
+        cluster.find_leader()
         term, started = cluster.read("term"), cluster.read_workers()["running"]
         with self._measure("update"):
             yield
