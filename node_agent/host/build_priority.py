@@ -5,7 +5,8 @@ that. While a build request is open, the daemon therefore watches the directory 
 step's bundle, and finds the step's cgroup by that name. This works with any local dockerd and any client.
 
 Before the kernel kills anything, it evicts and rereads the code of running programs, which can freeze a host
-for minutes. The daemon ends that by killing the largest step itself.
+for minutes, including this daemon. The daemon therefore kills the largest step just before that point. A
+cgroup limit would also shrink the heaps of Java and Node.js, and so break builds that fit.
 """
 
 import asyncio
@@ -28,10 +29,8 @@ log = logging.getLogger(__name__)
 POLL_INTERVAL = 0.05
 """Seconds for which a new step may still have the engine's priority."""
 MAX_POLL_INTERVAL = 0.5
-THRASHING_PERIOD, THRASHING_SHARE = 5.0, 0.5
-"""A host is thrashing if processes wait for memory for this share of so many seconds."""
-LOW_MEMORY = 256 << 20
-"""With more memory and swap available, the waits have another cause, such as a container's limit."""
+RESERVED_SHARE, MAX_RESERVED_MEMORY = 1 / 16, 64 << 20
+"""The memory that builds must leave for the code of running programs."""
 MIN_VICTIM_SIZE = 64 << 20
 _VMSTAT = Path("/proc/vmstat")
 
@@ -82,28 +81,16 @@ class BuildMonitor:
 
     async def _poll(self) -> None:
         async with self._lock:
-            if self._steps is not None and await asyncio.to_thread(self._steps.poll, self._clock.monotonic()):
+            if self._steps is not None and await asyncio.to_thread(self._steps.poll):
                 log.warning("the node ran out of memory, so a build step was killed")
                 self._killed_at = self._clock.monotonic()
 
 
-class ThrashingDetector:
-    """Compares successive readings of /proc/pressure/memory and /proc/meminfo."""
-
-    def __init__(self) -> None:
-        self._read_at = float("-inf")
-        self._stalled = 0.0
-
-    def is_due(self, now: float) -> bool:
-        return now - self._read_at >= THRASHING_PERIOD
-
-    def observe(self, now: float, pressure: str, meminfo: str) -> bool:
-        """Return True if the host is out of memory, and has mostly waited for it since the last reading."""
-        stalled = int(pressure.partition("total=")[2].split()[0]) / 1e6
-        share = (stalled - self._stalled) / (now - self._read_at)
-        self._read_at, self._stalled = now, stalled
-        lines = (line for line in meminfo.splitlines() if line.startswith(("MemAvailable:", "SwapFree:")))
-        return share >= THRASHING_SHARE and sum(int(line.split()[1]) for line in lines) * 1024 < LOW_MEMORY
+def is_out_of_memory(meminfo: str) -> bool:
+    """Return True if /proc/meminfo shows less than the reserve, counting free swap."""
+    sizes = {name: int(size) << 10 for name, size, *_ in map(str.split, meminfo.splitlines())}
+    reserve = min(RESERVED_SHARE * sizes.get("MemTotal:", 0), MAX_RESERVED_MEMORY)
+    return sizes.get("MemAvailable:", reserve) + sizes.get("SwapFree:", 0) < reserve
 
 
 class _BuildSteps:
@@ -117,9 +104,8 @@ class _BuildSteps:
         self._exposed: set[int] = set()
         self._shared_weights: dict[Path, str] = {}
         self._host_kills = _read_oom_kills(_VMSTAT)
-        self._thrashing = ThrashingDetector()
 
-    def poll(self, now: float) -> bool:
+    def poll(self) -> bool:
         """Lower the priority of new steps. Return True if one has lost a process for lack of memory."""
         names = _list_directories(self._bundles) - self._ignored_names
         for name in names - self._cgroups.keys():
@@ -132,17 +118,11 @@ class _BuildSteps:
         before, self._host_kills = self._host_kills, _read_oom_kills(_VMSTAT)
         was_killed = self._host_kills > before and any(map(_may_be_victim, self._cgroups.values()))
         self._cgroups = {name: cgroup for name, cgroup in self._cgroups.items() if name in names}
-        return was_killed or self._end_thrashing(now)
+        return was_killed or self._prevent_thrashing()
 
-    def _end_thrashing(self, now: float) -> bool:
-        """Kill the largest step if the host is thrashing, and return True if so."""
-        if not self._cgroups or not self._thrashing.is_due(now):
-            return False
-        try:
-            pressure, meminfo = Path("/proc/pressure/memory").read_text(), Path("/proc/meminfo").read_text()
-        except OSError:
-            return False  # the kernel doesn't measure pressure
-        if not self._thrashing.observe(now, pressure, meminfo):
+    def _prevent_thrashing(self) -> bool:
+        """Kill the largest step if the host is out of memory, and return True if so."""
+        if not self._cgroups or not is_out_of_memory(_read_text(Path("/proc/meminfo"))):
             return False
         pids = max(map(list_cgroup_pids, self._cgroups.values()), key=_measure_resident_size)
         if _measure_resident_size(pids) < MIN_VICTIM_SIZE:
@@ -193,10 +173,13 @@ def _may_be_victim(cgroup: Path) -> bool:
 
 
 def _read_oom_kills(file: Path) -> int:
+    return sum(int(line.split()[1]) for line in _read_text(file).splitlines() if line.startswith("oom_kill "))
+
+
+def _read_text(file: Path) -> str:
     with suppress(OSError):
-        lines = file.read_text().splitlines()
-        return sum(int(line.split()[1]) for line in lines if line.startswith("oom_kill "))
-    return 0
+        return file.read_text()
+    return ""
 
 
 def _list_directories(parent: Path) -> set[str]:
