@@ -328,10 +328,9 @@ class KernelDatapath:
 
     async def _restore_bridges(self, bridges: BridgeManager) -> None:
         """Recreate bridge interfaces that were deleted externally."""
+        networks = bridges.addressed_networks  # the event loop changes them while the worker thread runs
         try:
-            for network in await self._run_in_worker(
-                lambda kernel: kernel.find_missing_bridges(bridges.addressed_networks)
-            ):
+            for network in await self._run_in_worker(lambda kernel: kernel.find_missing_bridges(networks)):
                 if await bridges.restore(network):
                     log.warning(
                         "data plane: recreated bridge %s, which was removed externally", network.bridge
