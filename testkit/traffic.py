@@ -56,8 +56,9 @@ class Traffic:
         pause: float = REQUEST_INTERVAL,
         host_name: str = HOST_NAME,
         headers: Sequence[str] = (),
+        timeout: float = REQUEST_TIMEOUT,
     ) -> None:
-        self._host = host
+        self._host, self._timeout = host, timeout
         self._headers = "".join(f"{line}\r\n" for line in (f"Host: {host_name}", *headers))
         self._port = port
         self._target = target
@@ -81,7 +82,7 @@ class Traffic:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._stop.set()
-        self._thread.join(REQUEST_TIMEOUT + 5)
+        self._thread.join(self._timeout + 5)
 
     def avoid(self, address: str) -> None:
         """Stop sending requests to an address whose host is powered off."""
@@ -114,7 +115,7 @@ class Traffic:
             start = time.monotonic()
             failure = body = ""
             try:
-                async with asyncio.timeout(REQUEST_TIMEOUT):
+                async with asyncio.timeout(self._timeout):
                     ms = self._slow_ms if count % SLOW_EVERY == 0 else 2
                     body = await client.get(self._target.format(ms=ms), keep_alive=keep_alive)
             except (OSError, ValueError, EOFError) as error:

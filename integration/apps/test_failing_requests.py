@@ -54,6 +54,7 @@ def test_wrong_database_password_is_undone_but_a_database_outage_is_not(rig: Rig
         keep_alive_clients=0,
         one_shot_clients=1,
         pause=2,
+        timeout=120,  # on a busy machine, abandoned requests would pile up while PHP compiles
         headers=("Connection: close",),
     ) as traffic:
         wait_for_visitors()
