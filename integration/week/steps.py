@@ -26,6 +26,7 @@ _BLOCKS = "changes nothing, and runs until it is interrupted or a container exit
 _READS_CONTAINER = "only reads a container's file system"
 EXCUSED = {
     "project attach": _BLOCKS,
+    "project backup": "needs a backup repository. See storage/test_project_restore.py",
     "project commit": _READS_CONTAINER,
     "project events": _BLOCKS,
     "project export": _READS_CONTAINER,
@@ -33,6 +34,7 @@ EXCUSED = {
     "project port-forward": _BLOCKS,
     "project pull": _REGISTRY,
     "project push": _REGISTRY,
+    "project restore": "needs a backup repository. See storage/test_project_restore.py",
     "project wait": _BLOCKS,
     "project watch": "copies files without a plan, which is its purpose. See test_project_watch.py",
     "stack config": _STACK_FILE,

@@ -26,6 +26,7 @@ from shoal_common.api.network.wireguard import (
     WIREGUARD_MTU_LABEL,
     WIREGUARD_PORT_LABEL,
 )
+from shoal_common.api.node_timeouts import NODE_DOWN_AFTER_LABEL
 from shoal_common.api.operations.notifications import NOTIFY_LABEL
 from shoal_common.api.stacks.deployments import PROTECT_REVISIONS_LABEL
 from shoal_common.api.storage.backup_settings import BACKUP_LABELS
@@ -49,6 +50,7 @@ _CLUSTER_LABELS = frozenset(
         ALLOW_PRIVILEGED_LABEL,
         ALLOW_HOST_PATHS_LABEL,
         IMAGE_GC_LABEL,
+        NODE_DOWN_AFTER_LABEL,
         PROTECT_REVISIONS_LABEL,
         WEB_DEFAULTS_LABEL,
         ADDRESS_POOL_LABEL,

@@ -178,7 +178,7 @@ class Daemon:
 def test_kill_reaches_all_nodes_that_answer_and_names_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
     tasks = [ProjectTask("web", number, running(f"n{number}", f"c{number}")) for number in ("1", "3", "2")]
     monkeypatch.setattr(project_lifecycle, "fetch_selected_project", lambda *_: SHOP)
-    monkeypatch.setattr(project_lifecycle, "fetch_project_tasks", lambda *_: tasks)
+    monkeypatch.setattr(project_lifecycle, "fetch_project_tasks", lambda *_, **__: tasks)
     daemon = Daemon()
     session: Any = SimpleNamespace(client=daemon, print_line=lambda _: None, swarm_info={"NodeID": "n1"})
     with pytest.raises(CliError, match=r"^shop-web-3: .*node w3 is down$"):
