@@ -134,8 +134,8 @@ class TaskRunner:
         self._stop_signal = 0
         """The container's stop signal, or 0 until it has been inspected."""
         self._pending_signals = 0
-        self._may_restart = False
         """Number of stop signals from outside whose cause is not known yet."""
+        self._may_restart = False
         self._recreate_attempts = 0
         """Consecutive external removals of the container, image or network before the task ran."""
 
