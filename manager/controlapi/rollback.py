@@ -36,7 +36,7 @@ from manager.store.secret_versions import get_file_references, with_data_version
 from manager.store.snapshot import Snapshot
 from manager.store.stopped import is_stopped
 from manager.web.kept_access import keep_access_rules
-from manager.web.routes import get_traefik_config_names
+from manager.web.routes import get_traefik_config_names, get_traefik_routes
 from shoal_common.api.commands import (
     CreateNetwork,
     CreateService,
@@ -332,13 +332,16 @@ def _is_shared(snapshot: Snapshot, stack: str, kind: Kind, file: Secret | Config
 # -- services ------------------------------------------------------------------------------------------------
 def _keep_access_rules(snapshot: Snapshot, stack: str, services: Services) -> Services:
     """Return the services with their current access rules, and with the login services that those need."""
-    kept, needed = dict(services), []
+    kept, needed, translations = dict(services), [], get_traefik_routes(snapshot)
     for live in list_stack_services(snapshot, stack):
         if (target := services.get(live.spec.name)) is not None:
             spec, extensions = keep_access_rules(target.spec, target.extensions, live)
             kept[live.spec.name] = replace(target, spec=spec, extensions=extensions)
             if extensions.web is not None and extensions.web.login is not None:
                 needed.append(extensions.web.login.service)
+            elif extensions.web is None and live.id in translations and (web := translations[live.id].web):
+                rules = (route.rules for route in web.routes)
+                needed += (rule.login.service for rule in rules if rule and rule.login)
     current = capture_stack(snapshot, stack).services
     while needed:
         if (name := needed.pop()) in current and name not in kept:

@@ -45,6 +45,8 @@ def _keep_web_rules(previous: Web | None, current: Web | None) -> Web | None:
     if previous is None or current is None:
         return previous
     rules = {name: value for name in _WEB_RULES if (value := getattr(current, name)) and value != "off"}
+    if current.auth or current.login:  # they are mutually exclusive
+        rules.update(auth=current.auth, login=current.login)
     if current.has_access_control:
         rules["plain"] = previous.plain and current.plain  # plain HTTP would expose the password
     return replace(previous, **rules)

@@ -5,13 +5,28 @@ from asyncio import sleep
 import pytest
 from msgspec.structs import replace
 
-from shoal_common.api.commands import CreateNetwork, RollbackStack
-from shoal_common.api.ingress.web import Web, WebRoute
+from manager.web.routes import get_requested_web
+from shoal_common.api.cluster_spec import TRAEFIK_LABELS, ClusterSpec
+from shoal_common.api.commands import CreateNetwork, CreateSecret, Renewal, RollbackStack, UpdateSecret
+from shoal_common.api.ingress.web import Web, WebLogin, WebRoute
+from shoal_common.api.secret_references import FileTarget, SecretReference
+from shoal_common.api.services.extensions import Dependency
 from shoal_common.api.services.hooks import Hook
-from shoal_common.api.specs import EndpointSpec, NetworkSpec, PortConfig, UpdateConfig
+from shoal_common.api.specs import (
+    STACK_LABEL,
+    ContainerSpec,
+    EndpointSpec,
+    NetworkSpec,
+    PortConfig,
+    SecretSpec,
+    UpdateConfig,
+)
 from tests.unit.manager.deployments.rig import service, with_rig
 
 PORT = EndpointSpec(ports=(PortConfig(protocol="tcp", target_port=80, published_port=8080),))
+SITE = Web(routes=(WebRoute(host="a.test", port=80),))
+LOGIN = WebLogin(service="shop_login", port=80)
+PASSWORDS = SecretSpec(name="shop_users", labels={STACK_LABEL: "shop"}, data=b"ann:old")
 
 
 def list_task_ids(rig):
@@ -78,3 +93,89 @@ async def test_only_a_manual_rollback_removes_access_rules(rig, case):
     assert (web.extensions.web, web.endpoint.ports[0].host_ip, label in web.spec.labels) == (
         (public, "", False) if case == "manual" else (private, "127.0.0.1", True)
     )
+
+
+async def prepare_ingress(rig):
+    await rig.execute(
+        CreateNetwork(id="in", spec=NetworkSpec(name="ingress", driver="overlay", ingress=True))
+    )
+    await rig.execute(CreateSecret(id="users", spec=PASSWORDS))
+
+
+@pytest.mark.parametrize("case", ["native", "traefik"])
+@with_rig
+async def test_automatic_stack_rollback_keeps_a_new_login_service(rig, case):
+    public, private = {"web": SITE}, {"web": replace(SITE, login=LOGIN)}
+    if case == "traefik":
+        await rig.put(rig.snapshot.cluster, spec=ClusterSpec(labels={TRAEFIK_LABELS: "true"}))
+        router = {
+            "traefik.enable": "true",
+            "traefik.http.routers.a.rule": "Host(`a.test`)",
+            "traefik.http.services.a.loadbalancer.server.port": "80",
+        }
+        middleware = {
+            "traefik.http.routers.a.middlewares": "sso",
+            "traefik.http.middlewares.sso.forwardauth.address": "http://login:80/",
+        }
+        public, private = {"labels": router}, {"labels": router | middleware}
+    await prepare_ingress(rig)
+    await rig.deploy(service("web", **public))
+    await sleep(20)
+    portal = Web(routes=(WebRoute(host="login.test", port=80),))
+    await rig.deploy(
+        service("sessions"),
+        service("login", web=portal, depends_on=(Dependency(service="shop_sessions"),)),
+        service("unrelated"),
+        service("web", "crash", **private),
+        rollback_on_failure=True,
+    )
+    await sleep(60)
+    assert rig.states == ["successful", "failed", "successful"]
+    (route,) = get_requested_web(rig.snapshot, rig.get("web")).routes
+    assert route.rules.login.service == "shop_login"
+    assert [rig.serving(name) for name in ("web", "login", "sessions")] == [["v1"]] * 3
+    assert rig.get("unrelated") is None
+
+
+@pytest.mark.parametrize("case", ["automatic", "manual"])
+@with_rig
+async def test_only_a_manual_rollback_restores_a_password(rig, case):
+    await prepare_ingress(rig)
+    web = replace(SITE, auth=PASSWORDS.name)
+    # A revision records only the secrets that its tasks mount.
+    mount = SecretReference(secret_id="users", secret_name=PASSWORDS.name, file=FileTarget(name="users"))
+    old, new = (ContainerSpec(image=image, secrets=(mount,)) for image in ("v1", "crash"))
+    await rig.deploy(service("web", container=old, web=web))
+    await sleep(20)
+    rotation = UpdateSecret(
+        request_id="rotation",
+        id="users",
+        version=rig.snapshot.secrets["users"].version,
+        spec=replace(PASSWORDS, data=b"ann:new"),
+        renewal=Renewal(),
+    )
+    await rig.deploy(
+        service("web", container=new, web=web), parts=[rotation], rollback_on_failure=case != "manual"
+    )
+    await sleep(30)
+    if case == "manual":
+        await rig.execute(RollbackStack(request_id="r", name="shop"))
+    await sleep(30)
+    assert rig.serving("web") == ["v1"]
+    assert rig.snapshot.secrets["users"].spec.data == (b"ann:old" if case == "manual" else b"ann:new")
+
+
+@pytest.mark.parametrize("case", ["stack to login", "stack to password", "service to login"])
+@with_rig
+async def test_automatic_rollback_keeps_only_the_new_way_to_sign_in(rig, case):
+    await prepare_ingress(rig)
+    old, new = replace(SITE, auth=PASSWORDS.name), replace(SITE, login=LOGIN)
+    if case.endswith("password"):
+        old, new = new, old
+    is_stack = case.startswith("stack")
+    config = UpdateConfig(parallelism=1, failure_action="pause" if is_stack else "rollback")
+    await rig.deploy(service("web", web=old, update_config=config))
+    await sleep(20)
+    await rig.deploy(service("web", "crash", web=new, update_config=config), rollback_on_failure=is_stack)
+    await sleep(60)
+    assert (rig.image("web"), rig.get("web").extensions.web) == ("v1", new)
