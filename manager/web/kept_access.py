@@ -26,7 +26,14 @@ def keep_access_rules(
     if extensions.web is None and web and web.has_access_control and any(map(_is_routing_label, spec.labels)):
         extensions = replace(extensions, web=web)  # the Traefik labels would serve it without these rules
     extensions = replace(extensions, web=_keep_web_rules(extensions.web, web))
-    spec = replace(spec, labels=_keep_middlewares(spec.labels, current.spec.labels))
+    labels = _keep_middlewares(spec.labels, current.spec.labels)
+    if labels != spec.labels and web is None and extensions.web is not None:
+        # The previous route would take precedence over the labels, and so bypass their rules.
+        traefik = {
+            key: value for key, value in current.spec.labels.items() if key.lower().startswith("traefik.")
+        }
+        labels, extensions = {**labels, **traefik}, replace(extensions, web=None)
+    spec = replace(spec, labels=labels)
     if spec.endpoint_spec is None:
         return spec, extensions
     addresses, ports = dict(extensions.publish_on), []

@@ -102,11 +102,11 @@ async def prepare_ingress(rig):
     await rig.execute(CreateSecret(id="users", spec=PASSWORDS))
 
 
-@pytest.mark.parametrize("case", ["native", "traefik"])
+@pytest.mark.parametrize("case", ["native", "traefik", "native to traefik"])
 @with_rig
 async def test_automatic_stack_rollback_keeps_a_new_login_service(rig, case):
     public, private = {"web": SITE}, {"web": replace(SITE, login=LOGIN)}
-    if case == "traefik":
+    if case != "native":
         await rig.put(rig.snapshot.cluster, spec=ClusterSpec(labels={TRAEFIK_LABELS: "true"}))
         router = {
             "traefik.enable": "true",
@@ -117,7 +117,8 @@ async def test_automatic_stack_rollback_keeps_a_new_login_service(rig, case):
             "traefik.http.routers.a.middlewares": "sso",
             "traefik.http.middlewares.sso.forwardauth.address": "http://login:80/",
         }
-        public, private = {"labels": router}, {"labels": router | middleware}
+        public = {"labels": router} if case == "traefik" else public
+        private = {"labels": router | middleware}
     await prepare_ingress(rig)
     await rig.deploy(service("web", **public))
     await sleep(20)
