@@ -14,7 +14,7 @@ from manager.store.disruption import describe_decision
 from manager.store.snapshot import Snapshot
 from manager.store.volume_stops import find_refusal
 from shoal_common.api.ids import Id
-from shoal_common.api.objects import Task
+from shoal_common.api.objects import Node, Task
 from shoal_common.api.storage.volumes import StaleCopy
 
 MAX_CONSECUTIVE_FAILURES = 3
@@ -32,6 +32,15 @@ class Wait(Struct, frozen=True):
 
 class RequestStop(Struct, frozen=True):
     """Ask the orchestrator to stop the tasks once their disruption budget allows it."""
+
+
+def wait_if_unresponsive(node: Node) -> Wait | None:
+    """Return the step that keeps a job's tasks serving while a node that it needs can't do its part."""
+    if node.is_silent:
+        return Wait(f"node {node.called} is not responding", is_stuck=True)
+    if node.description.engine_unavailable:
+        return Wait(f"the container engine on {node.called} is not responding", is_stuck=True)
+    return None
 
 
 def wait_for_budget(snapshot: Snapshot, tasks: Sequence[Task], *, is_move: bool = False) -> Wait:

@@ -55,6 +55,7 @@ from manager.volumes.steps import (
     record_wait,
     reset_failures,
     wait_for_budget,
+    wait_if_unresponsive,
 )
 from shoal_common.api.changes import Change, Put, Remove
 from shoal_common.api.errors import FailedPrecondition, ShoalError, Unavailable
@@ -333,6 +334,9 @@ def _next_filling_step(
 def _next_stopping_step(snapshot: Snapshot, volumes: Sequence[Volume], tasks: Sequence[Task]) -> Step:
     live_tasks = (task for task in tasks if not task.state.is_terminal)
     if require_restore(volumes[0]).service_name or not find_budgets(snapshot, live_tasks):
+        for volume in volumes:
+            if wait := wait_if_unresponsive(snapshot.nodes[require_restore(volume).target]):
+                return wait
         return StopTasks()
     return wait_for_budget(snapshot, tasks) if require_restore(volumes[0]).stop_requested else RequestStop()
 

@@ -56,6 +56,7 @@ from manager.volumes.steps import (
     record_wait,
     reset_failures,
     wait_for_budget,
+    wait_if_unresponsive,
 )
 from shoal_common.api.changes import Change, ChangeSet, Put, TaskChange
 from shoal_common.api.cluster_spec import SHARE_IMAGES_LABEL
@@ -213,8 +214,8 @@ def next_step(snapshot: Snapshot, volumes: Sequence[Volume], progress: MoveProgr
     for node in (snapshot.nodes[source], snapshot.nodes[move.target]):
         if node.status.state is not NodeState.READY:
             return Wait(f"node {format_node_name(snapshot, node.id)} is {node.status.state}", is_stuck=True)
-        if node.description.engine_unavailable and move.phase is MovePhase.COPYING:
-            return Wait(f"the container engine on {node.called} is not responding", is_stuck=True)
+        if move.phase is MovePhase.COPYING and (wait := wait_if_unresponsive(node)):
+            return wait
     tasks = list(find_mounting_tasks(snapshot, volumes))
     if move.phase is MovePhase.COPYING:
         step = _next_copying_step(snapshot, volumes, progress, tasks)

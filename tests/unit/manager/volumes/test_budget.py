@@ -148,3 +148,19 @@ def test_status_reports_a_restore_while_its_rollback_keeps_the_tasks_stopped():
         assert [
             problem.code for problem in check_backups(world.now, world.time) if not problem.is_note
         ] == expected
+
+
+def test_restore_without_a_budget_stops_no_task_while_its_target_is_unresponsive():
+    world = deploy()
+    world.update(world.now.services["s1"].spec, extensions=Extensions())
+    restore = VolumeRestore(id="r", backup=VolumeBackup(id="b"), target="spare")
+    world.do(Put(object=replace(world.volume(), restore=restore), base=world.volume().version))
+    progress = restores.RestoreProgress(is_prepared=True, is_populated=True)
+    node = world.now.nodes["spare"]
+    for changes, step in (
+        ({"status": replace(node.status, silent_since=1)}, moves.Wait),
+        ({"description": replace(node.description, engine_unavailable=True)}, moves.Wait),
+        ({}, restores.StopTasks),
+    ):
+        world.do(Put(object=replace(node, **changes), base=world.now.nodes["spare"].version))
+        assert isinstance(restores.next_step(world.now, [world.volume()], progress, at=world.time), step)

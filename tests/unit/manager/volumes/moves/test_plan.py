@@ -486,3 +486,23 @@ def test_a_stale_copy_counts_as_modified_only_after_the_time_on_its_own_node():
     volume = world.now.volumes["data"]
     assert plan.get_stale_since(volume, world.home) >= source_time
     assert volume.last_move.at == 7
+
+
+@pytest.mark.parametrize("side", ["home", "target"])
+@pytest.mark.parametrize("fault", ["engine", "silence"])
+def test_move_stops_no_task_while_a_node_is_unresponsive(fault: str, side: str) -> None:
+    world = Moving()
+    world.move()
+    node = world.now.nodes[getattr(world, side)]
+    if fault == "engine":
+        broken = replace(node, description=replace(node.description, engine_unavailable=True))
+    else:
+        broken = replace(node, status=replace(node.status, silent_since=1))
+    world.do(Put(object=broken, base=node.version))
+    step = world.step(COPIED, at=100.0)
+    assert isinstance(step, Wait)
+    assert mentions(step.reason, node.id, "not responding")
+    progress = plan.record_success(step, COPIED, started_at=100.0, finished_at=101.0)
+    assert isinstance(world.step(progress, at=700.0), Abort)
+    world.do(Put(object=node, base=world.now.nodes[node.id].version))
+    assert world.step(COPIED, at=112.0) == StopTasks()
