@@ -8,7 +8,7 @@ for the engine. An eviction waits until the progress deadline at most, because a
 update waits for as long as the engine hangs: at its deadline it fails, and an outage would not help it.
 
 An eviction's successor is an ordinary task that is held at READY. If the eviction is canceled, `slots` shuts
-it down as a duplicate, and if the old task exits, `slots` starts it.
+it down as a duplicate, and if the old task exits, `slots` starts it, unless the task has finished its work.
 """
 
 import enum
@@ -20,6 +20,7 @@ from manager.orchestrator.drift import (
     may_be_running,
     should_drain_start_first,
 )
+from manager.orchestrator.policies import allows_clean_exit, get_restart_policy
 from manager.orchestrator.volatile_state import HandoverWait
 from manager.store.disruption import assess_budget, decide_disruption, is_forced_drain, is_serving
 from manager.store.indexes import Slot, slot_of
@@ -47,6 +48,10 @@ class Outcome(enum.Enum):
 
 def plan(slot: Slot, tasks: tuple[Task, ...], service: Service, context: ReconcileContext) -> Outcome | None:
     """Advance the slot's handover. Return None if it has none, so that the rules of `slots` apply."""
+    if needless := _find_needless_successors(tasks, service, context):
+        for task in needless:
+            context.set_desired_state(task, TaskState.REMOVE)
+        return Outcome.CHANGED
     old = _find_outgoing_task(context.snapshot, tasks)
     if old is None or context.volatile.skips_handovers or context.must_release_volume(old):
         return None
@@ -72,6 +77,22 @@ def _find_outgoing_task(snapshot: Snapshot, tasks: tuple[Task, ...]) -> Task | N
         return None
     is_moving = any(task.replaces == started[0].id for task in desired)
     return started[0] if not is_moving and is_serving(snapshot, started[0]) else None
+
+
+def _find_needless_successors(
+    tasks: tuple[Task, ...], service: Service, context: ReconcileContext
+) -> list[Task]:
+    """Return the held tasks that would repeat the work of a one-shot task that has just completed."""
+    for old in tasks:
+        if (
+            old.desired_state is TaskState.RUNNING
+            and old.state is TaskState.COMPLETE
+            and not (old.was_interrupted or old.main_task_id)
+            and context.is_up_to_date(old, service)
+            and allows_clean_exit(get_restart_policy(service.spec.task_template, service))
+        ):
+            return [task for task in tasks if task.desired_state is TaskState.READY and not task.replaces]
+    return []
 
 
 def _can_succeed(task: Task, service: Service, context: ReconcileContext) -> bool:

@@ -4,13 +4,14 @@ import pytest
 from msgspec.structs import replace
 
 from manager.deployments.restart_progress import get_restart_progress
+from manager.orchestrator.volatile_state import VolatileState
 from shoal_common.api.changes import Put
 from shoal_common.api.labels import DRAIN_FORCE
 from shoal_common.api.objects import Task
 from shoal_common.api.services.progress import ProgressState
 from shoal_common.api.specs import SECOND, RestartPolicy
 from shoal_common.api.stacks.deployments import DEFAULT_PROGRESS_DEADLINE
-from shoal_common.api.states import Availability, TaskState
+from shoal_common.api.states import Availability, NodeState, TaskState
 from tests.unit.manager.orchestrator.conftest import World, runs, web
 
 DEADLINE = DEFAULT_PROGRESS_DEADLINE / SECOND
@@ -31,6 +32,12 @@ def set_engine(world: World, task: Task, *, is_hung: bool) -> None:
     description = replace(node.description, engine_unavailable=is_hung)
     world.do(Put(object=replace(node, description=description), base=node.version))
     world.settle()
+
+
+def set_silence(world: World, task: Task, *, is_silent: bool) -> None:
+    node = world.now.nodes[task.node_id]
+    status = replace(node.status, silent_since=world.at.wall if is_silent else 0)
+    world.do(Put(object=replace(node, status=status), base=node.version))
 
 
 def drain(world: World, task: Task, **labels: str) -> None:
@@ -120,3 +127,46 @@ def test_operations_without_a_successor_do_not_wait(operation: str) -> None:
         drain(world, old, **{DRAIN_FORCE: "true"})
     world.settle()
     assert not world.running()
+
+
+@pytest.mark.parametrize("returns", [True, False])
+@pytest.mark.parametrize("silent", ["old", "successor"])
+@pytest.mark.parametrize("operation", ["update", "drain"])
+def test_handover_waits_for_a_silent_node(world: World, operation: str, silent: str, returns: bool) -> None:
+    old = start(world, TaskState.PREPARING)
+    if operation == "update":
+        world.change_node(old.node_id, availability=Availability.PAUSE)  # separates the two tasks
+        world.update(web("b"))
+        world.settle()
+    else:
+        drain(world, old)
+    [successor] = [task for task in world.wanted() if task != old]
+    task = old if silent == "old" else successor
+    world.report(successor.id, TaskState.READY)
+    set_silence(world, task, is_silent=True)
+    world.script = runs
+    world.wait(12)
+    assert world.running() == [old]
+    world.volatile = VolatileState(leader_since=world.time)
+    assert not world.want().changes
+
+    set_silence(world, task, is_silent=False)
+    world.change_node(task.node_id, state=NodeState.READY if returns else NodeState.DOWN)
+    world.wait(2)
+    [new] = world.running()
+    assert new.id != old.id
+    assert (new.id == successor.id) == (returns or silent == "old")
+
+
+@pytest.mark.parametrize("history", [1, 5])
+@pytest.mark.parametrize(("condition", "running"), [("none", 0), ("on-failure", 0), ("any", 1)])
+def test_task_that_completes_during_a_drain_follows_its_restart_policy(
+    condition: str, running: int, history: int
+) -> None:
+    world = World(history=history)
+    old = start(world, TaskState.PREPARING, restart_policy=RestartPolicy(condition=condition))
+    drain(world, old)
+    world.report(old.id, TaskState.COMPLETE, container=old.status.container)
+    world.script = runs
+    world.wait(10)
+    assert len(world.running()) == running
