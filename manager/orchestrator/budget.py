@@ -14,7 +14,7 @@ import enum
 from collections.abc import Collection, Iterator, Sequence
 
 from manager.orchestrator.context import ReconcileContext, Slots, filter_desired
-from manager.orchestrator.drift import EvictionReason, get_placement_constraints
+from manager.orchestrator.drift import EvictionReason, get_placement_constraints, with_template
 from manager.orchestrator.policies import is_updating
 from manager.orchestrator.primary_order import (
     find_primary_slots,
@@ -115,6 +115,24 @@ def reconcile_within_budget(
     return False
 
 
+def is_contended(slot: Slot, tasks: tuple[Task, ...], service: Service, context: ReconcileContext) -> bool:
+    """Return False if the slot neither uses the budget nor asks for it, until an update reaches the slot."""
+    budget, desired = context.get_budget(service), filter_desired(tasks)
+    if budget is None or not desired:
+        return False
+    task, snapshot = desired[0], context.snapshot
+    # A canary phase or a paused update applies the constraints of an older version.
+    versions = (with_template(snapshot, service, each) for each in snapshot.template_versions[service.id])
+    return (
+        len(desired) > 1
+        or task.desired_state is not TaskState.RUNNING
+        or not is_serving(snapshot, task)
+        or any(context.get_eviction_reason(task, version) is not None for version in versions if version)
+        or is_irreplaceable(task, service, context)
+        or bool(assess_budget(snapshot, budget, [slot[1]]).unavailable)
+    )
+
+
 def is_budgeted_eviction(task: Task, service: Service, context: ReconcileContext) -> bool:
     """Return True if the task runs on a drained or ineligible node, and the budget decides when it stops.
 
@@ -168,6 +186,10 @@ def _request_stops(
     ledger = context.disruptions
     affected = []
     for budget in budgets:
+        if not is_eviction:
+            own = assess_budget(context.snapshot, budget, {task.slot for task in stops})
+            if not decide_disruption(own, stops, planned=ledger.stops).disrupted:
+                continue  # the other replicas don't matter, as in a start-first update
         state = _get_state(budget, context)
         decision = decide_disruption(state, stops, planned=ledger.stops, is_eviction=is_eviction)
         if not decision.is_allowed:
@@ -206,7 +228,9 @@ def _get_state(budget: Budget, context: ReconcileContext) -> BudgetState:
 def is_blocked_externally(slot: Slot, service: Service, context: ReconcileContext) -> bool:
     """Return True if the service has a budget, and a node or volume operation keeps the replica down."""
     budget = context.get_budget(service)
-    replica = None if budget is None else _get_state(budget, context).unavailable.get(slot[1])
+    if budget is None:
+        return False
+    replica = assess_budget(context.snapshot, budget, [slot[1]]).unavailable.get(slot[1])
     return replica is not None and replica.is_external and replica.condition is Condition.DOWN
 
 

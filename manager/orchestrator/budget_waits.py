@@ -21,7 +21,9 @@ from manager.store.disruption import (
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
 from manager.store.update_order import should_start_first
+from manager.store.volumes import may_be_pinned
 from shoal_common.api.objects import Service, Task
+from shoal_common.api.states import TaskState
 
 
 def find_update_wait(snapshot: Snapshot, service: Service) -> Decision | None:
@@ -31,14 +33,20 @@ def find_update_wait(snapshot: Snapshot, service: Service) -> Decision | None:
     budget = find_budget(snapshot, service)
     if budget is None:
         return None
-    context, state = _make_context(snapshot), assess_budget(snapshot, budget)
+    template = snapshot.templates[service.id, service.template_version]
+    if not may_be_pinned(snapshot, template, service.id) and should_start_first(snapshot, service, 1):
+        return None  # every slot starts first
+    context = _make_context(snapshot)
     outdated = [
         task
-        for task in _list_tasks(snapshot, service)
+        for task in _list_running_tasks(snapshot, service)
         if (is_serving(snapshot, task) or is_irreplaceable(task, service, context))
         and not context.is_up_to_date(task, service)
         and not should_start_first(snapshot, service, task.slot)
     ]
+    if not outdated:
+        return None
+    state = assess_budget(snapshot, budget)
     primaries = find_primary_slots(snapshot, service)
     candidates = [task for task in outdated if slot_of(task) not in primaries] or outdated
     refusal = None
@@ -57,7 +65,7 @@ def find_eviction_waits(snapshot: Snapshot, service: Service) -> list[tuple[Task
     context = _make_context(snapshot)
     evicted = [
         task
-        for task in _list_tasks(snapshot, service)
+        for task in _list_running_tasks(snapshot, service)
         if is_budgeted_eviction(task, service, context)
         and not should_drain_start_first(snapshot, task)
         and not is_forced_drain(snapshot, task.node_id)
@@ -69,8 +77,9 @@ def find_eviction_waits(snapshot: Snapshot, service: Service) -> list[tuple[Task
     return [(task, decision) for task, decision in decisions if not decision.is_allowed]
 
 
-def _list_tasks(snapshot: Snapshot, service: Service) -> list[Task]:
-    return sorted(snapshot.tasks_of(service.id).values(), key=lambda task: (task.slot, task.id))
+def _list_running_tasks(snapshot: Snapshot, service: Service) -> list[Task]:
+    running = snapshot.select_tasks(service.id, lambda task: task.state is TaskState.RUNNING)
+    return sorted(running, key=lambda task: (task.slot, task.id))
 
 
 def _make_context(snapshot: Snapshot) -> ReconcileContext:

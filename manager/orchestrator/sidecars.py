@@ -5,7 +5,7 @@ the main task is assigned to a node. It is replaced as soon as the main task exi
 because it shares that task's network. See `shoal_common.api.services.sidecars`.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterator
 from itertools import count
 
 from manager.orchestrator.drift import is_node_schedulable
@@ -44,10 +44,15 @@ def find_main_task(snapshot: Snapshot, sidecar: Template, slot: Slot) -> Task | 
     return max(candidates, key=lambda task: (task.state, task.id), default=None)
 
 
-def iter_slot_numbers(snapshot: Snapshot, service: Service, first_free: int) -> Iterable[int]:
-    """Return the slot numbers available to the service, in ascending order."""
+def iter_slot_numbers(snapshot: Snapshot, service: Service, first_free: int) -> Iterator[int]:
+    """Yield the slot numbers available to the service, in ascending order."""
     sidecar = get_sidecar_template(snapshot, service)
-    return count(first_free) if sidecar is None else find_main_slots(snapshot, sidecar)
+    for number in count(first_free):
+        if sidecar is not None and not find_main_tasks(snapshot, sidecar, (service.id, number, "")):
+            # Only a scan tells a gap from the end of the main service's slots.
+            yield from (later for later in find_main_slots(snapshot, sidecar) if later > number)
+            return
+        yield number
 
 
 def lacks_main_slot(snapshot: Snapshot, service: Service, slot: Slot) -> bool:

@@ -5,6 +5,8 @@ the slots that they may change, and one more slot of each class, which stands fo
 They can ask whether any or all slots meet a condition as if they had every slot, but must count with
 `ReconcileContext.count_slots`. Whatever they read from a slot must be part of its `SlotClass`.
 
+A table only chooses slots. Whether a disruption budget allows a stop is always decided from the snapshot.
+
 A property test compares each pass with one that visits every slot.
 """
 
@@ -16,17 +18,20 @@ from math import inf
 from msgspec.structs import replace
 
 from manager.jobs.states import get_effective_mode
-from manager.orchestrator import canaries, modes, rebalance, update
+from manager.orchestrator import budget, canaries, modes, rebalance, update
 from manager.orchestrator.context import MAX_VISITS_PER_PASS, ReconcileContext, filter_desired
 from manager.orchestrator.drift import is_node_schedulable, is_task_unreachable, is_task_unschedulable
 from manager.orchestrator.policies import is_paused, is_updating
+from manager.orchestrator.sidecars import find_main_task, get_sidecar_template
 from manager.orchestrator.slot_table import SlotClass, SlotTable
 from manager.orchestrator.slots import is_slot_occupied, mark_recovered_tasks
 from manager.orchestrator.working_version import is_working
+from manager.store.disruption import get_main_service
 from manager.store.indexes import Slot, slot_of
 from manager.store.rollback_decisions import is_trying_previous
+from manager.store.sidecars import find_sidecars
 from manager.store.silence import is_on_silent_node
-from manager.store.update_order import get_update_config
+from manager.store.update_order import get_update_config, should_start_first
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.services.canaries import count_canaries
 from shoal_common.api.specs import Mode, ServiceMode, replica_count
@@ -73,10 +78,13 @@ def _has_coupled_slots(service: Service, context: ReconcileContext) -> bool:
     """Return True if the rules for one slot read other slots, so that no slot can stand for another."""
     snapshot = context.snapshot
     templates = (snapshot.templates[service.id, each] for each in snapshot.template_versions[service.id])
+    main = get_main_service(snapshot, service).extensions
+    # A table doesn't follow the tasks of a former main service.
+    mains = ("", service.extensions.companion_of)
     return (
-        service.extensions.primary is not None
-        or context.get_budget(service) is not None
-        or any(template.stateful or template.companion_of for template in templates)
+        main.primary is not None
+        or main.stateful
+        or any(template.stateful or template.companion_of not in mains for template in templates)
     )
 
 
@@ -84,7 +92,12 @@ def _has_coupled_slots(service: Service, context: ReconcileContext) -> bool:
 def _invalidate(table: SlotTable, service: Service, context: ReconcileContext) -> None:
     """Mark the slots whose class may have changed although their tasks and nodes have not."""
     snapshot, status = context.snapshot, service.update_status
+    main = get_main_service(snapshot, service)
+    table.partners = tuple(sorted({main.id, *find_sidecars(snapshot, main.id)} - {service.id}))
     rules = (
+        [(partner, snapshot.services[partner].template_version) for partner in table.partners],
+        main.spec.update_config,
+        context.get_budget(service) is not None,
         # Scaling and progress reports write these fields, and must not cause a visit to every slot.
         replace(
             service,
@@ -174,6 +187,8 @@ class _Classifier:
         )
         self._progress = context.volatile.get_update_progress(service)
         self._context = context.fork()
+        self._has_budget = context.get_budget(service) is not None
+        self._sidecar = get_sidecar_template(context.snapshot, service)
 
     def find_fallback(self, slots: dict[Slot, tuple[Task, ...]], context: ReconcileContext) -> Service | None:
         if self._is_job:
@@ -188,12 +203,16 @@ class _Classifier:
             return
         service, context = self._service, self._context
         stable, canary = canaries.split_tasks(tasks, service)
-        is_replaced = False
+        is_replaced, is_steady = False, self._is_steady(tasks)
+        # A dry run must not ask for the budget, because the answer depends on the slots that asked before.
+        is_contended = (
+            self._has_budget and not self._is_job and budget.is_contended(slot, tasks, service, context)
+        )
         if self._is_job:
             stable = modes.reconcile_job_slot(tasks, service, context)
-        elif stable:
+        elif stable and not is_contended:
             is_replaced = modes.reconcile_service_slot(slot, stable, self._stable, context, table.fallback)
-        if canary:
+        if canary and not is_contended:
             is_replaced |= canaries.reconcile_canary(slot, canary, service, context, is_dropped=not stable)
         mark_recovered_tasks(context)
 
@@ -204,7 +223,7 @@ class _Classifier:
         has_canary = is_active and bool(canary) and is_slot_occupied(canary, context)
         is_outdated = has_canary and canaries.is_outdated(canary, service, context)
         stage: Hashable = None
-        if is_active and self._can_update:
+        if is_active and self._can_update and not is_contended:
             rollout = update.classify_slots(service, {slot: tasks}, {slot} if is_replaced else set(), context)
             is_outdated, stage = bool(rollout.outdated), rollout.counts
             if rollout.next_deadline is not None:
@@ -214,7 +233,8 @@ class _Classifier:
         desired = filter_desired(tasks)
         slot_class = SlotClass(
             has_work=bool(context.changes),
-            is_steady=self._is_steady(tasks),
+            is_contended=is_contended,
+            is_steady=is_steady and not is_contended,
             is_occupied=is_occupied,
             is_active=is_active,
             is_vacant=not (is_occupied or self._is_job)
@@ -222,7 +242,13 @@ class _Classifier:
             is_outdated=is_outdated,
             is_moving=len(desired) > 1 and rebalance.find_pending_replacement(tasks) is not None,
             has_canary=has_canary,
-            details=(is_replaced, stage, slot in table.failed, *sorted(map(self._describe, desired))),
+            details=(
+                is_replaced,
+                stage,
+                slot in table.failed,
+                is_outdated and self._describe_update(slot),
+                *sorted(map(self._describe, desired)),
+            ),
         )
         expires_at = min(at for at, _ in context.timers) if context.timers else inf
         table.put(slot, slot_class, modes.get_running_node(stable, context), expires_at)
@@ -243,6 +269,14 @@ class _Classifier:
             and node is not None
             and is_node_schedulable(node)
             and node.is_responsive
+        )
+
+    def _describe_update(self, slot: Slot) -> tuple[bool, bool]:
+        """Return what can hold up the update of one outdated slot, but not of the next."""
+        snapshot = self._context.snapshot
+        return (
+            self._has_budget and not should_start_first(snapshot, self._service, *slot[1:]),
+            self._sidecar is not None and find_main_task(snapshot, self._sidecar, slot) is None,
         )
 
     def _describe(self, task: Task) -> tuple[int, ...]:
@@ -280,8 +314,10 @@ def _select(table: SlotTable, service: Service, context: ReconcileContext) -> di
     # Which canaries and moves are canceled depends on all of them.
     is_shrinking = service.canaries is not None and _has_surplus_canaries(table, service, context)
     for slot_class, members in table.members.items():
-        if (slot_class.has_canary and is_shrinking) or (
-            slot_class.is_moving and service.rebalance is not None
+        if (
+            slot_class.is_contended
+            or (slot_class.has_canary and is_shrinking)
+            or (slot_class.is_moving and service.rebalance is not None)
         ):
             selected.update(members)
     for members in table.members.values():

@@ -29,6 +29,8 @@ class SlotClass(NamedTuple):
 
     has_work: bool
     """The per-slot rules have a change to make."""
+    is_contended: bool
+    """The slot may use or wait for the disruption budget, so every pass visits it."""
     is_steady: bool
     """The slot has one ready task on an active node, or only history. Other nodes don't affect it."""
     is_occupied: bool
@@ -59,6 +61,8 @@ class SlotTable:
         """Slots whose class is unknown. Decisions wait for them."""
         self.unverified: dict[Slot, None] = {}
         """Slots whose class is probably right. Decisions don't wait for them."""
+        self.partners: tuple[Id, ...] = ()
+        """The main service and sidecars that share the slots. A class depends on their tasks in its slot."""
         self.rules: object = None
         """The inputs that all classes depend on."""
         self.settings: object = None
@@ -148,9 +152,16 @@ class SlotTables:
         for service_id in changes.services:
             if service_id not in snapshot.services:
                 self.by_service.pop(service_id, None)
+        readers: dict[Id, list[Id]] = {}
+        for service_id, table in self.by_service.items():
+            for source in (service_id, *table.partners):
+                readers.setdefault(source, []).append(service_id)
         tasks = _iter_affected_tasks(snapshot, before, changes)
-        for slot in sorted({slot_of(task) for task in tasks if task.service_id in self.by_service}):
-            self.by_service[slot[0]].dirty[slot] = None
+        for source, number, node_id in sorted(
+            {slot_of(task) for task in tasks if task.service_id in readers}
+        ):
+            for service_id in readers[source]:
+                self.by_service[service_id].dirty[service_id, number, node_id] = None
 
     def resync(self) -> None:
         """Verify the unsteady slots, and the next batch of the others."""

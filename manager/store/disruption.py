@@ -197,11 +197,14 @@ def find_budgets(snapshot: Snapshot, tasks: Iterable[Task]) -> list[Budget]:
 
 
 # -- availability --------------------------------------------------------------------------------------------
-def assess_budget(snapshot: Snapshot, budget: Budget) -> BudgetState:
-    """Classify the replicas that the budget covers."""
+def assess_budget(snapshot: Snapshot, budget: Budget, slots: Iterable[int] | None = None) -> BudgetState:
+    """Classify the replicas that the budget covers.
+
+    With `slots`, the result shows whether a stop disrupts those replicas, but not whether that is allowed.
+    """
     serving, unavailable, unready = {}, {}, {}
     stopped: list[Task] = []
-    for slot in _list_slots(snapshot, budget.main):
+    for slot in _list_slots(snapshot, budget.main) if slots is None else slots:
         tasks = tuple(
             task
             for member in budget.members

@@ -119,9 +119,14 @@ class LargeService(World):
             )
 
     def release(
-        self, *, state: UpdateState | None = None, options: Extensions | None = None, **config: str
+        self,
+        service_id: str = "s1",
+        *,
+        state: UpdateState | None = None,
+        options: Extensions | None = None,
+        **config: str,
     ) -> None:
-        service = self.now.services["s1"]
+        service = self.now.services[service_id]
         template = replace(service.spec.task_template, container_spec=web("b").task_template.container)
         changed = replace(
             service,
@@ -129,10 +134,20 @@ class LargeService(World):
                 service.spec, task_template=template, update_config=UpdateConfig(parallelism=1, **config)
             ),
             previous_spec=service.spec,
-            extensions=options or Extensions(),
+            extensions=options or service.extensions,
             update_status=state and UpdateStatus(state=state),
         )
         self.do(Put(object=update_canary_state(self.now, service, changed), base=service.version))
+
+    def add_sidecar(self) -> "LargeService":
+        spec = web(name="proxy", replicas=replica_count(self.now.services["s1"].spec))
+        self.create(spec, "s2", extensions=Extensions(companion_of="web"))
+        self.run(3)
+        return self
+
+    def add_budget(self) -> "LargeService":
+        self.update(self.now.services["s1"].spec, extensions=Extensions(max_unavailable=2))
+        return self
 
     def crash(self) -> None:
         self.report("old40.0", TaskState.FAILED)
@@ -141,7 +156,7 @@ class LargeService(World):
         self.scale(replica_count(self.now.services["s1"].spec) + 1)
 
 
-Action = Callable[[LargeService], None]
+Action = Callable[[LargeService], object]
 SCENARIOS: dict[str, tuple[Action | None, Action | None]] = {
     "stop-first": (LargeService.release, None),
     "start-first": (lambda world: world.release(order="start-first"), None),
@@ -157,6 +172,14 @@ SCENARIOS: dict[str, tuple[Action | None, Action | None]] = {
     "crash": (None, LargeService.crash),
     "scaling": (None, LargeService.grow),
     "job": (None, None),
+    "sidecar": (lambda world: world.add_sidecar().release("s2"), None),
+    "sidecar's main service": (lambda world: world.add_sidecar().release(), None),
+    "budget, crash": (LargeService.add_budget, LargeService.crash),
+    "budget, scaling": (LargeService.add_budget, LargeService.grow),
+    "budget, start-first": (
+        lambda world: world.add_budget().release(order="start-first", failure_action="rollback"),
+        None,
+    ),
 }
 """What happens before the calls are counted, and what happens while they are."""
 
@@ -164,7 +187,7 @@ SCENARIOS: dict[str, tuple[Action | None, Action | None]] = {
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_cost_of_a_task_does_not_grow_with_its_service(scenario: str) -> None:
     (prepare, act), costs = SCENARIOS[scenario], []
-    for size in (50, 500):
+    for size in (50, 200 if "sidecar" in scenario else 500):
         world = LargeService(size, is_job=scenario == "job")
         if prepare:
             prepare(world)

@@ -83,9 +83,9 @@ def get_wake_time(result: ReconcileResult) -> float:
 
 
 class Scenario:
-    """Random events in the life of one service, which may depend on a second one."""
+    """Random events in the life of one service, which may depend on a second one, and of its sidecar."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, *, budget: int = 0, has_sidecar: bool = False) -> None:
         self.random = random = Random(seed)
         self.world = world = CheckedWorld(NODES, history=random.choice([1, 3]))
         world.do(
@@ -100,12 +100,17 @@ class Scenario:
         ][seed % 6]
         extensions = Extensions(
             update_canary="" if mode.replicated_job else random.choice(["", "", "1", "40%"]),
+            max_unavailable=budget,
             update_progress_deadline=20 * SECOND,
             depends_on=random.choice([(), (Dependency(service="db", condition="service_healthy"),)]),
         )
         world.create(web(name="db"), "db")
         job = JobStatus(job_iteration=1) if mode.replicated_job else None
         world.create(self.draw_spec("a", mode), extensions=extensions, job_status=job)
+        self.has_sidecar = has_sidecar
+        if has_sidecar:
+            spec = replace(self.draw_spec("a", mode), name="proxy")
+            world.create(spec, "s2", extensions=Extensions(companion_of="web"))
         world.settle()
         world.script = self.run_task
 
@@ -133,10 +138,11 @@ class Scenario:
 
     def change_service(self) -> None:
         world, random = self.world, self.random
-        service = changed = world.now.services["s1"]
+        service = changed = world.now.services[random.choice(["s1", "s2"]) if self.has_sidecar else "s1"]
         match random.choice(["update", "update", "scale", "rebalance", "resume"]):
             case "update":
                 spec = self.draw_spec(random.choice(["a", "b", "c", "bad"]), service.spec.mode)
+                spec = replace(spec, name=service.spec.name)
                 job = service.job_status and JobStatus(job_iteration=service.job_iteration + 1)
                 changed = replace(
                     service, spec=spec, previous_spec=service.spec, update_status=None, job_status=job
@@ -159,7 +165,7 @@ class Scenario:
                 self.change_service()
             case 2 | 3:
                 state = random.choice([TaskState.FAILED, TaskState.COMPLETE, TaskState.RUNNING])
-                for task in (*world.running(), *world.running("db")):
+                for task in (*world.running(), *world.running("db"), *world.running("s2")):
                     if random.random() < 0.3:
                         world.report(task.id, state, ready=not task.is_ready)
             case 4:
@@ -177,6 +183,10 @@ class Scenario:
                 node = world.now.nodes[node_id]
                 status = replace(node.status, silent_since=0 if node.status.silent_since else world.at.wall)
                 world.do(Put(object=replace(node, status=status), base=node.version))
+            case 9:
+                node = world.now.nodes[node_id]
+                description = replace(node.description, engine_unavailable=random.random() < 0.4)
+                world.do(Put(object=replace(node, description=description), base=node.version))
         world.time += random.choice([0, 0.5, 3])
         world.want()  # a proposal that is rejected
         world.orchestrate()
@@ -191,3 +201,13 @@ def test_selected_slots_give_the_same_changes_as_all_slots(seed: int) -> None:
     scenario = Scenario(seed)
     for _ in range(60):
         scenario.step()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, 2, 3, 4, 5, 8])
+@pytest.mark.parametrize(("budget", "has_sidecar"), [(2, False), (0, True), (4, True)])
+def test_budgets_and_sidecars_give_the_same_changes(seed: int, budget: int, has_sidecar: bool) -> None:
+    scenario = Scenario(seed + 6 * budget, budget=budget, has_sidecar=has_sidecar)
+    for _ in range(60):
+        scenario.step()
+    assert ("s2" if has_sidecar else "s1") in scenario.world.volatile.tables.by_service
