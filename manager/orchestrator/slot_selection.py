@@ -220,6 +220,8 @@ class _Classifier:
         is_active = is_occupied and (
             bool(slot[1]) or modes.is_global_slot_active(slot, stable, self._stable, context)
         )
+        is_excluded = is_active and canaries.is_excluded(slot, service, context)
+        is_active &= not is_excluded
         has_canary = is_active and bool(canary) and is_slot_occupied(canary, context)
         is_outdated = has_canary and canaries.is_outdated(canary, service, context)
         stage: Hashable = None
@@ -244,6 +246,7 @@ class _Classifier:
             has_canary=has_canary,
             details=(
                 is_replaced,
+                is_excluded,
                 stage,
                 slot in table.failed,
                 is_outdated and self._describe_update(slot),
