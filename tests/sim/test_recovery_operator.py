@@ -7,7 +7,7 @@ from collections.abc import Iterable
 import pytest
 
 from shoal_common.api.assignment import ManagerAddr
-from tests.sim.recovery_scenario import RecoveryWorld, simulate_recovery
+from tests.sim.recovery_scenario import DISASTERS, RecoveryWorld, simulate_recovery
 from tests.sim.run import format_replay_hint
 
 
@@ -24,10 +24,15 @@ def disasters(seeds: Iterable[int]) -> Counter[str]:
 
 @pytest.mark.slow
 def test_the_operator_recovers_the_cluster() -> None:
-    happened = disasters(FEW)
-    assert len([what for what in happened if what.startswith("disaster: ")]) == 10, "each kind"
-    assert happened["forced beside a majority"]
-    assert happened["removed nodes that came back"]
+    """Changes in timing alter what a seed does, so further seeds run until every event has occurred."""
+    missing = {f"disaster: {name}" for name in DISASTERS} | {
+        "forced beside a majority",
+        "removed nodes that came back",
+    }
+    for seed in dict.fromkeys((3, 6, 8, 12, 2, *range(30))):
+        if missing:
+            missing -= {*+disasters([seed])}
+    assert not missing
 
 
 class Exchanged(RecoveryWorld):
@@ -90,10 +95,6 @@ class Renumbered(RecoveryWorld):
 @pytest.mark.parametrize("seed", range(3))
 def test_nodes_keep_where_the_managers_are_and_not_what_the_log_still_says(seed: int) -> None:
     simulate_recovery(seed, world_class=Renumbered)
-
-
-FEW = (3, 6, 8, 12, 2)
-"""Together they have each kind of disaster."""
 
 
 @pytest.mark.soak
