@@ -69,6 +69,11 @@ def blog():
         site.run("project", "backup")
         write(site, web="tuesday", db="bravo")
         deploy(site, "bravo")
+        # A failure within the monitor period would belong to the update.
+        wait_until(
+            lambda: site.manager.get("/services/blog_db")["UpdateStatus"]["State"] == "completed",
+            what="the update is complete",
+        )
         yield site
 
 
