@@ -127,3 +127,16 @@ def _is_digest(text: str) -> bool:
     """Return True for a digest with a known algorithm and the correct length."""
     algorithm, _, digits = text.partition(":")
     return len(digits) == _DIGEST_LENGTHS.get(algorithm) and set(digits) <= set("0123456789abcdef")
+
+
+def is_same_reference(name: str, image: str) -> bool:
+    """Return True if an engine's tag or digest `name` is that of `image`, which may have both."""
+    try:
+        first, second = parse(name), parse(image)
+    except ValueError:
+        return name == image
+    if first._replace(tag="", digest="") != second._replace(tag="", digest=""):
+        return False
+    if first.digest:
+        return first.digest == second.digest
+    return (first.tag or "latest") == (second.tag or ("" if second.digest else "latest"))

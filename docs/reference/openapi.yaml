@@ -814,6 +814,15 @@ paths:
       responses:
         '200': {description: Success., content: {application/json: {schema: {type: object}}}}
         default: {$ref: '#/components/responses/Error'}
+  /shoal/nodes/{id}/images/{name}:
+    parameters: [{$ref: '#/components/parameters/id'}, {$ref: '#/components/parameters/name'}]
+    delete:
+      operationId: removeNodeImage
+      summary: Remove an image's tag or digest from a node, unless a service or container uses it
+      tags: [nodes]
+      responses:
+        '204': {$ref: '#/components/responses/Empty'}
+        default: {$ref: '#/components/responses/Error'}
   /shoal/nodes/{id}/volumes/{name}:
     parameters: [{$ref: '#/components/parameters/id'}, {$ref: '#/components/parameters/name'}]
     delete:
@@ -2862,6 +2871,7 @@ components:
             PulledImages: {type: boolean, description: Use images pulled on this node since the last deploy.}
             Only: {type: [array, 'null'], items: {type: string}, description: The services to deploy.}
             NoRecreate: {type: boolean, description: Deploy only new services.}
+            NoStart: {type: boolean, description: Leave a service stopped instead of giving it new tasks.}
             Untouched: {type: array, items: {type: string}, description: Services that are never pruned.}
             Recreate: {type: array, items: {type: string}}
             RestartExited: {type: boolean}

@@ -38,6 +38,7 @@ ENTRY_POINTS: Mapping[str, type[entry_points.EntryPoint]] = {
 
 EXCUSED = {
     "cluster upgrade": "It restarts the daemons, and their tasks keep running.",
+    "project create": "It starts no task.",
     "service run": "It starts a job, which runs to completion and serves no requests.",
 }
 """Commands that wait for services but restart none of their tasks, with the reason."""

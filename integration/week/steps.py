@@ -28,6 +28,7 @@ EXCUSED = {
     "project attach": _BLOCKS,
     "project backup": "needs a backup repository. See storage/test_project_restore.py",
     "project commit": _READS_CONTAINER,
+    "project create": "is `up` with stopped services, which report no files. See integration/compose/",
     "project events": _BLOCKS,
     "project export": _READS_CONTAINER,
     "project port": "changes nothing, and needs a published port",

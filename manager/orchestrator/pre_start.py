@@ -24,6 +24,7 @@ from manager.orchestrator.dependencies import (
 from manager.orchestrator.policies import UNSTARTED, is_paused
 from manager.orchestrator.slots import is_task_final
 from manager.orchestrator.update import fail_update
+from manager.store.stopped import is_stopped
 from manager.store.templates import NO_EXTENSIONS, build_task_template
 from manager.store.update_order import is_rolling_back
 from manager.store.volumes import resolve_volume_name
@@ -61,7 +62,7 @@ def plan(service: Service, context: ReconcileContext) -> bool:
     """
     if is_rolling_back(service):
         _cancel_hook(service, context)
-    if not service.extensions.pre_start:
+    if not service.extensions.pre_start or is_stopped(service.spec):
         return False
     if is_paused(service) or not has_pending_hooks(context.snapshot, service):
         return False

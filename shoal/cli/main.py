@@ -124,7 +124,7 @@ SECTIONS: Mapping[str, Mapping[str, LazyCommand]] = {
             "shoal.cli.commands.projects.up", "up", "Deploy the Compose project in the current directory"
         ),
         "down": LazyCommand(
-            "shoal.cli.commands.projects.up",
+            "shoal.cli.commands.projects.down",
             "down",
             "Remove the project and its rollback history, preserving its data",
         ),

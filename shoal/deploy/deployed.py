@@ -98,7 +98,7 @@ def _match_target(services: Iterable[str], name: str) -> ProjectTarget | None:
     # Try longer names first, so that `web-api` matches before `web`.
     for service in sorted(services, key=len, reverse=True):
         slot = name.removeprefix(service)
-        if slot != name and slot[:1] in ("-", ".") and slot[1:]:
+        if slot != name and slot[1:] and (slot[0] in "-." or (slot[0] == "_" and slot[1:].isdecimal())):
             return ProjectTarget(service, slot[1:])
     return None
 

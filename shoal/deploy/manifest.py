@@ -65,6 +65,8 @@ class Policies(Value, frozen=True, kw_only=True):
     """The services to deploy, or None for all. The others are neither updated nor pruned."""
     no_recreate: bool = False
     """Deploy only the services that do not exist yet."""
+    no_start: bool = False
+    """Leave a service stopped instead of giving it new tasks."""
     untouched: tuple[str, ...] = ()
     """Services that the manifest omits but that must not be pruned, such as those of inactive profiles."""
     recreate: tuple[str, ...] = ()

@@ -370,6 +370,8 @@ SUCCESSOR_TASKS = Feature(16, "retrying a replacement task that never started")
 """Task.is_successor. Implicit: below this level, the restart policy applies to such a task."""
 ADDRESSED_ADVICE = Feature(16, "suggesting commands with the client's flags")
 """AttributedCommand.selection. Implicit: below this level, it is not set."""
+COMPOSE_COMMANDS = Feature(16, "creating services without starting them, and removing any node's images")
+"""Policies.no_start and `DELETE /shoal/nodes/{id}/images/{name}`. Implicit: the client checks the level."""
 HOOK_EDITS = Feature(16, "running an edited pre-start hook")
 """Service.hooks_edited_at. Implicit: below this level, the hook runs with the next version."""
 UNDONE_REVISIONS = Feature(16, "recording that a revision's services rolled themselves back")

@@ -29,7 +29,6 @@ def check_consistency(model: Model, disabled: Mapping[str, Service]) -> None:
         for name, content in objects.items():
             _check_content_source(content, (section, name))
     _check_external_volumes(model)
-    _check_container_names(model)
     # Called only to detect dependency cycles.
     sort_by_dependencies(
         {name: dict.fromkeys(service.depends_on, "") for name, service in model.services.items()}
@@ -226,17 +225,17 @@ def _check_external_volumes(model: Model) -> None:
             )
 
 
-def _check_container_names(model: Model) -> None:
+def check_container_names(services: Mapping[str, Service]) -> None:
     """Reject duplicate container names."""
     owners: dict[str, str] = {}
-    for name, service in model.services.items():
+    for name, service in services.items():
         # An empty name means unset and never conflicts.
         owner = owners.setdefault(service.container_name, name)
         if service.container_name and owner != name:
             raise FieldError(
                 ("services", name, "container_name"),
-                f"container name is already used by service {owner}",
-                "choose a unique name",
+                f'container name "{service.container_name}" is already in use by service {owner}',
+                "choose a unique name, or a separate variable for each service",
             )
 
 

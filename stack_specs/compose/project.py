@@ -25,6 +25,7 @@ class ProjectOutline(msgspec.Struct, frozen=True, kw_only=True):
     """The services that have no profile or an active one."""
     volumes: frozenset[str]
     """The full names of the top-level volumes."""
+    environment: Mapping[str, str] = {}
 
 
 class Project(msgspec.Struct, frozen=True, kw_only=True):

@@ -101,6 +101,7 @@ def read_project_outline(
         )
     return ProjectOutline(
         services=frozenset(services),
+        environment=variables,
         active=frozenset(selecting.select_by_profiles(services, _get_profiles(options, variables))),
         volumes=frozenset(
             str(as_mapping(volume).get("name") or f"{name}_{key}")
@@ -193,6 +194,7 @@ def _select_services(
         replace(model, services=enabled), _disabled_services(model.services, enabled)
     )
     enabled = selecting.select_by_names(enabled, names)
+    consistency.check_container_names(enabled)  # alternatives may share a name
     disabled = _disabled_services(model.services, enabled)
     return selecting.prune_unused_resources(replace(model, services=enabled), disabled), disabled
 

@@ -19,7 +19,12 @@ from shoal_common.aio.supervise import background, wait_first
 from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.api.assignment import AssignedTask
 from shoal_common.api.reports import TaskStatus
-from shoal_common.api.services.exit_reasons import ENDED_BY_ENGINE, ENDED_BY_OPERATOR
+from shoal_common.api.services.exit_reasons import (
+    ENDED_BY_ENGINE,
+    ENDED_BY_OPERATOR,
+    PRE_STOP_ENDED,
+    PRE_STOP_FAILED,
+)
 from shoal_common.api.services.start_on_attach import START_ON_ATTACH
 from shoal_common.api.services.templates import TemplateError
 from shoal_common.api.specs import SECOND
@@ -893,14 +898,18 @@ class TaskRunner:
             await clock.sleep(DRAIN_POLL_INTERVAL)
 
     async def _pre_stop(self, action: do.PreStop) -> None:
-        """Run the pre-stop hooks, logging any failure."""
+        """Run the pre-stop hooks, and report their end and any failure."""
 
         async def wait_timeout() -> None:
             await self._context.clock.sleep(action.timeout / SECOND)
 
         error = await run_hooks(self._context, self.record.container_id, self.task.pre_stop, wait_timeout)
+        status = replace(self.record.status, message=PRE_STOP_ENDED)
         if error:
             _log.warning("task %s: pre-stop hook failed: %s", self.task.name, error)
+            status = replace(status, warning=PRE_STOP_FAILED + error)
+        self._recorder.save(replace(self.record, status=status))
+        self._recorder.resend_status()
 
     async def _stop(self, action: do.Stop) -> None:
         """Stop the container, without waiting indefinitely for an engine that hangs after the exit."""

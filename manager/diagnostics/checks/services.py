@@ -312,7 +312,10 @@ def _permanent_failure_problem(snapshot: Snapshot, service: Service, tasks: Sequ
     )
     policy = get_restart_policy(service.spec.task_template, service)
     if policy.condition == NONE and service.job_status is None and is_in_project(snapshot, service):
-        text = "Set `restart: unless-stopped` in the Compose file. To restart the service once"
+        text = (
+            "If the service is meant to keep running, unlike a migration, set `restart: unless-stopped` in "
+            "the Compose file. To run it again once"
+        )
         remediation = replace(remediation, text=text)
     return _make_problem(
         service,

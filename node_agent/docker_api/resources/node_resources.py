@@ -1,12 +1,13 @@
-"""`/shoal/nodes/{id}/...`: list any node's engine objects, prune its images and remove its volumes.
+"""`/shoal/nodes/{id}/...`: list any node's engine objects, and remove its images and volumes.
 
 Requires a manager: workers have no record of other nodes, node-distributed images or sticky volumes.
 """
 
 from collections.abc import Sequence
 from functools import partial
+from urllib.parse import quote, urlencode
 
-from manager.deployments.images import list_node_local_images
+from manager.deployments.images import list_current_images, list_node_local_images
 from manager.store.snapshot import Snapshot
 from manager.store.volume_data import is_held_only_by_history, is_mounted
 from manager.store.volumes import has_copy_on, has_replica_on, has_stale_copy
@@ -36,6 +37,7 @@ from shoal_common.api.states import Kind
 from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path
 from shoal_common.http.connection import HangupMonitor
 from shoal_common.text.suggestion import Suggestion
+from stack_specs.images import is_same_reference
 from worker.engines.docker.client import EngineClient, quote_path_segment
 from worker.engines.docker.responses import EngineResponse
 
@@ -63,6 +65,7 @@ class NodeResourceHandlers:
         return [
             *list_routes,
             Route("POST", f"/shoal/nodes/{{id}}{prune_path}", self._prune),
+            Route("DELETE", "/shoal/nodes/{id}/images/{name:*}", self._remove_image),
             Route("DELETE", "/shoal/nodes/{id}/volumes/{name}", self._remove_volume),
             Route("DELETE", "/volumes/{name}", self._remove_local_volume),
         ]
@@ -79,6 +82,25 @@ class NodeResourceHandlers:
             request,
             query=image_prune.build_prune_query(request, list_node_local_images(snapshot)),
         )
+
+    async def _remove_image(self, request: ApiRequest) -> Response:
+        """Remove a tag or digest from a node, unless a service needs it or a container uses it."""
+        snapshot, name = await self._swarm.read(), request.params["name"]
+        node = resolve_object(snapshot, Kind.NODE, request.params["id"])
+        needed = list_current_images(snapshot) | list_node_local_images(snapshot)
+        if any(is_same_reference(name, image) for image in needed):
+            raise Conflict(f"image {name} is used by a service", code="in_use", kind="image", name=name)
+        engine = self.engine_client_for(snapshot, node.id)
+        if node.id == self._swarm.node_id:
+            is_removed = (await engine.request("DELETE", f"/images/{quote(name, safe='/:@')}")).ok
+        else:
+            # The filter matches nothing, in case the node is too old to know the other parameter.
+            query = urlencode({image_prune.ONLY_PARAMETER: name, "filters": '{"label":["shoal.no-image"]}'})
+            reply = await engine.request("POST", image_prune.IMAGE_PRUNE_PATH, query=query)
+            is_removed = reply.ok and bool(reply.json().get("ImagesDeleted"))
+        if not is_removed:
+            raise Conflict(f"image {name} is in use or missing", code="in_use", kind="image", name=name)
+        return no_content()
 
     async def _remove_volume(self, request: ApiRequest) -> Response:
         node = resolve_object(await self._swarm.read(), Kind.NODE, request.params["id"])

@@ -27,6 +27,7 @@ from node_agent.docker_api.resources.views import (
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Attachment, Service, Task, Template
 from shoal_common.api.reports import ContainerStatus
+from shoal_common.api.services.exit_reasons import PRE_STOP_FAILED
 from shoal_common.api.states import TaskState
 
 _encoder = msgspec.json.Encoder()
@@ -163,7 +164,7 @@ def get_task_error(task: Task, snapshot: Snapshot) -> str:
     if error := status.err or status.files_error or explain_blocked_start(snapshot, task):
         return error
     if status.state.is_terminal:
-        return ""
+        return status.warning if status.warning.startswith(PRE_STOP_FAILED) else ""
     mismatch = status.port_mismatch
     return mismatch.message if mismatch is not None and mismatch.is_misconfigured else status.warning
 

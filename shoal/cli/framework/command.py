@@ -174,10 +174,17 @@ class Command:
         try:
             return parse_args(args, self.flags, interspersed=self._interspersed)
         except UnknownFlag as error:
-            hint = fill_template(self._hints.get(error.name, "")) or self._suggest_flag(error.name)
+            hint = fill_template(self._find_hint(error.name)) or self._suggest_flag(error.name)
             if not hint:
                 raise
             raise UnknownFlag(f"{error.message}; {hint}", error.name) from None
+
+    def _find_hint(self, name: str) -> str:
+        if name in self._hints or all(flag.name != "project-directory" for flag in self.flags):
+            return self._hints.get(name, "")
+        from shoal.cli.project.rejected_flags import find_alternative  # noqa: PLC0415 - lazy import
+
+        return find_alternative(self.name, name)
 
     def execute(self, session: Session, path: str, parsed: ParsedArguments) -> None:
         # Handle --help before the arity check, so that it works without required arguments.

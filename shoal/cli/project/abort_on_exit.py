@@ -51,12 +51,10 @@ class Run:
         self._tasks: dict[str, ProjectTask] = {}
         self._started: set[str] = set()
         self._active: set[str] = set()
-        self.running: set[str] = set()
-        """The services that had a process at the last poll."""
 
     def observe(self, tasks: Iterable[ProjectTask], up_to_date: Collection[str]) -> None:
         """Record a poll. `up_to_date` has the IDs of the tasks that match their service's current spec."""
-        self._active, self.running = set(), set()
+        self._active = set()
         for task in tasks:
             task_id = task.task["ID"]
             # A task of a new version is no longer up to date once its failure has caused a rollback.
@@ -71,7 +69,6 @@ class Run:
             self._active.add(task.service)
             if task.state == "running" or (task.task["Status"].get("ContainerStatus") or {}).get("PID"):
                 self._started.add(task_id)
-                self.running.add(task.service)
 
     def list_exits(self) -> list[ProjectTask]:
         """Return the containers that ended by themselves, in that order."""
@@ -229,15 +226,13 @@ def run_until_exit(
     def stop() -> None:
         current = fetch_deployed_project(session, project.name)
         remaining = [name for name, item in current.services.items() if name in names and item["ID"] in keys]
-        # A job cannot be stopped, and one that is blocked would never end.
-        stoppable = [name for name in remaining if name in run.running or not services[name].get("JobStatus")]
-        lifecycle.stop_services(session, current, stoppable)
-        logs.finish([ProjectTarget(name) for name in remaining])
+        lifecycle.stop_services(session, current, remaining)
+        logs.finish([ProjectTarget(name) for name, item in current.services.items() if item["ID"] in keys])
         poller.poll(observe)
         report_exits()
 
     logs = AttachedLogs(session, project, options)
-    logs.follow([ProjectTarget(name) for name in names])
+    logs.follow([ProjectTarget(name) for name in services])
     try:
         while True:
             results = tracker.observe(fetch_progress(session, targets), time.monotonic())

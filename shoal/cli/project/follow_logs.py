@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from enum import Enum, auto
 from threading import Thread
 from typing import NamedTuple
@@ -16,6 +16,7 @@ from shoal.deploy.deployed import (
     DeployedProject,
     ProjectTarget,
     ProjectTask,
+    fetch_deployed_project,
     fetch_project_tasks,
     list_project_services,
 )
@@ -30,8 +31,6 @@ class ExitCondition(Enum):
     """The condition that ends an attached command, other than Ctrl+C."""
 
     ALL_EXITED = auto()
-    LOGS_ENDED = auto()
-    """All containers have exited, or the log streams have ended, as with `--until`."""
     REMOVED = auto()
     """All services were removed. Used with --watch, where an edit restarts exited services."""
     FIRST_EXITED = auto()
@@ -88,54 +87,82 @@ def follow_until_exit(
     targets: Sequence[ProjectTarget],
     options: LogOptions,
     policy: ExitPolicy,
-) -> int:
-    """Stream logs until all containers have exited or were removed. As in Compose, the exit code is 0."""
-    logs_only = policy.condition is ExitCondition.LOGS_ENDED
-    failures = []
+    *,
+    ended_earlier: Collection[str] = (),
+) -> None:
+    """Stream the logs of all services that aren't hidden, until the targets have exited or were removed."""
+    logs, reported = AttachedLogs(session, project, options), set(ended_earlier)
+    logs.follow(project.resolve_targets(()))
+    poller = Poller(session, pace=Pace.every(_POLL_INTERVAL))
+    while True:
+        targets, tasks = _fetch_remaining_tasks(session, project, targets)
+        if not targets or (policy.condition is ExitCondition.ALL_EXITED and are_all_finished(project, tasks)):
+            break
+        _report_exits(session, tasks, reported)
+        poller.pause()
+    logs.finish(_drop_removed(session, project, project.resolve_targets(())))
+    _report_exits(session, tasks, reported)
 
-    def show() -> None:
+
+def follow_project(
+    session: Session,
+    project: DeployedProject,
+    select: Callable[[DeployedProject], Sequence[ProjectTarget]],
+    options: LogOptions,
+) -> None:
+    """Stream logs, also of services that are deployed later, until the containers exit or the streams end."""
+    failures: list[CliError] = []
+    readers: list[Thread] = []
+    followed: set[str] = set()
+
+    def show(deployed: DeployedProject, targets: Sequence[ProjectTarget], tail: str) -> None:
         try:
-            show_logs(session, project, targets, options)
+            show_logs(session, deployed, targets, options._replace(tail=tail))
         except CliError as error:
             failures.append(error)
 
-    # Log reads can block for hours, so use a thread and poll for container exits here.
-    reader, logs = Thread(target=show, daemon=True), AttachedLogs(session, project, options)
-    if logs_only:
-        reader.start()
-    else:
-        logs.follow(targets)
-    reported: set[str] | None = None
+    targets, tasks = _fetch_remaining_tasks(session, project, select(project))
+    reported = {task.task["ID"] for task in tasks if task.state in TERMINAL_STATES}
     poller = Poller(session, pace=Pace.every(_POLL_INTERVAL))
     while True:
-        try:
-            tasks = fetch_project_tasks(session, project, targets)
-        except ApiError as error:
-            if error.status != 404:
-                raise
-            # Another client removed services, for example with `down`.
-            ids = {service["ID"] for service in list_project_services(session, project.name)}
-            remaining = [target for target in targets if project.services[target.service]["ID"] in ids]
-            # The 404 has another cause, so a retry would not help.
-            if len(remaining) == len(targets):
-                raise
-            targets, tasks = remaining, []
-            if targets:
-                continue
-        reported = _report_exits(session, tasks, reported)
-        is_done = (
-            not targets if policy.condition is ExitCondition.REMOVED else are_all_finished(project, tasks)
-        )
-        if is_done or (logs_only and not reader.is_alive()):
+        if new := [target for target in targets if project.services[target.service]["ID"] not in followed]:
+            # Log reads can block for hours, so use a thread and poll for container exits here.
+            tail = "all" if readers else options.tail
+            readers.append(Thread(target=show, args=(project, new, tail), daemon=True))
+            readers[-1].start()
+            followed.update(project.services[target.service]["ID"] for target in new)
+        elif are_all_finished(project, tasks) or not any(reader.is_alive() for reader in readers):
             break
         poller.pause()
-    if logs_only:
+        project = fetch_deployed_project(session, project.name)
+        targets, tasks = _fetch_remaining_tasks(session, project, select(project))
+        _report_exits(session, tasks, reported)
+    for reader in readers:
         reader.join(_LOG_DRAIN_TIMEOUT)
-    else:
-        logs.finish(targets)
     if failures:
         raise failures[0]
-    return 0
+
+
+def _fetch_remaining_tasks(
+    session: Session, project: DeployedProject, targets: Sequence[ProjectTarget]
+) -> tuple[Sequence[ProjectTarget], list[ProjectTask]]:
+    """Return the targets that no other client has removed, and their tasks."""
+    while targets:
+        try:
+            return targets, fetch_project_tasks(session, project, targets)
+        except ApiError as error:
+            remaining = _drop_removed(session, project, targets) if error.status == 404 else targets
+            if len(remaining) == len(targets):
+                raise  # the error has another cause, so a retry would not help
+            targets = remaining
+    return [], []
+
+
+def _drop_removed(
+    session: Session, project: DeployedProject, targets: Sequence[ProjectTarget]
+) -> list[ProjectTarget]:
+    ids = {service["ID"] for service in list_project_services(session, project.name)}
+    return [target for target in targets if project.services[target.service]["ID"] in ids]
 
 
 def describe_exit(task: ProjectTask) -> str:
@@ -146,14 +173,10 @@ def describe_exit(task: ProjectTask) -> str:
     return f"{task.service}-{task.slot} has no exit code: {reason}"
 
 
-def _report_exits(session: Session, tasks: Sequence[ProjectTask], reported: set[str] | None) -> set[str]:
-    """Print the containers that exited since the last poll, and return the IDs of all exited tasks.
-
-    `reported` is the previous result, or None on the first poll, whose exits `up` has already reported.
-    """
-    exited = {str(task.task["ID"]): task for task in tasks if task.state in TERMINAL_STATES}
-    for task_id, task in exited.items():
-        if reported is not None and task_id not in reported:
+def _report_exits(session: Session, tasks: Sequence[ProjectTask], reported: set[str]) -> None:
+    """Print the exits of the tasks that are not in `reported`, and add them to it."""
+    for task in tasks:
+        if task.state in TERMINAL_STATES and task.task["ID"] not in reported:
+            reported.add(task.task["ID"])
             session.print_line(describe_exit(task))
     session.out.flush()
-    return {*exited, *(reported or ())}

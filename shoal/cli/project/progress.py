@@ -72,7 +72,7 @@ class ProjectProgressDisplay:
             text = f"rolling back: {text}"
         elif row.has_canaries and row.update_message.startswith(row.message):
             text = row.update_message  # adds when the canaries are promoted
-        elif result.is_done and row.is_job:
+        elif result.is_done and row.is_job and row.desired:
             text = "done"
         elif result.is_done and row.code == ProgressCode.NO_TASKS:
             text = f"no tasks: {fetch_node_rejections(self._session.client, row)}"

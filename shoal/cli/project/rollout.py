@@ -45,11 +45,13 @@ def deploy(
     primary_node: str | None = None,
     is_incidental: bool = False,
     is_dry_run: bool = False,
+    is_shown: bool = False,
 ) -> tuple[PendingDeployment, ApplyResult | None]:
     """Plan, show, confirm and commit a project, without waiting. The result is None if nothing was applied.
 
     `render` reads the local files. It is called again if they, or the deployed ones, change before the
     commit. With `is_incidental`, a plan without changes is not applied, and only its warnings are shown.
+    With `is_shown`, the user has just seen the plan.
     """
     stack = ""
     for attempt in range(1, _MAX_ATTEMPTS + 1):
@@ -65,7 +67,7 @@ def deploy(
             return pending, None
         directory = pending.manifest.file.directory.partition(":")[2]
         others = list_defined_services(session, directory) if plan.orphans and directory else ()
-        for line in (*format_project_plan(plan), *describe_orphans(plan, others)):
+        for line in () if is_shown else (*format_project_plan(plan), *describe_orphans(plan, others)):
             session.check_advice(line)
             print_wrapped(session, line, indent=find_text_column(line))
         check_plan(session, plan)

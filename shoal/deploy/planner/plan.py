@@ -138,13 +138,17 @@ def _plan_placed(
     if policy.pulled_images and policy.resolve_image == "changed":
         pinned = images.use_pulled_images(api, pinned, existing, stored_file.get("DeployedAt") or "")
     prepared = prepared._replace(plan=replace(prepared.plan, services=tuple(pinned)))
-    restarts = _find_restarts(api, manifest, prepared, existing)
+    restarts = {} if policy.no_start else _find_restarts(api, manifest, prepared, existing)
     recreated = {*policy.recreate, *restarts, *reach.find_stale(manifest, pinned, existing.services)}
     prepared = prepared._replace(
         plan=replace(prepared.plan, services=policies.force_recreate(pinned, existing, recreated))
     )
 
     steps = _build_steps(manifest, prepared, existing, recreated, restarts)
+    if policy.no_start:
+        withheld = policies.withhold_starts(prepared.plan.services, existing, steps)
+        prepared = prepared._replace(plan=replace(prepared.plan, services=withheld))
+        steps = _build_steps(manifest, prepared, existing, (), {})
     planned = _describe_services(prepared.plan.services, existing, steps)
     notes = {
         service.name: f"restarts after {service.restarts_after}"

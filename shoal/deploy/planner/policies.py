@@ -11,7 +11,9 @@ from msgspec.structs import replace
 from shoal.client.connection.client import Json
 from shoal.client.services.extensions import LABEL_PREFIX, preserve_autoscaled_replicas
 from shoal.deploy.manifest import Manifest
+from shoal.deploy.plan import KEEP, PlanStep
 from shoal.deploy.planner.existing import ExistingStack
+from shoal.deploy.project.lifecycle import build_stopped_spec, is_stopped
 from shoal_common.api.services.replicas import RUN_OF
 from shoal_common.api.specs import Mount
 from shoal_common.api.stacks.project_data import RESTARTS_AFTER_LABEL
@@ -233,6 +235,28 @@ def force_recreate(
         return replace(request, body=body)
 
     return tuple(map(recreate, services))
+
+
+def withhold_starts(
+    services: Iterable[ServiceRequest], existing: ExistingStack, steps: Iterable[PlanStep]
+) -> tuple[ServiceRequest, ...]:
+    """Stop the services whose steps would start or replace their tasks, and add no replica to the others."""
+    by_name = {step.name: step for step in steps if step.kind == "service"}
+
+    def withhold(request: ServiceRequest) -> ServiceRequest:
+        deployed, step, body = existing.services.get(request.name), by_name[request.name], copy_body(request)
+        mode = body["Mode"] = body.get("Mode") or {"Replicated": {}}
+        if deployed is not None and not is_stopped(deployed) and not step.restart_count:
+            if step.action == KEEP:
+                return request
+            count = (deployed["Spec"]["Mode"].get("Replicated") or {}).get("Replicas")
+            if count and mode.get("Replicated") is not None:
+                mode["Replicated"]["Replicas"] = min(count, mode["Replicated"].get("Replicas", 1))
+            if count or "Global" in mode:
+                return replace(request, body=body)
+        return replace(request, body=build_stopped_spec(body))
+
+    return tuple(map(withhold, services))
 
 
 def rotate_all(requests: StackRequests) -> StackRequests:

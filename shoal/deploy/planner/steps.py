@@ -122,12 +122,38 @@ def describe_network_conflict(
         differing.append("enable_ipv6")
     if _is_ipam_changed(desired, network, is_project=is_project):
         differing.append("ipam")
+    if is_project and _get_own_labels(desired) != _get_own_labels(network):
+        differing.append("labels")
     if not differing:
         return ""
     return (
         f"cannot change {' and '.join(differing)} on an existing network. Rename the network in the file, "
         f"for example `name: {request.name}-2`"
     )
+
+
+def _get_own_labels(item: Mapping[str, Any]) -> dict[str, str]:
+    """Return the labels that neither Docker nor Shoal interprets."""
+    labels = (item.get("Labels") or {}).items()
+    return {key: value for key, value in labels if not key.startswith(("com.docker.", "io.shoal.", "shoal."))}
+
+
+def _describe_volume_conflicts(before: Mapping[str, Any], after: Mapping[str, Any]) -> Iterator[str]:
+    """Name the changed settings that an engine applies only when it creates a volume."""
+    old, new = (
+        {
+            mount["Source"]: mount.get("VolumeOptions") or {}
+            for mount in (spec["TaskTemplate"].get("ContainerSpec") or {}).get("Mounts") or ()
+            if mount.get("Source")
+        }
+        for spec in (before, after)
+    )
+    for name in sorted(old.keys() & new.keys()):
+        if _get_own_labels(old[name]) != _get_own_labels(new[name]):
+            yield f"volume {name} keeps its old labels until it is deleted"
+        first, second = ((side[name].get("DriverConfig") or {}).get("Options") or {} for side in (old, new))
+        if first != second:
+            yield f"volume {name} keeps its old driver options until it is deleted"
 
 
 def _is_ipam_changed(desired: Mapping[str, Any], network: Mapping[str, Any], *, is_project: bool) -> bool:
@@ -296,6 +322,8 @@ def _plan_service_step(
             is_restarted = True
 
     note = "; ".join(filter(None, (note, *_describe_effects(differences, is_restarted=is_restarted))))
+    if differences:
+        note = "; ".join(filter(None, (note, *_describe_volume_conflicts(before, after))))
     stops = max(0, _replicas(before) - _replicas(after))
     return PlanStep(
         kind="service",

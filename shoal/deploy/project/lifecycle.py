@@ -1,7 +1,7 @@
 """Stop and start a project's services without removing them from the swarm.
 
 A stopped service is scaled to zero, and its replica count is saved in a label for `start` to restore. A
-global service has no count, so it is stopped with an unsatisfiable constraint.
+global service or a job has no such count, so it is stopped with an unsatisfiable constraint.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from shoal.deploy.deployed import (
     fetch_project_tasks,
 )
 from shoal_common.api.features import REMOTE_SIGNALS
+from shoal_common.api.services.exit_reasons import PRE_STOP_ENDED, PRE_STOP_FAILED
 from shoal_common.api.stacks.project_data import (
     RESTARTS_AFTER_LABEL,
     STOP_CONSTRAINT,
@@ -45,7 +46,7 @@ def is_stopped(service: Json) -> bool:
 
 
 def build_stopped_spec(spec: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a copy of the spec that runs no tasks. Jobs run to completion and are left unchanged."""
+    """Return a copy of the spec that runs no tasks."""
     updated = copy.deepcopy(dict(spec))
     labels = updated["Labels"] = dict(updated.get("Labels") or {})
     mode = updated.get("Mode") or {}
@@ -55,7 +56,7 @@ def build_stopped_spec(spec: Mapping[str, Any]) -> dict[str, Any]:
     if mode.get("Replicated") is not None:
         labels[STOPPED_REPLICAS] = str(mode["Replicated"].get("Replicas", 1))
         mode["Replicated"]["Replicas"] = 0
-    elif mode.get("Global") is not None:
+    elif mode:
         labels[STOPPED_REPLICAS] = "global"
         placement = updated["TaskTemplate"].setdefault("Placement", {})
         placement["Constraints"] = [*(placement.get("Constraints") or ()), STOP_CONSTRAINT]
@@ -170,11 +171,30 @@ def stop_services(
         for name in batch:
             # Refetch, since the service may have changed while others were stopping.
             service = session.client.get(f"/services/{project.services[name]['ID']}")
-            if (spec := build_stopped_spec(service["Spec"])) != service["Spec"]:
+            own = [task for task in tasks if task.service == name]
+            if not _can_stop(service, own):
+                tasks = [task for task in tasks if task.service != name or task.is_running]
+            elif (spec := build_stopped_spec(service["Spec"])) != service["Spec"]:
                 update_service_spec(session, service, spec)
-        wait_for_tasks_to_exit(session, project, tasks, timeout=timeout)
+        exited = wait_for_tasks_to_exit(session, project, tasks, timeout=timeout)
+        for task in tasks:
+            error = ((exited.get(task.task["ID"]) or {}).get("Status") or {}).get("Err") or ""
+            if error.startswith(PRE_STOP_FAILED):
+                session.warn_partial(f"{project.container_name(task)}: {error}")
         stopped_tasks += [task for task in tasks if task.state not in TERMINAL_STATES]
     return stopped_tasks
+
+
+def _can_stop(service: Json, tasks: Collection[ProjectTask]) -> bool:
+    """Return False for a scheduled or on-demand job, and for one that has ended and would run again."""
+    if not service["Spec"]["Mode"].keys() & {"ReplicatedJob", "GlobalJob"}:
+        return True
+    has_ended = bool(tasks) and all(task.state in TERMINAL_STATES for task in tasks)
+    return not has_ended and "Runs" not in (service.get("Shoal") or {})
+
+
+def has_pre_stop_hooks(service: Json) -> bool:
+    return bool((service.get("Shoal") or {}).get("PreStop"))
 
 
 def wait_for_tasks_to_exit(
@@ -189,14 +209,14 @@ def wait_for_tasks_to_exit(
     """Wait for the tasks to exit and return them by ID, with None for removed tasks.
 
     Does not wait for tasks on down nodes, which only stop when the node returns. Containers are killed after
-    `timeout` seconds. If it is None, each container's `stop_grace_period` applies.
+    `timeout` seconds, not counting pre-stop hooks. If it is None, their `stop_grace_period` applies.
     """
     waiting = {str(task.task["ID"]): task for task in tasks if task.state not in TERMINAL_STATES}
     exited: dict[str, Json] = {}
     ongoing = f"Some containers are still running. To follow them, run `{Suggestion('project ps')}`"
     client = session.client
     with Waiter(session, ongoing, pace=QUICK, clock=clock, sleep=sleep) as waiter:
-        kill_at = inf if timeout is None else clock() + timeout
+        kill_at: dict[str, float] = {}
         while waiting:
             listed = waiter.poll(lambda: client.list("/tasks", {"id": list(waiting)}))
             current_tasks = {task["ID"]: task for task in listed}
@@ -211,9 +231,14 @@ def wait_for_tasks_to_exit(
                 ):
                     exited[task_id] = task
                     del waiting[task_id]
-            if clock() >= kill_at:
-                _kill_containers(session, project, [*waiting.values()])
-                kill_at = inf  # kill once, then wait indefinitely
+                elif timeout is not None and (
+                    task["Status"].get("Message") == PRE_STOP_ENDED
+                    or not has_pre_stop_hooks(project.services[waiting[task_id].service])
+                ):
+                    kill_at.setdefault(task_id, clock() + timeout)
+            overdue = [task_id for task_id in waiting if clock() >= kill_at.get(task_id, inf)]
+            _kill_containers(session, project, [waiting[key] for key in overdue if waiting[key].container])
+            kill_at |= dict.fromkeys(overdue, inf)  # kill once, then wait indefinitely
             if waiting:
                 waiter.pause()
     return exited

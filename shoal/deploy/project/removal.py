@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
+from urllib.parse import quote
 
 from shoal.client.all_nodes import query_all_nodes
 from shoal.client.connection.client import Json, Query, encode_filters, escape_path_segment
@@ -29,7 +30,12 @@ from shoal.deploy.planner.api import HttpApi
 from shoal.deploy.planner.existing import fetch_stored_file
 from shoal.deploy.project.files.sources import Checkout, format_project_path
 from shoal.deploy.project.files.state import format_volume_name
-from shoal.deploy.project.lifecycle import plan_stop_order, stop_services, wait_for_tasks_to_exit
+from shoal.deploy.project.lifecycle import (
+    has_pre_stop_hooks,
+    plan_stop_order,
+    stop_services,
+    wait_for_tasks_to_exit,
+)
 from shoal.deploy.project.mount_sources import collect_mount_sources
 from shoal.deploy.removal import (
     remove_objects,
@@ -46,6 +52,7 @@ from shoal_common.text.suggestion import Suggestion
 from stack_specs.compose.external_volumes import find_external_volumes
 from stack_specs.compose.project import Project, ProjectOutline
 from stack_specs.compose.swarm.mounts import SLOT_TEMPLATE
+from stack_specs.images import is_same_reference
 from stack_specs.names import NAMESPACE_LABEL
 
 _COMPOSE_PROJECT_LABEL = "com.docker.compose.project"
@@ -300,13 +307,11 @@ def tear_down_project(
     volumes: Sequence[NodeVolume],
     *,
     timeout: float | None = None,
-    wait_for_images: bool = False,
 ) -> list[bool | None]:
     """Remove a project and the given volumes.
 
     Returns one result per step: whether it succeeded, or None if there was nothing to remove. The first step
-    removes the stored file and the revisions. With `wait_for_images`, also waits until the project's images
-    are unused. `timeout` limits the wait for tasks to stop.
+    removes the stored file and the revisions. `timeout` limits the wait for tasks to stop.
     """
     # Networks, volumes and images cannot be removed until the tasks have stopped.
     has_uploads = has_uploaded_directories(project)
@@ -318,13 +323,11 @@ def tear_down_project(
             remove_services(session, project_with_runs, project_with_runs.services, timeout=timeout)
         )
     results.append(remove_stack(session, project.name, ("secret", "config", "network")))
-    if volumes or wait_for_images or has_uploads:
+    if volumes or has_uploads:
         nodes = {str(task.task["NodeID"]) for task in tasks if task.container}
         # A stopped container keeps its volumes and image in use until the engine removes it.
-        is_known = wait_for_container_removal(
-            session, project.name, nodes | _fetch_volume_node_ids(session, volumes)
-        )
-        results.append(remove_volumes(session, volumes, wait=not is_known))
+        wait_for_container_removal(session, project.name, nodes | _fetch_volume_node_ids(session, volumes))
+        results.append(remove_volumes(session, volumes))
         if has_uploads:
             remove_uploaded_directories(session, project.name)
     return results
@@ -337,7 +340,6 @@ def tear_down_services(
     volumes: Sequence[NodeVolume],
     *,
     timeout: float | None = None,
-    wait_for_images: bool = False,
 ) -> None:
     """Remove a part of a project: the named services, their one-off containers and the given volumes.
 
@@ -345,31 +347,54 @@ def tear_down_services(
     """
     project = fetch_deployed_project(session, project.name, with_runs=True)
     removed = [name for name, item in project.services.items() if (get_run_service(item) or name) in names]
-    tasks = fetch_project_tasks(session, project, [ProjectTarget(name) for name in removed])
     if not remove_services(session, project, removed, timeout=timeout):
         raise CliError("failed to remove some services")
-    for task in tasks:
-        if wait_for_images and task.container:
-            wait_for_container_removal(session, project.name, [task.task["NodeID"]], service=task.service)
     remove_service_volumes(session, project.name, removed, volumes)
 
 
 def remove_services(
     session: ClientContext, project: DeployedProject, names: Collection[str], *, timeout: float | None = None
 ) -> bool:
-    """Remove services, dependents first, and wait for their tasks to stop. Return True on success."""
-    all_removed = True
+    """Remove services, dependents first, and wait until their containers are gone. Return True on success."""
+    all_removed, containers, is_last = True, [], ends_history(session, project.name, names)
     for batch in plan_stop_order(project, names):
         tasks = fetch_project_tasks(session, project, [ProjectTarget(name) for name in batch])
-        # Stop first, because removing a service drops its DNS names immediately. Jobs cannot be stopped.
-        dependents = [name for name in batch if _has_dependencies_and_can_stop(project.services[name])]
+        history = session.client.list("/tasks", {"service": [project.services[name]["ID"] for name in batch]})
+        stopping = [name for name in batch if _must_stop_first(project.services[name])]
         with suppress(ApiError):  # remove the service even if the update is rejected
-            stop_services(session, project, dependents, timeout=timeout)
+            stop_services(session, project, stopping, timeout=timeout)
         if remove_objects(session, "service", [project.services[name] for name in batch]):
             wait_for_tasks_to_exit(session, project, tasks, timeout=timeout)
+            containers += history
         else:
             all_removed = False
+    if is_last and all_removed:
+        session.report_progress(f"Deleted the rollback history of {project.name} with its last service")
+    _wait_for_containers_of(session, project.name, containers)
     return all_removed
+
+
+def ends_history(session: ClientContext, project: str, names: Collection[str]) -> bool:
+    """Return True if these are the project's last services, with which the managers delete its revisions."""
+    deployed = fetch_deployed_project(session, project, with_runs=True).services
+    is_last = bool(deployed) and deployed.keys() <= {*names}
+    return is_last and bool(fetch_stored_file(HttpApi(session), project))
+
+
+def wait_for_removed_replicas(session: ClientContext, project: str, earlier: Sequence[Json]) -> None:
+    """Wait until the containers of those `earlier` tasks are gone that scaling or pruning has removed."""
+    current = session.client.list("/tasks", {"label": [f"{NAMESPACE_LABEL}={project}"]})
+    kept = {task["ID"] for task in current if task["DesiredState"] != "remove"}
+    removed = [task for task in earlier if task["ID"] not in kept]
+    wait_for_tasks_to_exit(session, DeployedProject(project, {}), [ProjectTask("", "", t) for t in removed])
+    _wait_for_containers_of(session, project, removed)
+
+
+def _wait_for_containers_of(session: ClientContext, project: str, tasks: Sequence[Json]) -> None:
+    nodes = {one: task["NodeID"] for task in tasks if (one := ProjectTask("", "", task).container)}
+    if nodes:
+        ready = {node["ID"] for node in session.client.list("/nodes") if node["Status"]["State"] == "ready"}
+        wait_for_container_removal(session, project, ready.intersection(nodes.values()), ids=nodes)
 
 
 def remove_service_volumes(
@@ -379,8 +404,9 @@ def remove_service_volumes(
     if not volumes:
         return
     nodes = _fetch_volume_node_ids(session, volumes)
-    is_known = all(wait_for_container_removal(session, project, nodes, service=name) for name in services)
-    if not remove_volumes(session, volumes, wait=not is_known):
+    for name in services:
+        wait_for_container_removal(session, project, nodes, service=name)
+    if not remove_volumes(session, volumes):
         raise CliError("some volumes could not be removed")
 
 
@@ -409,9 +435,10 @@ def _iter_volume_mounts(project: DeployedProject, services: Iterable[str]) -> It
                 yield mount
 
 
-def _has_dependencies_and_can_stop(service: Json) -> bool:
+def _must_stop_first(service: Json) -> bool:
+    """Removing a service drops its DNS names immediately, and later the results of its pre-stop hooks."""
     is_job = service["Spec"]["Mode"].keys() & {"ReplicatedJob", "GlobalJob"}
-    return bool((service.get("Shoal") or {}).get("DependsOn")) and not is_job
+    return not is_job and (has_pre_stop_hooks(service) or bool((service.get("Shoal") or {}).get("DependsOn")))
 
 
 def wait_for_container_removal(
@@ -420,20 +447,20 @@ def wait_for_container_removal(
     nodes: Collection[str],
     *,
     service: str = "",
+    ids: Collection[str] = (),
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
-) -> bool:
+) -> None:
     """Wait for the nodes to remove the project's containers, which keep volumes and images in use.
 
-    Returns False if a node's containers could not be listed, which is always so for team members. After a
-    timeout, the subsequent removal reports the error. `service` restricts the wait to one service.
+    Skips a node whose containers cannot be listed, which is always so for team members. After a
+    timeout, the subsequent removal reports the error. `service` and the container `ids` restrict the wait.
     """
     label = (
         f"com.docker.swarm.service.name={project}_{service}" if service else f"{NAMESPACE_LABEL}={project}"
     )
     query = {"all": True, **encode_filters({"label": [label]})}
     ongoing = "The containers are still being removed. Run the same command again to remove the rest."
-    is_known = True
     with Waiter(
         session, ongoing, timeout=_CONTAINER_REMOVAL_TIMEOUT, pace=QUICK, clock=clock, sleep=sleep
     ) as waiter:
@@ -442,16 +469,14 @@ def wait_for_container_removal(
                 try:
                     containers = session.client.get(f"/shoal/nodes/{node_id}/containers/json", query)
                 except CliError:
-                    is_known = False
                     break
-                if not containers:
+                if not any(not ids or container["Id"] in ids for container in containers or ()):
                     break
                 waiter.pause()
-    return is_known
 
 
-def remove_volumes(session: ClientContext, volumes: Sequence[NodeVolume], *, wait: bool = False) -> bool:
-    """Remove the volumes, and return True if all were removed. With `wait`, retry those that are in use."""
+def remove_volumes(session: ClientContext, volumes: Sequence[NodeVolume]) -> bool:
+    """Remove the volumes, and return True if all were removed. Retries those that are still in use."""
     # Volumes are listed by node name, but the API requires the node ID.
     node_ids: dict[str, list[str]] = {}
     for node in session.client.list("/nodes"):
@@ -474,7 +499,7 @@ def remove_volumes(session: ClientContext, volumes: Sequence[NodeVolume], *, wai
         try:
             retry_while_in_use(
                 partial(session.client.delete, path),
-                is_in_use=lambda error: wait and error.status == 409,
+                is_in_use=lambda error: error.status == 409 and not error.has_code("volume_is_replica"),
                 timeout=_CONTAINER_REMOVAL_TIMEOUT,
             )
         except CliError as error:
@@ -496,6 +521,35 @@ def remove_built_images(session: ClientContext, project: str) -> None:
             # Entries without `Untagged` are layers.
             if image.get("Untagged"):
                 session.report_progress(f"Removing image {image['Untagged']} on {node}")
+
+
+def remove_images(session: ClientContext, images: Collection[str]) -> None:
+    """Remove the images from all nodes. As in Compose, one that is in use stays."""
+    for node in session.client.list("/nodes"):
+        path = f"/shoal/nodes/{node['ID']}/images"
+        hostname = (node.get("Description") or {}).get("Hostname") or node["ID"]
+        if node["Status"].get("Message") == NODE_LEFT_MESSAGE:
+            continue
+        try:
+            # Removing a repository's last tag also removes its digests, so list again for those.
+            for field in ("RepoTags", "RepoDigests"):
+                names = [name for item in session.client.list(f"{path}/json") for name in item[field] or ()]
+                for name in names:
+                    if any(is_same_reference(name, image) for image in images):
+                        _remove_image(session, f"{path}/{quote(name, safe='/:@')}", f"{name} on {hostname}")
+        except CliError as error:
+            session.warn_partial(f"{hostname}: {error.cause}")
+
+
+def _remove_image(session: ClientContext, path: str, description: str) -> None:
+    try:
+        session.client.delete(path)
+    except ApiError as error:
+        if error.status != 409:
+            raise
+        session.report_progress(f"Keeping image {description}: still in use")
+    else:
+        session.report_progress(f"Removing image {description}")
 
 
 def prune_unused_images(session: ClientContext, project: DeployedProject) -> None:

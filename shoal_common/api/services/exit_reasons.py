@@ -26,6 +26,10 @@ NODE_DISCONNECTED = (
 )
 MAIN_TASK_EXITED = "task: the task beside which it ran has ended"
 
+PRE_STOP_ENDED = "pre-stop hooks ended"
+"""The status message of a task between its pre-stop hooks and its exit."""
+PRE_STOP_FAILED = "pre-stop hook failed: "
+
 UNHEALTHY = "unhealthy container"
 """Docker's error prefix for failed health checks. In a Compose project, the task may keep running."""
 

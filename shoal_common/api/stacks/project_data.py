@@ -13,7 +13,7 @@ STOPPED_REPLICAS = "shoal.stopped-replicas"
 RESTARTS_AFTER_LABEL = "shoal.restarts-after"
 """Service label listing the dependencies that have `restart: true` in `depends_on`."""
 STOP_CONSTRAINT = "node.hostname == stopped-by-project"
-"""Constraint that stops a global service. A node ID would be mistaken for a data placement constraint."""
+"""Constraint that stops a global service or a job. A node ID would be mistaken for the placement of data."""
 DIRECTORY_LABEL = "shoal.folder"
 """Label of a volume that holds a tree of project files. Its value is the tree's path in the project."""
 

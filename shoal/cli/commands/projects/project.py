@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -53,6 +53,7 @@ PROJECT_FLAGS = (
     Flag("project-name", TEXT, "Project name", short="p"),
     # Accepted and ignored, for compatibility with scripts written for Compose.
     Flag("ansi", TEXT, "Ignored, for Compose compatibility (use NO_COLOR)", hidden=True),
+    Flag("compatibility", SWITCH, "Ignored, because `deploy` keys always apply", hidden=True),
     Flag(
         "parallel",
         TEXT,
@@ -67,6 +68,8 @@ PROJECT_FLAGS = (
     ),
 )
 """Project selection flags. As in `docker compose`, they may precede the subcommand."""
+UNUSED_PROJECT_FLAGS = tuple(flag._replace(short="", hidden=True) for flag in PROJECT_FLAGS)
+"""For a command that needs no project. Scripts put the same flags before every subcommand."""
 _HASH_EXCLUDED_KEYS = ("build", "pull_policy", "scale", "depends_on", "profiles")
 """Service keys that don't affect the container configuration."""
 
@@ -201,12 +204,25 @@ def select_targets(
 def resolve_removal_targets(
     session: Session, parsed: ParsedArguments, project: DeployedProject
 ) -> list[ProjectTarget]:
-    """Resolve the arguments of a command that stops or removes services, which must be repeatable.
+    """Like `select_targets`, for a command that stops or removes services, which must be repeatable."""
+    return (resolve_defined_targets if parsed.args else select_targets)(session, parsed, project)
+
+
+def should_remove_orphans(flags: Flags, environment: Mapping[str, str]) -> bool:
+    """The flag overrides COMPOSE_REMOVE_ORPHANS, which the project's `.env` can also set."""
+    default = environment.get("COMPOSE_REMOVE_ORPHANS", "").strip().lower() in ("1", "t", "true", "y")
+    return bool(flags.value("remove-orphans", default))
+
+
+def resolve_defined_targets(
+    session: Session, parsed: ParsedArguments, project: DeployedProject
+) -> list[ProjectTarget]:
+    """Resolve the arguments. The default is all deployed services.
 
     A service that the files define is skipped if it isn't deployed. Raises CliError for an unknown name.
     """
     if not parsed.args:
-        return select_targets(session, parsed, project)
+        return project.resolve_targets(())
     absent = set(parsed.args) - project.services.keys()
     local = try_load_project(session, parsed.flags) if absent else None
     absent &= set() if local is None else {*local.model.services, *local.disabled}
@@ -416,6 +432,7 @@ version = Command(
             complete="pretty|json",
         ),
         Flag("short", SWITCH, "Print only the version number"),
+        *UNUSED_PROJECT_FLAGS,
     ),
 )
 _LIFECYCLE, _IMAGES, _EXEC, _LOGS, _VIEWS = (
@@ -431,8 +448,11 @@ group = CommandGroup(
         "commit": LazyCommand(_EXEC, "commit", "Create an image from a container's changes"),
         "config": config,
         "cp": LazyCommand(_EXEC, "cp", "Copy files between a service container and the local filesystem"),
+        "create": LazyCommand(
+            "shoal.cli.commands.projects.up", "create", "Deploy services without starting them"
+        ),
         "down": LazyCommand(
-            "shoal.cli.commands.projects.up",
+            "shoal.cli.commands.projects.down",
             "down",
             "Remove the project and its rollback history, preserving its data",
         ),
@@ -495,18 +515,16 @@ group = CommandGroup(
     help="Manage Compose projects",
     flags=(
         *PROJECT_FLAGS,
+        Flag("all-resources", SWITCH, "Rejected by each command, with an alternative", hidden=True),
         Flag(
             "dry-run",
             SWITCH,
-            "Preview changes without applying them (`up`, `rollback` and `restore` only)",
+            "Preview changes without applying them (`up`, `create`, `rollback` and `restore` only)",
             hidden=True,
         ),
     ),
     hints={
         "bridge": "use `docker compose bridge` to convert a project to another format",
-        "create": (
-            "services start as soon as they are created. To preview what would start, run `<up --dry-run>`"
-        ),
         "publish": "use `docker compose publish` to push Compose files to a registry",
     },
     scope="cluster",

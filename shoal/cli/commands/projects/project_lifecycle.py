@@ -16,6 +16,7 @@ from shoal.cli.commands.projects.project import (
     load_project,
     resolve_removal_targets,
     select_targets,
+    should_remove_orphans,
     try_load_project,
 )
 from shoal.cli.commands.services.service_scale import set_replicas
@@ -45,7 +46,6 @@ from shoal.deploy.deployed import (
 from shoal.deploy.planner.exited_services import filter_services_to_restart, has_exited
 from shoal.deploy.progress import Target, WaitOptions
 from shoal.deploy.project import lifecycle
-from shoal.deploy.removal import remove_objects
 from shoal_common.api.images.images import directory_image_tag
 from shoal_common.api.services.progress import RESTART_STABILITY_PERIOD
 from shoal_common.api.stacks.project_data import is_tree_volume
@@ -286,6 +286,7 @@ def _scale(session: Session, parsed: ParsedArguments) -> None:
         )
         if dependencies := {name: service for name, service in needed.items() if name not in specs}:
             dependency_specs = _fetch_start_specs(session, project, dependencies)
+    earlier = session.client.list("/tasks", {"service": [project.services[name]["ID"] for name in specs]})
     session.print_line(f"Scaling {', '.join(summaries)} in project {project.name}")
     session.out.flush()
     targets = {}
@@ -302,6 +303,9 @@ def _scale(session: Session, parsed: ParsedArguments) -> None:
             continue
         targets[name] = Target.after(service)
     wait_until_running(session, project.name, targets, WaitOptions())
+    from shoal.deploy.project import removal  # noqa: PLC0415 - slow import
+
+    removal.wait_for_removed_replicas(session, project.name, earlier)
 
 
 def _stays_down_after_scaling(session: Session, project: DeployedProject, name: str, replicas: int) -> bool:
@@ -353,7 +357,11 @@ def _send_container_action(
     confirm_project(session, parsed.flags)
     project = fetch_selected_project(session, parsed.flags)
     failures = []
-    targets = select_targets(session, parsed, project)
+    targets = resolve_removal_targets(session, parsed, project)
+    if action == "kill" and not parsed.args and project.services:
+        outline = load_outline(session, parsed.flags, project)
+        if outline is not None and should_remove_orphans(parsed.flags, outline.environment):
+            targets = project.resolve_targets(())
     for task in fetch_project_tasks(session, project, targets, with_predecessors=True):
         if not task.is_running:
             continue
@@ -390,6 +398,10 @@ def _wait(session: Session, parsed: ParsedArguments) -> None:
             continue
         session.print_line(f'container "{name}" exited with status code {code}')
         last_failure = code or last_failure
+    if parsed.flags.is_enabled("down-project"):
+        from shoal.cli.commands.projects.down import down  # noqa: PLC0415 - imports this module
+
+        down.handler(session, ParsedArguments(parsed.flags.with_value("remove-orphans", True), ()))
     if last_failure:
         raise SilentExit(last_failure)
 
@@ -426,14 +438,15 @@ def _rm(session: Session, parsed: ParsedArguments) -> None:
         if flags.is_enabled("volumes")
         else []
     )
+    history = ["the rollback history"] if removal.ends_history(session, project.name, services) else []
     if not flags.is_enabled("force"):
-        to_remove = dict.fromkeys((*services, *(f"volume {volume.name}" for volume in volumes)))
+        to_remove = dict.fromkeys((*services, *(f"volume {volume.name}" for volume in volumes), *history))
         if not ask(session, f"Going to remove {', '.join(to_remove)}\nAre you sure?", choices="[yN]"):
             session.warn(explain_refusal(session, "Nothing was removed"))
             return
     if flags.is_enabled("stop"):
         _stop_services(session, project, services, None)
-    if not remove_objects(session, "service", list(services.values())):
+    if not removal.remove_services(session, project, services):
         raise CliError("some services could not be removed")
     removal.remove_service_volumes(session, project.name, services, volumes)
 
@@ -492,8 +505,12 @@ kill = Command(
     _kill,
     help="Send a signal to containers",
     arguments="[SERVICE...]",
-    flags=(*PROJECT_FLAGS, Flag("signal", TEXT, "Signal to send", short="s", default='"SIGKILL"'), YES),
-    hints={"remove-orphans": "use `<up --remove-orphans>`"},
+    flags=(
+        *PROJECT_FLAGS,
+        Flag("remove-orphans", SWITCH, "Also signal services that the Compose files do not define"),
+        Flag("signal", TEXT, "Signal to send", short="s", default='"SIGKILL"'),
+        YES,
+    ),
 )
 pause = Command(
     "pause", _pause, help="Pause containers", arguments="[SERVICE...]", flags=(*PROJECT_FLAGS, YES)
@@ -510,8 +527,7 @@ wait = Command(
     _wait,
     help="Wait for containers to exit and return their exit code",
     arguments="SERVICE [SERVICE...]",
-    flags=PROJECT_FLAGS,
-    hints={"down-project": "run `<down>` afterward"},
+    flags=(*PROJECT_FLAGS, Flag("down-project", SWITCH, "Remove the project afterward, preserving its data")),
     waits=Waits.OTHER,
 )
 rm = Command(

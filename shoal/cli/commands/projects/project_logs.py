@@ -4,31 +4,50 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from shoal.cli.commands.projects.project import PROJECT_FLAGS, fetch_selected_project, select_targets
+from shoal.cli.commands.projects.project import (
+    PROJECT_FLAGS,
+    fetch_selected_project,
+    load_outline,
+    resolve_defined_targets,
+    select_targets,
+)
 from shoal.cli.framework.command import Command
-from shoal.cli.project.follow_logs import ExitCondition, ExitPolicy, are_all_finished, follow_until_exit
+from shoal.cli.project.follow_logs import (
+    are_all_finished,
+    follow_project,
+)
 from shoal.cli.project.logs import LogOptions, show_logs
 from shoal.cli.session import Session
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import SWITCH, TEXT, UINT, Flag, Flags, ParsedArguments
 from shoal.client.flags.timestamps import parse_time_range
-from shoal.deploy.deployed import fetch_project_tasks
+from shoal.deploy.deployed import DeployedProject, ProjectTarget, fetch_project_tasks
 
 
 def _logs(session: Session, parsed: ParsedArguments) -> None:
     """Print the logs. Ctrl+C stops following and leaves the services running."""
     flags = parsed.flags
     project = fetch_selected_project(session, flags)
-    parts = project.resolve_targets(parsed.args)
+    named, outline = resolve_defined_targets(session, parsed, project), None
     with suppress(CliError):  # unreadable files must not hide the logs
-        parts = select_targets(session, parsed, project)
-    if index := flags.number("index"):
-        parts = [part._replace(slot=str(index)) for part in parts]
+        if not parsed.args:
+            outline = load_outline(session, flags, project)
+            select_targets(session, parsed, project)  # warns about an empty selection
+
+    def select(deployed: DeployedProject) -> list[ProjectTarget]:
+        wanted = [*named, *map(ProjectTarget, parsed.args)] if parsed.args else deployed.resolve_targets(())
+        return [
+            part._replace(slot=str(flags.number("index") or part.slot))
+            for part in wanted
+            if part.service in deployed.services and (outline is None or part.service in outline.active)
+        ]
+
+    parts = select(project)
     options = parse_log_options(flags, follow=flags.is_enabled("follow"))
     with suppress(KeyboardInterrupt):
         # As in Compose, don't follow if all containers have exited.
         if options.follow and not are_all_finished(project, fetch_project_tasks(session, project, parts)):
-            follow_until_exit(session, project, parts, options, ExitPolicy(ExitCondition.LOGS_ENDED))
+            follow_project(session, project, select, options)
         else:
             show_logs(session, project, parts, options._replace(follow=False))
 

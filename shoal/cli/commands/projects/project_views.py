@@ -10,9 +10,16 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from shoal.cli.cmdutil.batch import fetch_parallel
+from shoal.cli.commands.containers.container_list import COLUMNS
 from shoal.cli.commands.containers.stats import stats as container_stats
-from shoal.cli.commands.projects.project import PROJECT_FLAGS, fetch_selected_project
-from shoal.cli.formatting.columns import format_unix_time_ago
+from shoal.cli.commands.projects.project import (
+    PROJECT_FLAGS,
+    UNUSED_PROJECT_FLAGS,
+    fetch_selected_project,
+    resolve_defined_targets,
+    select_targets,
+)
+from shoal.cli.formatting.columns import CellContext, format_unix_time_ago
 from shoal.cli.formatting.render import (
     FORMAT,
     NO_TRUNC,
@@ -21,6 +28,7 @@ from shoal.cli.formatting.render import (
     Row,
     format_table,
     get_output_format,
+    make_format_flag,
     print_listing,
     truncate,
 )
@@ -54,6 +62,11 @@ from shoal_common.text.suggestion import Suggestion
 from stack_specs.images import parse, without_digest
 from stack_specs.names import NAMESPACE_LABEL, STACK_IMAGE_LABEL
 
+_ENGINE_COLUMNS = [
+    column
+    for column in COLUMNS
+    if column.field in ("Label", "Labels", "LocalVolumes", "Mounts", "Networks", "Size")
+]
 PS_LISTING = Listing(
     {
         "Name": "NAME",
@@ -71,6 +84,8 @@ PS_LISTING = Listing(
         "Project": "PROJECT",
         "Publishers": "PUBLISHERS",
         "State": "STATE",
+        "Names": "NAMES",
+        **{column.field: column.header for column in _ENGINE_COLUMNS if column.header},
     },
     ("Name", "Image", "Command", "Service", "RunningFor", "Status", "Ports", "Node"),
 )
@@ -101,7 +116,8 @@ def _ps(session: Session, parsed: ParsedArguments) -> None:
     """List the project's containers. Exited containers are only shown with --all."""
     flags = parsed.flags
     project = fetch_selected_project(session, flags)
-    parts = project.resolve_targets(parsed.args)
+    has_orphans = parsed.args or flags.value("orphans", True)
+    parts = (resolve_defined_targets if has_orphans else select_targets)(session, parsed, project)
     if flags.is_enabled("all"):
         selected = {part.service for part in parts}
         project = fetch_deployed_project(session, project.name, with_runs=True)
@@ -112,23 +128,27 @@ def _ps(session: Session, parsed: ParsedArguments) -> None:
         ]
     current = fetch_project_tasks(session, project, parts, with_predecessors=True)
     current = _drop_lost_predecessors(session, current)
-    tasks, labels = _filter_tasks(current, flags), label_overlapping_tasks(current)
-    if flags.is_enabled("services"):
-        for service in dict.fromkeys(task.service for task in tasks):
-            session.print_line(service)
-        return
-
     # Tasks come from the managers, commands and health from the engines.
-    names = NameCache(session.client, resolve=True)
+    names, states = NameCache(session.client, resolve=True), _parse_state_filter(flags)
+    tasks = [t for t in current if states or flags.is_enabled("all") or t.state not in TERMINAL_STATES]
     containers = _list_from_nodes(session, project, tasks, "/containers/json", {"all": True})
+    if states:
+        tasks = [t for t in tasks if _get_compose_state(t, containers.get(t.container, {})) in states]
+    labels = label_overlapping_tasks(current)
     no_trunc = flags.is_enabled("no-trunc")
     rows = []
     for task in tasks:
         container, node = containers.get(task.container, {}), names.get_task_node_name(task.task)
         label = labels.get(task.task["ID"], "")
         rows.append(_build_ps_row(project, task, container, node, label=label, no_trunc=no_trunc))
-    if (flags.is_enabled("all") or "exited" in _parse_state_filter(flags)) and not flags.is_enabled("quiet"):
-        rows += _iter_stopped_rows(project, parts, tasks)
+    if (flags.is_enabled("all") or states) and not flags.is_enabled("quiet"):
+        rows += (
+            row for row in _iter_stopped_rows(project, parts, current) if not states or row["State"] in states
+        )
+    if flags.is_enabled("services"):
+        for service in dict.fromkeys(row["Service"] for row in rows):
+            session.print_line(service)
+        return
     output_format = get_output_format(flags)
     listing, with_roles = add_role_column(
         PS_LISTING, rows, [task.task for task in tasks], output_format, after="Service"
@@ -149,13 +169,6 @@ def _drop_lost_predecessors(session: Session, tasks: list[ProjectTask]) -> list[
     ]
 
 
-def _filter_tasks(tasks: Sequence[ProjectTask], flags: Flags) -> list[ProjectTask]:
-    """Filter tasks by --status, --filter and --all."""
-    if states := _parse_state_filter(flags):
-        return [task for task in tasks if _get_compose_state(task) in states]
-    return [task for task in tasks if flags.is_enabled("all") or task.state not in TERMINAL_STATES]
-
-
 def _parse_state_filter(flags: Flags) -> set[str]:
     return {*flags.get_list("status"), *group_filters(flags.get_list("filter")).get("status", ())}
 
@@ -163,19 +176,22 @@ def _parse_state_filter(flags: Flags) -> set[str]:
 def _iter_stopped_rows(
     project: DeployedProject, targets: Iterable[ProjectTarget], tasks: Iterable[ProjectTask]
 ) -> Iterator[Row]:
-    """Yield a placeholder row for each stopped service that has no containers left."""
+    """Yield a placeholder row for each stopped service that has no containers, as after `create`."""
     with_tasks = {task.service for task in tasks}
     for name in dict.fromkeys(part.service for part in targets):
         if name in with_tasks or not is_stopped(project.services[name]):
             continue
+        is_new = not project.services[name].get("PreviousSpec")
         yield {
             # A --format template may reference any field.
             **dict.fromkeys(PS_LISTING.headers, ""),
-            "Name": f"{project.name}-{name}",
+            **dict.fromkeys(("Name", "Names"), f"{project.name}-{name}"),
+            "Label": lambda _: "",
+            "ExitCode": 0,
             "Image": _get_declared_image(project.services[name]["Spec"]),
             "Service": name,
-            "Status": "Stopped",
-            "State": "exited",
+            "Status": "Created" if is_new else "Stopped",
+            "State": "created" if is_new else "exited",
             "Project": project.name,
             "Publishers": [],
         }
@@ -246,8 +262,10 @@ def _build_ps_row(
         label = NOT_READY
     if label and task.is_running and status_text.startswith(("Up", "Running")):
         status_text += f" ({label})"
+    context = CellContext(humanize.utc_now(), no_trunc)
     return {
-        "Name": project.container_name(task),
+        **{column.field: column.cell(container, context) for column in _ENGINE_COLUMNS},
+        **dict.fromkeys(("Name", "Names"), project.container_name(task)),
         "Image": _get_task_image(project.services[task.service], task),
         "Command": f'"{command if no_trunc else truncate(command, 20)}"',
         "Service": get_run_service(project.services[task.service]) or task.service,
@@ -261,7 +279,7 @@ def _build_ps_row(
         "Health": health,
         "Project": project.name,
         "Publishers": publishers,
-        "State": _get_compose_state(task),
+        "State": _get_compose_state(task, container),
     }
 
 
@@ -285,8 +303,8 @@ def _get_image(template: Json) -> str:
     return str(template["ContainerSpec"]["Image"])
 
 
-def _get_compose_state(task: ProjectTask) -> str:
-    return _COMPOSE_STATES.get(task.state, task.state)
+def _get_compose_state(task: ProjectTask, container: Json) -> str:
+    return "paused" if container.get("State") == "paused" else _COMPOSE_STATES.get(task.state, task.state)
 
 
 def _format_task_status(task: ProjectTask) -> str:
@@ -479,7 +497,7 @@ ps = Command(
         *PROJECT_FLAGS,
         Flag("all", SWITCH, "Include exited containers and one-off containers created by `run`", short="a"),
         Flag("filter", FILTER, "Filter containers (e.g. status=running)"),
-        FORMAT,
+        make_format_flag("psFormat"),
         NO_TRUNC,
         Flag(
             "orphans",
@@ -490,7 +508,7 @@ ps = Command(
         ),
         QUIET,
         Flag("services", SWITCH, "Print only service names"),
-        Flag("status", COMMA_LIST, "Filter by container state: running, starting or exited"),
+        Flag("status", COMMA_LIST, "Filter by container state: created, starting, running, paused or exited"),
     ),
 )
 port = Command(
@@ -542,6 +560,7 @@ ls = Command(
     _ls,
     help="List projects running in the cluster",
     flags=(
+        *UNUSED_PROJECT_FLAGS,
         Flag("all", SWITCH, "Include stopped projects", short="a"),
         Flag("filter", FILTER, "Filter projects (e.g. name=shop)"),
         FORMAT,

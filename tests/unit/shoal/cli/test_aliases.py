@@ -7,7 +7,7 @@ import click
 import pytest
 
 from node_agent.main import main as shoald
-from shoal.cli.commands.projects import up
+from shoal.cli.commands.projects.up_options import build_up_options
 from shoal.cli.framework.command import resolve_command
 from shoal.cli.main import RootCommand
 from shoal.client.flags.parser import parse_args
@@ -37,7 +37,7 @@ def swarm_spec(words):
 
 
 def up_options(words):
-    return up._build_up_options(MagicMock(), MagicMock(), resolve(words)[1])
+    return build_up_options(MagicMock(), MagicMock(), resolve(words)[1])
 
 
 def daemon_call(words):

@@ -16,11 +16,11 @@ from shoal.deploy.deployed import DeployedProject, ProjectTarget
 SHOP = DeployedProject("shop", {name: {"ID": name, "Spec": {}} for name in ("db", "web")})
 
 
-@pytest.mark.parametrize("until", [ExitCondition.ALL_EXITED, ExitCondition.LOGS_ENDED])
+@pytest.mark.parametrize("until", [ExitCondition.ALL_EXITED, ExitCondition.REMOVED])
 def test_services_that_somebody_removes_are_no_failure(
     monkeypatch: pytest.MonkeyPatch, until: ExitCondition
 ) -> None:
-    left = iter(["web", ""])
+    left = iter(["web", "", ""])
     asked = []
 
     def tasks(_session: Any, _project: Any, parts: list[ProjectTarget]) -> None:
@@ -30,12 +30,7 @@ def test_services_that_somebody_removes_are_no_failure(
     monkeypatch.setattr(follow_logs, "fetch_project_tasks", tasks)
     monkeypatch.setattr(follow_logs, "list_project_services", lambda *_: [{"ID": next(left)}])
     monkeypatch.setattr(follow_logs, "show_logs", lambda *_: None)
-    assert (
-        follow_until_exit(
-            MagicMock(), SHOP, [ProjectTarget("db"), ProjectTarget("web")], LogOptions(), ExitPolicy(until)
-        )
-        == 0
-    )
+    follow_until_exit(MagicMock(), SHOP, SHOP.resolve_targets(()), LogOptions(), ExitPolicy(until))
     assert asked == [["db", "web"], ["web"]]
 
 

@@ -24,6 +24,7 @@ SELECTING = {
     **dict.fromkeys(("start", "stop", "restart", "kill", "pause", "unpause", "logs", "down"), ""),
     "rm": "--stop --force",
     "up": "-d --force-recreate",
+    "create": "--force-recreate",
 }
 """The commands that select among deployed services, with the flags that make them act."""
 FOR_DATA = ("backup", "restore")
