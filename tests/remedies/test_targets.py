@@ -49,7 +49,9 @@ def test_every_suggestion_keeps_the_cluster_and_the_project():
         global_flags, words = cli._parse_global_flags(root, shlex.split(command)[1:])
         assert global_flags.text("context") == "staging", location
         target = resolve_command(root, "shoal", words).command
-        takes_files = isinstance(target, Command) and {*SELECTORS} <= {flag.name for flag in target.flags}
+        takes_files = isinstance(target, Command) and {*SELECTORS} <= {
+            flag.name for flag in target.flags if not flag.hidden
+        }
         if takes_files and not {"project-name", "git"} & {*before.flags}:
             assert {*parse(command).flags} == {*before.flags, *SELECTORS}, location
         else:
@@ -71,7 +73,8 @@ def test_commands_for_the_cluster_are_values():
 
 
 @pytest.mark.parametrize(
-    "line", ["rollback -p b 3", "up -V -p b", "-p b destroy", "destroy -p b", "project -p b create"]
+    "line",
+    ["rollback -p b 3", "down --dry-run -p b", "-p b destroy", "destroy -p b", "project -p b build --check"],
 )
 def test_advice_after_a_usage_error_keeps_the_project(line, capsys):
     assert cli.run_and_report(line.split())
