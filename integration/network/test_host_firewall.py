@@ -302,3 +302,43 @@ def test_a_slow_or_failed_listing_is_not_mistaken_for_a_flushed_firewall(
         assert has_same_rules(host.run("iptables-save", "-t", "filter"), before)
     finally:
         rules.close()
+
+
+# -- firewalls that deny input by default --------------------------------------------------------------------
+def format_input_chain(rules: str) -> str:
+    return f"nft 'table inet filter {{ chain input {{ type filter hook input priority 0; {rules}; }}; }}'"
+
+
+DEFAULT_DENY = {
+    "final reject": "iptables -A INPUT -j REJECT; iptables -A INPUT -p tcp --dport 23 -j DROP",
+    "reject by protocol": "iptables -A INPUT -p udp -j REJECT; iptables -A INPUT -p tcp -j REJECT",
+    "reject in a chain": "iptables -N LAST; iptables -A LAST -j REJECT; iptables -A INPUT -j LAST",
+    "nftables policy": format_input_chain("policy drop; ct state invalid drop; tcp dport 22 accept"),
+    "nftables reject": format_input_chain("pkttype host limit rate 5/second reject; counter reject"),
+}
+
+
+@pytest.mark.parametrize("name", DEFAULT_DENY)
+def test_tasks_resolve_names_despite_a_default_deny(way: Way, name: str) -> None:
+    """Nothing opens to the outside, a deliberate rule still wins, and the removal leaves no trace."""
+    host, firewall = way.host, HostFirewall(way.host.namespace)
+    host.run("sh", "-ec", DEFAULT_DENY[name])
+    before = host.run("nft", "-s", "list ruleset")
+    serving = HostTraffic(bridges=HERE.bridges, uplink="eth0", has_http_ingress=True)
+    with closing(open_ruleset(host.namespace)) as rules:
+        assert ["HTTP ingress" in text for text in firewall.apply(serving, rules).problems] == [True, True]
+        assert way.has_names()
+        with host.inside(), socket.create_server((host.address, 80)):
+            assert not way.is_open(80)
+        generation = rules.read_generation()
+        firewall.apply(serving, rules)
+        assert rules.read_generation() == generation
+        firewall.clear(HERE.mark_base)
+        assert host.run("nft", "-s", "list ruleset") == before
+
+        if name.startswith("nftables"):
+            host.run("nft", 'insert rule inet filter input iifname "sb-*" reject')
+        else:
+            host.run("iptables", "-I", "INPUT", "-i", "sb-+", "-j", "REJECT")
+        assert ["DNS" in text for text in firewall.apply(HERE, rules).problems] == [True]
+        assert not way.has_names()

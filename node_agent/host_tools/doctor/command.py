@@ -10,7 +10,11 @@ from node_agent.config import Config
 from node_agent.host_tools.doctor import host_checks, kernel_checks, network_checks, swarm_checks
 from node_agent.host_tools.doctor.facts import HostFacts
 from node_agent.host_tools.doctor.findings import FAIL, Check, Finding, fail
-from node_agent.host_tools.doctor.firewall_checks import check_firewall, check_ineffective_rules
+from node_agent.host_tools.doctor.firewall_checks import (
+    check_firewall,
+    check_ineffective_rules,
+    check_web_ports,
+)
 from node_agent.host_tools.doctor.gather import gather_facts
 from node_agent.host_tools.doctor.gather_engine import inspect_engine
 from node_agent.host_tools.doctor.gather_swarm import fetch_swarm_facts
@@ -42,6 +46,7 @@ CHECKS: tuple[Check, ...] = (
     network_checks.check_http_ingress,
     check_leftovers,
     check_firewall,
+    check_web_ports,
     check_ineffective_rules,
 )
 """Ordered as an operator would troubleshoot."""

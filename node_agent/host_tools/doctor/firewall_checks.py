@@ -6,7 +6,7 @@ import msgspec
 from msgspec.structs import replace
 
 from node_agent.host_tools.doctor.facts import HostFacts, MemberFacts
-from node_agent.host_tools.doctor.findings import Finding, fail, ok, warn
+from node_agent.host_tools.doctor.findings import Finding, fail, ok, suggest_tuning, warn
 from shoal_common.api.ids import Id
 from shoal_common.api.network.endpoint import OverlayNetwork, Peer, ServiceEndpoint
 from shoal_common.api.network.wireguard import WireGuardStatus
@@ -17,10 +17,11 @@ from worker.data_plane.plan.host_firewall import (
     ALLOW_DNS,
     ENGINE_TABLE,
     AllowRule,
+    build_proxy_rule,
     build_published_ports_rule,
     format_allow_command,
 )
-from worker.data_plane.plan.iptables_placement import USER_CHAIN
+from worker.data_plane.plan.iptables_placement import USER_CHAIN, add_accept_chains
 from worker.data_plane.plan.marks import shoal_mark
 from worker.data_plane.plan.node_state import LocalTask
 from worker.data_plane.plan.object_names import GATEWAY_BRIDGE, ROUTING_MESH_DEVICE, bridge_name_for
@@ -32,6 +33,7 @@ from worker.data_plane.plan.packet_filter import (
     PacketVerdict,
     evaluate_packet,
 )
+from worker.data_plane.plan.published_ports import PROXY_PORTS
 from worker.data_plane.plan.service_entries import get_backend_address
 
 BOOTSTRAP_PORT_OFFSET = 5569
@@ -101,6 +103,22 @@ def _is_explicitly_blocked(facts: HostFacts, check: TrafficCheck, verdict: Packe
     general = evaluate_packet(facts.firewalls, check.required_rule.hook, any_port)
     drops_everything = verdict.certain and general.dropped and general.certain
     return not drops_everything
+
+
+def check_web_ports(facts: HostFacts) -> Iterator[Finding]:
+    """Report the ports of the HTTP ingress that would stay closed, even before a service uses them."""
+    peer = facts.member and facts.network_state.view.peers.get(facts.member.node_id)
+    if not peer or not peer.serves_http_ingress:
+        return
+    for port in PROXY_PORTS:
+        rule = build_proxy_rule(port)
+        accepts = {"INPUT": [f"{rule.iptables} -j ACCEPT"]}  # the daemon adds this once it serves a hostname
+        firewalls = [table if table.table else add_accept_chains(table, accepts) for table in facts.firewalls]
+        packet = Packet(protocol="tcp", port=port, enters=facts.underlay.uplink)
+        verdict = evaluate_packet(firewalls, "input", packet)
+        if verdict.dropped and verdict.certain:
+            text = f"the host firewall keeps visitors from port {port} ({verdict.cause})"
+            yield suggest_tuning("web ports", text, format_allow_command(verdict, rule))
 
 
 def check_ineffective_rules(facts: HostFacts) -> Iterator[Finding]:

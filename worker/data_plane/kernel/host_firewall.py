@@ -14,7 +14,7 @@ import msgspec
 from shoal_common.api.values import Value
 from shoal_common.kernel.netns import build_nsenter_prefix, enter_netns
 from worker.data_plane.kernel.nft import NftError, Ruleset
-from worker.data_plane.plan import iptables_rules, nft_rules
+from worker.data_plane.plan import default_deny, iptables_rules, nft_rules
 from worker.data_plane.plan.host_firewall import (
     ENGINE_RULES_FLUSHED,
     ENGINE_TABLE,
@@ -25,11 +25,12 @@ from worker.data_plane.plan.host_firewall import (
     are_engine_rules_flushed,
     has_engine_rules,
     has_same_rules,
+    list_internal_packets,
     render_engine_accept,
     render_engine_accept_removal,
     render_rule_removal,
 )
-from worker.data_plane.plan.packet_filter import Firewall
+from worker.data_plane.plan.packet_filter import Firewall, Packet
 
 _PROC_NET = Path("/proc/thread-self/net")
 _COMMAND_TIMEOUT = 10
@@ -107,6 +108,8 @@ class HostFirewall:
         """Analyze the firewall and restore missing rules."""
         self.ensure_engine_accept_rule(nft, traffic.mark_base)
         others = self._read_other_firewalls(saved, nft, has_legacy=has_legacy)
+        if self._ip == "ip" and self._accept_internal(others, list_internal_packets(traffic)):
+            others = self._read_other_firewalls(saved, nft, has_legacy=has_legacy)
         analysis = analyze_firewall(saved, others, traffic)
         flushed = are_engine_rules_flushed(saved, others, had_rules=self._had_engine_rules)
         self._had_engine_rules = self._had_engine_rules or has_engine_rules(saved, others)
@@ -130,6 +133,16 @@ class HostFirewall:
             traffic=traffic,
         )
 
+    def _accept_internal(self, tables: Sequence[Firewall], packets: Sequence[Packet]) -> bool:
+        """Update Shoal's rules in the host's nftables tables. Return True if any were out of date.
+
+        A table may reject the change, in which case the analysis reports the blocked traffic.
+        """
+        scripts = [script for table in tables if (script := default_deny.render_nft_changes(table, packets))]
+        for script in scripts:
+            self._run("nft", "-f", "-", stdin=script)
+        return bool(scripts)
+
     def _restore(self, rules: str) -> bool:
         """Run iptables-restore. Return False if it fails."""
         try:
@@ -147,6 +160,9 @@ class HostFirewall:
             table = self._engine_table
             if commands := render_engine_accept_removal(self._list_table_json(table), table):
                 self._run("nft", "-f", "-", stdin=commands)
+            chains = self._run("nft", "list", "chains") if self._ip == "ip" else None
+            for table in nft_rules.find_filter_tables(chains or "", iptables_chains=("INPUT", "FORWARD")):
+                self._accept_internal(nft_rules.parse_ruleset(self._list_table_json(table)), ())
 
     def _has_legacy(self) -> bool:
         """Return True if iptables-legacy is in use. Legacy rules have no generation ID."""

@@ -8,6 +8,7 @@ nft. A fix made any other way would be lost when that tool reloads.
 
 With `--firewall-backend=nftables`, Docker uses its own table instead of iptables chains. An accept in another
 table cannot override the drops there, so the accept rule for Shoal's mark is inserted into Docker's table.
+For the same reason, `default_deny` adds rules for internal traffic to the host's own input chains.
 """
 
 import re
@@ -19,7 +20,7 @@ from msgspec.structs import replace
 
 from shoal_common.api.network.addresses import derive_ipv6
 from shoal_common.api.values import Value
-from worker.data_plane.plan import iptables_placement, iptables_rules, nft_rules
+from worker.data_plane.plan import default_deny, iptables_placement, iptables_rules, nft_rules
 from worker.data_plane.plan.marks import shoal_mark
 from worker.data_plane.plan.object_names import GATEWAY_BRIDGE, ROUTING_MESH_DEVICE, WIREGUARD_DEVICE
 from worker.data_plane.plan.packet_filter import DROP, Firewall, Packet, PacketVerdict, evaluate_packet
@@ -106,6 +107,7 @@ def analyze_firewall(
     if not traffic.ipv6:
         accepts["INPUT"] = _build_input_rules(traffic, bare, dropped)
     after = iptables_placement.add_accept_chains(bare, accepts)
+    after = iptables_placement.add_internal_chain(after, list_internal_packets(traffic))
 
     firewalls = (after, *other_firewalls)
     problems = dict(_find_problems(checks, firewalls))
@@ -209,6 +211,8 @@ class AllowRule(Value, frozen=True, kw_only=True):
     hook: str
     iptables: str
     nft: str
+    nft_replies: str = ""
+    """A second rule, because a forward chain that drops by default often lacks one for replies."""
     port: str = ""
     """A host port, such as `4789/udp`. Other traffic uses the fields below."""
     ufw: tuple[str, ...] = ()
@@ -238,7 +242,9 @@ def format_allow_command(verdict: PacketVerdict, allow_rule: AllowRule) -> str:
         case "firewalld":
             return allow_rule.firewalld
         case "nft":
-            return f"nft insert rule {verdict.chain} {allow_rule.nft} accept{allow_rule.note}{_PERSIST_HINT}"
+            matches = filter(None, (allow_rule.nft, allow_rule.nft_replies))
+            command = " && ".join(f"nft insert rule {verdict.chain} {match} accept" for match in matches)
+            return f"{command}{allow_rule.note}{_PERSIST_HINT}"
         case tool:
             chain = _choose_accept_chain(verdict, allow_rule.hook)
             return f"{tool} -I {chain} {allow_rule.iptables} -j ACCEPT{allow_rule.note}{_PERSIST_HINT}"
@@ -268,6 +274,7 @@ _ALLOW_EGRESS = AllowRule(
     firewalld=FIREWALLD_TRUST_COMMAND,
     iptables="-i sb-+",
     nft='iifname "sb-*"',
+    nft_replies='oifname "sb-*" ct state established,related',
 )
 _ALLOW_INTRA_BRIDGE = AllowRule(
     hook="forward",
@@ -293,7 +300,8 @@ def build_published_ports_rule(mark_base: int) -> AllowRule:
     )
 
 
-def _build_proxy_rule(port: int) -> AllowRule:
+def build_proxy_rule(port: int) -> AllowRule:
+    """Return the rule that allows visitors to reach a port of the HTTP ingress."""
     return AllowRule(
         hook="input", port=f"{port}/tcp", iptables=f"-p tcp --dport {port}", nft=f"tcp dport {port}"
     )
@@ -328,7 +336,7 @@ def _iter_checks(traffic: HostTraffic) -> Iterator[_TrafficCheck]:
         for port in PROXY_PORTS:
             request = Packet(protocol="tcp", port=port, enters=traffic.uplink)
             symptom = f"HTTP ingress traffic on port {port}"
-            yield _TrafficCheck(packet=request, symptom=symptom, allow_rule=_build_proxy_rule(port))
+            yield _TrafficCheck(packet=request, symptom=symptom, allow_rule=build_proxy_rule(port))
 
     for protocol, port in () if traffic.ipv6 else traffic.wireguard_ports:
         packet = Packet(protocol=protocol, port=port, enters=WIREGUARD_DEVICE)
@@ -439,6 +447,24 @@ def _find_problems(
 
 
 # -- Accept rules --------------------------------------------------------------------------------------------
+def list_internal_packets(traffic: HostTraffic) -> list[Packet]:
+    """Return the packets for this host that only its tasks and other nodes can send."""
+    if traffic.ipv6:
+        return []
+    return [
+        Packet(protocol="icmp", port=0, enters=ROUTING_MESH_DEVICE),  # peers measure the path
+        *(
+            replace(_build_dns_check(bridge).packet, protocol=protocol)
+            for bridge in traffic.bridges
+            for protocol in ("udp", "tcp")
+        ),
+        *(
+            Packet(protocol=name, port=port, enters=WIREGUARD_DEVICE)
+            for name, port in traffic.wireguard_ports
+        ),
+    ]
+
+
 def _build_input_rules(
     traffic: HostTraffic, table: Firewall, dropped: Sequence[_TrafficCheck]
 ) -> tuple[str, ...]:
@@ -453,17 +479,9 @@ def _build_input_rules(
     if not drops_by_policy and all(check.allow_rule.hook != "input" for check in dropped):
         return ()
     rules = ["-i lo -j ACCEPT", "-m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT"]
-    # Peers ping the routing mesh device to measure the path. Only cluster nodes can reach it.
-    rules.append(f"-i {ROUTING_MESH_DEVICE} -p icmp -j ACCEPT")
-    for bridge in traffic.bridges:
-        to_gateway = f"-d {bridge.gateway}/32 -i {bridge.name}"
-        rules += [f"{to_gateway} -p {name} -m {name} --dport 53 -j ACCEPT" for name in ("udp", "tcp")]
+    rules += map(default_deny.format_iptables_rule, list_internal_packets(traffic))
     if traffic.has_http_ingress:
         rules += [f"-p tcp -m tcp --dport {port} -j ACCEPT" for port in PROXY_PORTS]
-    rules += [
-        f"-i {WIREGUARD_DEVICE} -p {protocol} -m {protocol} --dport {port} -j ACCEPT"
-        for protocol, port in traffic.wireguard_ports
-    ]
     return tuple(rules)
 
 

@@ -11,6 +11,8 @@ Only policy-like rules may follow Shoal's jump:
 - ufw's default policy, which ufw writes as a rule if it is `reject`;
 - rules that log the packets that such a default is about to drop.
 
+A final reject in INPUT keeps ports 80 and 443 closed. Only SHOAL-INTERNAL precedes it (see `default_deny`).
+
 In Docker Swarm, a packet keeps its published port until it reaches `docker_gwbridge`, so DOCKER-USER rules
 can match that bridge and `--dport`. In Shoal, the packet already has the task's port and bridge at that
 point. To keep ports blocked after a migration from Swarm, SHOAL-USER mirrors those rules and matches the
@@ -22,7 +24,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from worker.data_plane.plan import iptables_rules
+from worker.data_plane.plan import default_deny, iptables_rules
 from worker.data_plane.plan.marks import shoal_mark
 from worker.data_plane.plan.object_names import GATEWAY_BRIDGE
 from worker.data_plane.plan.packet_filter import (
@@ -33,6 +35,7 @@ from worker.data_plane.plan.packet_filter import (
     Firewall,
     FirewallChain,
     FirewallRule,
+    Packet,
 )
 
 CHAINS = {"INPUT": "SHOAL-INPUT", "FORWARD": "SHOAL-FORWARD"}
@@ -40,7 +43,8 @@ CHAINS = {"INPUT": "SHOAL-INPUT", "FORWARD": "SHOAL-FORWARD"}
 USER_CHAIN = "DOCKER-USER"
 """The chain for administrators' rules, which Docker evaluates before its own."""
 _USER_COPY_CHAIN = "SHOAL-USER"
-_MANAGED_CHAINS = (_USER_COPY_CHAIN, *CHAINS.values())
+_INTERNAL_CHAIN = "SHOAL-INTERNAL"
+_MANAGED_CHAINS = (_USER_COPY_CHAIN, _INTERNAL_CHAIN, *CHAINS.values())
 _UFW_REJECT_PREFIX = "ufw-reject-"
 _SWARM_BRIDGE_MATCH = "-o docker_gwbridge "
 _DPORT_MATCH = re.compile(
@@ -162,6 +166,21 @@ def add_accept_chains(table: Firewall, accepts: Mapping[str, Sequence[str]]) -> 
         )
         position = _find_jump_position(table, chains[hook].rules)
         chains[hook] = _insert_rule(chains[hook], position, f"-A {hook} -j {managed_chain}")
+    return replace(table, chains=chains)
+
+
+def add_internal_chain(table: Firewall, packets: Sequence[Packet]) -> Firewall:
+    """Return a copy of the table in which these packets pass the catch-all rules of INPUT."""
+    chain = table.chains.get("INPUT", FirewallChain())
+    position = default_deny.find_accept_position(table, chain, packets)
+    if position is None:
+        return table
+    lines = (f"-A {_INTERNAL_CHAIN} {default_deny.format_iptables_rule(packet)}" for packet in packets)
+    chains = {
+        **table.chains,
+        "INPUT": _insert_rule(chain, position, f"-A INPUT -j {_INTERNAL_CHAIN}"),
+        _INTERNAL_CHAIN: FirewallChain(rules=tuple(map(iptables_rules.parse_rule, lines))),
+    }
     return replace(table, chains=chains)
 
 

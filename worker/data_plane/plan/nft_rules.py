@@ -34,6 +34,7 @@ _META = {
     "oif": "leaves",
     "l4proto": "protocol",
     "nfproto": "family",
+    "pkttype": "packet type",
 }
 _CT = {"state": "state", "status": "state", "mark": "mark", "proto-dst": "asked", "direction": "direction"}
 _FIB = {"daddr": "target type", "saddr": "source type"}
@@ -105,7 +106,9 @@ def parse_ruleset(
         table_key, name = _get_table_key(rule), rule["chain"]
         chains = tables.setdefault(table_key, {})
         previous = chains.get(name, FirewallChain())
-        rules = (*previous.rules, *_parse_rule(rule, named_sets.get(table_key, _NamedSets())))
+        parsed = _parse_rule(rule, named_sets.get(table_key, _NamedSets()))
+        handle = rule.get("handle", 0)
+        rules = (*previous.rules, *(msgspec.structs.replace(item, handle=handle) for item in parsed))
         chains[name] = msgspec.structs.replace(previous, rules=rules)
 
     return [

@@ -57,6 +57,8 @@ class FirewallRule(Value, frozen=True, kw_only=True):
     chain: str = ""
     """The target of a jump or goto."""
     logs: bool = False
+    handle: int = 0
+    """Identifies a rule of a native nftables table."""
 
 
 class FirewallChain(Value, frozen=True, kw_only=True):

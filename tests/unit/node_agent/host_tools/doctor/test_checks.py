@@ -23,7 +23,11 @@ from node_agent.host_tools.doctor.facts import (
     SnapshotFacts,
 )
 from node_agent.host_tools.doctor.findings import FAIL, OK, WARN, Finding, fail, ok
-from node_agent.host_tools.doctor.firewall_checks import check_firewall, check_ineffective_rules
+from node_agent.host_tools.doctor.firewall_checks import (
+    check_firewall,
+    check_ineffective_rules,
+    check_web_ports,
+)
 from node_agent.host_tools.doctor.gather import inspect_disks
 from node_agent.host_tools.doctor.gather_mesh import HOST_UNREACHABLE, MESH_UNREACHABLE
 from node_agent.host_tools.doctor.gather_swarm import probe_managers
@@ -368,6 +372,7 @@ def test_each_check_fails_once() -> None:
         swarm_checks.check_managers,
         check_docker_socket,
         check_firewall,
+        check_web_ports,
         check_ineffective_rules,
     }
     assert {check for check, *_ in SICK.values()} | elsewhere | {check_software} == set(CHECKS)
@@ -504,6 +509,13 @@ def test_what_is_left_over_is_purged_with_the_flags_that_name_its_folders() -> N
         daemon=DaemonFacts(command="shoald --data-root /srv/x"),
     )
     assert {one.remediation for one in check_leftovers(left)} == {"shoald --data-root /srv/x purge"}
+
+
+@pytest.mark.parametrize(("rule", "closed"), [("", []), ("-A INPUT -j REJECT", [80, 443])])
+def test_web_ports_are_reported_unless_the_daemon_will_open_them(rule, closed):
+    facts = changed(firewalls=UFW.firewalls(f"*filter\n:INPUT DROP [0:0]\n{rule}\nCOMMIT\n"))
+    fixes = [finding.remediation.partition(",")[0] for finding in check_web_ports(facts)]
+    assert fixes == [f"iptables -I INPUT -p tcp --dport {port} -j ACCEPT" for port in closed]
 
 
 def judged(sample: Sample, *rules: str) -> list[Finding]:
