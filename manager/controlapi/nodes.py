@@ -1,6 +1,6 @@
 """Admission of node updates (role, availability, labels) and node removal. Pure."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from msgspec.structs import replace
 
@@ -14,6 +14,7 @@ from manager.store.volumes import has_fixed_primary, has_replica_on, may_be_last
 from shoal_common.api.changes import Expect, RecordRequest, Remove, TaskChange
 from shoal_common.api.commands import RemoveNode, UpdateNode
 from shoal_common.api.errors import FailedPrecondition, InvalidArgument, NotFound, OutOfSequence
+from shoal_common.api.external_addresses import PUBLIC_ADDRESS_LABEL, parse_public_address
 from shoal_common.api.features import format_level_mismatch
 from shoal_common.api.ids import Id
 from shoal_common.api.ingress.certificates import WEB_ADDRESS_LABEL
@@ -40,6 +41,7 @@ def update(snapshot: Snapshot, command: UpdateNode) -> Admission:
             parse_node_addresses(command.spec.labels)
         except ValueError as error:
             raise InvalidArgument(str(error), code="invalid_value", field=WEB_ADDRESS_LABEL) from error
+    _check_public_address(node, command.spec.labels)
     check_wireguard_port(snapshot, node, command.spec.labels)
     preconditions: tuple[Expect, ...] = ()
     if command.spec.role is Role.MANAGER:
@@ -51,6 +53,16 @@ def update(snapshot: Snapshot, command: UpdateNode) -> Admission:
         # Docker clients send all labels back, which would also force the next drain.
         spec = replace(spec, labels={key: value for key, value in spec.labels.items() if key != DRAIN_FORCE})
     return admit_update(node, replace(node, spec=spec), command.request_id, preconditions=preconditions)
+
+
+def _check_public_address(node: Node, labels: Mapping[str, str]) -> None:
+    text = labels.get(PUBLIC_ADDRESS_LABEL, "")
+    if text not in (parse_public_address(labels), node.spec.labels.get(PUBLIC_ADDRESS_LABEL)):
+        raise InvalidArgument(
+            f"label {PUBLIC_ADDRESS_LABEL}: invalid value {text[:80]!r}: expected a public IPv4 address",
+            code="invalid_value",
+            field=PUBLIC_ADDRESS_LABEL,
+        )
 
 
 def _check_feature_level(snapshot: Snapshot, node: Node) -> None:

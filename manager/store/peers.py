@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from manager.store.snapshot import Snapshot
 from shoal_common.api.cluster_spec import WEB_NODES_LABEL
 from shoal_common.api.constraints import matches_constraints, parse_constraint_list
+from shoal_common.api.external_addresses import add_public_endpoint
 from shoal_common.api.ids import Id
 from shoal_common.api.network.endpoint import Peer
 from shoal_common.api.network.wireguard import (
@@ -43,6 +44,7 @@ def build_peer(node: Node | None, cluster: Cluster | None) -> Peer | None:
     if wireguard is not None:
         # Strip leader-only fields, or every node would be notified of every other node's progress.
         wireguard = replace(wireguard, reachable_count=0, phase=WireGuardPhase.COMPLETE)
+        wireguard = add_public_endpoint(wireguard, node.spec.labels)
     return Peer(
         node_id=node.id,
         number=node.number,

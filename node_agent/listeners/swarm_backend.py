@@ -35,7 +35,7 @@ from shoal_common.aio.watched_value import WatchedValue, wait_any_change
 from shoal_common.api.assignment import LogChunk
 from shoal_common.api.contracts import ImageRetention, VolumeNames, Volumes
 from shoal_common.api.errors import Conflict, ManagerStopped, ShoalError, Unavailable
-from shoal_common.api.external_addresses import select_external_address
+from shoal_common.api.external_addresses import parse_public_address, select_external_address
 from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.ids import Id
 from shoal_common.api.images.image_gc import NodeImage, RetentionRequest, RetentionResponse
@@ -406,12 +406,14 @@ class SwarmBackend:
 
 
 def _manager_to_json(snapshot: Snapshot | None, node_id: Id, addr: str) -> Mapping[str, str]:
-    """Return an entry of `RemoteManagers`. With WireGuard, it also has the host for clients, or ""."""
+    """Return an entry of `RemoteManagers`. With WireGuard or NAT, it has the host for clients, or ""."""
     manager = {"NodeID": node_id, "Addr": addr}
+    node = None if snapshot is None else snapshot.nodes.get(node_id)
+    if node is not None and (public := parse_public_address(node.spec.labels)):
+        return {**manager, "ExternalAddr": public}
     if snapshot is None or snapshot.cluster is None or not snapshot.cluster.wireguard:
         return manager
     host = parse_endpoint_host(addr)
     if not is_hostname(host) and is_mesh_address(host, snapshot.cluster.wireguard):
-        node = snapshot.nodes.get(node_id)
         host = "" if node is None or node.description.wireguard is None else select_external_address(node)
     return {**manager, "ExternalAddr": host}

@@ -140,7 +140,8 @@ def external_manager_hosts(managers: Iterable[ManagerAddr], peers: Iterable[Peer
     hosts = [split_port(manager.addr)[0] for manager in managers]
     for peer in peers:
         if peer.is_relay and peer.wireguard is not None:
-            hosts += [split_endpoint(endpoint)[0] for endpoint in peer.wireguard.endpoints]
+            # Only the first is the address that it advertised. Behind 1:1 NAT, a public one follows.
+            hosts += [split_endpoint(endpoint)[0] for endpoint in peer.wireguard.endpoints[:1]]
     return hosts
 
 

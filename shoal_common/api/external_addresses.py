@@ -2,22 +2,50 @@
 
 With WireGuard, a node advertises its mesh address, which only other nodes can reach. Its WireGuard endpoints
 then tell its real addresses. All lists are in order of preference, with IPv4 before IPv6.
+
+A host behind 1:1 NAT cannot see its public address, so a label of the node records it.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from ipaddress import IPv4Address
 from typing import TYPE_CHECKING
 
-from shoal_common.api.network.wireguard import WireGuardStatus, parse_endpoint_host
+from msgspec.structs import replace
+
+from shoal_common.api.network.wireguard import WireGuardStatus, is_public_address, parse_endpoint_host
 
 if TYPE_CHECKING:  # workers don't load the stored objects
     from shoal_common.api.objects import Node
 
+PUBLIC_ADDRESS_LABEL = "io.shoal.public-address"
+"""Node label with the public IPv4 address that is translated to the node, with unchanged ports."""
+
+
+def parse_public_address(labels: Mapping[str, str]) -> str:
+    """Return the address in a node's labels, or "" if there is no valid one."""
+    text = labels.get(PUBLIC_ADDRESS_LABEL, "")
+    if not text or ":" in text or not is_public_address(text):
+        return ""
+    return "" if IPv4Address(text).is_multicast or IPv4Address(text).is_unspecified else text
+
+
+def add_public_endpoint(status: WireGuardStatus, labels: Mapping[str, str]) -> WireGuardStatus:
+    """Return a node's status with an endpoint at its recorded address.
+
+    That endpoint comes last, so that nodes on the same private network keep their direct path.
+    """
+    address, own = parse_public_address(labels), status.endpoints or status.private_endpoints[:1]
+    if not address or not own or address in _list_hosts(own):
+        return status
+    port = (status.private_endpoints or own)[0].rpartition(":")[2]
+    return replace(status, endpoints=(*own, f"{address}:{port}"))
+
 
 def list_public_addresses(node: "Node") -> list[str]:
-    """Return the IP addresses and hostnames that the node announces to other sites. Empty behind NAT."""
-    if node.description.wireguard is None:
-        return [node.status.addr] if node.status.addr else []
-    return list_public_hosts(node.description.wireguard)
+    """Return the IP addresses and hostnames at which other sites reach the node. May be empty behind NAT."""
+    status = node.description.wireguard
+    announced = [node.status.addr] if status is None else list_public_hosts(status)
+    return [*dict.fromkeys(filter(None, (parse_public_address(node.spec.labels), *announced)))]
 
 
 def list_public_hosts(status: WireGuardStatus) -> list[str]:

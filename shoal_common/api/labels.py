@@ -14,6 +14,7 @@ from shoal_common.api.cluster_spec import (
     WEB_DEFAULTS_LABEL,
     WEB_NODES_LABEL,
 )
+from shoal_common.api.external_addresses import PUBLIC_ADDRESS_LABEL
 from shoal_common.api.images.image_gc import IMAGE_GC_LABEL
 from shoal_common.api.images.image_updates import AUTO_UPDATE_AT
 from shoal_common.api.ingress.certificates import ACME_LABELS, WEB_ADDRESS_LABEL
@@ -44,7 +45,14 @@ DRAIN_FORCE = "io.shoal.drain-force"
 """Node label. If `true`, the current drain ignores disruption budgets. Removed when the drain ends."""
 SHARED_NETWORK_LABEL = "io.shoal.shared"
 """Network label that lets the services of all teams attach."""
-_NODE_LABELS = (DRAIN_ORDER, DRAIN_FORCE, DRAIN_VOLUMES, RELAY_LABEL, WIREGUARD_PORT_LABEL)
+_NODE_LABELS = (
+    DRAIN_ORDER,
+    DRAIN_FORCE,
+    DRAIN_VOLUMES,
+    PUBLIC_ADDRESS_LABEL,
+    RELAY_LABEL,
+    WIREGUARD_PORT_LABEL,
+)
 _CLUSTER_LABELS = frozenset(
     {
         ALLOW_PRIVILEGED_LABEL,

@@ -20,7 +20,7 @@ from shoal_common.aio.clock import Clock
 from shoal_common.api.cluster_spec import WEB_NODES_LABEL
 from shoal_common.api.constraints import matches_constraints, parse_constraint_list
 from shoal_common.api.errors import ShoalError
-from shoal_common.api.external_addresses import list_public_addresses
+from shoal_common.api.external_addresses import list_public_addresses, parse_public_address
 from shoal_common.api.ingress.certificates import parse_web_addresses
 from shoal_common.api.ingress.dns_failover import parse_node_addresses
 from shoal_common.http.client import send_request
@@ -158,6 +158,7 @@ class HttpPreflight:
             if matches_constraints(constraints, node):
                 with suppress(ValueError):
                     public_addresses.update(parse_node_addresses(node.spec.labels))
+                public_addresses.update(filter(None, [parse_public_address(node.spec.labels)]))
                 nodes |= dict.fromkeys(
                     list_public_addresses(node), node.spec.name or node.description.hostname
                 )

@@ -5,7 +5,7 @@ from typing import Any
 
 from manager.store.peers import build_peer
 from manager.store.snapshot import Snapshot
-from shoal_common.api.external_addresses import select_external_address
+from shoal_common.api.external_addresses import add_public_endpoint, select_external_address
 from shoal_common.api.network.wireguard import parse_endpoint_host
 from shoal_common.api.objects import Node
 from shoal_common.api.states import NodeState
@@ -35,6 +35,7 @@ def wireguard_to_json(node: Node, nat_addresses: Mapping[int, str]) -> Json | No
     wireguard = node.description.wireguard
     if wireguard is None:
         return None
+    wireguard = add_public_endpoint(wireguard, node.spec.labels)
     view: Json = {
         "Driver": wireguard.driver,
         "Endpoints": list(wireguard.endpoints),

@@ -14,7 +14,13 @@ from shoal_common.api.network.address_pools import (
     format_renumbering_advice,
     guess_private_networks,
 )
-from shoal_common.api.network.wireguard import WIREGUARD_PORT, is_public_address
+from shoal_common.api.network.wireguard import (
+    WIREGUARD_PORT,
+    is_hostname,
+    is_private_address,
+    is_public_address,
+    parse_endpoint_host,
+)
 from shoal_common.api.operations.upgrades import parse_release
 from shoal_common.text.suggestion import Suggestion
 
@@ -22,6 +28,8 @@ JOIN_PORT_OFFSET = 5569
 """A manager serves joins on its listen port plus this offset."""
 DEFAULT_PORT = 2377
 _PACKAGE_NAMES = {"nft": "nftables", "ip": "iproute2", "haproxy": "HAProxy"}
+_PROXY_NETWORKS = (ip_network("198.18.0.0/15"), ip_network("240.0.0.0/4"))
+"""Proxies on laptops answer DNS queries with placeholders from these ranges."""
 _OPTIONAL_PROGRAMS = ("haproxy", "rsync", "restic")
 
 
@@ -201,6 +209,24 @@ def check_repair(facts: HostFacts, version: str) -> None:
         )
 
 
+def list_manager_addresses(nodes: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return the addresses to join through. In a mesh, a manager behind 1:1 NAT has a private one too."""
+    private, preferred = [], []
+    for node in nodes:
+        status = node.get("ManagerStatus") or {}
+        if status.get("Reachability") == "reachable":
+            preferred.append(status["Addr"])
+            mesh = (node.get("Shoal") or {}).get("WireGuard") or {}
+            for endpoint in filter(is_private_endpoint, mesh.get("Endpoints", ())):
+                private.append(f"{endpoint.rpartition(':')[0]}:{status['Addr'].rpartition(':')[2]}")
+    return [*dict.fromkeys((*preferred, *private))]
+
+
+def is_private_endpoint(endpoint: str) -> bool:
+    host = parse_endpoint_host(endpoint)
+    return not is_hostname(host) and is_private_address(host)
+
+
 def list_required_ports(managers: Sequence[str], *, uses_wireguard: bool) -> dict[str, list[tuple[str, int]]]:
     """Return the TCP addresses that a joining host connects to, for each manager's address."""
     required = {}
@@ -260,16 +286,22 @@ def select_managers(
     unreachable: Collection[tuple[str, int]],
     *,
     needs_all: bool,
+    uses_wireguard: bool = False,
 ) -> list[str]:
     """Return the managers that the host can join through. Raises Blocked if there are too few."""
     usable = [manager for manager, ports in required.items() if not set(ports) & set(unreachable)]
     if not usable or (needs_all and len(usable) < len(required)):
         blocked = ", ".join(f"{host} port {port}/tcp" for host, port in sorted(unreachable))
-        raise Blocked(
-            f"the host cannot connect to the managers at {blocked}",
-            "Allow those ports in the managers' host and cloud firewalls. If the host has no route to those "
-            f"addresses, run `{Suggestion('swarm update --wireguard')}` (docs/guides/multi-site.md)",
-        )
+        fix = "Allow those ports in the managers' host and cloud firewalls"
+        if not uses_wireguard:
+            fix += (
+                ". If the host has no route to those addresses, run "
+                f"`{Suggestion('swarm update --wireguard')}` (docs/guides/multi-site.md)"
+            )
+        elif all(map(is_private_endpoint, required)):
+            label = Suggestion("node update --label-add io.shoal.public-address=ADDRESS NODE")
+            fix += f". If the host is on another network, record each manager's public address with `{label}`"
+        raise Blocked(f"the host cannot connect to the managers at {blocked}", fix)
     return usable
 
 
@@ -327,4 +359,5 @@ def choose_advertise_address(facts: HostFacts, preferred: str) -> str:
 def find_nat_address(facts: HostFacts, dialed: str) -> str:
     """Return the address that `ssh` dialed if it is public and not on the host, as on many cloud servers."""
     is_translated = dialed and facts.addresses and dialed not in facts.addresses
-    return dialed if is_translated and ip_address(dialed).is_global else ""
+    is_proxy = is_translated and any(ip_address(dialed) in network for network in _PROXY_NETWORKS)
+    return dialed if is_translated and is_public_address(dialed) and not is_proxy else ""

@@ -87,6 +87,7 @@ class RemoteHost:
         self.server_address = ""
         """The address at which the host received the connection."""
         self.client_address = ""
+        self._server_port = ""
         self.client: Client = _SharedConnectionClient(self)
         self._control_path = control_path
         self._sudo: tuple[str, ...] = ()
@@ -104,6 +105,7 @@ class RemoteHost:
         self.groups = groups.split()
         self.server_address = "".join(connection.split()[2:3])
         self.client_address = "".join(connection.split()[:1])
+        self._server_port = "".join(connection.split()[3:4])
         self._sudo = () if uid == "0" else ("sudo", "-n", "--")
 
     def log_out(self) -> None:
@@ -133,13 +135,20 @@ class RemoteHost:
     def resolve_address(self) -> str:
         """Return the IPv4 address that `ssh` connects to, or an empty string if it uses a proxy."""
         try:
-            lines = _run(self._build_ssh_command((), (), flag="-G")).splitlines()
-            config = {key: value for key, _, value in (line.partition(" ") for line in lines)}
+            config = self._read_ssh_config()
             if config.keys() & {"proxyjump", "proxycommand"}:
                 return ""
             return socket.gethostbyname(config.get("hostname", self.name))
         except (CliError, OSError):
             return ""
+
+    def is_port_translated(self) -> bool:
+        """Return True if the host received the connection on another port than `ssh` dialed."""
+        return self._read_ssh_config().get("port") != self._server_port
+
+    def _read_ssh_config(self) -> dict[str, str]:
+        lines = _run(self._build_ssh_command((), (), flag="-G")).splitlines()
+        return {key: value for key, _, value in (line.partition(" ") for line in lines)}
 
     def build_command(self, *command: str) -> list[str]:
         """Return the command line that runs `command` as root over the shared connection."""

@@ -24,8 +24,9 @@ from shoal.cli.framework.command import ONE, ONE_OR_MORE, Command, Waits
 from shoal.cli.prompts import YES, ask, has_keyboard
 from shoal.cli.services.wrapping import print_wrapped, wrap_message
 from shoal.cli.session import Session
+from shoal.cli.views.explanations import format_remediation
 from shoal.client.connection import ssh
-from shoal.client.connection.client import Json, fetch_swarm_info
+from shoal.client.connection.client import Client, Json, fetch_swarm_info
 from shoal.client.connection.contexts import Context, ContextStore
 from shoal.client.connection.endpoint import Endpoint
 from shoal.client.errors import ApiError, CliError, DaemonUnavailable, UsageError
@@ -34,6 +35,7 @@ from shoal.client.flags.swarm import JOIN_FLAGS, STRING_LABELS, merge_swarm_flag
 from shoal.client.provision import plan
 from shoal.client.provision.firewall import NodePorts, plan_rules
 from shoal.client.provision.plan import Blocked, HostFacts, Step
+from shoal.client.provision.public_address import find_public_address, record_public_address
 from shoal.client.provision.remote_host import ConnectionLost, RemoteHost, connect, parse_destination
 from shoal.client.provision.wheel import Wheel, build_installer, build_wheel
 from shoal.client.recovery_file import read_recovery_file
@@ -43,7 +45,6 @@ from shoal_common.api.network.wireguard import (
     WIREGUARD_LABEL,
     WIREGUARD_PORT,
     is_hostname,
-    is_private_address,
     is_public_address,
     parse_endpoint_host,
 )
@@ -84,7 +85,7 @@ def _create(session: Session, parsed: ParsedArguments) -> None:
             plan.check_repair(facts, wheel.version)
         for other in others:
             _check_additional_host(session, other, may_be_member=facts.is_member)
-        dialed = host.resolve_address()
+        dialed, public = host.resolve_address(), find_public_address(host, facts)
         actions = _plan_installation(session, host, facts, wheel)
         actions += _plan_grant(host)
         if context not in contexts:
@@ -92,7 +93,7 @@ def _create(session: Session, parsed: ParsedArguments) -> None:
             actions.append(_Action(f"Save the context {context.name}", lambda: contexts.save(context, {})))
         if not facts.is_member:
             flags = _choose_encryption(session, host, facts, flags)
-            flags = _add_init_addresses(flags, facts, host.server_address, dialed)
+            flags = _add_init_addresses(flags, facts, host.server_address, dialed, is_recorded=bool(public))
         if recovery is not None:
             restore = partial(request_restore, session, host.client, recovery, flags, nodes=len(parsed.args))
             actions.append(_Action(f"Restore the cluster state{_describe_addresses(flags)}", restore))
@@ -114,6 +115,7 @@ def _create(session: Session, parsed: ParsedArguments) -> None:
                 lambda: _wait_ready(session, host, host.client.get),
                 _CHECK_HOST,
             ),
+            *_plan_public_address(host, host.client, public),
             _Action("Check the node", lambda: _run_doctor(session, host, has_joined=True)),
             _Action(f"Select the context {context.name}", lambda: contexts.use(context.name)),
         ]
@@ -211,10 +213,12 @@ def choose_context(existing: Sequence[Context], endpoint: Endpoint, name: str) -
     return Context(name, endpoint.address, "Shoal cluster")
 
 
-def _add_init_addresses(flags: Flags, facts: HostFacts, server_address: str, dialed: str) -> Flags:
-    """Fill in the addresses that the user did not choose."""
+def _add_init_addresses(
+    flags: Flags, facts: HostFacts, server_address: str, dialed: str, *, is_recorded: bool = False
+) -> Flags:
+    """Fill in the addresses that the user did not choose. `is_recorded` means that the node gets `dialed`."""
     public = plan.find_nat_address(facts, dialed)
-    if public and "web-address" not in flags:
+    if public and not is_recorded and "web-address" not in flags:
         # Without it, no certificate is requested unless the host can reach its own public address.
         flags = flags.with_value("web-address", public)
     # A WireGuard mesh offers all of a host's own addresses.
@@ -243,6 +247,7 @@ def _report_new_cluster(
             "80 and 443: open them in the host's and the cloud provider's firewalls",
         )
     _check_login(session, host)
+    _warn_about_nodes(session, host.client)
     session.print_line()
     print_wrapped(session, f'The cluster is ready, and "{context.name}" is the current context.')
     if override := describe_override(session, context.name):
@@ -342,6 +347,7 @@ def _add_node(session: Session, endpoint: Endpoint, flags: Flags) -> str:
                 lambda: _wait_ready(session, host, session.client.get),
                 ready_fix,
             ),
+            *_plan_public_address(host, session.client, find_public_address(host, facts)),
             _Action("Check the node and its UDP paths to the others", check),
         ]
         if not _run_actions(session, host, actions, flags):
@@ -350,6 +356,7 @@ def _add_node(session: Session, endpoint: Endpoint, flags: Flags) -> str:
         ssh.refresh_managers(session.endpoint, logins={node["ID"]: endpoint.address})
         if as_manager:
             _check_login(session, host)
+        _warn_about_nodes(session, session.client, node["ID"])
         name = node["Description"]["Hostname"]
         session.print_line()
         role, cluster = node["Spec"]["Role"], session.cluster_name
@@ -404,8 +411,7 @@ def _plan_join(
     session: Session, host: RemoteHost, facts: HostFacts, nodes: Sequence[Json], flags: Flags, *, role: str
 ) -> tuple[_Action, Flags]:
     """Check that the host can reach the managers. Also return the flags with the host's address."""
-    statuses = (node.get("ManagerStatus") or {} for node in nodes)
-    managers = [status["Addr"] for status in statuses if status.get("Reachability") == "reachable"]
+    managers = plan.list_manager_addresses(nodes)
     uses_wireguard = _uses_wireguard(session.client.get("/swarm"))
     required = plan.list_required_ports(managers, uses_wireguard=uses_wireguard)
     probed = host.run_step(
@@ -413,9 +419,10 @@ def _plan_join(
     )
     unreachable = {(address, int(port)) for address, port in map(str.split, probed.get("unreachable", ()))}
     source = next(iter(probed.get("source_address", ())), "")
+    is_cut_off = len(unreachable) == len(required) if uses_wireguard else bool(unreachable)
     networks = session.client.list("/networks", {"driver": ["overlay"]})
     # A conflict explains a failed probe. After a successful one, it matters only for the address in use.
-    addresses = facts.addresses if unreachable else [source] if source and not uses_wireguard else []
+    addresses = facts.addresses if is_cut_off else [source] if source and not uses_wireguard else []
     subnets = plan.list_overlay_subnets(networks)
     plan.check_subnets(addresses, subnets)
     # Every node has a route for the ingress network.
@@ -423,10 +430,15 @@ def _plan_join(
         facts.addresses, plan.list_overlay_subnets([item for item in networks if item.get("Ingress")])
     )
     plan.check_subnets([host.client_address], subnets, owner="your SSH client's")
-    managers = plan.select_managers(required, unreachable, needs_all=role == "manager" and not uses_wireguard)
-    hosts = map(parse_endpoint_host, managers)
+    managers = plan.select_managers(
+        required,
+        unreachable,
+        needs_all=role == "manager" and not uses_wireguard,
+        uses_wireguard=uses_wireguard,
+    )
     # A mesh would otherwise assume that a host on the managers' private network is behind NAT.
-    if not uses_wireguard or all(not is_hostname(name) and is_private_address(name) for name in hosts):
+    private = [*filter(plan.is_private_endpoint, managers)]
+    if not uses_wireguard or private == managers or (private and find_public_address(host, facts)):
         flags = _with_advertise_address(flags, plan.choose_advertise_address(facts, source))
     warnings = [*plan.iter_subnet_warnings(facts, subnets)]
     if not uses_wireguard:
@@ -484,6 +496,22 @@ def _open_host(session: Session, endpoint: Endpoint) -> Iterator[tuple[RemoteHos
                 host.client.close()
         print_wrapped(session, f"Found {facts.system or facts.kernel}, {facts.engine or 'no engine'}")
         yield host, facts
+
+
+def _plan_public_address(host: RemoteHost, manager: Client, address: str) -> list[_Action]:
+    def record() -> None:
+        record_public_address(manager, fetch_swarm_info(host.client)["NodeID"], address)
+
+    return [_Action(f"Record the node's public address {address}", record)] if address else []
+
+
+def _warn_about_nodes(session: Session, manager: Client, node_id: str = "") -> None:
+    """Print the problems that `status` reports for one node, or for all."""
+    with suppress(ApiError, DaemonUnavailable):  # the setup has succeeded
+        for problem in manager.get("/shoal/status").get("Troubles") or ():
+            if problem["Kind"] == "node" and (not node_id or node_id in problem["IDs"]):
+                parts = (f"WARNING: {problem['Title']}: {problem['Reason']}", format_remediation(problem))
+                _warn(session, escape_control_chars(". ".join(filter(None, parts))))
 
 
 def _plan_firewall(
@@ -611,14 +639,13 @@ def _report_findings(
     failures = []
     for finding in findings:
         subject, text, fix = finding["About"], finding["Text"], finding.get("Cure", "")
+        is_optional = finding.get("IsTuning") and subject != "web ports"
         # Without a kernel feature, a node falls back to the userspace proxy. The daemon sets the sysctls when
         # it joins.
         if finding["Level"] == "fail" and subject != "kernel" and (has_joined or subject != "sysctl"):
             failures.append((f"{subject}: {text}", fix))
         # The bridge of a task that is just starting looks like a leftover.
-        elif (
-            finding["Level"] != "ok" and has_joined and subject != "left over" and not finding.get("IsTuning")
-        ):
+        elif finding["Level"] != "ok" and has_joined and subject != "left over" and not is_optional:
             _warn(session, escape_control_chars(f"WARNING: {host.name}: {subject}: {text}. Fix: {fix}"))
     if failures:
         texts, fixes = zip(*failures, strict=True)

@@ -30,12 +30,11 @@ def test_the_port_that_is_closed_is_that_of_the_manager_that_answers() -> None:
     assert find_manager_endpoint("203.0.113.9:2377", ()) == "203.0.113.9:51820"
 
 
-def test_managers_in_the_tunnel_are_known_by_their_endpoints() -> None:
+def test_managers_in_the_tunnel_are_known_by_their_first_endpoints() -> None:
     managers = (ManagerAddr(node_id="n1", addr="10.9.0.1:2377"),)
     assert external_manager_hosts(managers, PEERS) == [
         "10.9.0.1",
         "2001:db8::1",
-        "203.0.113.1",
         "203.0.113.2",
     ]
 

@@ -22,6 +22,7 @@ from shoal.client.flags.parser import Flags
 from shoal.client.provision import plan, wheel
 from shoal.client.provision.firewall import NodePorts, plan_rules
 from shoal.client.provision.plan import Blocked, HostFacts, Step
+from shoal.client.provision.public_address import find_public_address
 from shoal.client.provision.remote_host import RemoteHost, parse_destination
 from shoal_common.rpc.bootstrap import BOOTSTRAP_PORT_OFFSET
 from testkit.assertions import mentions
@@ -147,6 +148,26 @@ def test_a_worker_needs_one_manager_and_a_manager_needs_all():
         plan.select_managers(required, blocked, needs_all=True)
 
 
+def test_a_manager_behind_nat_is_tried_at_both_addresses():
+    mesh = {"WireGuard": {"Endpoints": ["10.0.0.1:51820", "203.0.113.1:51820"]}}
+    node = {"ManagerStatus": {"Reachability": "reachable", "Addr": "203.0.113.1:2377"}, "Shoal": mesh}
+    assert plan.list_manager_addresses([node, {}]) == ["203.0.113.1:2377", "10.0.0.1:2377"]
+
+
+def test_an_unreachable_mesh_is_not_told_to_enable_wireguard():
+    required = plan.list_required_ports(["10.0.0.1:2377"], uses_wireguard=True)
+    with pytest.raises(Blocked) as error:
+        plan.select_managers(required, {("10.0.0.1", 7946)}, needs_all=False, uses_wireguard=True)
+    assert "--wireguard" not in error.value.fix
+    assert "io.shoal.public-address" in error.value.fix
+
+
+@pytest.mark.parametrize(("is_translated", "address"), [(False, "203.0.113.1"), (True, "")])
+def test_a_forwarded_ssh_port_gives_no_public_address(is_translated, address):
+    host = SimpleNamespace(resolve_address=lambda: "203.0.113.1", is_port_translated=lambda: is_translated)
+    assert find_public_address(host, HOST) == address
+
+
 def test_a_wireguard_cluster_needs_only_the_join_port():
     assert plan.list_required_ports(["[fd00::1]:2377"], uses_wireguard=True) == {
         "[fd00::1]:2377": [("fd00::1", 7946)]
@@ -160,6 +181,8 @@ def test_a_wireguard_cluster_needs_only_the_join_port():
         ({}, "127.0.0.1", "127.0.0.1", "192.168.1.5", ""),
         ({}, "fd00::5", "", "192.168.1.5", ""),
         ({}, "10.0.0.5", "1.2.3.4", "10.0.0.5", "1.2.3.4"),
+        ({}, "10.0.0.5", "203.0.113.1", "10.0.0.5", "203.0.113.1"),
+        ({}, "10.0.0.5", "198.18.0.7", "10.0.0.5", ""),
         ({"wireguard": True}, "10.0.0.5", "1.2.3.4", "1.2.3.4", "1.2.3.4"),
         ({"advertise-addr": "eth1", "web-address": "lb"}, "10.0.0.5", "1.2.3.4", "eth1", "lb"),
         ({"listen-addr": "eth1:2377"}, "10.0.0.5", "10.0.0.5", "", ""),
