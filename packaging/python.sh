@@ -32,6 +32,13 @@ find_python() {
     for candidate in "$@"; do
         if check_python "$candidate" >/dev/null; then echo "$candidate"; return; fi
     done
-    echo "cannot use python3: $(check_python python3). $needs: run packaging/packages.sh as root, or set PYTHON=/path/to/python"
+    if command -v apt-get >/dev/null; then
+        fix="run packaging/packages.sh as root"
+    elif command -v dnf >/dev/null; then
+        fix="run \`dnf install python3.12\` as root"
+    else
+        fix="install it with the host's package manager"
+    fi
+    echo "cannot use python3: $(check_python python3). $needs: $fix, or set PYTHON=/path/to/python"
     return 1
 }
