@@ -132,6 +132,10 @@ test-guides: setup-test setup-apps setup-postgres  ## Follow the guides in seque
 	@packaging/engines.sh rclone sops
 	$(PY) -m pytest -vx integration/guides
 
+.PHONY: test-surroundings
+test-surroundings: setup-test setup-apps  ## Follow the README behind firewalls, NAT and proxies, which is a part of soak (root) [CELLS=nat]
+	$(PY) -m pytest -v integration/surroundings -k "$(CELLS)"
+
 test-rollouts: setup-test  ## Check every kind of rollout against an outside observer (root) [CELLS="git and good"]
 	@packaging/engines.sh 28 || echo "The installed Docker will be used."
 	ROLLOUTS=all SHOAL_TEST_TMPFS=1 $(PY) -m pytest -v integration/rollouts -k "$(CELLS)"
@@ -149,10 +153,10 @@ test-security-profiles: setup-demo  ## Compare Shoal's containerd security profi
 	@packaging/engines.sh newest
 	$(PY) -m pytest -q integration/engines/test_containerd_bundle.py
 
-VM_TESTS ?= cluster host memory
+VM_TESTS ?= cluster host memory arm64
 
 # Without a mount namespace, programs that start meanwhile would hold the mounts of the disks.
-test-vm: setup-vm  ## Test on stock Debian VMs with systemd (root) [SUITE=bookworm|trixie] [VM_TESTS=cluster|host|memory]
+test-vm: setup-vm  ## Test on stock Debian VMs with systemd (root) [SUITE=bookworm|trixie] [VM_TESTS=cluster|host|memory|arm64]
 	for part in $(VM_TESTS); do unshare --mount $(ALONE) integration.vm.stock_$$part || exit 1; done
 
 sim: setup  ## Simulate clusters, Raft and disaster recovery deterministically [SEEDS=n] [FIRST=n]
@@ -175,7 +179,7 @@ release-check: setup-test  ## Run the long suites that haven't passed on this co
 release-status: setup  ## Show on which commit each part of release-check last passed
 	@$(PY) -m testkit.release_check --status $(RELEASE_CHECKS)
 
-soak: setup-test setup-postgres  ## Run the long test scenarios and extended property tests (root)
+soak: setup-test setup-apps setup-postgres  ## Run the long test scenarios and extended property tests (root)
 	@packaging/engines.sh 26 28-containerd buildx || echo "Some tests of builds will be skipped."
 	$(PY) -m pytest -q -n 3 --dist loadgroup --no-loadscope-reorder tests integration -m "soak or hypothesis" \
 		--hypothesis-profile=seeded

@@ -195,7 +195,10 @@ for group in ${groups:-node}; do
             install_test_servers
             ;;
         postgres) TEST_SERVERS=postgresql; install_test_servers ;;
-        vm) install $NETWORK busybox-static pebble mmdebstrap qemu-system-x86 e2fsprogs openssh-client ;;
+        vm)
+            install $NETWORK haproxy busybox-static pebble mmdebstrap qemu-system-x86 qemu-system-arm kmod e2fsprogs openssh-client
+            install_docker
+            ;;
         *) fail "unknown group $group: use python, git, demo, smoke, browser, test, apps, bench, postgres or vm" ;;
     esac
 done

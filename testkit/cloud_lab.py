@@ -5,12 +5,14 @@ only through its default route. The public range is reserved for documentation, 
 """
 
 import shutil
+import tomllib
 from pathlib import Path
 
+from testkit.cluster_rig import REPOSITORY
 from testkit.commands import run
 from testkit.containerd_rig import find_containerd
 from testkit.laptop import Laptop, install_client
-from testkit.netlab import Lab
+from testkit.netlab import Host, Lab
 from testkit.ssh_host import SshHost
 
 NEIGHBORS = ("10.0.0.50", "10.0.16.50", "10.0.32.50", "10.8.0.50")
@@ -28,6 +30,16 @@ table bridge cloud {
     }
     chain forward { type filter hook forward priority 0; ip daddr 203.0.113.0/26 jump servers; }
 }
+"""
+_NAT = """
+table ip provider {{
+    chain inbound {{
+        type nat hook prerouting priority -100
+        ip saddr {private} ip daddr {public} drop
+        ip daddr {public} dnat to {private}
+    }}
+    chain outbound {{ type nat hook postrouting priority 100; ip saddr {private} snat to {public}; }}
+}}
 """
 _START_FIREWALL = {
     "ufw": "ufw logging off; ufw allow 22/tcp; ufw --force enable",
@@ -68,14 +80,24 @@ class Cloud:
         with self.lab.on_the_wire():
             run(("nft", "-f", "-"), stdin=script.encode())
 
-    def rent(self, name: str, *, firewall: str = "") -> SshHost:
+    def rent(
+        self, name: str, *, firewall: str = "", behind_nat: bool = False, root: Path | None = None
+    ) -> SshHost:
         """Boot a server in the next zone. Its `address` is the public one."""
         zone = f"10.0.{self._rented % self._zones * 16}"
         self._rented += 1
-        host = self.lab.host(name, f"203.0.113.{self._rented}/24")
-        host.run("ip", "address", "add", f"{zone}.{10 + self._rented}/20", "dev", "eth0")
-        host.run("ip", "route", "add", "default", "via", f"{zone}.1")
-        server = SshHost(host, name, self.directory / name, wheels=self._downloads, key=self._key)
+        public = f"203.0.113.{self._rented}"
+        if behind_nat:
+            host = self._add_translated_host(name, public)
+        else:
+            host = self.lab.host(name, f"{public}/24")
+            host.run("ip", "address", "add", f"{zone}.{10 + self._rented}/20", "dev", "eth0")
+            host.run("ip", "route", "add", "default", "via", f"{zone}.1")
+        wheels = self._downloads if root is None else self._download_packages(root)
+        server = SshHost(
+            host, name, self.directory / name, wheels=wheels, key=self._key, root=root or Path("/")
+        )
+        server.address = public
         self.servers[name] = server
         self.shoal.trust(server.address, host_key=Path(f"{self._key}.pub").read_text())
         server.run("echo 'compile = false' >>/etc/pip.conf")
@@ -83,6 +105,33 @@ class Cloud:
             self.install(server, firewall)
             server.run(_START_FIREWALL[firewall])
         return server
+
+    def _add_translated_host(self, name: str, public: str) -> Host:
+        """Add a host on 172.31.0.0/20, which no zone reaches. It cannot connect to its own public address."""
+        private, gateway = f"172.31.0.{self._rented}", f"172.31.1.{self._rented}"
+        router = self.lab.host(f"nat{self._rented}", f"{public}/24")
+        router.run("ip", "address", "add", f"{gateway}/20", "dev", "eth0")
+        redirects = (f"net.ipv4.conf.{device}.send_redirects=0" for device in ("all", "eth0"))
+        router.run("sysctl", "net.ipv4.ip_forward=1", *redirects)
+        router.run("nft", _NAT.format(public=public, private=private))
+        host = self.lab.host(name, f"{private}/20")
+        host.run("ip", "route", "add", "default", "via", gateway)
+        return host
+
+    def _download_packages(self, root: Path) -> Path:
+        """Download the dependencies for the Python of another root. Its server compiles those without a wheel."""
+        dependencies = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]["dependencies"]
+        shutil.copy(REPOSITORY / "constraints.txt", root / "opt")
+        script = (
+            'python3 "$(ls /usr/share/python-wheels/pip-*.whl)/pip" download --quiet -c /opt/constraints.txt '
+            '-d /opt/wheels setuptools wheel "$@"'
+        )
+        run(
+            ("chroot", str(root), "sh", "-c", script, "sh", *dependencies),
+            timeout=900,
+            env={"PATH": "/usr/sbin:/usr/bin"},
+        )
+        return root / "opt/wheels"
 
     def install(self, server: SshHost, package: str) -> None:
         """Install a Debian package on the server only. A firewall must never run on the test machine."""

@@ -1,7 +1,7 @@
 """A server to install Shoal on: a real sshd in its own network, mount and PID namespaces.
 
-Its root is a copy-on-write overlay of this machine's, so it has the system packages, and nothing that it
-writes reaches the machine. It has no route out, so pip reads a directory of wheels. `systemctl` is a stand-in
+Its root is a copy-on-write overlay of this machine's or of `root`, so it has the system packages, and nothing
+that it writes reaches the machine. It has no route out, so pip reads a directory of wheels. `systemctl` is a stand-in
 that runs the installed unit's `ExecStart` and waits for the daemon's readiness notification.
 """
 
@@ -57,11 +57,11 @@ if words in (["restart", "shoald"], ["start", "shoald"]):
 """
 _BOOT = f"""\
 set -e
-directory=$1 name=$2 wheels=$3 key=$4
+directory=$1 name=$2 wheels=$3 key=$4 lower=$5
 mount -t tmpfs none "$directory/layers"
 cd "$directory/layers"
 mkdir upper work root
-mount -t overlay none -o lowerdir=/,upperdir=upper,workdir=work root
+mount -t overlay none -o "lowerdir=$lower",upperdir=upper,workdir=work root
 cd root
 for path in dev sys; do mount --rbind /$path $path; done
 mount -t proc none proc
@@ -106,13 +106,15 @@ wait
 class SshHost:
     """Starts the server on a lab host. `key` is both its host key and the key that may log in."""
 
-    def __init__(self, host: Host, name: str, directory: Path, *, wheels: Path, key: Path) -> None:
+    def __init__(
+        self, host: Host, name: str, directory: Path, *, wheels: Path, key: Path, root: Path = Path("/")
+    ) -> None:
         self.host, self.address = host, host.address
         for subdirectory in ("layers", "state"):
             (directory / subdirectory).mkdir(parents=True)
         (directory / "systemctl").write_text(_SYSTEMCTL)
         self.log = directory / "sshd.log"
-        self._boot(("unshare", "--mount"), _BOOT, str(directory), name, str(wheels), str(key))
+        self._boot(("unshare", "--mount"), _BOOT, str(directory), name, str(wheels), str(key), str(root))
 
     def _boot(self, unshare: tuple[str, ...], script: str, *arguments: str) -> None:
         self.log.write_text("")

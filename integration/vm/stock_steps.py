@@ -53,9 +53,9 @@ def check_haproxy_service(host: StockDebian, *expected: str) -> None:
     claim(f"haproxy.service is {' and '.join(expected)}", held=tuple(state.split()) == expected, shown=state)
 
 
-def run_on_debian(run_steps: Callable[[str, Path], None]) -> int:
+def run_on_debian(run_steps: Callable[[str, Path], None], *, suite: str = "") -> int:
     """Call `run_steps` with the Debian suite and a temporary directory, and return the exit status."""
-    suite = os.environ.get("SUITE") or SUITES[-1]
+    suite = suite or os.environ.get("SUITE") or SUITES[-1]
     if suite not in SUITES:
         print(f"SUITE={suite} is not supported; use {' or '.join(SUITES)}", file=sys.stderr)
         return 2

@@ -1,0 +1,1 @@
+"""The README's commands on the hosts and networks that people rent."""

@@ -1,0 +1,163 @@
+"""An emulated arm64 worker joins a native manager, and serves traffic. A part of `make test-vm`.
+
+The kernel, Docker, HAProxy, Python and all wheels are arm64 builds. To keep the emulation short, this machine
+unpacks and compiles everything, and a shell script takes the place of systemd.
+"""
+
+import os
+import shutil
+import subprocess
+import sys
+import tarfile
+import tomllib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+from integration.vm.stock_steps import claim, copy_working_tree, run_on_debian, step
+from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
+from testkit.commands import run
+from testkit.debian_roots import ensure_arm64_root
+from testkit.images import busybox_archive
+from testkit.netlab import Lab
+from testkit.waits import wait_until
+
+ADDRESS, HOSTNAME, IMAGE = "10.99.0.50", "arm.example.org", "localhost/busybox"
+TIMEOUT = 900
+INIT = """\
+#!/bin/sh -ex
+export PATH=/usr/sbin:/usr/bin:/sbin:/bin:/opt/busybox HOME=/root PYTHONPATH=/root/shoal:/opt/packages GOGC=400
+/bin/busybox mount -t proc none /proc
+/bin/busybox --install -s /opt/busybox
+mount -t sysfs none /sys; mount -t cgroup2 none /sys/fs/cgroup; mount -t tmpfs none /run
+mountpoint -q /dev || mount -t devtmpfs none /dev
+modprobe -a virtio_pci virtio_net
+hostname arm
+ip link set lo up; ip link set eth0 up; ip address add {address}/24 dev eth0
+containerd --log-level warn &
+until [ -S /run/containerd/containerd.sock ]; do sleep 3; done
+dockerd --log-level warn --containerd /run/containerd/containerd.sock &
+until [ -S /run/docker.sock ]; do sleep 3; done
+docker import --change 'ENV PATH=/bin' /root/image.tar {image}
+python3 -m node_agent.main &
+until [ -S /run/shoal/shoal.sock ]; do sleep 3; done
+# A slow join continues in the background.
+python3 -m shoal.cli.main swarm join --token {token} {manager}:2377 || true
+wait
+"""
+SERVER = """\
+mkdir -p /www/cgi-bin; uname -m >/www/machine
+printf '#!/bin/sh\\necho; uname -m; wget -qO- %s/machine\\n' "$0" >/www/cgi-bin/both
+chmod +x /www/cgi-bin/both; exec httpd -f -h /www
+"""
+
+
+def install_shoal(root: Path) -> None:
+    run(("cp", "-a", str(ensure_arm64_root()), str(root)))
+    copy_working_tree(root)
+    dependencies = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]["dependencies"]
+    target = (
+        "--python-version=3.11",
+        "--python-platform=aarch64-manylinux_2_36",
+        f"--target={root}/opt/packages",
+    )
+    pinned = ("--only-binary=:all:", f"--constraint={REPOSITORY}/constraints.txt", *dependencies)
+    run((sys.executable, "-m", "uv", "pip", "install", *target, *pinned))
+    if python := shutil.which("python3.11"):  # bytecode is the same on every architecture
+        sources = (str(root / name) for name in ("usr/lib/python3.11", "opt/packages", "root/shoal"))
+        unused = "/(tests|testkit|integration|bench|lexicon|lib2to3)/"
+        run((python, "-m", "compileall", "-q", "-x", unused, *sources), timeout=TIMEOUT)
+    with (
+        tarfile.open(busybox_archive(root.parent)) as native,
+        tarfile.open(root / "root/image.tar", "w") as image,
+    ):
+        for member in native:
+            if member.name == "bin/busybox":
+                image.add(root / member.name, member.name)
+            else:
+                image.addfile(member, native.extractfile(member) if member.isfile() else None)
+
+
+@contextmanager
+def boot(lab: Lab, root: Path, init: str) -> Iterator[subprocess.Popen[bytes]]:
+    disk, console, tap = root.with_name("disk"), root.with_name("console"), lab.open_tap("arm")
+    (root / "init").write_text(init)
+    (root / "init").chmod(0o755)
+    run(("mke2fs", "-q", "-t", "ext4", "-d", str(root), str(disk), "8G"), timeout=TIMEOUT)
+    command = (
+        *("qemu-system-aarch64", "-machine", "virt", "-cpu", "cortex-a72", "-m", "1024", "-no-reboot"),
+        *(
+            "-display",
+            "none",
+            "-serial",
+            f"file:{console}",
+            "-kernel",
+            str(next(root.glob("boot/vmlinuz-*"))),
+        ),
+        *("-append", "root=/dev/nvme0n1 rootwait rw init=/init panic=-1 quiet mitigations=off norandmaps"),
+        # The NVMe driver is built into the kernel, which therefore needs no initrd.
+        *(
+            "-drive",
+            f"file={disk},format=raw,if=none,id=disk,cache=unsafe",
+            "-device",
+            "nvme,drive=disk,serial=1",
+        ),
+        *("-netdev", f"tap,id=lan,fd={tap}", "-device", "virtio-net-pci,netdev=lan,romfile="),
+    )
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=(tap,)) as process:
+        os.close(tap)
+        try:
+            yield process
+        except BaseException:
+            print(console.read_text(errors="replace")[-8000:] if console.exists() else "")
+            raise
+        finally:
+            process.kill()
+
+
+def is_ready(manager: Daemon, guest: subprocess.Popen[bytes]) -> bool:
+    claim("the VM runs", held=guest.poll() is None)
+    return [node["Status"]["State"] for node in manager.get("/nodes")] == ["ready", "ready"]
+
+
+def serve_traffic(cluster: Cluster, manager: Daemon) -> None:
+    manager.shoal("network", "create", "--driver", "overlay", "mixed")
+    for name, node, other, *flags in (
+        ("emulated", "arm", "native", "--publish=8080:80", f"--web={HOSTNAME}=80"),
+        ("native", "m1", "emulated", "--publish=8081:80"),
+    ):
+        options = (f"--name={name}", f"--constraint=node.hostname=={node}", "--network=mixed", *flags)
+        manager.shoal(
+            "service", "create", "-d", "--no-resolve-image", *options, IMAGE, "sh", "-c", SERVER, other
+        )
+    visitor, machines = cluster.client(), ["aarch64", os.uname().machine]
+
+    def answers(url: str, expected: list[str]) -> bool:
+        return (
+            run(visitor.command("curl", "-sSf", "-m", "30", "-H", f"Host: {HOSTNAME}", url)).split()
+            == expected
+        )
+
+    for address in (ADDRESS, manager.address):
+        for port, expected in ((8080, machines), (8081, machines[::-1]), (80, machines)):
+            url = f"http://{address}:{port}/cgi-bin/both"
+            wait_until(partial(answers, url, expected), what=f"{url} answers", seconds=TIMEOUT, every=3)
+
+
+def run_steps(_suite: str, directory: Path) -> None:
+    with step("install Shoal for arm64"):
+        install_shoal(directory / "root")
+    with Cluster("arm64", directory) as cluster:
+        manager = cluster.bring_up(managers=1, workers=0, archive=busybox_archive(directory), image=IMAGE)
+        token = manager.get("/swarm")["JoinTokens"]["Worker"]
+        init = INIT.format(address=ADDRESS, image=IMAGE, token=token, manager=manager.address)
+        with boot(cluster.lab, directory / "root", init) as guest:
+            with step("an arm64 worker boots and joins"):
+                wait_until(partial(is_ready, manager, guest), what="it is ready", seconds=TIMEOUT, every=3)
+            with step("both nodes serve a page that needs a task of each architecture"):
+                serve_traffic(cluster, manager)
+
+
+if __name__ == "__main__":
+    sys.exit(run_on_debian(run_steps, suite="bookworm"))
