@@ -18,6 +18,7 @@ from manager.controlapi.stateful_volumes import warn_replica_storage
 from manager.store.identity import is_on_down_node
 from manager.store.sidecars import can_host_sidecars
 from manager.store.snapshot import Snapshot
+from manager.store.stopped import as_started
 from manager.store.templates import build_task_template
 from manager.store.volume_data import is_held_only_by_history, is_unused_missing_path
 from manager.store.volumes import (
@@ -173,7 +174,7 @@ def _writes_to(spec: ServiceSpec, path: str) -> bool:
 
 def _find_excluded_primary(snapshot: Snapshot, service: Service) -> Iterator[str]:
     """Yield a message for the first volume whose primary node is excluded by the placement constraints."""
-    placement = service.spec.task_template.placement
+    placement = as_started(service.spec).task_template.placement
     if placement is None or not placement.constraints:
         return
     template = build_task_template(service.spec, service.extensions)

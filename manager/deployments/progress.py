@@ -138,7 +138,7 @@ def get_service_progress(
     main_service = service.extensions.companion_of.partition(":")[0]
     progress = ServiceProgress(name=name, id=service_id, main_service=main_service)
     if service.job_status is not None and is_stopped(service.spec):
-        idle = replace(progress, state=ProgressState.HEALTHY, message="stopped", is_idle=True)
+        idle = replace(progress, state=ProgressState.HEALTHY, message="stopped")
         return _fail(progress, UpdateCode.TASK_FAILED, "the job is stopped") if follow_run else idle
     if not follow_run and _is_idle_job(snapshot, service, since):
         message = "runs on demand" if service.runs is None or service.runs.schedule is None else "scheduled"

@@ -106,11 +106,16 @@ def _shorten_reason(reason: str) -> str:
 
 # -- waiting for services ------------------------------------------------------------------------------------
 def wait_until_running(
-    session: Session, project: str, targets: Mapping[str, Target], options: WaitOptions
+    session: Session,
+    project: str,
+    targets: Mapping[str, Target],
+    options: WaitOptions,
+    attached: Collection[str] = (),
 ) -> None:
     """Show the services' progress until they are healthy.
 
-    On failure, prints the last log lines and raises ServicesNotRunning with the reasons and a hint.
+    On failure, prints the last log lines and raises ServicesNotRunning with the reasons and a hint. The
+    caller prints the complete logs of the `attached` services.
     """
     display = ProjectProgressDisplay(session, project)
     try:
@@ -119,7 +124,7 @@ def wait_until_running(
     except ServicesFailed as error:
         services = fetch_deployed_project(session, project).services
         reasons = {
-            name: _diagnose_service(session, services.get(name), name, row)
+            name: _diagnose_service(session, services.get(name), name, row, show_log=name not in attached)
             for name, row in error.services.items()
         }
         if options.revision and (
@@ -196,7 +201,9 @@ def _format_failures(reasons: Mapping[str, str], *, timed_out: bool) -> str:
     return "\n".join(lines)
 
 
-def _diagnose_service(session: Session, service: Json, name: str, row: Progress) -> str:
+def _diagnose_service(
+    session: Session, service: Json, name: str, row: Progress, *, show_log: bool = True
+) -> str:
     """Fetch the reason a service is not running, and print the failed task's last log lines."""
     if service is None or row.code == ProgressCode.SERVICE_REMOVED:
         return "removed by another client"
@@ -206,7 +213,8 @@ def _diagnose_service(session: Session, service: Json, name: str, row: Progress)
         or row.is_rolled_back
         or row.code in (ProgressCode.NO_TASKS, ProgressCode.PORT_NOT_LISTENING, "error_rate_exceeded")
     ):
-        _print_task_log(session, Failure("", row.task_id), name, service)
+        if show_log:
+            _print_task_log(session, Failure("", row.task_id), name, service)
         if row.is_rolled_back and row.update_state == "rollback_completed" and row.task_id:
             return f"{_shorten_reason(row.message)}; the service was rolled back"
         return explain_failure(session.client, row)
@@ -225,7 +233,8 @@ def _diagnose_service(session: Session, service: Json, name: str, row: Progress)
     ):
         explanation = {**explanation, "Tasks": [task]}
     failure = extract_failure(explanation)
-    _print_task_log(session, failure, name, service)
+    if show_log:
+        _print_task_log(session, failure, name, service)
     if _lacks_room_for_start_first(explanation):
         return f"{failure.reason}. {_STOP_FIRST_HINT}"
     suffix = "; the progress deadline has passed" if row.code == PROGRESS_DEADLINE_EXCEEDED else ""

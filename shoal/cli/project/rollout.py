@@ -134,10 +134,12 @@ def make_file_prompt(session: Session, *, assume_yes: bool, can_ask: bool = True
     return confirm
 
 
-def wait_for_rollout(session: Session, pending: PendingDeployment, result: ApplyResult) -> None:
+def wait_for_rollout(
+    session: Session, pending: PendingDeployment, result: ApplyResult, attached: Collection[str] = ()
+) -> None:
     """Wait for the services to start and for their dependents to restart.
 
-    Raises ServicesNotRunning if the deployment fails.
+    Raises ServicesNotRunning if the deployment fails. For `attached`, see `wait_until_running`.
     """
     plan = pending.plan
     keys = {service.name: service.key for service in plan.services}
@@ -146,7 +148,7 @@ def wait_for_rollout(session: Session, pending: PendingDeployment, result: Apply
         by_key = {
             keys.get(name, name.removeprefix(f"{plan.stack}_")): target for name, target in targets.items()
         }
-        failures.wait_until_running(session, plan.stack, by_key, options)
+        failures.wait_until_running(session, plan.stack, by_key, options, attached)
 
     if pending.fallback is None:
         _announce_restarts(session, plan)

@@ -7,7 +7,7 @@ start and then follows their logs. `create` leaves the services stopped.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 
 from msgspec.structs import replace
@@ -61,7 +61,6 @@ from shoal.deploy.project.build_tags import Holds, has_build_tag
 from shoal.deploy.project.files.resolve import Selection, prepare_files
 from shoal.deploy.project.published_images import is_pullable, share_builds, use_published_images
 from shoal.deploy.project.render import render_project
-from shoal.deploy.wait import ServicesFailed
 from shoal_common.api.features import COMPOSE_COMMANDS, PROJECT_FILES
 from shoal_common.text.suggestion import Suggestion
 from stack_specs.compose.project import Project
@@ -102,7 +101,7 @@ def _build_and_deploy(session: Session, parsed: ParsedArguments, holds: Holds) -
         )
     # Validate service names in the flags before changing anything.
     exit_condition = parse_exit_condition(session, project, flags)
-    select_attached(project, parsed)
+    attached = select_attached(project, parsed)
     warn_timeout_ignored(session, flags)
     check_manager(session)
     if flags.is_enabled("no-start"):
@@ -131,13 +130,13 @@ def _build_and_deploy(session: Session, parsed: ParsedArguments, holds: Holds) -
     # failure.
     if not exit_condition.aborts:
         try:
-            _wait_for_start(session, pending, result, kept, earlier)
+            _wait_for_start(session, pending, result, kept, earlier, attached=attached if is_attached else ())
             if not is_attached:
                 existing_services.report_unfinished(session, project, pending)
         except failures.ServicesNotRunning as error:
             if not flags.is_enabled("watch"):
                 if is_attached:
-                    _show_logs_after_failure(session, project, parsed, started_at, error)
+                    _show_logs_after_failure(session, project, parsed, started_at)
                 raise
             session.warn(error.cause)  # the next edit may fix it
     holds.close()  # the revision protects the images from here on
@@ -156,10 +155,12 @@ def _wait_for_start(
     result: ApplyResult,
     kept: Mapping[str, Target],
     earlier: Sequence[Json],
+    *,
+    attached: Collection[str],
 ) -> None:
-    rollout.wait_for_rollout(session, pending, result)
+    rollout.wait_for_rollout(session, pending, result, attached)
     if kept:
-        failures.wait_until_running(session, pending.plan.stack, kept, WaitOptions())
+        failures.wait_until_running(session, pending.plan.stack, kept, WaitOptions(), attached)
     if kept or any(step.stop_count for step in pending.plan.steps):
         removal.wait_for_removed_replicas(session, pending.plan.stack, earlier)
     rollout.print_outcome(session, pending, result)
@@ -313,13 +314,12 @@ def _show_logs(
 
 
 def _show_logs_after_failure(
-    session: Session, project: Project, parsed: ParsedArguments, started_at: str, error: CliError
+    session: Session, project: Project, parsed: ParsedArguments, started_at: str
 ) -> None:
-    """Print the output of the services whose logs are not part of the failure's report."""
-    if isinstance(cause := error.__cause__, ServicesFailed):
+    with suppress(CliError):  # the outcome is already known, so an error must not replace it
         running = fetch_deployed_project(session, project.model.name)
         logs = AttachedLogs(session, running, _build_log_options(project, parsed, running, started_at))
-        logs.finish([ProjectTarget(name) for name in running.services if name not in cause.services])
+        logs.finish(running.resolve_targets(()))
 
 
 def _build_log_options(
