@@ -12,6 +12,7 @@ NETWORK="nftables libnftables1 iproute2 conntrack curl ca-certificates"
 FEATURES="haproxy rsync restic" # HTTP ingress, volume moves, backups
 SLOW_LINKS="vde-switch vde-wirefilter"
 TEST_SERVERS="openssh-server docker-registry"
+EXFAT="exfat-fuse exfatprogs"
 LOCK_TIMEOUT=900 # seconds
 updated=""
 
@@ -178,14 +179,14 @@ for group in ${groups:-node}; do
         smoke) install $NETWORK $FEATURES busybox-static; install_docker ;;
         browser) install chromium-headless-shell ;;
         test)
-            install $NETWORK $FEATURES $SLOW_LINKS busybox-static pebble redis-tools sudo wireguard-go chromium-headless-shell
+            install $NETWORK $FEATURES $SLOW_LINKS $EXFAT busybox-static pebble redis-tools sudo wireguard-go chromium-headless-shell
             install_docker
             TEST_SERVERS="$TEST_SERVERS prometheus pdns-server"
             install_test_servers
             SHOAL_NO_SERVICE_START=1 install pdns-backend-sqlite3
             ;;
         apps)
-            install $NETWORK $FEATURES $SLOW_LINKS busybox-static mmdebstrap pebble sudo age pass
+            install $NETWORK $FEATURES $SLOW_LINKS $EXFAT busybox-static mmdebstrap pebble sudo age pass
             install_docker
             install_test_servers
             ;;

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from shoal_common.api.images.images import DIRECTORY_IMAGE_SUBPATH
 from shoal_common.api.stacks.project_files import (
     OWNED,
+    UNWANTED_NAMES,
     Entries,
     Entry,
     Listing,
@@ -91,7 +92,7 @@ def omit_hidden(entries: Entries, listing: Listing) -> Entries:
     return {
         path: entry
         for path, entry in entries.items()
-        if b".git" not in path.split(b"/") and hidden.isdisjoint((path, *iter_ancestors(path)))
+        if UNWANTED_NAMES.isdisjoint(path.split(b"/")) and hidden.isdisjoint((path, *iter_ancestors(path)))
     }
 
 

@@ -35,6 +35,17 @@ def explain_denied_writes(client: Client, task_id: str) -> list[str]:
     return []
 
 
+def fetch_container_user(client: Client, service: str) -> str:
+    """Return the user of one of the service's containers, or an empty string."""
+    with suppress(CliError, OSError):
+        for task in client.list("/tasks", {"service": [service], "desired-state": ["running"]}):
+            if container := (task["Status"].get("ContainerStatus") or {}).get("ContainerID"):
+                return escape_control_chars(
+                    client.get(f"/containers/{container}/json")["Config"].get("User") or ""
+                )
+    return ""
+
+
 def _iter_explanations(client: Client, task: Json) -> Iterator[str]:
     container = (task["Status"].get("ContainerStatus") or {}).get("ContainerID")
     spec = (task.get("Spec") or {}).get("ContainerSpec") or {}

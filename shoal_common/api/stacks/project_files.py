@@ -32,6 +32,8 @@ OWNED, TRACKED, IGNORED, BINARY, HELD = 1, 2, 4, 8, 16
 """Flags of an entry: it belongs to the owner of the checkout; Git tracks it; Git ignores it; it is not text;
 it is a database or unreadable, and must not be copied into an existing volume.
 """
+UNWANTED_NAMES = frozenset({b".git", b".DS_Store", b"Thumbs.db"})
+"""These differ between checkouts without any edit, so they are uploaded only as a mount's source."""
 _DATABASE_MARKERS = frozenset(
     {
         *(b"PG_VERSION", b"ibdata1", b"aria_log_control", b"mysql.ibd", b"WiredTiger"),

@@ -8,12 +8,13 @@ import stat
 import subprocess
 import unicodedata
 from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
+from shoal.deploy.project.files.work_tree import STANDARD_UMASK, WorkTree, find_work_tree
 from shoal_common.api.stacks.project_files import (
     HELD,
     IGNORED,
@@ -24,7 +25,7 @@ from shoal_common.api.stacks.project_files import (
     iter_ancestors,
 )
 
-STANDARD_UMASK = 0o022
+Status = Literal["tracked", "untracked", "ignored"]
 _KEY_FILE = re.compile(rb"(.*/)?(id_[a-z0-9]+|acme\.json|\.pgpass|.*\.(key|pem))")
 """Programs refuse such a file if others can read it, so its mode is deliberate whatever the umask."""
 
@@ -41,53 +42,84 @@ class GitTree(NamedTuple):
     is_repository: bool = False
 
 
+class _Listed(NamedTuple):
+    """A file that Git does not ignore."""
+
+    tag: bytes = b"?"
+    mode: int = 0
+
+
 def read_git_tree(source: str, entries: Entries, *, is_file: bool = False) -> GitTree:
     """Describe the scanned entries of `source`. Outside a repository, they are returned as they are."""
     directory, name = os.path.split(source) if is_file else (source, ".")
-    if (umask := find_umask(directory)) is None:
+    if (work_tree := find_work_tree(directory)) is None:
         return GitTree(entries)
     # Without files, Git need not run.
-    listed = _list_files(os.fsencode(directory), name, entries) if len(entries) > 1 else {}
+    listed = _list_files(work_tree, directory, [name], entries) if len(entries) > 1 else {}
     if listed is None:
         return GitTree(entries)
+    if is_file and not work_tree.has_case:  # the mount names the file
+        listed = {os.fsencode(name): file for file in listed.values()}
     flags: dict[bytes, int] = {}
-    for path, tag in listed.items():
+    for path, file in listed.items():
         for own in (path, *iter_ancestors(path)):
-            flags[own] = flags.get(own, 0) | (0 if tag == b"?" else TRACKED)
+            flags[own] = flags.get(own, 0) | (0 if file.tag == b"?" else TRACKED)
     # macOS opens a file under either Unicode form of its name, but Linux does not.
-    composed = {path: _compose(path) for path in entries if not path.isascii()}
-    names = {
-        path: name
-        for path, name in composed.items()
-        if flags.get(name, 0) & TRACKED and name not in entries and not flags.get(path, 0) & TRACKED
-    }
-    described = {}
+    fold = _compose if work_tree.has_case else _fold_case
+    lacking = [path for path in flags if flags[path] and path not in entries]
+    indexed = {path if work_tree.has_case else fold(path): path for path in lacking}
+    untracked = {fold(path) for path in flags if not flags[path]}
+    names, described = dict[bytes, bytes](), dict[bytes, Entry]()
     for path in sorted(entries):
-        if (parent := get_parent(path)) in names and path not in names:
+        if not flags.get(path) and fold(path) in indexed:
+            names[path] = indexed[fold(path)]
+        elif not flags.get(path) and (parent := get_parent(path)) in names:
             names[path] = names[parent] + path.removeprefix(parent)
         own = names.get(path, path)
-        entry = replace(
-            entries[path], path=own, flags=entries[path].flags | flags.get(own, flags.get(path, IGNORED))
-        )
+        status = flags.get(own) or (0 if fold(path) in untracked else IGNORED)
+        entry = replace(entries[path], path=own, flags=entries[path].flags | status)
         is_private = entry.flags & HELD or (entry.flags & IGNORED and (is_file or _KEY_FILE.fullmatch(own)))
-        described[own] = entry if is_private else undo_umask(entry, umask)
+        if not work_tree.has_modes:
+            location = source if is_file else os.path.join(source, os.fsdecode(path))
+            entry = _restore_mode(entry, listed.get(own, _Listed()).mode, location, can_link=not is_file)
+        described[own] = entry if is_private else undo_umask(entry, work_tree.umask)
+    # The index can spell one directory in several ways.
+    for own in {above for path in names.values() for above in iter_ancestors(path)} - described.keys():
+        described[own] = replace(described[b""], path=own)
     parents = {*map(get_parent, filter(None, entries))}
     unfetched = {path for path in listed if path in entries and entries[path].kind == "directory"} - parents
+    # Of two files whose names differ only in case, such a checkout has only one.
+    present = set() if work_tree.has_case else {*map(fold, described)}
     unfetched |= {
-        own for path, tag in listed.items() if tag == b"S" for own in (path, *iter_ancestors(path))
+        own
+        for path in lacking
+        if path in listed and (listed[path].tag == b"S" or fold(path) in present)
+        for own in (path, *iter_ancestors(path))
     } - described.keys()
     spellings = {name: path for path, name in names.items()}
-    return GitTree(described, spellings, tuple(sorted(unfetched)), umask, is_repository=True)
+    return GitTree(described, spellings, tuple(sorted(unfetched)), work_tree.umask, is_repository=True)
 
 
-def find_umask(directory: str) -> int | None:
-    """Return the umask that the checkout around a directory was made with, or None if there is none."""
-    for parent in (Path(directory), *Path(directory).parents):
-        for name in (".git/HEAD", ".git"):  # a worktree or a submodule has only a file
-            with suppress(OSError):
-                if stat.S_ISREG(mode := (parent / name).stat().st_mode):
-                    return ~(mode | (mode & 0o044) >> 2) & 0o077
-    return None
+def read_git_file(source: str, entry: Entry) -> Entry:
+    """Describe a file that is mounted by itself."""
+    name = os.fsencode(os.path.basename(source))
+    described = read_git_tree(source, {b"": Entry(b""), name: entry}, is_file=True).entries
+    return replace(described.get(name, entry), path=entry.path)
+
+
+def _restore_mode(entry: Entry, indexed_mode: int, location: str, *, can_link: bool) -> Entry:
+    """Return the entry as on a file system with modes. An untracked file is executable if it is a program."""
+    if entry.kind != "file":
+        return replace(entry, mode=0o755) if entry.kind == "directory" else entry
+    head = b""
+    if not stat.S_ISREG(indexed_mode):
+        with suppress(OSError), open(location, "rb") as file:
+            head = file.read(4096)
+    if stat.S_ISLNK(indexed_mode) and can_link and head and b"\0" not in head and b"\n" not in head:
+        return replace(entry, kind="link", mode=0o777, size=0, mtime=0, content=head)
+    return replace(
+        entry, mode=0o755 if indexed_mode & 0o100 or head.startswith((b"#!", b"\x7fELF")) else 0o644
+    )
 
 
 def undo_umask(entry: Entry, umask: int) -> Entry:
@@ -97,44 +129,95 @@ def undo_umask(entry: Entry, umask: int) -> Entry:
     return replace(entry, mode=full & ~STANDARD_UMASK) if is_default else entry
 
 
-def filter_ignored(directory: str, paths: Iterable[bytes]) -> set[bytes]:
-    """Return the paths that Git ignores. They need not exist, so each is also tried as a directory."""
-    candidates = b"".join(b"./%b\0./%b/\0" % (path, path) for path in paths)
-    output = (
-        _run(os.fsencode(directory), "check-ignore", "-z", "--stdin", stdin=candidates)
-        if candidates
-        else None
-    )
+def read_statuses(paths: Iterable[str]) -> dict[str, Status]:
+    """Return how Git treats the files that the paths lead to."""
+    groups: dict[WorkTree, dict[str, str]] = {}
+    statuses: dict[str, Status] = dict.fromkeys(paths, "untracked")
+    for path in statuses:
+        if work_tree := find_work_tree(os.path.dirname(real := os.path.realpath(path))):
+            groups.setdefault(work_tree, {})[path] = os.path.relpath(real, work_tree.root)
+    for work_tree, names in groups.items():
+        if (listed := _list_files(work_tree, work_tree.root, names.values(), {})) is not None:
+            fold = _compose if work_tree.has_case else _fold_case
+            tags = {fold(path): file.tag for path, file in listed.items()}
+            for path, name in names.items():
+                tag = tags.get(fold(os.fsencode(name)))
+                statuses[path] = "ignored" if tag is None else "untracked" if tag == b"?" else "tracked"
+    return statuses
+
+
+def list_converted(source: str) -> list[str]:
+    """Return the files in `source` that are committed with LF but have CRLF, unless an attribute asks for it.
+
+    `core.autocrlf` does not tell, because Git for Windows and Git in WSL have separate settings.
+    """
+    directory, name = (source, ".") if os.path.isdir(source) else os.path.split(source)
+    output = _run(directory, "ls-files", "-z", "--eol", "--", f":(literal){name}") or b""
+    return [
+        os.path.join(directory, path.decode(errors="replace"))
+        for facts, _, path in (line.partition(b"\t") for line in output.split(b"\0"))
+        if facts.split()[:2] == [b"i/lf", b"w/crlf"] and b"eol=crlf" not in facts
+    ]
+
+
+def filter_ignored(
+    directory: str, paths: Iterable[bytes], *, root: str = "/", are_files: bool = False
+) -> set[bytes]:
+    """Return the paths that Git ignores. They need not exist, so each is also tried as a directory.
+
+    `root` is the directory of an extracted commit, which has no repository.
+    """
+    endings = (b"",) if are_files else (b"", b"/")
+    if not (candidates := b"".join(b"./%b%b\0" % (path, ending) for path in paths for ending in endings)):
+        return set()
+    with ExitStack() as stack:
+        options: tuple[str, ...] = ()
+        if root != "/":
+            import tempfile  # noqa: PLC0415 - rarely needed
+
+            empty = stack.enter_context(tempfile.TemporaryDirectory())
+            _run(empty, "init", "--bare", "--template=")
+            options = (f"--git-dir={empty}", f"--work-tree={root}")
+        output = _run(directory, *options, "check-ignore", "-z", "--stdin", stdin=candidates)
     return {path[2:].rstrip(b"/") for path in (output or b"").split(b"\0")[:-1]}
 
 
 def _list_files(
-    directory: bytes, name: str, entries: Entries, prefix: bytes = b""
-) -> dict[bytes, bytes] | None:
-    """Return the status tags of the files that Git does not ignore, also in nested repositories."""
-    output = _run(
-        directory, "ls-files", "-zt", "--cached", "--others", "--exclude-standard", "--", f":(literal){name}"
-    )
-    if output is None:
+    work_tree: WorkTree, directory: str, names: Iterable[str], entries: Entries, prefix: bytes = b""
+) -> dict[bytes, _Listed] | None:
+    """Return the files that Git does not ignore, also in nested repositories."""
+    # The directory itself may be spelled differently in the index.
+    start, magic = (directory, "literal") if work_tree.has_case else (work_tree.root, "literal,icase")
+    above = Path(directory).relative_to(start)
+    arguments = ("ls-files", "-zt", "--stage", "--cached", "--others", "--exclude-standard", "--")
+    if (output := _run(start, *arguments, *(f":({magic}){above / name}" for name in names))) is None:
         return None
-    listed = {prefix + line[2:].rstrip(b"/"): line[:1] for line in output.split(b"\0")[:-1]}
+    listed = {}
+    for line in output.split(b"\0")[:-1]:
+        file = _Listed() if line.startswith(b"?") else _Listed(line[:1], int(line[2:8], 8))
+        parts = (line.partition(b"\t")[2] if file.mode else line[2:]).rstrip(b"/").split(b"/")
+        listed[prefix + (b"/".join(parts[len(above.parts) :]) or b".")] = file
     for path in [path for path in listed if path in entries and entries[path].kind == "directory"]:
-        nested = os.path.join(directory, path.removeprefix(prefix))
-        if path != b"." and os.path.lexists(nested + b"/.git"):
-            files = _list_files(nested, ".", entries, path + b"/") or {}
-            listed |= dict.fromkeys(files, b"?") if listed[path] == b"?" else files
+        nested = os.path.join(directory, os.fsdecode(path.removeprefix(prefix)))
+        if os.path.lexists(f"{nested}/.git"):
+            files = _list_files(work_tree._replace(root=nested), nested, ["."], entries, path + b"/") or {}
+            listed |= dict.fromkeys(files, _Listed()) if listed[path].tag == b"?" else files
     return listed
 
 
-def _run(directory: bytes, *arguments: str, stdin: bytes = b"") -> bytes | None:
-    # Without a file system monitor, these commands run nothing that the repository names. It is therefore
-    # safe to read another user's checkout, as CI jobs in containers do.
-    options = ("-c", "core.fsmonitor=", "-c", "safe.directory=*")
+def _run(directory: str, *arguments: str, stdin: bytes = b"") -> bytes | None:
+    # Without a file system monitor or a protocol, these commands run nothing that the repository names. It is
+    # therefore safe to read another user's checkout, as CI jobs in containers do.
+    command = ("git", "-C", directory, "-c", "core.fsmonitor=", "-c", "safe.directory=*", *arguments)
+    env = {**os.environ, "GIT_ALLOW_PROTOCOL": ""}
     with suppress(OSError, subprocess.CalledProcessError):
-        command = ("git", "-C", os.fsdecode(directory), *options, *arguments)
-        return subprocess.run(command, input=stdin, capture_output=True, check=True).stdout
+        return subprocess.run(command, input=stdin, env=env, capture_output=True, check=True).stdout
     return None
 
 
 def _compose(path: bytes) -> bytes:
-    return os.fsencode(unicodedata.normalize("NFC", os.fsdecode(path)))
+    return path if path.isascii() else os.fsencode(unicodedata.normalize("NFC", os.fsdecode(path)))
+
+
+def _fold_case(path: bytes) -> bytes:
+    return os.fsencode(os.fsdecode(_compose(path)).lower())

@@ -96,6 +96,15 @@ def describe_conflicts(conflicts: Mapping[Transfer, Sequence[bytes]]) -> str:
     )
 
 
+def describe_converted(paths: Iterable[str]) -> str:
+    scripts_first = sorted(paths, key=lambda path: (posixpath.splitext(path)[1] != ".sh", path))
+    return (
+        f"this checkout has CRLF line endings in {format_paths(scripts_first)}, but the commit has LF. They "
+        "are deployed as they are, which breaks scripts. Clone the repository with Git's core.autocrlf set "
+        "to false, or commit `* text=auto eol=lf` in .gitattributes and clone it again"
+    )
+
+
 def describe_denied_write(bind: Bind, user: str, entry: Entry) -> str:
     """Warn if the service's user cannot write to a new mount, or return an empty string."""
     text = describe_write_access(bind.service, user, bind.source.label, entry)

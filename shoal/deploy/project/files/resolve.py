@@ -30,10 +30,11 @@ from shoal.deploy.project.files.layout import (
     get_tree_path,
     plan_layout,
 )
-from shoal.deploy.project.files.sources import Bind, Checkout, Source
+from shoal.deploy.project.files.sources import Bind, Checkout, Source, format_project_path
 from shoal.deploy.project.files.state import ClusterFiles, fetch_cluster_files, format_files_path
 from shoal.deploy.project.files.stores import Store
 from shoal.deploy.project.files.sync import Transfer
+from shoal.deploy.project.files.work_tree import find_work_tree
 from shoal.deploy.stack_source import InvalidStackError
 from shoal_common.api.images.images import DIRECTORY_IMAGE_SUBPATH, directory_image_repository
 from shoal_common.api.stacks.project_data import DIRECTORY_LABEL
@@ -160,6 +161,12 @@ class ProjectFiles:
         ]
 
     @property
+    def embedded_paths(self) -> dict[str, str]:
+        """The local path of each mounted file that becomes a config or secret, by that object's name."""
+        binds = (bind for bind, place in self._mounts.items() if place is Copy.EMBEDDED)
+        return {self._config_names[bind.source.path]: bind.source.absolute for bind in binds}
+
+    @property
     def has_images(self) -> bool:
         return bool(self._images)
 
@@ -210,7 +217,7 @@ class ProjectFiles:
                 )
         sync.compare(context, project, self.transfers)
         again = [t for t in self.transfers if t not in volumes and trees.keep_missing(self._checkout, t)]
-        again += filter(trees.keep_excluded, volumes)
+        again += (transfer for transfer in volumes if trees.keep_excluded(transfer, self._checkout.root))
         if not is_run and (reason := notes.describe_protected(volumes)) and self._selection.confirm(reason):
             for transfer in (transfer for transfer in volumes if transfer.comparison.protected):
                 transfer.listing = replace(transfer.listing, is_confirmed=True)
@@ -310,9 +317,34 @@ class ProjectFiles:
         stale = [s.label for name, s in self.volumes.items() if self._has_data(name) and not s.is_empty]
         if stale and not self._cluster.can_upload:
             yield f"local changes to {format_paths(stale)} are not copied until all nodes are upgraded"
+        if self._checkout.root == "/" and (converted := self._list_converted()):
+            yield notes.describe_converted(converted)
+        yield from self.describe_denied_writes(self._users)
+
+    def _list_converted(self) -> set[str]:
+        """Return the files whose line endings Git has converted. Asking it is slow, so that needs a sign."""
+        project, paths = self._checkout.project, self.embedded_paths
+        sources = {transfer.source.absolute for transfer in self.transfers if transfer.has_crlf}
+        sources |= {paths[file.name] for file in self.embedded.values() if b"\r\n" in file.data}
+        if sources or any(b"\r\n" in text for text in project.sources.values()):
+            model = project.model
+            sources |= {service.build.context for service in model.services.values() if service.build}
+            sources |= {item.file for item in model.configs.values()} | {
+                item.file for item in model.secrets.values()
+            }
+        converted = (
+            path for source in filter(os.path.exists, sources) for path in git.list_converted(source)
+        )
+        return {format_project_path(os.path.relpath(path, project.directory)) for path in converted}
+
+    def list_unknown_writers(self) -> set[str]:
+        """Return the services that have a new writable mount, and whose user the plan does not know."""
+        return {bind.service for bind, _ in self._iter_new_writable() if not self._users[bind.service]}
+
+    def describe_denied_writes(self, users: Mapping[str, str]) -> Iterator[str]:
         denied: dict[tuple[str, str], str] = {}
         for bind, entry in self._iter_new_writable():
-            user = self._users[bind.service]
+            user = users.get(bind.service, "")
             denied.setdefault((bind.source.path, user), notes.describe_denied_write(bind, user, entry))
         yield from filter(None, denied.values())
 
@@ -321,11 +353,11 @@ class ProjectFiles:
 
         The user remains unknown if the connected node does not have the image.
         """
-        for name in {bind.service for bind, _ in self._iter_new_writable() if not self._users[bind.service]}:
+        for name in self.list_unknown_writers():
             if image := images.get(name) or self._checkout.project.model.services[name].image:
                 with suppress(ApiError):  # a missing hint must not fail the deployment
                     config = context.client.get(f"/images/{image}/json").get("Config") or {}
-                    self._users[name] = config.get("User") or ""
+                    self._users[name] = config.get("User") or "root"
 
     def _iter_new_writable(self) -> Iterator[tuple[Bind, Entry]]:
         for transfer in self.transfers:
@@ -372,14 +404,16 @@ class ProjectFiles:
             raise bind.make_error(f"cannot be read: {error.strerror}", "check its permissions") from error
         flags = OWNED * (status.st_uid == self._checkout.owner)
         entry = Entry(b"", "file", status.st_mode & 0o7777, status.st_uid, status.st_gid, flags=flags)
-        on_disk, (directory, name) = entry, os.path.split(bind.source.real)
-        if not entry.mode & 0o004 and self._checkout.root == "/" and (umask := git.find_umask(directory)):
-            is_ignored = git.filter_ignored(directory, [os.fsencode(name)])
-            entry = entry if is_ignored else git.undo_umask(entry, umask)
+        work_tree = find_work_tree(os.path.dirname(bind.source.real)) if self._checkout.root == "/" else None
+        on_disk, has_modes = entry, work_tree is None or work_tree.has_modes
+        if work_tree and not (has_modes and entry.mode & 0o004):
+            entry = git.read_git_file(bind.source.real, entry)
         # Another user's checkout of the same file must not restart the service.
         if (file := self._cluster.get_mount(bind).file) and not is_recreated:
             with suppress(KeyError, ValueError):
                 deployed = replace(entry, mode=file["Mode"], uid=int(file["UID"]), gid=int(file["GID"]))
+                if not has_modes:  # such a checkout cannot tell that a file is private
+                    on_disk = entry if deployed.mode & 0o004 else deployed
                 entry = (
                     deployed if sign_immutable(deployed) in map(sign_immutable, (entry, on_disk)) else entry
                 )

@@ -25,8 +25,10 @@ from shoal_common.api.stacks.project_files import (
     MAX_TREE_BYTES,
     MAX_TREE_ENTRIES,
     OWNED,
+    UNWANTED_NAMES,
     Entries,
     Entry,
+    get_parent,
     hash_block,
     is_database_directory,
     iter_ancestors,
@@ -98,12 +100,13 @@ class Scan(NamedTuple):
     skipped: Sequence[bytes] = ()
     """Paths that exist, but must not leave this computer."""
     recovery_files: Sequence[bytes] = ()
+    has_crlf: bool = False
 
 
 def scan_tree(tree: LocalTree) -> Scan:
     """List the tree, without sockets, pipes and devices. Raises TreeTooLarge or CliError."""
     entries, size = dict[bytes, Entry](), 0
-    skipped, recovery_files = list[bytes](), list[bytes]()
+    skipped, recovery_files, crlf_files = list[bytes](), list[bytes](), list[bytes]()
     try:
         for entry in _walk(tree, skipped):
             entries[entry.path] = entry
@@ -118,14 +121,14 @@ def scan_tree(tree: LocalTree) -> Scan:
         for path, entry in [*entries.items()]:
             if entry.kind != "file" or path in tree.hidden:
                 continue
-            if (hashed := _hash_file(tree, entry)) is None:
+            if (hashed := _hash_file(tree, entry, crlf_files)) is None:
                 recovery_files.append(entries.pop(path).path)
             else:
                 entries[path] = hashed
     except OSError as error:
         raise _build_read_error(error) from error
     root = {b"": Entry(b"")} if tree.file_name else {}
-    return Scan(root | entries, (*skipped, *recovery_files), recovery_files)
+    return Scan(root | entries, (*skipped, *recovery_files), recovery_files, bool(crlf_files))
 
 
 def _name_largest(tree: LocalTree, entries: Entries, *, by_size: bool) -> list[str]:
@@ -145,6 +148,18 @@ def _name_largest(tree: LocalTree, entries: Entries, *, by_size: bool) -> list[s
 
 def _walk(tree: LocalTree, skipped: list[bytes]) -> Iterator[Entry]:
     needed = {path for included in tree.included for path in (included, *iter_ancestors(included))}
+    named = {path.lower(): path for path in (*tree.hidden, *tree.nested, *needed)}
+
+    def respell(path: bytes, siblings: Collection[bytes]) -> bytes:
+        """Use the Compose file's spelling if the file system ignores case."""
+        other = named.get(path.lower(), path)
+        is_alias = (
+            other != path
+            and get_parent(other) == get_parent(path)
+            and os.path.basename(other) not in siblings
+        )
+        return other if is_alias and os.path.lexists(tree.locate(other)) else path
+
     pending = [(tree.file_name, False, 0)]
     while pending:
         path, is_mounted, held = pending.pop()
@@ -160,7 +175,7 @@ def _walk(tree: LocalTree, skipped: list[bytes]) -> Iterator[Entry]:
         if path in tree.hidden and path not in needed:
             if not stat.S_ISLNK(status.st_mode):
                 yield entry if stat.S_ISDIR(status.st_mode) else replace(entry, kind="file")
-        elif is_excluded or (os.path.basename(path) == b".git" and path not in needed):
+        elif is_excluded or (os.path.basename(path) in UNWANTED_NAMES and path not in needed):
             skipped.append(path)
             if not path and not tree.is_writable:
                 yield Entry(path)
@@ -181,11 +196,11 @@ def _walk(tree: LocalTree, skipped: list[bytes]) -> Iterator[Entry]:
                 names = []  # both sides regenerate these, so they would always conflict
             yield replace(entry, flags=flags | held)
             is_mounted = (is_mounted and path not in tree.hidden) or path in tree.included
-            children = (os.path.join(path, name) for name in names)
+            children = (respell(os.path.join(path, name), names) for name in names)
             pending += ((child, is_mounted, held) for child in children if is_mounted or child in needed)
 
 
-def _hash_file(tree: LocalTree, entry: Entry) -> Entry | None:
+def _hash_file(tree: LocalTree, entry: Entry, crlf_files: list[bytes]) -> Entry | None:
     """Return None for a recovery file, unless it is mounted by itself."""
     is_source = bool(tree.file_name) or entry.path in tree.included
     held = replace(entry, size=0, flags=entry.flags | HELD)
@@ -196,6 +211,8 @@ def _hash_file(tree: LocalTree, entry: Entry) -> Entry | None:
             for block in filter(None, read_blocks(file, entry.size)):
                 if not size and not is_source and _RECOVERY_FILE.match(block):
                     return None
+                if not size and b"\0" not in block and b"\r\n" in block:
+                    crlf_files.append(entry.path)
                 if tree.is_writable and not size:
                     flags |= HELD * block.startswith(_DATABASE_HEADERS) | BINARY * (b"\0" in block)
                 if tree.is_live and flags & HELD:

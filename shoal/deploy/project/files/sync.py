@@ -47,8 +47,9 @@ class Transfer:
     unfetched: Sequence[bytes] = ()
     """See `GitTree.unfetched`."""
     recovery_files: Sequence[bytes] = ()
+    has_crlf: bool = False
     kept: Sequence[bytes] = ()
-    """The paths that a new image takes from the deployed one."""
+    """The deployed paths that stay although the checkout lacks them."""
 
     @property
     def is_seed(self) -> bool:

@@ -15,9 +15,11 @@ from shoal.deploy.project.files.notes import EXCLUDE_HINT
 from shoal.deploy.project.files.scan import LocalTree, Scan, TreeTooLarge, scan_tree
 from shoal.deploy.project.files.sources import Bind, Checkout, Source
 from shoal.deploy.project.files.sync import Transfer
+from shoal.deploy.project.files.work_tree import find_work_tree
 from shoal_common.api.stacks.project_files import (
     OWNED,
     TRACKED,
+    UNWANTED_NAMES,
     Entries,
     Entry,
     Listing,
@@ -62,6 +64,7 @@ def list_content(
         mounts,
         is_in_git=git.is_repository,
         unfetched=git.unfetched,
+        has_crlf=scan.has_crlf,
         recovery_files=scan.recovery_files,
     )
 
@@ -73,9 +76,9 @@ def keep_missing(checkout: Checkout, transfer: Transfer) -> bool:
     as build output, is replaced as a whole.
     """
     deleted, entries = transfer.comparison.deleted, transfer.entries
-    if not deleted or transfer.tree.file_name or checkout.root != "/":
+    if not deleted or transfer.tree.file_name or not checkout.root:
         return False
-    lacking = filter_ignored(transfer.tree.root, deleted) if transfer.is_in_git else set()
+    lacking = filter_ignored(transfer.tree.root, deleted, root=checkout.root) if transfer.is_in_git else set()
     filled = {get_parent(path) for path in entries if path and not posixpath.basename(path).startswith(b".")}
     kept = [
         path
@@ -84,15 +87,27 @@ def keep_missing(checkout: Checkout, transfer: Transfer) -> bool:
         or (transfer.source.is_empty and not transfer.is_in_git)
         or not {path, get_parent(path)}.isdisjoint(transfer.unfetched)
         if get_parent(path) in entries and not transfer.tree.is_excluded(path)
+        if posixpath.basename(path) not in UNWANTED_NAMES
     ]
     transfer.kept, transfer.listing = kept, replace(transfer.listing, excluded=tuple(kept))
     return bool(kept)
 
 
-def keep_excluded(transfer: Transfer) -> bool:
-    """Leave excluded paths alone although the checkout lacks them. Return True if there are any."""
+def keep_excluded(transfer: Transfer, root: str = "/") -> bool:
+    """Leave excluded and ignored paths alone although the checkout lacks them. Return True if there are any.
+
+    After `git rm --cached`, the volume's record still calls an ignored file tracked.
+    """
     paths = (*transfer.comparison.deleted, *transfer.comparison.conflicts)
     excluded = [path for path in paths if transfer.tree.is_excluded(path)]
+    if transfer.is_in_git and not transfer.tree.file_name:
+        # A file cannot stay if its directory has become a file or a link.
+        leaves = {path for path, entry in transfer.entries.items() if entry.kind != "directory"}
+        missing = {p for p in paths if p not in transfer.entries and leaves.isdisjoint(iter_ancestors(p))}
+        transfer.kept = sorted(
+            filter_ignored(transfer.tree.root, missing - {*excluded}, root=root, are_files=True)
+        )
+        excluded += transfer.kept
     transfer.listing = replace(transfer.listing, excluded=(*transfer.listing.excluded, *excluded))
     return bool(excluded)
 
@@ -137,6 +152,7 @@ def list_volume(
         listing,
         selected,
         is_in_git=git.is_repository,
+        has_crlf=scan.has_crlf,
         recovery_files=scan.recovery_files,
     )
 
@@ -187,5 +203,8 @@ def _identify_checkout(checkout: Checkout) -> str:
     if checkout.root != "/":
         return "git"  # every commit is extracted into a new directory
     directory = checkout.project.directory
-    identity = (socket.gethostname(), directory, os.stat(directory).st_ino)
+    work_tree = find_work_tree(directory)
+    # File systems without modes, such as exFAT, make up new inode numbers at each mount.
+    inode = os.stat(directory).st_ino if work_tree is None or work_tree.has_modes else 0
+    identity = (socket.gethostname(), directory, inode)
     return hashlib.sha256(ascii(identity).encode()).hexdigest()[:12]
