@@ -469,7 +469,9 @@ async def run_fake_swarm(
             DataLocationsResource(api, lambda *_: empty_engine),
         )
         routes = [route for resource in resources for route in resource.routes()]
-        deployer = StackDeployer(api, PlannerThreads(), ReadOnlyRoutes(routes, None, is_admin=True), images)
+        deployer = StackDeployer(
+            api, PlannerThreads(), ReadOnlyRoutes(routes, None, is_admin=True), images, clock
+        )
         routes += StackPlanHandlers(api, deployer).routes()
         server = ApiServer(routes, cast("Any", None), reserved_paths=None)
         serving = partial(server.run, [bind_unix(str(swarm.socket))])

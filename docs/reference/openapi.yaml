@@ -2849,6 +2849,22 @@ components:
               items: {$ref: '#/components/schemas/ManifestObject'}
               description: Dependencies first. Secrets and configs are referenced by name.
             Warnings: {type: array, items: {type: string}, description: Ignored.}
+        Values:
+          type: array
+          description: The sources of a project's values, for the `stale_values` confirmation. Never returned.
+          items:
+            type: object
+            required: [Kind]
+            properties:
+              Kind: {type: string, enum: [variables, env_file, secret, config]}
+              Scope: {type: string, description: 'The path of an env file, or the name of a secret or config.'}
+              Values: {type: object, additionalProperties: {type: [string, 'null']}}
+              Builds:
+                type: object
+                additionalProperties: {type: array, items: {type: string}}
+                description: By variable, the services that have it as a build argument.
+              File: {type: string}
+              Age: {type: [integer, 'null'], description: Nanoseconds since an untracked file was edited.}
         File:
           type: object
           required: [Text]
@@ -2990,7 +3006,7 @@ components:
             properties:
               Code:
                 enum: [drift, lost_variables, ambiguous_data, unreachable_data, shared_volume, unused_data, replica_outage,
-                  prune_all, other_services, override_git]
+                  prune_all, other_services, override_git, stale_values]
                 description: '`ambiguous_data` requires an entry in the request''s `Choices`.'
               Message: {type: string}
               Names: {type: array, items: {type: string}}

@@ -17,11 +17,13 @@ from testkit.api_client import send_request
 from testkit.assertions import fails_with, mentions
 from testkit.cluster_rig import REPOSITORY
 from testkit.commands import run
+from testkit.exfat import mount_exfat
 from testkit.netlab import run_parallel
 from testkit.podman import podman_skip_reason
 from testkit.remote_checkout import SERVICE, Checkout, RemoteCluster, start_remote_cluster
 from testkit.restic_repository import make_repository
 from testkit.waits import wait_until
+from tests.unit.worker.project_files.rig import git
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.timeout(600)]
 ON_WORKER = {**SERVICE, "deploy": {"placement": {"constraints": ["node.role == worker"]}}}
@@ -252,6 +254,48 @@ def test_team_member_uploads_only_to_their_own_stack(remote, tmp_path):
     with fails_with("restricted"):
         shoal("up", "-d", "--pull", "never", "--yes")
     shoal("down", "-v", "--yes")
+
+
+def test_checkout_on_exfat_deploys_the_same_commit_and_asks_before_it_undoes_a_password(remote):
+    ann, bob = check_out(remote, "ann/same"), check_out(remote, "windows/same")
+    ann.write({"app/img/Logo": "1", "app/local.ini": "2", "static/run.sh": "3\n", "my.cnf": "4"})
+    ann.write({".gitignore": ".env\n.DS_Store\n", ".env": "DB_PASSWORD=first"})
+    service = {**SERVICE, "environment": {"PASSWORD": "${DB_PASSWORD}"}}
+    ann.define(service, web=["./app:/s/app", "./static:/s/static:ro", "./my.cnf:/s/my.cnf:ro"])
+    git(ann.directory, "chmod +x static/run.sh; git init -q; git add -A; git commit -qm first")
+    ann("up", "-d")
+    git(ann.directory, "git rm --cached app/local.ini; echo local.ini >>.gitignore; git commit -qam untrack")
+    report = "hostname; echo $PASSWORD; find /s | sort | xargs stat -c '%n %a'"
+    with mount_exfat(bob.home):
+        git(bob.home, f"git clone -q {ann.directory}; cd same; mv app/img app/x; mv app/x app/Img")
+        bob.write({".env": "DB_PASSWORD=first", "static/.DS_Store": "5"})
+        os.utime(bob.directory / ".env", (10**9, 10**9))
+        ann.write({".env": "DB_PASSWORD=second"})
+        git(ann.directory, "git reset -q --hard HEAD^")  # the volume must still take local.ini for tracked
+        ann("up", "-d")
+        before = ann.shell("web", report)
+        with fails_with("DB_PASSWORD", ".env", "--yes"):
+            bob("up", "-d")
+        bob.write({".env": "DB_PASSWORD=second"})
+        bob("up", "-d")
+        assert ann.shell("web", report) == before
+        git(bob.directory, "rm static/run.sh; git -c core.autocrlf=true checkout static")
+        assert mentions(bob("up", "--dry-run"), "CRLF", "./static/run.sh")
+    ann("down", "--volumes", "--yes")
+
+
+def test_up_warns_if_the_user_of_an_image_on_another_node_cannot_write(remote, archive):
+    remote.cluster.daemons["w1"].import_image("localhost/unprivileged", archive, "ENV PATH=/bin", "USER 1000")
+    mac = check_out(remote, "mac/owner")
+    mac.write({"uploads/.gitkeep": ""})
+    mac.define({**ON_WORKER, "image": "localhost/unprivileged"}, web=["./uploads:/uploads"])
+    run(("chown", "-R", "501:20", str(mac.directory)))
+    result = forked_cli.shoal(
+        *remote.connection, "up", "-d", cwd=mac.directory, namespace=remote.client.namespace
+    )
+    assert result.returncode == 0, result.stderr
+    assert mentions(result.stderr.decode(), "1000", "./uploads", "501", "chown")
+    mac("down", "--volumes", "--yes")
 
 
 @pytest.mark.soak

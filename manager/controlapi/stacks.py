@@ -88,6 +88,7 @@ def deploy_stack(snapshot: Snapshot, command: DeployStack, admit: Admit, author:
     # A manual deploy does not disconnect the stack from its repository.
     gitops = command.following or (None if before is None else before.gitops)
     after = Stack(id=spec.name, spec=spec, services=compress_services(services), gitops=gitops)
+    after = replace(after, values=command.values or ({} if before is None else before.values))
     if snapshot.feature_level >= DEPLOYMENTS.level:
         history = record_revisions(snapshot, next_snapshot, command, author)
         changes += history

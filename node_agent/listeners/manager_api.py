@@ -129,7 +129,7 @@ def install_manager_api(api: NodeApi) -> tuple[Loop, ...]:
     routes = [*api.routes, *(route for resource in resources for route in resource.routes())]
     reads = ReadOnlyRoutes(routes, client, is_admin=True)
     deployer = StackDeployer(
-        swarm, planner_threads, reads, images, locations=data_locations, volumes=volume_adopter
+        swarm, planner_threads, reads, images, clock, locations=data_locations, volumes=volume_adopter
     )
     routes += StackPlanHandlers(swarm, deployer).routes()
     api.server.router = Router(routes)

@@ -17,6 +17,7 @@ from shoal.deploy.plan import (
     OTHER_SERVICES,
     REPLICA_OUTAGE,
     SHARED_VOLUME,
+    STALE_VALUES,
     UNREACHABLE_DATA,
     UNUSED_DATA,
     Plan,
@@ -34,6 +35,10 @@ _PROMPTS = {
     LOST_VARIABLES: (
         "Continue without these variables?",
         "set these variables in the environment or in .env, or use --yes to deploy without them",
+    ),
+    STALE_VALUES: (
+        "Deploy your older values?",
+        "put the current values in the file, or use --yes to deploy the older ones",
     ),
     UNREACHABLE_DATA: (
         "Continue without the existing data?",

@@ -39,6 +39,21 @@ class StackFile(Value, frozen=True, kw_only=True):
     """Variables that the file uses but that have no value. Dropping a stored value requires confirmation."""
 
 
+class ValueSource(Value, frozen=True, kw_only=True):
+    """Where some of a project's values come from. See `shoal.deploy.planner.stale_values`."""
+
+    kind: Literal["variables", "env_file", "secret", "config"]
+    scope: str = ""
+    """The path of an `env_file` in the project, or the name of a secret or config."""
+    values: Mapping[str, str | None] = {}
+    """None for an unset variable. Secrets and configs have their data in the manifest's objects."""
+    builds: Mapping[str, tuple[str, ...]] = {}
+    """By variable, the full names of the services that have it as a build argument."""
+    file: str = ""
+    age: int | None = None
+    """The time in ns since `file` was edited. None unless the values are from an untracked file."""
+
+
 class Location(Value, frozen=True, kw_only=True):
     file: str = ""
     line: int | None = None
@@ -105,6 +120,7 @@ class Manifest(Value, frozen=True, kw_only=True):
     """Source locations by key path, such as "services.web.image". Optional."""
     trees: tuple[TreeUpdate, ...] = ()
     """The files of a project's writable mounts. To apply the manifest, they must have been uploaded."""
+    values: tuple[ValueSource, ...] = ()
     restarted: Mapping[str, dict[str, Any]] = {}
     """Makes this a restart, which changes only files: the new specs of deployed services, by full name.
 

@@ -24,6 +24,7 @@ from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import ConfigSpec, NetworkSpec, NodeSpec, SecretSpec, ServiceSpec, StackSpec
 from shoal_common.api.stacks.deployments import DeploymentOptions
 from shoal_common.api.stacks.gitops import GitOpsState
+from shoal_common.api.stacks.value_changes import ValueChange
 from shoal_common.api.states import Kind
 from shoal_common.api.storage.cluster_backups import RepositoryAccess
 from shoal_common.api.storage.file_deliveries import TreeUpdate
@@ -201,7 +202,8 @@ class EnableClusterBackups(_Command, frozen=True, kw_only=True, tag=60):
         return (f"cluster backup enable {self.access.repository}",)
 
 
-ClusterBackupAction = Literal["run", "verify", "disable", "resume", "activate"]
+ClusterBackupAction = Literal["run", "verify", "disable", "resume", "activate", "read-credentials"]
+"""`read-credentials` only leaves an entry in the audit log."""
 
 
 class ControlClusterBackups(_Command, frozen=True, kw_only=True, tag=61):
@@ -219,7 +221,11 @@ class ControlClusterBackups(_Command, frozen=True, kw_only=True, tag=61):
     """For `resume`: see `VolumeRestore`."""
 
     def audit_args(self) -> AuditArgs:
-        names = {"resume": "restore", "activate": "activate"}
+        names = {
+            "resume": "restore",
+            "activate": "activate",
+            "read-credentials": "backup enable (read the repository's credentials)",
+        }
         return (f"cluster {names.get(self.action, f'backup {self.action}')}",)
 
 
@@ -646,6 +652,8 @@ class DeployStack(_Command, frozen=True, kw_only=True, tag=21):
     """
     trees: tuple[TreeUpdate, ...] = ()
     """The project's files. Volumes that are not listed keep their version."""
+    values: Mapping[str, ValueChange] | None = None
+    """None keeps the stack's records."""
 
     def audit_args(self) -> AuditArgs:
         # Only the file is stored, after a service change or when a removed stack reappears.

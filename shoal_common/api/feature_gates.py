@@ -273,6 +273,8 @@ def _feature_for_volume_command(
             return features.STICKY_PATHS
         case BackUpVolume(trust=True):
             return features.BACKUP_MAINTENANCE
+        case ControlClusterBackups(action="read-credentials"):
+            return features.CREDENTIAL_READS
         case ControlClusterBackups(covers_all=True):
             return features.FULL_COVERAGE
         case _:
@@ -280,6 +282,8 @@ def _feature_for_volume_command(
 
 
 def _feature_for_deploy(command: DeployStack) -> Feature:
+    if command.values:
+        return features.VALUE_CHANGES
     if command.following is not None and command.following.administrator:
         return features.SYNC_ADMINISTRATORS
     if command.trees:
@@ -481,6 +485,8 @@ def _feature_for_history(change: Change) -> Feature:
 
 
 def _feature_for_stack(stack: Stack) -> Feature:
+    if stack.values:
+        return features.VALUE_CHANGES
     if stack.gitops is not None and stack.gitops.administrator:
         return features.SYNC_ADMINISTRATORS
     if stack.gitops is not None and stack.gitops.rejection_code:

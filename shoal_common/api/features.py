@@ -372,6 +372,10 @@ ADDRESSED_ADVICE = Feature(16, "suggesting commands with the client's flags")
 """AttributedCommand.selection. Implicit: below this level, it is not set."""
 COMPOSE_COMMANDS = Feature(16, "creating services without starting them, and removing any node's images")
 """Policies.no_start and `DELETE /shoal/nodes/{id}/images/{name}`. Implicit: the client checks the level."""
+VALUE_CHANGES = Feature(16, "recording who changed a project's variables and secrets")
+"""Stack.values and DeployStack.values. Implicit: below this level, they are not set."""
+CREDENTIAL_READS = Feature(16, "auditing a read of the backup repository's credentials")
+"""The action `read-credentials` of ControlClusterBackups. Implicit: below this level, it is not sent."""
 HOOK_EDITS = Feature(16, "running an edited pre-start hook")
 """Service.hooks_edited_at. Implicit: below this level, the hook runs with the next version."""
 UNDONE_REVISIONS = Feature(16, "recording that a revision's services rolled themselves back")

@@ -59,6 +59,7 @@ from shoal_common.api.specs import (
 )
 from shoal_common.api.stacks.deployments import Deployment, Revision
 from shoal_common.api.stacks.gitops import GitOpsState
+from shoal_common.api.stacks.value_changes import ValueChange
 from shoal_common.api.states import (
     NODE_LEFT_MESSAGE,
     InvalidTransition,
@@ -618,6 +619,7 @@ class Stack(Value, frozen=True, kw_only=True, tag="stack", tag_field="t"):
     """The rollback target that older leaders stored for a Git commit. Dropped by the next deploy."""
     registry_auth: Mapping[str, str] = {}
     """Latest credentials for each image repository that a rollback may pull from. Never sent to clients."""
+    values: Mapping[str, ValueChange] = {}
 
 
 class Volume(Value, frozen=True, kw_only=True, tag="volume", tag_field="t"):

@@ -61,6 +61,7 @@ class ProjectFiles(NamedTuple):
     directory: BaseDirectory
     env: Mapping[str, str]
     warnings: tuple[str, ...] = ()
+    variable_files: tuple[str, ...] = ()
 
 
 def chain_env(*layers: Mapping[str, str]) -> Mapping[str, str]:
@@ -79,13 +80,21 @@ def find_project_files(
     working_dir = BaseDirectory(cwd, env.get("HOME", ""))
     # First pass: variables such as COMPOSE_FILE.
     directory = _resolve_project_dir(options, options.files, working_dir)
-    env = _load_project_env(options, directory, working_dir, files, env, unset=UnsetVariables({}))
+    first = _find_env_files(options, directory, working_dir, files, env)
+    env = load_env_files(first, env, files, UnsetVariables({}), SizeBudget())
     paths, warnings = _find_compose_files(options, directory, working_dir, files, env)
     # Second pass: variables for interpolation.
     directory = _resolve_project_dir(options, paths, working_dir)
     unset = UnsetVariables({})
-    env = _load_project_env(options, directory, working_dir, files, env, unset=unset)
-    return ProjectFiles(tuple(paths), directory, env, (*warnings, *unset.format_warnings()))
+    second = _find_env_files(options, directory, working_dir, files, env)
+    env = load_env_files(second, env, files, unset, SizeBudget())
+    return ProjectFiles(
+        tuple(paths),
+        directory,
+        env,
+        (*warnings, *unset.format_warnings()),
+        tuple(dict.fromkeys((*first, *second))),
+    )
 
 
 # -- discovery -----------------------------------------------------------------------------------------------
@@ -100,25 +109,21 @@ def _resolve_project_dir(
     return working_dir if first is None else working_dir.join(posixpath.dirname(first))
 
 
-def _load_project_env(
+def _find_env_files(
     options: ProjectOptions,
     directory: BaseDirectory,
     working_dir: BaseDirectory,
     files: FileReader,
     env: Mapping[str, str],
-    *,
-    unset: UnsetVariables,
-) -> Mapping[str, str]:
-    """Extend the environment with the specified env files, or with `.env` in the project directory."""
+) -> list[str]:
+    """Return the specified env files, or `.env` in the project directory."""
     env_files = options.env_files or [path for path in env.get("COMPOSE_ENV_FILES", "").split(",") if path]
     if env_files:
-        return load_env_files(
-            [working_dir.absolute(path) for path in env_files], env, files, unset, SizeBudget()
-        )
+        return [working_dir.absolute(path) for path in env_files]
     default = f"{directory.path}/.env"
     if _is_env_enabled("COMPOSE_DISABLE_ENV_FILE", env) or not files.is_file(default):
-        return env
-    return load_env_files([default], env, files, unset, SizeBudget())
+        return []
+    return [default]
 
 
 def _is_env_enabled(name: str, env: Mapping[str, str]) -> bool:

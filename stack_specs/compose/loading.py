@@ -55,6 +55,7 @@ class Loader:
         self.sources: dict[str, bytes] = {}
         """Content of each file read, by the path that it was read from."""
         self.relative_binds: dict[str, str] = {}
+        self.variable_files: list[str] = []
         self.source_map = SourceMap()
         self.unset = UnsetVariables({})
         self.budget = limits.SizeBudget()
@@ -153,6 +154,7 @@ class Loader:
         if not include.env_file and self._files.is_file(default):
             env_files = [default]
         # The including project's variables take precedence over the included env files.
+        self.variable_files += env_files
         env = load_env_files(env_files, scope.env, self._files, self.unset, self.budget)
         return self.load(paths, scope._replace(directory=directory, env=env))
 

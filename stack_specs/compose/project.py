@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from stack_specs.compose.model import Model, Service
+from stack_specs.compose.model import EnvFile, Model, Service
 from stack_specs.compose.model_codec import encode_struct
 from stack_specs.compose.source_map import SourceMap
 from stack_specs.document import decode_source
@@ -51,6 +51,10 @@ class Project(msgspec.Struct, frozen=True, kw_only=True):
     """
     external_volumes: tuple[str, ...] = ()
     """The names of all external volumes in the files, including those that no selected service mounts."""
+    variable_files: tuple[str, ...] = ()
+    """The files that supplied variables, such as `.env`. Those of included projects come last."""
+    env_files: tuple[EnvFile, ...] = ()
+    """The `env_file` entries that were merged into the selected services."""
 
     def locate_error(self, error: FieldError) -> StackError:
         """Convert a FieldError to a StackError with the key's file and line."""

@@ -53,6 +53,7 @@ def read_project(options: ProjectOptions, *, files: FileReader, env: Mapping[str
         )
         external_volumes = tuple(volume.name for volume in model.volumes.values() if volume.external)
         model, disabled = _select_services(model, options.services, _get_profiles(options, variables))
+        env_files = tuple(file for service in model.services.values() for file in service.env_file)
         # Runs after selection, because the files of disabled services may be missing.
         model = _load_env_and_label_files(model, files, variables, loader)
     except FieldError as error:
@@ -71,6 +72,8 @@ def read_project(options: ProjectOptions, *, files: FileReader, env: Mapping[str
             *loader.unset.format_warnings(),
             *x_shoal.iter_unknown_key_warnings(model.extensions),
         ),
+        variable_files=(*project_files.variable_files, *loader.variable_files),
+        env_files=env_files,
         origins=loader.source_map,
         relative_binds=loader.relative_binds,
         external_volumes=external_volumes,

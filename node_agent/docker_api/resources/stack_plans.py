@@ -48,6 +48,7 @@ from shoal.deploy.plan import (
     Rejection,
     ResolvedImage,
 )
+from shoal_common.aio.clock import Clock
 from shoal_common.api.commands import (
     CreateService,
     DeployCommand,
@@ -56,6 +57,7 @@ from shoal_common.api.commands import (
     UpdateService,
 )
 from shoal_common.api.errors import Conflict, Forbidden, InvalidArgument, OutOfSequence, ShoalError, TooLarge
+from shoal_common.api.features import VALUE_CHANGES
 from shoal_common.api.ids import Id
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import StackSpec
@@ -65,6 +67,7 @@ from shoal_common.api.stacks.deployments import (
     DeploymentSource,
     Revision,
 )
+from shoal_common.api.stacks.value_changes import ValueChange
 
 if TYPE_CHECKING:
     from shoal.deploy.planner.api import PlannerApi
@@ -103,6 +106,7 @@ class StackDeployer:
         threads: PlannerThreads,
         reads: ReadOnlyRoutes,
         images: SharedImages,
+        clock: Clock,
         *,
         locations: DataLocationsResource | None = None,
         volumes: VolumeAdopter | None = None,
@@ -111,6 +115,7 @@ class StackDeployer:
         """Team members cannot query nodes, so they have neither `locations` nor `volumes`."""
         self._swarm, self._threads, self._reads, self._images = swarm, threads, reads, images
         self._locations, self._volumes, self._member = locations, volumes, member
+        self._clock = clock
         self._slots: AbstractAsyncContextManager[None] = (
             nullcontext() if member is None else asyncio.Semaphore(MAX_PLANS_PER_MEMBER)
         )
@@ -207,6 +212,9 @@ class StackDeployer:
             spec=spec,
             services=baseline,
             parts=(*primaries, *parts),
+            values=await asyncio.to_thread(
+                _record_values, snapshot, manifest, plan, author, self._clock.wall()
+            ),
             trees=tuple(tree for tree in manifest.trees if tree.version),
             version=_get_version(snapshot, plan.stack),
             deployment=replace(manifest.options, restart_only=selected, default_failure_actions=defaults),
@@ -217,7 +225,7 @@ class StackDeployer:
         self, request: PlanRequest, digests: Mapping[str, ResolvedImage]
     ) -> tuple[PlannedDeployment, Snapshot]:
         """Run the planner. Also returns the caller's view of the cluster from before its first read."""
-        stack = request.manifest.stack
+        stack, received_at = request.manifest.stack, self._clock.wall()
         await self.authorize(stack)
         logins = [*stack_logins.iter_new_logins(await self._swarm.read(), request.manifest)]
         async with self._slots:
@@ -238,6 +246,7 @@ class StackDeployer:
             if rejection is None:
                 accepted = stack_logins.iter_new_logins(before, manifest)
                 plan = stack_logins.describe_logins(planned.plan, accepted, rejected)
+                plan = await asyncio.to_thread(_confirm_values, before, manifest, plan, received_at)
                 return planned._replace(plan=plan), before
             # A concurrent deploy can cause any rejection, for example by creating one of the services.
             is_same = _get_version(await self._swarm.read(), stack) == _get_version(before, stack)
@@ -365,6 +374,28 @@ def _build_stack_spec(snapshot: Snapshot, manifest: Manifest, author: str) -> St
         is_project=file.is_project,
         directory=file.directory or ("" if stored is None else stored.spec.directory),
     )
+
+
+def _confirm_values(snapshot: Snapshot, manifest: Manifest, plan: Plan, now: int) -> Plan:
+    """The planner cannot do this, because no route returns the records."""
+    from shoal.deploy.planner.stale_values import confirm_stale_values  # noqa: PLC0415 - see `_plan`
+
+    stored = snapshot.stacks.get(manifest.stack)
+    return plan if stored is None else confirm_stale_values(manifest, plan, stored.values, now)
+
+
+def _record_values(
+    snapshot: Snapshot, manifest: Manifest, plan: Plan, author: str, now: int
+) -> Mapping[str, ValueChange] | None:
+    from shoal.deploy.planner.stale_values import record_values  # noqa: PLC0415 - see `_plan`
+
+    if not manifest.values or snapshot.feature_level < VALUE_CHANGES.level:
+        return None
+    stored = snapshot.stacks.get(manifest.stack)
+    author = (
+        "the Git sync" if manifest.options.source is DeploymentSource.GIT else manifest.file.author or author
+    )
+    return record_values(manifest, plan, {} if stored is None else stored.values, now, author)
 
 
 # -- checks --------------------------------------------------------------------------------------------------

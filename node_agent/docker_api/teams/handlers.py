@@ -122,6 +122,6 @@ def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Seq
     routes = [*system_routes, *(route for resource in resources for route in resource.routes())]
     reads = ReadOnlyRoutes(filter_allowed_routes(routes, swarm.scope), None, is_admin=False)
     deployer = StackDeployer(
-        swarm, planner_threads, reads, images, member=TeamMember(swarm.scope, swarm.unfiltered)
+        swarm, planner_threads, reads, images, clock, member=TeamMember(swarm.scope, swarm.unfiltered)
     )
     return [*routes, *StackPlanHandlers(swarm, deployer).routes()]

@@ -46,7 +46,7 @@ def restart_with_files(
                 f"! {', '.join(sorted(files.rolled_back))}: the files stay as the last rollback left them. "
                 f"To deploy the local ones, run `{Suggestion('up')}`"
             )
-        return render_restart(project, files, deployed.services, specs)
+        return render_restart(project, files, deployed.services, specs, session.env)
 
     try:
         pending, result = rollout.deploy(

@@ -21,7 +21,15 @@ from shoal.cli.session import Session
 from shoal.client.errors import ApiError, CliError, ConvergenceError
 from shoal.deploy.apply import apply_deployment, describe_conflict
 from shoal.deploy.pending import PendingDeployment, RenderedStack, upload
-from shoal.deploy.plan import OTHER_SERVICES, REPLICA_OUTAGE, UNREACHABLE_DATA, UNUSED_DATA, ApplyResult, Plan
+from shoal.deploy.plan import (
+    OTHER_SERVICES,
+    REPLICA_OUTAGE,
+    STALE_VALUES,
+    UNREACHABLE_DATA,
+    UNUSED_DATA,
+    ApplyResult,
+    Plan,
+)
 from shoal.deploy.progress import Target, WaitOptions
 from shoal.deploy.project.change_summary import describe_orphans, find_text_column, format_project_plan
 from shoal.deploy.project.files.resolve import Selection, prepare_files
@@ -32,7 +40,7 @@ from shoal.deploy.wait import fetch_deployment
 from shoal_common.text.escape import escape_control_chars
 from stack_specs.compose.project import Project
 
-INCIDENTAL_PROMPTS = (UNREACHABLE_DATA, UNUSED_DATA, REPLICA_OUTAGE, OTHER_SERVICES)
+INCIDENTAL_PROMPTS = (UNREACHABLE_DATA, UNUSED_DATA, REPLICA_OUTAGE, OTHER_SERVICES, STALE_VALUES)
 """The prompts of a command that deploys only on its way to something else."""
 _MAX_ATTEMPTS = 3
 
@@ -156,6 +164,7 @@ def wait_for_rollout(
         wait_for_stack(session, pending, result, wait)
     except ConvergenceError as error:
         raise failures.ServicesNotRunning(error.message, code=error.code) from error
+    _warn_about_denied_writes(session, pending)
     # Report problems such as port conflicts, which would have failed the start in Compose.
     warn_about_problems(session, [result.services[name] for name in keys if name in result.services])
     if pending.fallback is not None:
@@ -177,6 +186,16 @@ def print_outcome(session: Session, pending: PendingDeployment, result: ApplyRes
                 print_wrapped(session, note)
         elif status["State"] == "running":
             print_wrapped(session, f"Revision {number} is not fully deployed yet.")
+
+
+def _warn_about_denied_writes(session: Session, pending: PendingDeployment) -> None:
+    """The plan lacks this warning if a node has only now pulled the image that names the user."""
+    if (files := pending.rendered.files) is not None and (keys := files.list_unknown_writers()):
+        from shoal.cli.services.mount_owners import fetch_container_user  # noqa: PLC0415 - rarely needed
+
+        users = {key: fetch_container_user(session.client, f"{pending.plan.stack}_{key}") for key in keys}
+        for warning in files.describe_denied_writes(users):
+            session.warn_once(f"! {warning}")
 
 
 def _announce_restarts(session: Session, plan: Plan) -> dict[str, str]:

@@ -18,7 +18,7 @@ from shoal.cli.session import Session
 from shoal.client.builder.context import read_dockerignore
 from shoal.client.errors import CliError
 from shoal.client.waiting import WaitLimit
-from shoal.deploy.plan import REPLICA_OUTAGE, UNREACHABLE_DATA, UNUSED_DATA
+from shoal.deploy.plan import REPLICA_OUTAGE, STALE_VALUES, UNREACHABLE_DATA, UNUSED_DATA
 from shoal.deploy.project import build, built_images
 from shoal.deploy.project.build_tags import Holds
 from shoal.deploy.project.published_images import use_published_images
@@ -69,7 +69,7 @@ def create_project_watcher(session: Session, project: Project) -> ProjectWatcher
                 updated_project,
                 {name: image},
                 options,
-                prompts=(UNREACHABLE_DATA, UNUSED_DATA, REPLICA_OUTAGE),
+                prompts=(UNREACHABLE_DATA, UNUSED_DATA, REPLICA_OUTAGE, STALE_VALUES),
             )
         except ServicesNotRunning as error:
             session.warn(error.cause)

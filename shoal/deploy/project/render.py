@@ -22,6 +22,7 @@ from shoal.deploy.manifest import LOCATED_KEYS, Location, Manifest, Policies, St
 from shoal.deploy.pending import RenderedStack
 from shoal.deploy.project import mount_sources
 from shoal.deploy.project.files.resolve import ProjectFiles, Selection, prepare_files
+from shoal.deploy.project.value_sources import list_value_sources
 from shoal.deploy.stack_source import InvalidStackError, find_used_variables, redact_variables
 from shoal_common.api.stacks.deployments import DeploymentOptions, DeploymentSource
 from shoal_common.api.stacks.origins import Origin
@@ -123,6 +124,11 @@ def render_project(
         locations=_locate_keys(project),
         trees=files.list_updates(),
     )
+    if is_local or options.source is DeploymentSource.GIT:
+        shell = context.env if is_local else None
+        manifest = replace(
+            manifest, values=list_value_sources(project, objects, files.embedded_paths, read, shell)
+        )
     # The nodes do the pulling, so they need the user's registry credentials.
     return RenderedStack(with_registry_auth(context, manifest), files, project.directory if is_local else "")
 
@@ -212,6 +218,10 @@ def _build_stack_file(project: Project, converted: ConvertedProject, source: Dep
         file = replace(file, unset_variables=tuple(name for name in used if name not in values))
     if source is DeploymentSource.GIT:
         return file
+    return with_checkout(file, project)
+
+
+def with_checkout(file: StackFile, project: Project) -> StackFile:
     return replace(
         file, directory=format_project_location(project), author=f"{getpass.getuser()}@{socket.gethostname()}"
     )

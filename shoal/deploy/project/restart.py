@@ -14,7 +14,8 @@ from shoal.client.connection.client import Json
 from shoal.deploy.manifest import Manifest, Policies, StackFile, select_files
 from shoal.deploy.pending import RenderedStack
 from shoal.deploy.project.files.resolve import ProjectFiles
-from shoal.deploy.project.render import convert_with_images, read_file
+from shoal.deploy.project.render import convert_with_images, read_file, with_checkout
+from shoal.deploy.project.value_sources import list_value_sources
 from shoal_common.api.stacks.deployments import DeploymentOptions, DeploymentSource
 from stack_specs.compose.project import Project
 from stack_specs.requests import StackRequests
@@ -24,7 +25,11 @@ _FIELDS = ("Mounts", "Configs", "Secrets")
 
 
 def render_restart(
-    project: Project, files: ProjectFiles, deployed: Mapping[str, Json], specs: Mapping[str, Spec]
+    project: Project,
+    files: ProjectFiles,
+    deployed: Mapping[str, Json],
+    specs: Mapping[str, Spec],
+    shell: Collection[str] = (),
 ) -> RenderedStack:
     """`specs` are the new specs by service key, and `files` has those services selected. Raises CliError."""
     stack = project.model.name
@@ -44,7 +49,8 @@ def render_restart(
     manifest = Manifest(
         stack=stack,
         objects=StackRequests(secrets=used.secrets, configs=used.configs),
-        file=StackFile(is_project=True),
+        file=with_checkout(StackFile(is_project=True), project),
+        values=list_value_sources(project, used, files.embedded_paths, read_file, shell),
         policies=Policies(only=(), resolve_image="never"),
         options=DeploymentOptions(source=DeploymentSource.CLI, remove_old_images=True),
         trees=files.list_updates(),

@@ -245,7 +245,7 @@ async def plan_rig(directory, *objects, threads=None, **cluster_fields):
     routes = [route for resource in resources for route in resource.routes()]
     reads = ReadOnlyRoutes(routes, client, is_admin=True)
     deployer = StackDeployer(
-        swarm, threads, reads, images, locations=locations, volumes=VolumeAdopter(swarm, locations)
+        swarm, threads, reads, images, clock, locations=locations, volumes=VolumeAdopter(swarm, locations)
     )
     listeners = {"engine": engine.routes(), "admin": [*routes, *StackPlanHandlers(swarm, deployer).routes()]}
     shared = SharedDependencies(

@@ -1,0 +1,163 @@
+"""Keeps an outdated `.env`, `env_file` or secret file from undoing another checkout's change. Pure.
+
+A value needs a confirmation if it comes from an untracked file, replaces what another checkout deployed, and
+the file has not been edited since. A value counts only if the plan changes a field that gets it or had it, so
+a deployment of other services neither prompts nor alters the record.
+
+Clients report a file's age instead of its time, so their clocks need not agree with the managers'.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from shoal.client.connection.client import Json
+from shoal.deploy.manifest import Manifest, ValueSource
+from shoal.deploy.plan import CREATE, STALE_VALUES, UPDATE, Confirmation, Plan
+from shoal.deploy.project.changed_keys import format_names
+from shoal_common.api.stacks.value_changes import ValueChange
+from shoal_common.text.escape import escape_control_chars
+
+MAX_RECORDS = 2000
+_MAX_FIELDS = 32
+_MAX_NAMES = 20
+_MIN_DISTINCT_LENGTH = 6
+"""A shorter value is recognized only as a whole word."""
+Records = Mapping[str, ValueChange]
+
+
+class _Use(NamedTuple):
+    """A value that the plan deploys."""
+
+    key: str
+    name: str
+    source: ValueSource
+    digest: str
+    fields: set[str]
+
+
+def confirm_stale_values(manifest: Manifest, plan: Plan, records: Records, now: int) -> Plan:
+    """Add the confirmation. If a file was edited since, but still has the replaced value, only warn."""
+    groups: dict[tuple[bool, str, str], dict[str, None]] = {}
+    for use in _iter_uses(manifest, plan, records):
+        record, source = records.get(use.key), use.source
+        if record is None or source.age is None or record.digest == use.digest:
+            continue
+        is_stale = now - source.age < record.changed_at
+        if record.checkout != manifest.file.directory and (is_stale or use.digest == record.previous_digest):
+            groups.setdefault((is_stale, source.file, record.author), {})[use.name] = None
+    warnings, problems, stale = [], [], dict[str, None]()
+    for (is_stale, file, author), names in groups.items():
+        listed = format_names(sorted(names), _MAX_NAMES)
+        text = escape_control_chars(f"{file} would undo the change that {author} made to {listed}")
+        if is_stale:
+            problems.append(f"{text} after this file was last edited")
+            stale |= names
+        else:
+            warnings.append(text)
+    required = []
+    if problems:
+        warnings.append("; ".join(problems))
+        required.append(Confirmation(code=STALE_VALUES, message=warnings[-1], names=tuple(sorted(stale))))
+    return replace(plan, warnings=(*plan.warnings, *warnings), confirmations=(*plan.confirmations, *required))
+
+
+def record_values(manifest: Manifest, plan: Plan, records: Records, now: int, author: str) -> Records:
+    """Return the stack's records after the plan is applied."""
+    updated = dict(records)
+    for use in _iter_uses(manifest, plan, records):
+        record = records.get(use.key)
+        fields = dict.fromkeys((*sorted(use.fields), *(record.fields if record else ())))
+        if record is None or record.digest != use.digest:
+            record = ValueChange(
+                digest=use.digest,
+                previous_digest=None if record is None else record.digest,
+                changed_at=now,
+                author=author,
+                checkout=manifest.file.directory,
+            )
+        updated[use.key] = replace(record, fields=tuple(fields)[:_MAX_FIELDS])
+    return dict(sorted(updated.items(), key=lambda item: item[1].changed_at)[-MAX_RECORDS:])
+
+
+def _iter_uses(manifest: Manifest, plan: Plan, records: Records) -> Iterator[_Use]:
+    changed = dict(_iter_changed_fields(manifest, plan)) if manifest.values else {}
+    for source in manifest.values if changed else ():
+        prefix, values = f"{source.kind}:{source.scope}:", dict(source.values)
+        if source.kind == "env_file":  # the file may lack a variable that another checkout added
+            values = {key.removeprefix(prefix): None for key in records if key.startswith(prefix)} | values
+        elif source.kind != "variables":
+            values = {"": changed.get(f"{source.kind}/{source.scope}")}
+        for name, value in values.items():
+            fields = set() if value is None else _find_fields(source, name, value, changed)
+            if record := records.get(key := prefix + name):
+                fields |= changed.keys() & record.fields
+            if fields:
+                salted = ascii((manifest.stack, key, value)).encode()
+                digest = "" if value is None else hashlib.sha256(salted).hexdigest()[:32]
+                label = name or f"{source.kind} {source.scope.removeprefix(f'{manifest.stack}_')}"
+                yield _Use(key, label, source, digest, fields)
+
+
+def _find_fields(source: ValueSource, name: str, value: str, changed: Mapping[str, str]) -> set[str]:
+    """Return the changed fields that get the value."""
+    if source.kind == "env_file":
+        return {field for field, text in changed.items() if text == value and field.endswith(f"/Env/{name}")}
+    if source.kind != "variables":
+        return {f"{source.kind}/{source.scope}"}
+    fields = {field for field, text in changed.items() if value and value in text}
+    if len(value) < _MIN_DISTINCT_LENGTH:
+        word = re.compile(rf"(?<![^\W_])v?{re.escape(value)}(?![^\W_])")
+        fields = {field for field in fields if word.search(changed[field])}
+    return fields | changed.keys() & {f"service/{service}/Image" for service in source.builds.get(name, ())}
+
+
+def _iter_changed_fields(manifest: Manifest, plan: Plan) -> Iterator[tuple[str, str]]:
+    """Yield each field that the plan changes, with its new text."""
+    objects = manifest.objects
+    steps = {(step.kind, step.name): step for step in plan.steps if step.action in (CREATE, UPDATE)}
+    for kind, files in (("secret", objects.secrets), ("config", objects.configs)):
+        for file in (file for file in files if (kind, file.name) in steps):
+            with suppress(ValueError):  # the managers reject such data
+                data = base64.b64decode(str(file.body.get("Data", "")))
+                yield f"{kind}/{file.name}", data.decode(errors="surrogateescape")
+    for service in objects.services:
+        step = steps.get(("service", service.name))
+        if step is None or (step.action == UPDATE and step.specs is None):
+            continue
+        before, after = map(
+            _flatten, step.specs or ({}, service.body), step.options or ({}, service.extensions)
+        )
+        for path in before.keys() | after.keys():
+            if before.get(path) != after.get(path):
+                yield f"service/{service.name}{path}", after.get(path, "")
+
+
+def _flatten(spec: Json, options: Json) -> dict[str, str]:
+    """Return a service's fields as text. A list is one field, but each variable has its own."""
+    fields = {"/Options": [text for _, text in _iter_leaves(options, "")]}
+    for full_path, text in _iter_leaves(spec, ""):
+        if (path := full_path.removeprefix("/TaskTemplate/ContainerSpec")) == "/Env":
+            name, _, value = text.partition("=")
+            fields[f"/Env/{name}"] = [value]
+        else:
+            fields.setdefault(path, []).append(text)
+    return {path: " ".join(texts) for path, texts in fields.items()}
+
+
+def _iter_leaves(value: Json, path: str) -> Iterator[tuple[str, str]]:
+    if isinstance(value, Mapping):
+        for key in sorted(value):
+            yield from _iter_leaves(value[key], f"{path}/{key}")
+    elif isinstance(value, list | tuple):
+        for item in value:
+            yield from _iter_leaves(item, path)
+    elif value is not None:
+        yield path, str(value)
