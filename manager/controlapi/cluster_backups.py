@@ -16,7 +16,7 @@ from manager.controlapi.backup_repository import (
 from manager.jobs.cron import validate_schedule
 from manager.secrets.secret_consumers import parse_ssh_key
 from manager.store.snapshot import Snapshot
-from shoal_common.api.changes import Change, Put
+from shoal_common.api.changes import Change, Put, RecordRequest
 from shoal_common.api.commands import ControlClusterBackups, EnableClusterBackups
 from shoal_common.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from shoal_common.api.features import FULL_COVERAGE
@@ -113,6 +113,9 @@ def control(snapshot: Snapshot, command: ControlClusterBackups) -> Admission:
             return _activate(snapshot, cluster, command)
         case "resume":
             return _resume(snapshot, cluster, command)
+        case "read-credentials":
+            record = RecordRequest(request_id=command.request_id, object_id=cluster.id)
+            return Admission(id=cluster.id, changes=(record,))
         case "disable":
             if cluster.backups is None:
                 return Admission(id=cluster.id)

@@ -36,7 +36,7 @@ from node_agent.docker_api.resources.requests import decode_body
 from node_agent.docker_api.resources.swarm import parse_init_request
 from shoal_common.api.commands import ClusterBackupAction, ControlClusterBackups, EnableClusterBackups
 from shoal_common.api.errors import Conflict, InvalidArgument, NotFound
-from shoal_common.api.features import FULL_COVERAGE
+from shoal_common.api.features import CREDENTIAL_READS, FULL_COVERAGE
 from shoal_common.api.objects import Volume
 from shoal_common.api.operations.membership import LocalState, RestoreRequest
 from shoal_common.api.storage.backup_settings import RESTIC_PASSWORD_VAR
@@ -123,6 +123,8 @@ class ClusterBackupHandlers:
             command = replace(command, is_repository_missing=True)
         if request.query.get_bool("dryRun"):
             _, warnings = dry_run_command(snapshot, command)
+            if access != body.access and snapshot.feature_level >= CREDENTIAL_READS.level:
+                await self.control("read-credentials", request)
         else:
             warnings = (await self._swarm.execute(command)).warnings
         if names := [volume.id for volume in list_covered_volumes(after) if volume.id not in after.volumes]:
