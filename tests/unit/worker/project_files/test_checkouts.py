@@ -47,8 +47,11 @@ def test_index_decides_modes_links_and_spelling_on_exfat(site, disk, name):
     assert {*read_statuses([f"{site.local}/APP/img/logo.png"]).values()} == {"tracked"}
     for selected in (b"", b"app/img"):
         assert not site.up(mounted=(b"", b"app/img"), selected=(selected,)).needs_revision
-    logo = "app/img/Logo.png".replace(name, name.upper())  # FUSE caches each spelling separately
-    site.up({logo: "2", "app/img/New": "#!/bin/sh", "app/img/a.log": "2"})
+    # FUSE caches each spelling separately.
+    renamed = os.path.join(os.path.dirname(name), os.path.basename(name).upper())
+    site.up(
+        {"app/img/Logo.png".replace(name, renamed): "2", "app/img/New": "#!/bin/sh", "app/img/a.log": "2"}
+    )
     assert read(site.data / "app/img") == {"Logo.png": "2", "New": "#!/bin/sh", "a.log": "2"}
     entries = [site.list().entries[b"app/img/" + file] for file in (b"New", b"a.log")]
     assert [(e.mode, e.flags & (TRACKED | IGNORED)) for e in entries] == [(0o755, 0), (0o644, IGNORED)]
