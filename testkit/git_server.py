@@ -22,8 +22,9 @@ _AUTHOR = {
 class Repository:
     """A bare repository and its working tree. Tests write to `tree`; clients fetch pushed commits from `url`."""
 
-    def __init__(self, directory: Path) -> None:
-        self.bare, self.tree, self.url = directory / "ops.git", directory / "tree", ""
+    def __init__(self, directory: Path, name: str = "") -> None:
+        """Repositories with different names in one directory are served together."""
+        self.bare, self.tree, self.url = directory / f"{name or 'ops'}.git", directory / (name or "tree"), ""
         self.tree.mkdir()
         self.git("init", "--quiet", "--bare", "--initial-branch=main", str(self.bare))
         self.git("init", "--quiet", "--initial-branch=main")
@@ -33,6 +34,10 @@ class Repository:
         return subprocess.run(
             ("git", *args), cwd=self.tree, env=environment, capture_output=True, text=True, check=True
         ).stdout.strip()
+
+    def add_submodule(self, path: str, other: "Repository", url: str = "") -> None:
+        self.git("-c", "protocol.file.allow=always", "submodule", "add", str(other.bare), path)
+        self.git("config", "--file=.gitmodules", f"submodule.{path}.url", url or f"../{other.bare.name}")
 
     def push(self, subject: str, **files: str) -> str:
         """Commit and push `files` and return the commit ID. `__` in a file name is replaced with a dot."""
@@ -66,7 +71,7 @@ def serve_repository(
                 self.end_headers()
                 return
             path, _, query = self.path.partition("?")
-            if not path.startswith("/ops.git/"):
+            if ".git/" not in path:
                 self.send_response(301)  # like a git host after a repository is renamed
                 self.send_header("Location", f"/ops.git/{self.path.partition('/ops/')[2]}")
                 self.end_headers()
@@ -107,7 +112,7 @@ def serve_repository(
     address = "127.0.0.1" if host is None else host.address
     with nullcontext() if host is None else host.inside():
         server = ThreadingHTTPServer((address, port), Handler)
-    repository.url = f"http://{address}:{server.server_port}/ops.git"
+    repository.url = f"http://{address}:{server.server_port}/{repository.bare.name}"
     thread = Thread(target=server.serve_forever)
     thread.start()
     try:

@@ -2719,6 +2719,12 @@ components:
         Refused: {$ref: '#/components/schemas/Commit', description: 'The latest commit, if it was rejected.'}
         Problem: {type: string, description: Reason for the rejection.}
         Away: {type: string, description: 'Fetch error, or empty.'}
+        Files: {type: array, items: {type: string}}
+        Profiles: {type: array, items: {type: string}}
+        EnvFiles: {type: array, items: {type: string}}
+        ProjectDirectory: {type: string}
+        BuildTimeout: {type: integer, description: In nanoseconds.}
+        LocalFiles: {type: string, description: Name of the secret with the uncommitted files.}
         PausedBy: {type: string}
         Looking: {type: boolean, description: True while a sync is pending.}
         Warnings: {type: array, items: {type: string}}
@@ -2733,7 +2739,28 @@ components:
       properties:
         URL: {type: string}
         Ref: {type: string, description: Branch or tag. Empty selects the default branch.}
-        Path: {type: string, description: Path of the stack file.}
+        Path: {type: string, description: 'Path of the stack file or, with a trailing slash, of a directory.'}
+        Files:
+          type: array
+          items: {type: string}
+          description: >-
+            More files, relative to the directory of `Path`. If this or one of the next four fields is omitted, it
+            keeps its stored value.
+        Profiles: {type: array, items: {type: string}}
+        EnvFiles: {type: array, items: {type: string}}
+        ProjectDirectory: {type: string}
+        BuildTimeout: {type: integer, description: In nanoseconds. 0 selects one hour.}
+        Local:
+          type: object
+          description: Changes to the uncommitted files and variables, which are stored in a secret.
+          properties:
+            Files:
+              type: object
+              description: >-
+                By path in the repository: `Data` in base64, `Mode`, `UID`, `GID`, and as `Base` the object ID of the
+                committed file, if there is one. Null removes a file.
+            Variables: {type: object, additionalProperties: {type: string}, description: Replaces the stored ones.}
+            Clear: {type: boolean, description: Discard everything that is stored first.}
         Every: {type: integer, description: Poll interval in nanoseconds. 0 syncs only on request.}
         Credential: {type: string, description: Name of the secret with the deploy key or token.}
         HostKeys: {type: string, description: known_hosts entries for an SSH remote.}
@@ -2752,6 +2779,7 @@ components:
       properties:
         Commit: {$ref: '#/components/schemas/Commit'}
         Path: {type: string, description: The stack file.}
+        ProjectName: {type: string, description: 'The name that the files set, if it differs from a derived name.'}
         Text: {type: string, description: The stack file.}
         Variables:
           type: object

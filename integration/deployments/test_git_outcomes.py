@@ -199,7 +199,7 @@ def test_live_project_keeps_its_variables_and_files(site):
     site.commit("v1", script, environment={"PW": "${PW:-changeme}", "TOKEN": None}, volumes=["./www:/www:ro"])
     site.expect(0, "up", "-d", "-p", "site", "-f", str(tree / "compose.yaml"))
 
-    assert mentions(site.expect(1, *up), "PW", "TOKEN", "--env", "--yes")
+    assert mentions(site.expect(1, *up), "PW", "TOKEN", "--local-files", "--env", "--yes")
     assert all("Repository" not in row for row in site.node.get("/shoal/stacks"))
     site.expect(0, *up, "--env", "PW=rotated", "--env", "TOKEN=token")
     site.expect(0, *up, "--every", "0s")

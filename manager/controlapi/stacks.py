@@ -319,6 +319,12 @@ def _check_repository(snapshot: Snapshot, repository: Repository, stack: str) ->
             field="Repository.Every",
             value=repository.every,
         )
+    if (repository.build_timeout or 0) < 0:
+        raise InvalidArgument(
+            "invalid build timeout (--build-timeout): must not be negative",
+            code="invalid_value",
+            field="Repository.BuildTimeout",
+        )
     for secret_consumer in iter_repository_consumers(repository, stack):
         if snapshot.get_by_name(Kind.SECRET, secret_consumer.secret) is None:
             raise NotFound(

@@ -32,6 +32,7 @@ from shoal_common.api.objects import Secret, Service, Stack
 from shoal_common.api.operations.notifications import configured_receivers, parse_receiver_address
 from shoal_common.api.specs import Labels
 from shoal_common.api.stacks.gitops import Repository, is_ssh_url
+from shoal_common.api.stacks.local_files import parse_local_files
 from shoal_common.api.states import Kind
 from shoal_common.api.storage.backup_settings import (
     BACKUP_KEYS_LABEL,
@@ -134,6 +135,7 @@ def iter_repository_consumers(repository: Repository, stack: str) -> Iterator[Se
         (repository.credential, "git-credential", get_credential_parser(repository)),
         (repository.age_key, "age-key", parse_age_key),
         (repository.webhook, "webhook", parse_webhook_secret),
+        (repository.local_files, "local-files", parse_local_files),
     ):
         if secret:
             yield SecretConsumer(

@@ -49,7 +49,7 @@ from shoal_common.api.commands import DeployStack, SetStackRepository
 from shoal_common.api.errors import OutOfSequence, ShoalError
 from shoal_common.api.objects import Stack
 from shoal_common.api.specs import SECOND, StackSpec
-from shoal_common.api.stacks.gitops import IMAGE_MISSING, ROLLED_BACK, Commit, GitOpsState
+from shoal_common.api.stacks.gitops import IMAGE_MISSING, ROLLED_BACK, Commit, GitOpsState, Repository
 from shoal_common.text.escape import escape_control_chars
 from stack_specs.redact import make_secret_predicate, mask_secret_values
 
@@ -90,7 +90,7 @@ class GitOpsController:
         self._image_backoffs: dict[str, Backoff] = {}
         self._retry_at: dict[str, float] = {}
         """Monotonic time until which a stack is skipped after a failed write."""
-        self._in_progress: set[str] = set()
+        self._in_progress: dict[str, tuple[Repository, asyncio.Task[None]]] = {}
 
     async def run(self) -> None:
         """Poll repositories until canceled. Restarts after a delay on unexpected errors."""
@@ -109,6 +109,8 @@ class GitOpsController:
     def _reconcile(self, group: asyncio.TaskGroup) -> None:
         """Start a task for each stack that is due for a poll. Leader only."""
         snapshot = self._swarm.local_snapshot()
+        if snapshot is not None:
+            self._cancel_outdated(snapshot)
         if snapshot is None or not snapshot.stacks or not self._is_leader():
             # Poll every repository immediately after regaining leadership.
             self._next_poll.clear()
@@ -120,8 +122,15 @@ class GitOpsController:
             if snapshot.is_inactive and not stack.gitops.sync_request_id:
                 continue
             if self._is_due(stack, stack.gitops):
-                self._in_progress.add(stack.id)
-                group.create_task(self._reconcile_stack(snapshot, stack, stack.gitops))
+                task = group.create_task(self._reconcile_stack(snapshot, stack, stack.gitops))
+                self._in_progress[stack.id] = stack.gitops.repository, task
+
+    def _cancel_outdated(self, snapshot: Snapshot) -> None:
+        """Stop the polls whose settings have changed. Their builds could delay the next one for an hour."""
+        for name, (repository, task) in self._in_progress.items():
+            sync = snapshot.stacks[name].gitops if name in snapshot.stacks else None
+            if (sync is None or sync.repository != repository) and not task.cancelling():
+                task.cancel()
 
     def _is_leader(self) -> bool:
         local_manager = self._swarm.managers().get(self._swarm.node_id)
@@ -149,7 +158,7 @@ class GitOpsController:
             log.info("failed to sync stack %s, will retry: %s", stack.id, error)
             self._retry_at[stack.id] = self._clock.monotonic() + RETRY_DELAY
         finally:
-            self._in_progress.discard(stack.id)
+            self._in_progress.pop(stack.id, None)
 
     async def _save_sync_state(self, stack: Stack, sync: GitOpsState) -> None:
         """Store the result of a poll that deployed nothing."""
@@ -240,7 +249,7 @@ class GitOpsController:
         mask = partial(mask_secret_values, variables=sync.repository.variables, is_secret=is_secret)
         try:
             prepared = await self._planner.plan(
-                snapshot, stack.id, sync.repository, commit, repo.directory, is_retry=is_retry
+                snapshot, stack.id, sync.repository, commit, repo, is_retry=is_retry
             )
             if prepared.manifest is None or prepared.manifest.stack != stack.id:
                 raise CommitRejected(f"the commit did not produce a manifest for stack {stack.id}")
@@ -271,6 +280,8 @@ class GitOpsController:
             escaped = tuple(dict.fromkeys(map(escape_control_chars, map(mask, warnings))))[:MAX_WARNINGS]
             # The deployment and the new sync state are stored in one transaction.
             updated = replace(_clear_rejection(sync), deployed=commit, warnings=escaped)
+            if sync.repository.path.endswith("/"):
+                updated = replace(updated, found_path=prepared.path)
             await self._save_result(stack, replace(command, following=updated))
         except ShoalError as error:
             if not is_permanent_rejection(error, stack, self._swarm.local_snapshot()):
@@ -327,7 +338,7 @@ def _describe_rejection(error: ShoalError) -> str:
         text = text.partition(" desc = ")[2]
     if error.code == "confirmation_required":
         if error.details.get("confirmations") == [LOST_VARIABLES]:
-            text += ". To keep a value, run `shoal up` with --git and --env NAME=VALUE"
+            text += ". To keep a value, run `shoal up` with --git and --local-files or --env NAME=VALUE"
             return f"{text}. To drop it, commit an empty .env file"
         return f"{text}. A sync cannot confirm this: deploy the commit from a checkout with --yes, then sync"
     return text

@@ -20,8 +20,17 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from urllib.parse import urljoin, urlsplit
 
+from msgspec.structs import replace
+
 from shoal_common.api.errors import ShoalError
-from shoal_common.api.stacks.gitops import Commit, Repository, is_ssh_url, url_userinfo
+from shoal_common.api.stacks.gitops import (
+    Commit,
+    Repository,
+    get_git_server,
+    is_ssh_url,
+    split_git_url,
+    url_userinfo,
+)
 from shoal_common.http.external_client import request
 from shoal_common.http.protocol import RemoteProtocolError
 from shoal_common.http.trust import load_client_context
@@ -88,8 +97,45 @@ class Checkout:
         self._authorization = (
             "" if is_ssh_url(repository.url) else build_auth_header(credential, repository.url)
         )
-        self._has_credential = bool(credential)
+        self._credential, self._key_dir = credential, key_dir
         self._environment = prepare_git_environment(repository, credential, key_dir)
+
+    @property
+    def url(self) -> str:
+        return self._repository.url
+
+    def with_remote(self, url: str) -> "Checkout":
+        """Return a client that fetches `url` into this clone. Only the same server gets the credential."""
+        is_same_server = get_git_server(url) == get_git_server(self.url)
+        if is_same_server and not is_ssh_url(url):
+            url = split_git_url(self.url)[0] + split_git_url(url)[1]  # the token's username
+        key_dir = Path(tempfile.mkdtemp(dir=self._key_dir))
+        credential = self._credential if is_same_server else b""
+        return Checkout(self.directory, key_dir, replace(self._repository, url=url), credential)
+
+    async def fetch_commit(self, commit: str) -> None:
+        """Fetch a commit by its ID. Raises RepositoryError."""
+        await self._list_remote("HEAD")
+        fetch = ("fetch", "--quiet", "--no-tags", "--no-recurse-submodules")
+        try:
+            await self.run_git(*fetch, "--depth=1", "--", self._url, commit, timeout=FETCH_TIMEOUT)
+        except RepositoryError:
+            # Some servers offer only branches and tags.
+            refs = (f"+refs/{kind}/*:refs/shoal/{commit}/{kind}/*" for kind in ("heads", "tags"))
+            await self.run_git(*fetch, "--", self._url, *refs, timeout=FETCH_TIMEOUT)
+        try:
+            await self.run_git("cat-file", "-e", f"{commit}^{{commit}}")
+        except RepositoryError:
+            raise RepositoryError(f"commit {commit[:7]} has not been pushed") from None
+
+    async def _list_remote(self, *names: str) -> str:
+        """List refs, and follow redirects for all later commands."""
+        for _ in range(MAX_REDIRECTS):
+            try:
+                return await self.run_git("ls-remote", "--", self._url, *names)
+            except _Redirected:
+                self._url = await _fetch_redirect_target(self._url, self._authorization)
+        raise RepositoryError(f"too many redirects (more than {MAX_REDIRECTS})")
 
     async def fetch_head(self) -> tuple[str, str]:
         """Return the remote's head commit ID and full ref name. Raises RepositoryError."""
@@ -98,15 +144,7 @@ class Checkout:
             names = [f"refs/heads/{ref}", f"refs/tags/{ref}^{{}}", f"refs/tags/{ref}"]
         else:
             names = ["HEAD"]
-        for _ in range(MAX_REDIRECTS):
-            try:
-                output = await self._git("ls-remote", "--", self._url, *names, timeout=COMMAND_TIMEOUT)
-                break
-            except _Redirected:
-                self._url = await _fetch_redirect_target(self._url, self._authorization)
-        else:
-            raise RepositoryError(f"too many redirects (more than {MAX_REDIRECTS})")
-
+        output = await self._list_remote(*names)
         # Prefer a branch to a tag of the same name, and a peeled tag to the tag object.
         commits = {}
         for line in output.splitlines():
@@ -121,9 +159,9 @@ class Checkout:
 
     async def fetch(self, name: str) -> Commit:
         """Shallow-fetch the ref's head commit. Raises RepositoryError."""
-        await self._git("init", "--quiet", "--bare")
+        await self.run_git("init", "--quiet", "--bare")
         await self._fetch(name, depth=1)
-        output = await self._git("log", "-1", "--format=%H%n%ct%n%s", f"{_FETCHED_REF}^{{commit}}")
+        output = await self.run_git("log", "-1", "--format=%H%n%ct%n%s", f"{_FETCHED_REF}^{{commit}}")
         commit_id, timestamp, subject = output.split("\n", 2)
         return Commit(
             id=commit_id,
@@ -136,15 +174,17 @@ class Checkout:
         # The initial fetch had depth 1.
         await self._fetch(name, depth=MAX_HISTORY_DEPTH)
         with suppress(RepositoryError):
-            await self._git("merge-base", "--is-ancestor", ancestor.id, _FETCHED_REF)
+            await self.run_git("merge-base", "--is-ancestor", ancestor.id, _FETCHED_REF)
             return True
         return False
 
     async def _fetch(self, name: str, *, depth: int) -> None:
         source = ("--", self._url, f"+{name}:{_FETCHED_REF}")
-        await self._git("fetch", "--quiet", "--no-tags", f"--depth={depth}", *source, timeout=FETCH_TIMEOUT)
+        await self.run_git(
+            "fetch", "--quiet", "--no-tags", f"--depth={depth}", *source, timeout=FETCH_TIMEOUT
+        )
 
-    async def _git(self, *arguments: str, timeout: float = COMMAND_TIMEOUT) -> str:
+    async def run_git(self, *arguments: str, timeout: float = COMMAND_TIMEOUT) -> str:
         """Run Git and return its output. Raises RepositoryError.
 
         File sizes are limited because the repository is untrusted. The whole process group is killed
@@ -179,11 +219,11 @@ class Checkout:
             )
         if process.returncode:
             text = errors.decode("utf-8", "replace")
-            message = summarize_git_error(text, has_credential=self._has_credential)
+            message = summarize_git_error(text, has_credential=bool(self._credential))
             if _REDIRECT.search(text):
                 raise _Redirected(message)
             if _is_auth_error(text):
-                code = "invalid_credentials" if self._has_credential else "credentials_required"
+                code = "invalid_credentials" if self._credential else "credentials_required"
                 raise RepositoryError(message, "credential", code=code)
             raise RepositoryError(message)
         return output.decode("utf-8", "replace")

@@ -87,6 +87,7 @@ def explain_abandoned_version(snapshot: Snapshot, stack: str, sync: GitOpsState,
 def find_omitted_services(snapshot: Snapshot, manifest: Manifest) -> list[str]:
     """Return the names of the stack's services that the manifest omits."""
     declared = {request.name for request in manifest.objects.services}
+    declared |= {f"{manifest.stack}_{key}" for key in manifest.policies.untouched}
     return sorted({service.spec.name for service in _stack_services(snapshot, manifest.stack)} - declared)
 
 

@@ -5,6 +5,7 @@ See `shoal.deploy.git.render` and `shoal.deploy.git.prepare`.
 
 import asyncio
 import os
+import signal
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -21,24 +22,28 @@ from manager.secrets.secret_consumers import (
 )
 from manager.store.revisions import is_deployed_from_git
 from manager.store.snapshot import Snapshot
-from node_agent.gitops.git import RepositoryError
+from node_agent.gitops.git import Checkout, RepositoryError
+from node_agent.gitops.submodules import fetch_submodules
 from shoal.deploy.git.messages import PreparedCommit, PrepareJob, RenderedCommit, RenderJob
 from shoal_common.aio.clock import Clock
 from shoal_common.api.errors import Unavailable
 from shoal_common.api.features import DEFERRED_COMMITS
+from shoal_common.api.specs import SECOND
 from shoal_common.api.stacks.gitops import (
+    DEFAULT_BUILD_TIMEOUT,
     IMAGE_MISSING,
     Commit,
     Repository,
     derive_project_name,
     normalize_path,
 )
+from shoal_common.api.stacks.local_files import LocalFiles, parse_local_files
 from shoal_common.system.background_priority import move_to_background
 from shoal_common.system.python import build_python_command, build_python_environment
 from shoal_common.text.escape import escape_control_chars
 
 PLAN_TIMEOUT = 300.0
-"""Seconds for each subprocess, including image builds."""
+"""Seconds for each subprocess that builds nothing."""
 
 MAX_ERROR_LINES = 4
 """Number of trailing output lines reported for a failed build."""
@@ -66,18 +71,20 @@ class DeployPlanner:
         stack: str,
         repository: Repository,
         commit: Commit,
-        directory: Path,
+        checkout: Checkout,
         *,
         is_retry: bool,
     ) -> PreparedCommit:
         """Build and upload what the commit needs, and return its manifest.
 
-        Raises CommitRejected, or RepositoryError on timeout.
+        Raises CommitRejected, or RepositoryError if another attempt may succeed.
         """
-        job = _build_job(snapshot, stack, repository, commit)
+        job = _build_job(snapshot, stack, repository, commit, read_local_files(snapshot, repository))
         _, prepared = await self._render_and_prepare(
-            job, repository, directory, is_preview=False, is_retry=is_retry
+            job, repository, checkout, is_preview=False, is_retry=is_retry
         )
+        if prepared.is_submodule_missing:
+            raise RepositoryError(summarize_rejection(prepared.refusal))
         if prepared.is_image_missing and snapshot.feature_level >= DEFERRED_COMMITS.level:
             raise CommitRejected(f"{prepared.refusal}. The commit is retried automatically", IMAGE_MISSING)
         if prepared.refusal:
@@ -85,14 +92,21 @@ class DeployPlanner:
         return prepared
 
     async def preview(
-        self, snapshot: Snapshot, stack: str, repository: Repository, commit: Commit, directory: Path
+        self,
+        snapshot: Snapshot,
+        stack: str,
+        repository: Repository,
+        commit: Commit,
+        checkout: Checkout,
+        *,
+        local: LocalFiles,
     ) -> Mapping[str, Any]:
         """Return a dry-run plan or a `Refusal` field, along with the stack file's variables.
 
         Nothing is built or uploaded. Raises RepositoryError on timeout.
         """
-        job = _build_job(snapshot, stack, repository, commit)
-        rendered, prepared = await self._render_and_prepare(job, repository, directory, is_preview=True)
+        job = _build_job(snapshot, stack, repository, commit, local)
+        rendered, prepared = await self._render_and_prepare(job, repository, checkout, is_preview=True)
         file = (
             {"Part": "Path"}
             if rendered.text is None
@@ -100,6 +114,7 @@ class DeployPlanner:
         )
         return {
             **({"Path": rendered.path} if rendered.path else {}),
+            **({"ProjectName": rendered.project_name} if rendered.project_name else {}),
             **file,
             **prepared.preview,
             "Warnings": prepared.warnings,
@@ -110,16 +125,20 @@ class DeployPlanner:
         self,
         job: RenderJob,
         repository: Repository,
-        directory: Path,
+        checkout: Checkout,
         *,
         is_preview: bool,
         is_retry: bool = False,
     ) -> tuple[RenderedCommit, PreparedCommit]:
+        directory = checkout.directory
+        job = replace(job, submodules=await fetch_submodules(checkout, job.commit))
         rendered = await self._run_module("shoal.deploy.git.render", job, RenderedCommit, directory)
         if rendered.refusal:
-            return rendered, PreparedCommit(refusal=rendered.refusal)
+            return rendered, PreparedCommit(
+                refusal=rendered.refusal, is_submodule_missing=rendered.is_submodule_missing
+            )
         prepare_job = PrepareJob(
-            job=job,
+            job=replace(job, path=rendered.path),
             content=rendered.content,
             host=f"unix://{self._socket}",
             # The subprocess has a different HOME but needs root's registry credentials.
@@ -128,12 +147,22 @@ class DeployPlanner:
             is_preview=is_preview,
             is_retry=is_retry,
         )
-        prepared = await self._run_module("shoal.deploy.git.prepare", prepare_job, PreparedCommit, directory)
+        may_build = job.is_project and not is_preview
+        limit = (repository.build_timeout or DEFAULT_BUILD_TIMEOUT) / SECOND if may_build else 0.0
+        prepared = await self._run_module(
+            "shoal.deploy.git.prepare", prepare_job, PreparedCommit, directory, build_timeout=limit
+        )
         warnings = (*(" ".join(text.split()) for text in rendered.warnings), *prepared.warnings)
-        return rendered, replace(prepared, warnings=warnings)
+        return rendered, replace(prepared, path=rendered.path, warnings=warnings)
 
     async def _run_module(
-        self, module: str, job: object, result_type: type[Result], directory: Path
+        self,
+        module: str,
+        job: object,
+        result_type: type[Result],
+        directory: Path,
+        *,
+        build_timeout: float = 0.0,
     ) -> Result:
         # Don't expose the daemon's environment or root's home directory to the stack file.
         environment = {
@@ -147,16 +176,22 @@ class DeployPlanner:
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
+            start_new_session=True,
         )
         try:
-            async with self._clock.timeout(PLAN_TIMEOUT):
+            async with self._clock.timeout(build_timeout or PLAN_TIMEOUT):
                 await asyncio.to_thread(move_to_background, process.pid)
                 output, errors = await process.communicate(msgspec.json.encode(job))
         except TimeoutError:
+            if build_timeout:
+                raise CommitRejected(
+                    f"the build timed out after {build_timeout:g} s. To allow more time, deploy with --git "
+                    "and a longer --build-timeout"
+                ) from None
             raise RepositoryError(f"deployment planning timed out after {PLAN_TIMEOUT:g} s") from None
         finally:
             with suppress(ProcessLookupError):
-                process.kill()
+                os.killpg(process.pid, signal.SIGKILL)  # includes buildx
             await process.wait()
         if process.returncode:
             lines = errors.decode("utf-8", "replace").strip().splitlines()
@@ -169,18 +204,27 @@ class DeployPlanner:
             raise Unavailable(f"invalid output of {module}: {error}", code="planner_failed") from error
 
 
-def _build_job(snapshot: Snapshot, stack: str, repository: Repository, commit: Commit) -> RenderJob:
-    is_synced = stack in snapshot.stacks and snapshot.stacks[stack].gitops is not None
+def _build_job(
+    snapshot: Snapshot, stack: str, repository: Repository, commit: Commit, local: LocalFiles
+) -> RenderJob:
+    stored = snapshot.stacks[stack].gitops if stack in snapshot.stacks else None
+    drops_local_files = bool(repository.local_files) and local == LocalFiles()
     return RenderJob(
         stack=stack,
         commit=commit.id,
         path=normalize_path(repository.path),
+        files=repository.files or (),
+        profiles=repository.profiles or (),
+        env_files=repository.env_files or (),
+        project_directory=repository.project_directory or "",
         variables=dict(repository.variables),
+        local=local,
+        is_like_clone=repository.is_like_clone,
         age_key=_read_secret(snapshot, repository.age_key, parse_age_key).decode("utf-8", "replace"),
         prune=repository.prune,
         is_project=repository.is_project,
         is_name_derived=stack == derive_project_name(f"{repository.url}#:{repository.path}"),
-        is_takeover=not (is_synced and is_deployed_from_git(snapshot, stack)),
+        is_takeover=drops_local_files or not (stored and is_deployed_from_git(snapshot, stack)),
     )
 
 
@@ -196,6 +240,12 @@ def summarize_rejection(message: str) -> str:
 def get_git_credential(snapshot: Snapshot, repository: Repository) -> bytes:
     """Return the repository's deploy key or token, or empty bytes. Raises RepositoryError."""
     return _read_secret(snapshot, repository.credential, get_credential_parser(repository))
+
+
+def read_local_files(snapshot: Snapshot, repository: Repository) -> LocalFiles:
+    """Raises RepositoryError, because a deployment without them would use the defaults."""
+    data = _read_secret(snapshot, repository.local_files, parse_local_files)
+    return parse_local_files(data) if data else LocalFiles()
 
 
 def _read_secret(snapshot: Snapshot, name: str, read: SecretParser) -> bytes:

@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from manager.secrets.secret_consumers import get_credential_parser
-from node_agent.docker_api.resources.gitops_setup import PreviewRequest, plan_sync
+from node_agent.docker_api.resources.gitops_setup import PreviewRequest, get_local_files, plan_sync
 from node_agent.docker_api.resources.interfaces import Swarm
 from node_agent.gitops.git import RepositoryError, temporary_checkout
 from node_agent.gitops.known_hosts import format_fingerprints, scan_host_keys
@@ -51,7 +51,8 @@ class GitOpsPreviewer:
         with temporary_checkout(self._checkout_dir, self._key_dir, repository, credential) as repo:
             _, ref = await repo.fetch_head()
             commit = await repo.fetch(ref)
-            plan = await self._planner.preview(snapshot, stack, repository, commit, repo.directory)
+            local = request.repository.local.apply(get_local_files(snapshot, repository))
+            plan = await self._planner.preview(snapshot, stack, repository, commit, repo, local=local)
         rejection = summarize_rejection(plan.get("Refusal", ""))
         return {**host_key_fields, "Commit": msgspec.to_builtins(commit), **plan, "Refusal": rejection}
 

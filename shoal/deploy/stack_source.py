@@ -7,6 +7,7 @@ It lets users without the files view and edit a running stack, in the console or
 from __future__ import annotations
 
 import base64
+import posixpath
 import re
 from collections.abc import Iterator, Mapping
 
@@ -17,6 +18,7 @@ from stack_specs.document import decode_source
 from stack_specs.errors import StackError
 from stack_specs.redact import make_secret_predicate
 
+_MERGED_PREFIX = "# Merged by Shoal from "
 _VARIABLE_PATTERN = re.compile(r"(?<!\$)(?:\$\$)*\$\{?([A-Za-z_][A-Za-z0-9_]*)")
 """Matches a variable reference in a Compose file. `$$` is an escaped dollar sign."""
 
@@ -71,8 +73,15 @@ def build_stack_file(
             working_dir=working_dir,
             interpolate_variables=False,
         )
-        text = convert.render_config(merged, interpolate_variables=False)
+        names = " ".join(", ".join(map(posixpath.basename, sources)).split())
+        text = f"{_MERGED_PREFIX}{names}\n{convert.render_config(merged, interpolate_variables=False)}"
     return StackFile(text=text, variables=redact_variables(variables, plan))
+
+
+def list_merged_files(text: str) -> list[str]:
+    """Return the names of the stack files that a stored text was merged from, if there were several."""
+    line = text.partition("\n")[0]
+    return line.removeprefix(_MERGED_PREFIX).split(", ") if line.startswith(_MERGED_PREFIX) else []
 
 
 def find_used_variables(text: str, variables: Mapping[str, str]) -> dict[str, bool]:

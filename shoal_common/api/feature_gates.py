@@ -246,10 +246,8 @@ def _feature_for_command_fields(command: Command, current: Object | None) -> Fea
             return features.EARLIER_UNDO
         case DeployStack():
             return _feature_for_deploy(command)
-        case SetStackRepository(following=GitOpsState() as sync) if (
-            sync.administrator or sync.repository.is_project
-        ):
-            return features.SYNC_ADMINISTRATORS if sync.administrator else features.PROJECT_FILES
+        case SetStackRepository(following=GitOpsState() as sync):
+            return _feature_for_sync(sync)
         case ChangeTeams(change=change):
             return _feature_for_team_change(change)
         case AttributedCommand(command=command, user=user):
@@ -281,9 +279,19 @@ def _feature_for_volume_command(
             return _COMMAND_FEATURES.get(type(command))
 
 
+def _feature_for_sync(sync: GitOpsState) -> Feature:
+    if sync.repository.has_checkout_options:
+        return features.CHECKOUT_OPTIONS
+    if sync.administrator:
+        return features.SYNC_ADMINISTRATORS
+    return features.PROJECT_FILES if sync.repository.is_project else features.STACK_FILES
+
+
 def _feature_for_deploy(command: DeployStack) -> Feature:
     if command.values:
         return features.VALUE_CHANGES
+    if command.following is not None and command.following.repository.has_checkout_options:
+        return features.CHECKOUT_OPTIONS
     if command.following is not None and command.following.administrator:
         return features.SYNC_ADMINISTRATORS
     if command.trees:
@@ -487,6 +495,8 @@ def _feature_for_history(change: Change) -> Feature:
 def _feature_for_stack(stack: Stack) -> Feature:
     if stack.values:
         return features.VALUE_CHANGES
+    if stack.gitops is not None and stack.gitops.repository.has_checkout_options:
+        return features.CHECKOUT_OPTIONS
     if stack.gitops is not None and stack.gitops.administrator:
         return features.SYNC_ADMINISTRATORS
     if stack.gitops is not None and stack.gitops.rejection_code:

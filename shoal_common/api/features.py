@@ -366,6 +366,8 @@ ROLLBACK_DECISIONS = Feature(16, "trying the previous version before a late roll
 """Service.rollback_decision and DeploymentOptions.default_failure_actions. Implicit: below this level, a
 service rolls back alone and without a trial.
 """
+CHECKOUT_OPTIONS = Feature(16, "syncing several Compose files, profiles or local files")
+"""See `Repository.has_checkout_options`. Also GitOpsState.found_path."""
 SUCCESSOR_TASKS = Feature(16, "retrying a replacement task that never started")
 """Task.is_successor. Implicit: below this level, the restart policy applies to such a task."""
 ADDRESSED_ADVICE = Feature(16, "suggesting commands with the client's flags")

@@ -28,8 +28,9 @@ from shoal_common.api.features import DEPLOYMENTS
 from shoal_common.api.objects import Secret, Stack
 from shoal_common.api.specs import STACK_LABEL
 from shoal_common.api.stacks.deployments import DeploymentState
-from shoal_common.api.stacks.gitops import GitOpsState, Repository
+from shoal_common.api.stacks.gitops import CHECKOUT_FIELDS, GitOpsState, Repository
 from shoal_common.api.states import Kind
+from shoal_common.api.values import wire_name
 from shoal_common.text.suggestion import Suggestion
 
 
@@ -60,7 +61,8 @@ class GitOpsResource:
     async def disable_sync(self, request: ApiRequest) -> ApiResponse:
         """Stop syncing a stack from its repository. Its services and stack file are retained.
 
-        A credential that the console created is removed, unless the client sends `keep-credential`.
+        The stored local files are removed. So is a credential that the console created, unless the client
+        sends `keep-credential`.
         """
         snapshot = await self._swarm.read()
         stack, sync_config = _get_synced_stack(snapshot, request)
@@ -81,10 +83,8 @@ class GitOpsResource:
             await self._swarm.execute(redeploy)
         secret = _find_generated_credential(snapshot, stack.id, sync_config.repository)
         if secret is not None and not request.query.get_bool("keep-credential"):
-            with suppress(
-                Conflict, FailedPrecondition, InvalidArgument, NotFound
-            ):  # in use, or already removed
-                await self._swarm.execute(RemoveSecret(id=secret.id, request_id=self._swarm.generate_id()))
+            await remove_unused_secret(self._swarm, secret.spec.name)
+        await remove_unused_secret(self._swarm, sync_config.repository.local_files)
         return no_content()
 
     async def sync(self, request: ApiRequest) -> ApiResponse:
@@ -121,6 +121,12 @@ class GitOpsResource:
             request_id=self._swarm.generate_id(), name=name, following=sync_config, version=version
         )
         await self._swarm.execute(command)
+
+
+async def remove_unused_secret(swarm: Swarm, name: str) -> None:
+    if name and (secret := (await swarm.read()).get_by_name(Kind.SECRET, name)) is not None:
+        with suppress(Conflict, FailedPrecondition, InvalidArgument, NotFound):  # in use, or already removed
+            await swarm.execute(RemoveSecret(id=secret.id, request_id=swarm.generate_id()))
 
 
 def _find_generated_credential(snapshot: Snapshot, stack: str, repository: Repository) -> Secret | None:
@@ -188,4 +194,9 @@ def repository_to_json(sync_config: GitOpsState) -> Json:
         "PausedBy": sync_config.paused_by,
         "Looking": bool(sync_config.sync_request_id),
         "Warnings": list(sync_config.warnings),
+        **{
+            wire_name(name): value
+            for name in (*CHECKOUT_FIELDS, "local_files")
+            if (value := getattr(repository, name))
+        },
     }

@@ -11,16 +11,27 @@ import msgspec
 from msgspec.structs import replace
 
 from manager.access.teams.git_syncs import assign_sync
+from manager.secrets.secret_consumers import get_usable_secret_data
 from manager.store.revisions import is_deployed_from_git
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.http.audit_context import TEAM_USER
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response, no_content
 from node_agent.docker_api.http.routing import Route
+from node_agent.docker_api.resources.gitops import remove_unused_secret
 from node_agent.docker_api.resources.interfaces import Swarm
 from node_agent.docker_api.resources.requests import decode_body
-from shoal_common.api.commands import SetStackRepository
+from shoal_common.api.commands import CreateSecret, SetStackRepository
 from shoal_common.api.errors import Conflict, InvalidArgument
-from shoal_common.api.stacks.gitops import GitOpsState, Repository, get_git_server, normalize_path
+from shoal_common.api.features import CHECKOUT_OPTIONS
+from shoal_common.api.specs import STACK_LABEL, SecretSpec
+from shoal_common.api.stacks.gitops import (
+    CHECKOUT_FIELDS,
+    GitOpsState,
+    Repository,
+    get_git_server,
+    normalize_path,
+)
+from shoal_common.api.stacks.local_files import LocalFiles, LocalFilesUpdate, parse_local_files
 from shoal_common.api.values import Value
 
 
@@ -29,6 +40,7 @@ class RepositoryUpdate(Repository, frozen=True, kw_only=True):
 
     keep: tuple[Literal["Every", "Credential", "AgeKey", "Webhook", "Prune", "RegistryAuth"], ...] = ()
     """The fields that keep their stored values if the stack is already synced."""
+    local: LocalFilesUpdate = LocalFilesUpdate()
 
 
 class PreviewRequest(Value, frozen=True, kw_only=True):
@@ -69,6 +81,11 @@ class GitOpsSetupResource:
         sync = replace(
             plan_sync(snapshot, name, update), sync_request_id=self._swarm.generate_id(), force_sync=True
         )
+        replaced, stored = sync.repository.local_files, get_local_files(snapshot, sync.repository)
+        if (local := update.local.apply(stored)) != stored or update.local.clear:
+            # A new secret, so that the files and the settings take effect together.
+            secret = await self._create_secret(name, local) if local != LocalFiles() else ""
+            sync = replace(sync, repository=replace(sync.repository, local_files=secret))
         stack = snapshot.stacks.get(name)
         command = SetStackRepository(
             request_id=self._swarm.generate_id(),
@@ -76,33 +93,67 @@ class GitOpsSetupResource:
             following=assign_sync(snapshot, sync, TEAM_USER.get()),
             version=0 if stack is None else stack.version,
         )
-        await self._swarm.execute(command)
+        try:
+            await self._swarm.execute(command)
+        finally:
+            if sync.repository.local_files != replaced:
+                for secret in (replaced, sync.repository.local_files):
+                    await remove_unused_secret(self._swarm, secret)
         return no_content()
+
+    async def _create_secret(self, stack: str, local: LocalFiles) -> str:
+        secret_id = self._swarm.generate_id()
+        spec = SecretSpec(
+            name=f"{stack[:43]}_local-files-{secret_id[-8:]}",
+            labels={STACK_LABEL: stack},
+            data=msgspec.msgpack.encode(local),
+        )
+        await self._swarm.execute(CreateSecret(id=secret_id, spec=spec))
+        return spec.name
+
+
+def get_local_files(snapshot: Snapshot, repository: Repository) -> LocalFiles:
+    data = get_usable_secret_data(snapshot, repository.local_files, parse_local_files)
+    return LocalFiles() if data is None else parse_local_files(data)
 
 
 def plan_sync(snapshot: Snapshot, name: str, update: RepositoryUpdate) -> GitOpsState:
     """Return the stack's sync state after the update."""
     fields = msgspec.structs.fields(Repository)
     repository = Repository(**{field.name: getattr(update, field.name) for field in fields})
-    repository = replace(repository, path=normalize_path(repository.path))
     stack = snapshot.stacks.get(name)
-    if stack is None or stack.gitops is None:
+    previous = None if stack is None else stack.gitops
+    is_like_clone = snapshot.feature_level >= CHECKOUT_OPTIONS.level
+    stored = Repository(is_like_clone=is_like_clone) if previous is None else previous.repository
+    repository = replace(
+        repository,
+        path=normalize_path(repository.path),
+        local_files=stored.local_files,
+        is_like_clone=stored.is_like_clone,
+        **{
+            field: getattr(stored if getattr(update, field) is None else update, field) or None
+            for field in CHECKOUT_FIELDS
+        },
+    )
+    if previous is None:
         return GitOpsState(repository=repository)
-    previous, stored = stack.gitops, stack.gitops.repository
     kept = {field.name: getattr(stored, field.name) for field in fields if field.encode_name in update.keep}
     if get_git_server(stored.url) != get_git_server(update.url):
         kept.pop("credential", None)
     repository = replace(repository, **kept, variables={**stored.variables, **update.variables})
     sync = GitOpsState(repository=repository, paused_by=previous.paused_by)
-    if _source_settings(stored) != _source_settings(repository):
+    local = get_local_files(snapshot, stored)
+    if _source_settings(stored) != _source_settings(repository) or update.local.apply(local) != local:
         return sync
     # Only settings such as the interval changed, so the deployed revision is still valid.
-    return replace(sync, deployed=previous.deployed, warnings=previous.warnings)
+    return replace(
+        sync, deployed=previous.deployed, warnings=previous.warnings, found_path=previous.found_path
+    )
 
 
 def _source_settings(repository: Repository) -> Repository:
     """Return only the settings that determine what is deployed."""
-    return replace(repository, every=0, credential="", host_keys="", webhook="")
+    return replace(repository, every=0, credential="", host_keys="", webhook="", build_timeout=None)
 
 
 def _check_losses(stack: str, preview: Mapping[str, Any]) -> None:

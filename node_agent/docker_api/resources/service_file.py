@@ -161,10 +161,9 @@ def _build_response(stack: Stack, file: RewrittenStackFile) -> Json:
     if not file.problem:
         response["Lines"] = diff_lines(stack.spec.text, file.text)
     if stack.gitops is not None:
-        repository = stack.gitops.repository
-        response |= {"Repository": repository.url, "Path": repository.path}
+        response |= {"Repository": stack.gitops.repository.url, "Path": stack.gitops.file_path}
         if response["Lines"]:
-            response["Patch"] = format_patch(repository.path, stack.spec.text, file.text)
+            response["Patch"] = format_patch(stack.gitops.file_path, stack.spec.text, file.text)
     return response
 
 

@@ -66,7 +66,7 @@ def stack_file_to_json(snapshot: Snapshot, name: str) -> Json:
     # Only GitOps stacks have a repository to patch.
     patch_fields: Json = {}
     if stack.gitops is not None:
-        patch_fields = _build_drift_patch(stack, stack.gitops.repository.path, edits)
+        patch_fields = _build_drift_patch(stack, stack.gitops.file_path, edits)
     return {
         "Name": name,
         "Text": stack.spec.text,

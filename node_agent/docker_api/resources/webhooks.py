@@ -4,6 +4,7 @@ The only effect of a signed request is that the leader polls the repository.
 """
 
 import hmac
+from base64 import b64decode, b64encode
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -32,7 +33,7 @@ _SIGNATURE_HEADERS = (
 )
 """Headers in which GitHub, Bitbucket, Forgejo, Gitea and Gogs send the HMAC-SHA256 of the body.
 
-GitLab sends the secret itself.
+GitLab sends its secret token as it is, and uses its signing token as Standard Webhooks specifies.
 """
 
 
@@ -87,6 +88,8 @@ def has_valid_signature(headers: Headers, body: bytes, secret: bytes) -> bool:
     key = secret.strip()
     if not key:
         return False  # anyone can sign with an empty key
+    if _has_standard_signature(headers, body, key):
+        return True
     expected = hmac.digest(key, body, "sha256").hex()
     # GitHub and others prefix the signature with the algorithm.
     signatures = [headers.get(name).removeprefix("sha256=") for name in _SIGNATURE_HEADERS if name in headers]
@@ -94,3 +97,15 @@ def has_valid_signature(headers: Headers, body: bytes, secret: bytes) -> bool:
         # Compare in constant time to prevent timing attacks.
         return any(hmac.compare_digest(signature.encode(), expected.encode()) for signature in signatures)
     return hmac.compare_digest(headers.get("X-Gitlab-Token").encode(), key)
+
+
+def _has_standard_signature(headers: Headers, body: bytes, token: bytes) -> bool:
+    """The timestamp is not checked, because a replayed request only causes a poll."""
+    try:
+        key = b64decode(token.removeprefix(b"whsec_") + b"==") if token.startswith(b"whsec_") else token
+    except ValueError:
+        return False
+    message = f"{headers.get('webhook-id')}.{headers.get('webhook-timestamp')}.".encode() + body
+    expected = b"v1," + b64encode(hmac.digest(key, message, "sha256"))
+    signatures = headers.get("webhook-signature").encode().split()
+    return bool(key) and any(hmac.compare_digest(signature, expected) for signature in signatures)

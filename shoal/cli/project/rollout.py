@@ -12,12 +12,15 @@ from functools import cache
 
 from shoal.cli.confirmations import ALL_PROMPTS, check_plan, confirm_plan, plan_with_primary_node
 from shoal.cli.project import failures
+from shoal.cli.project.progress import ProjectProgressDisplay
 from shoal.cli.project_directory import list_defined_services
 from shoal.cli.prompts import ask
 from shoal.cli.services.convergence import warn_about_problems
 from shoal.cli.services.stack_rollout import wait_for_stack
+from shoal.cli.services.verdict import wait_for_verdict
 from shoal.cli.services.wrapping import print_wrapped
 from shoal.cli.session import Session
+from shoal.client.connection.client import Json
 from shoal.client.errors import ApiError, CliError, ConvergenceError
 from shoal.deploy.apply import apply_deployment, describe_conflict
 from shoal.deploy.pending import PendingDeployment, RenderedStack, upload
@@ -30,13 +33,13 @@ from shoal.deploy.plan import (
     ApplyResult,
     Plan,
 )
-from shoal.deploy.progress import Target, WaitOptions
+from shoal.deploy.progress import Progress, Result, Target, WaitOptions
 from shoal.deploy.project.change_summary import describe_orphans, find_text_column, format_project_plan
 from shoal.deploy.project.files.resolve import Selection, prepare_files
 from shoal.deploy.project.files.scan import FileChanged
 from shoal.deploy.project.render import UpOptions, render_project
 from shoal.deploy.revisions import describe_live, iter_probation_notes
-from shoal.deploy.wait import fetch_deployment
+from shoal.deploy.wait import fetch_deployment, wait_for_deployment
 from shoal_common.text.escape import escape_control_chars
 from stack_specs.compose.project import Project
 
@@ -175,8 +178,12 @@ def print_outcome(session: Session, pending: PendingDeployment, result: ApplyRes
     """After a successful wait, say which revision is live, and where."""
     if pending.fallback is not None:
         return  # the cluster has no revisions
+    _print_live_revision(session, pending.plan.stack, result)
+
+
+def _print_live_revision(session: Session, stack: str, result: ApplyResult) -> None:
     with suppress(CliError):  # the outcome is already known, so an error must not replace it
-        status = fetch_deployment(session, pending.plan.stack)
+        status = fetch_deployment(session, stack)
         number = status["Revision"]
         if result.changed and number != result.revision:
             print_wrapped(session, f"Revision {number} has already replaced revision {result.revision}.")
@@ -196,6 +203,22 @@ def _warn_about_denied_writes(session: Session, pending: PendingDeployment) -> N
         users = {key: fetch_container_user(session.client, f"{pending.plan.stack}_{key}") for key in keys}
         for warning in files.describe_denied_writes(users):
             session.warn_once(f"! {warning}")
+
+
+def follow_revision(session: Session, project: str, revision: int) -> None:
+    """Show the progress and the outcome of a revision that a sync has committed. Raises ConvergenceError."""
+    display = ProjectProgressDisplay(session, project)
+
+    def show(status: Json) -> None:
+        rows = map(Progress.from_json, status["Services"] if status["Revision"] == revision else ())
+        is_done = status["State"] == "successful"
+        display.show({row.name.removeprefix(f"{project}_"): Result(row, is_done=is_done) for row in rows})
+
+    status = wait_for_deployment(session, project, revision, until_promotion=True, on_status=show)
+    wait_for_verdict(session, project, revision)
+    services = {row["Name"]: row["ID"] for row in status["Services"]}
+    warn_about_problems(session, [*services.values()])
+    _print_live_revision(session, project, ApplyResult(changed=True, revision=revision, services=services))
 
 
 def _announce_restarts(session: Session, plan: Plan) -> dict[str, str]:

@@ -9,18 +9,23 @@ from __future__ import annotations
 import os
 import subprocess
 import tempfile
-from collections.abc import Iterable
-from contextlib import closing
+import zlib
+from collections.abc import Iterable, Sequence
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from shoal.client.errors import CliError
+from shoal.deploy.confinement import is_within
+from shoal_common.api.stacks.local_files import LocalFile
 
 SYMLINK_MODE, SUBMODULE_MODE = "120000", "160000"
 _BASE_MTIME = 10**9
 """Base for file modification times. Each file adds an offset derived from its content hash."""
-_UMASK = 0o002
-"""Changing this would rebuild the images of every synced project."""
+_UMASK, _LEGACY_UMASK = 0o022, 0o002
+"""Changing a sync's umask would rebuild its images."""
+_MAX_PATH_BYTES = 4000
+"""`realpath` does not see the symlinks in a path that exceeds the kernel's limit."""
 
 
 class TreeEntry(NamedTuple):
@@ -51,8 +56,8 @@ class CommitIndex:
     def close(self) -> None:
         self._directory.cleanup()
 
-    def check_out(self, root: str) -> None:
-        self._run("checkout-index", "--all", work_tree=root)
+    def check_out(self, root: str, umask: int) -> None:
+        self._run("checkout-index", "--all", "--force", work_tree=root, umask=umask)
 
     def read(self, path: str) -> bytes:
         """Return a regular file with the line endings and encoding that it has in a checkout."""
@@ -66,7 +71,7 @@ class CommitIndex:
         values = zip(fields[::3], fields[2::3], strict=True)
         return {path for path, value in values if value not in ("unspecified", "unset")}
 
-    def _run(self, *arguments: str, stdin: bytes = b"", work_tree: str = "") -> bytes:
+    def _run(self, *arguments: str, stdin: bytes = b"", work_tree: str = "", umask: int = _UMASK) -> bytes:
         if not self._is_loaded:
             self._is_loaded = True
             self._run("read-tree", self._commit)
@@ -84,7 +89,7 @@ class CommitIndex:
             input=stdin,
             cwd=work_tree,
             env=environment,
-            umask=_UMASK,
+            umask=umask,
             capture_output=True,
             check=False,
         )
@@ -93,25 +98,61 @@ class CommitIndex:
         return done.stdout
 
 
-def is_within(root: str, path: str) -> bool:
-    """Return True if the path is under `root` after resolving symlinks."""
-    return os.path.commonpath((root, os.path.realpath(path))) == root
+def extract_commit(
+    commit: str, root: str, submodules: Sequence[str] = (), *, is_legacy: bool = False
+) -> None:
+    """Check out a commit into the new directory `root`. Raises CliError.
 
-
-def extract_commit(commit: str, root: str) -> None:
-    """Check out a commit into the new directory `root`. Raises CliError if a symlink points outside it."""
+    Symlinks can point anywhere, because they may be meant for a container. Use `is_within` before opening
+    a path.
+    """
+    entries, umask = list_tree(commit), _LEGACY_UMASK if is_legacy else _UMASK
+    for name in entries:
+        if len(os.fsencode(f"{root}/{name}")) > _MAX_PATH_BYTES:
+            raise CliError(f"cannot check out the commit: path {name[:80]}... is too long")
     os.mkdir(root)
-    os.chmod(root, 0o777 & ~_UMASK)
-    with closing(CommitIndex(commit)) as index:
-        index.check_out(root)
-    for name, entry in list_tree(commit).items():
-        path = Path(root, name)
-        if path.is_symlink() and not is_within(root, str(path)):
-            raise CliError(f"symlink {name} points outside the repository")
+    os.chmod(root, 0o777 & ~umask)
+    # Submodules are checked out again, because the outer repository's attributes do not apply to them.
+    for name in ("", *submodules):
+        _require_real(os.path.normpath(f"{root}/{name}"))
+        with closing(CommitIndex(f"{commit}:{name}")) as index:
+            if os.path.isdir(f"{root}/{name}"):
+                index.check_out(f"{root}/{name}", umask)
+    for directory in {os.path.dirname(f"{root}/{name}") for name in entries}:
+        _require_real(directory)
+    for name, entry in entries.items():
+        if entry.mode != SYMLINK_MODE and os.path.islink(f"{root}/{name}"):
+            raise CliError(f"cannot check out the commit: it contains {name} twice")
         # Keep the mtime of unchanged files stable, or every commit would recreate the containers that mount
         # them.
-        if path.is_file() and not path.is_symlink():
-            mtime = _BASE_MTIME + int(entry.object_id[:7], 16)
-            os.utime(path, (mtime, mtime))
+        mtime = _BASE_MTIME + int(entry.object_id[:7], 16)
+        os.utime(f"{root}/{name}", (mtime, mtime), follow_symlinks=False)
     for directory, _, _ in os.walk(root):
         os.utime(directory, (_BASE_MTIME, _BASE_MTIME))
+
+
+def _require_real(directory: str) -> None:
+    if os.path.realpath(directory) != directory:
+        raise CliError("cannot check out the commit: it has a directory and a symlink with the same name")
+
+
+def add_local_file(root: str, path: str, file: LocalFile) -> None:
+    """Write an uncommitted file into the checkout. Raises CliError."""
+    target = Path(path)
+    if not is_within(root, str(target.parent)):
+        raise CliError(f"{target.parent} is outside the repository")
+    try:
+        for parent in reversed(target.parents):
+            if not parent.is_dir():
+                parent.mkdir()
+                parent.chmod(0o777 & ~_UMASK)
+        target.unlink(missing_ok=True)
+        target.write_bytes(file.data)
+    except OSError as error:
+        raise CliError(f"cannot add {path} to the commit's files: {error.strerror}") from error
+    mtime = _BASE_MTIME + (zlib.crc32(file.data) >> 4)
+    os.utime(target, (mtime, mtime))
+    target.chmod(file.mode & 0o777)
+    if not file.mode & 0o004:  # only then does the owner decide who can read it
+        with suppress(OSError, OverflowError):
+            os.chown(target, file.uid, file.gid)

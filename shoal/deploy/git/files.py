@@ -11,11 +11,20 @@ from __future__ import annotations
 import errno
 import os
 import subprocess
+from contextlib import closing
 from functools import cached_property
 from typing import NamedTuple
 
 from shoal.client.errors import CliError
-from shoal.deploy.git.checkout import SUBMODULE_MODE, SYMLINK_MODE, CommitIndex, TreeEntry, list_tree
+from shoal.deploy.git.checkout import (
+    SUBMODULE_MODE,
+    SYMLINK_MODE,
+    CommitIndex,
+    TreeEntry,
+    extract_commit,
+    list_tree,
+)
+from shoal.deploy.git.messages import RenderJob
 from shoal_common.api.storage.sticky_paths import is_subpath
 from stack_specs.encrypted_files import AGE_HEADERS, detect_encryption_tool
 
@@ -23,8 +32,15 @@ CHECKOUT_DIRECTORY = "files"
 """Where a Compose project is extracted, relative to the working directory."""
 MAX_FILE_SIZE = 16 * 1024 * 1024
 """In bytes. Secrets, configs and stack files are much smaller."""
+UNCOMMITTED_REMEDY = (
+    "If it must not be committed, deploy with --git and --local-files in a checkout that has it"
+)
 _POINTER_TOOLS = {b"/annex/objects/": "git-annex", b"#$# git-fat ": "git-fat"}
 _LFS_POINTER_PREFIX = b"version https://git-lfs.github.com/spec/"
+
+
+class SubmoduleUnavailable(CliError):
+    """The commit needs a submodule that a later attempt may be able to fetch."""
 
 
 class Placeholder(NamedTuple):
@@ -49,6 +65,12 @@ def describe_placeholder(data: bytes, *, has_filter: bool) -> Placeholder | None
     return None
 
 
+def describe_submodule(path: str, error: str) -> Placeholder:
+    if error:
+        return Placeholder(f"Git submodule {path} cannot be fetched ({error})", "make it available")
+    return Placeholder(f"Git submodule {path} is not enabled in .gitmodules", "enable it")
+
+
 def _start_git() -> subprocess.Popen[bytes]:
     command = ("git", "cat-file", "--batch", "--follow-symlinks")
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
@@ -57,9 +79,11 @@ def _start_git() -> subprocess.Popen[bytes]:
 class RepositoryFiles:
     """Reads a commit's files through one `git cat-file --batch` process, to avoid a spawn per file."""
 
-    def __init__(self, commit: str, age_key: str) -> None:
-        self._commit, self._age_key = commit, age_key
-        self._git, self._index = _start_git(), CommitIndex(commit)
+    def __init__(self, job: RenderJob) -> None:
+        self._commit, self._job = job.submodules.tree or job.commit, job
+        self._git, self._index = _start_git(), CommitIndex(self._commit)
+        self.is_submodule_missing = False
+        """True once a submodule was needed that could not be fetched."""
 
     def close(self) -> None:
         self._stop()
@@ -82,9 +106,28 @@ class RepositoryFiles:
         return any(os.path.basename(path) == ".gitattributes" for path in self._entries)
 
     @cached_property
-    def submodules(self) -> list[str]:
-        """The paths of the commit's submodules, whose files are not fetched."""
-        return [path for path, entry in self._entries.items() if entry.mode == SUBMODULE_MODE]
+    def submodules(self) -> dict[str, str]:
+        """The submodules whose files are absent, each with the error of its fetch, if there was one."""
+        paths = (path for path, entry in self._entries.items() if entry.mode == SUBMODULE_MODE)
+        return {path: self._job.submodules.errors.get(path, "") for path in paths}
+
+    def find_submodule(self, path: str) -> str:
+        """Return the absent submodule that a path is in, or an empty string."""
+        return next((name for name in self.submodules if is_subpath(path.lstrip("/"), name)), "")
+
+    def extract(self, root: str) -> None:
+        extract_commit(self._commit, root, self._job.submodules.paths, is_legacy=not self._job.is_like_clone)
+
+    def check_local_files(self) -> None:
+        """Like `git pull`, raise CliError if the commit changes a file that has uncommitted changes."""
+        for path, file in self._job.local.files.items():
+            if path not in self._entries or self._entries[path].object_id == file.base:
+                continue
+            if self._index.read(path) != file.data:
+                raise CliError(
+                    f"the commit changes {path}, of which the sync has an uncommitted version. Pull the "
+                    "commit and merge the file, then deploy with --git and --local-files"
+                )
 
     @cached_property
     def regular_files(self) -> list[str]:
@@ -99,18 +142,19 @@ class RepositoryFiles:
 
     def read(self, path: str) -> bytes:
         """Return a file's contents as in a checkout, decrypted if necessary. Raises OSError."""
+        if (local := self._job.local.files.get(path.lstrip("/"))) is not None:
+            return local.data
         try:
             data = self._read_blob(path)
-        except FileNotFoundError:
-            for name in self.submodules:
-                if is_subpath(path.lstrip("/"), name):
-                    message = (
-                        f"file is in Git submodule {name}, which is not fetched. Commit the file directly"
-                    )
-                    raise OSError(errno.EINVAL, message) from None
-            raise
+        except FileNotFoundError as error:
+            if name := self.find_submodule(path):
+                self.is_submodule_missing = bool(self.submodules[name])
+                problem, remedy = describe_submodule(name, self.submodules[name])
+                raise OSError(errno.EINVAL, f"{problem}; {remedy}") from None
+            # With this number, the loaders do not advise creating the file.
+            raise FileNotFoundError(errno.EINVAL, f"{error.strerror}. {UNCOMMITTED_REMEDY}") from None
         if data.startswith(AGE_HEADERS):
-            return decrypt_age(data, self._age_key)
+            return decrypt_age(data, self._job.age_key)
         if tool := detect_encryption_tool(data):
             raise OSError(
                 errno.EINVAL,
@@ -120,6 +164,10 @@ class RepositoryFiles:
             path = self._resolve(path)
             if found := describe_placeholder(data, has_filter=path in self.filtered):
                 raise OSError(errno.EINVAL, f"file {found.problem}. {found.remedy.capitalize()}")
+            for name in reversed(self._job.submodules.paths):
+                if self._has_attributes and is_subpath(path, name):
+                    with closing(CommitIndex(f"{self._commit}:{name}")) as index:
+                        return index.read(path.removeprefix(f"{name}/"))
             return self._index.read(path) if self._has_attributes else data
         except CliError as error:
             raise OSError(errno.EINVAL, error.message) from error

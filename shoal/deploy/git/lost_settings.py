@@ -1,12 +1,13 @@
 """Finds the settings of a running stack that a Git sync would drop. Pure.
 
-A deployment from a checkout can use what a sync does not have: the shell's variables, untracked env files and
+A deployment from a checkout can use what a sync was not given: the shell's variables, untracked env files and
 additional Compose files. The stored stack file records only some of these, so the services' environments are
 compared too. Messages name variables, but never their values.
 """
 
 from __future__ import annotations
 
+import base64
 import json
 import posixpath
 import re
@@ -16,8 +17,9 @@ from typing import NamedTuple
 from shoal.client.connection.client import Json
 from shoal.deploy.git.messages import RenderJob
 from shoal.deploy.manifest import Manifest
-from shoal.deploy.stack_source import find_used_variables
+from shoal.deploy.stack_source import find_used_variables, list_merged_files
 from stack_specs.compose.project import list_source_names
+from stack_specs.names import STACK_IMAGE_LABEL
 
 _BARE_NAME = re.compile(r"""\b(\w+)["']?(?:: *(?:null|~)?)?[ \t]*(?=[,}\]#\r\n]|$)""")
 """Matches an entry without a value, as in `args: [TOKEN]`, which takes the variable of that name."""
@@ -52,29 +54,56 @@ def describe_lost_settings(
         lost |= {*_iter_lost_environment(manifest, running, job.variables, lost)}
     if lost:
         yield (
-            f"the sync would drop the current value of {', '.join(sorted(lost))}. To keep a variable, "
-            "pass it with --env NAME=VALUE. If it comes from an env_file, also list its name under "
-            "`environment`"
+            f"the sync would drop the current value of {', '.join(sorted(lost))}. To keep a variable, run "
+            "this command with --local-files in a checkout that has its value, or pass --env NAME=VALUE"
         )
-    read = {posixpath.basename(job.path), *list_source_names(text)}
-    dropped = [name for name in list_source_names(running.text) if name not in read]
-    if dropped and job.is_takeover:
+    read = {posixpath.basename(job.path), *list_source_names(text), *list_merged_files(text)}
+    names = (*list_source_names(running.text), *list_merged_files(running.text))
+    if dropped := [name for name in names if name not in read and not job.path.endswith(f"/{name}")]:
         yield (
-            f"the project was deployed with {', '.join(dropped)}, which the sync does not read. To keep "
-            f"those settings, merge them into {job.path}"
+            f"it was deployed with {', '.join(dropped)}, which the sync does not read. To keep those "
+            f"settings, commit each file and add it with {'-f' if job.is_project else '-c'}"
         )
+    if idle := [key for key in manifest.policies.untouched if f"{job.stack}_{key}" in running.specs]:
+        yield f"the sync would not update {', '.join(idle)}. To include a service, enable it with --profile"
+
+
+def describe_replaced_files(
+    job: RenderJob, manifest: Manifest, updated: Collection[tuple[str, str]]
+) -> Iterator[str]:
+    """Yield a loss if an uncommitted file, which may be outdated, changes a running secret or config."""
+    contents = {base64.b64encode(file.data).decode() for file in job.local.files.values()}
+    for kind, requests in (("secret", manifest.objects.secrets), ("config", manifest.objects.configs)):
+        for request in requests if job.is_takeover else ():
+            if (kind, request.name) in updated and request.body.get("Data") in contents:
+                yield f"an uncommitted file would replace the current value of {kind} {request.name}"
 
 
 def _may_differ(name: str, value: str, manifest: Manifest, running: RunningStack) -> bool:
     if running.variables[name] is not None:
         return running.variables[name] != value
+    if not value:
+        return any(
+            _list_settings(running.specs.get(request.name, request.body)) - _list_settings(request.body)
+            for request in manifest.objects.services
+        )
     # The old value is redacted. If the new one is the same, it does not appear in any new place.
     encoded = json.dumps(value)[1:-1]
-    return not value or any(
+    return any(
         json.dumps(request.body).count(encoded) > json.dumps(running.specs[request.name]).count(encoded)
         for request in manifest.objects.services
         if request.name in running.specs
     )
+
+
+def _list_settings(spec: Json) -> set[object]:
+    """Return the parts of a service in which passwords are found."""
+    container = spec["TaskTemplate"].get("ContainerSpec") or {}
+    labels = {**(spec.get("Labels") or {}), **(container.get("Labels") or {}), STACK_IMAGE_LABEL: ""}
+    return {
+        *labels.items(),
+        *(word for key in ("Env", "Command", "Args") for word in container.get(key) or ()),
+    }
 
 
 def _iter_lost_environment(

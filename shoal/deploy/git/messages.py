@@ -7,7 +7,17 @@ import msgspec
 
 from shoal.deploy.manifest import Manifest
 from shoal.deploy.plan import ResolvedImage
+from shoal_common.api.stacks.local_files import LocalFiles
 from shoal_common.api.values import Value
+
+
+class Submodules(Value, frozen=True, kw_only=True):
+    tree: str = ""
+    """The commit's tree with the files of the fetched submodules. Empty if it has none."""
+    paths: tuple[str, ...] = ()
+    """The fetched submodules, outer ones first."""
+    errors: Mapping[str, str] = {}
+    """By path, why a submodule could not be fetched."""
 
 
 class RenderJob(Value, frozen=True, kw_only=True):
@@ -17,14 +27,27 @@ class RenderJob(Value, frozen=True, kw_only=True):
     commit: str
     path: str
     """Empty selects the file that `shoal up` would find in the repository root."""
+    files: tuple[str, ...] = ()
+    """For this and the following options, see `Repository`."""
+    profiles: tuple[str, ...] = ()
+    env_files: tuple[str, ...] = ()
+    project_directory: str = ""
     variables: Mapping[str, str] = {}
+    is_like_clone: bool = False
+    local: LocalFiles = LocalFiles()
+    submodules: Submodules = Submodules()
     age_key: str = ""
     prune: bool = False
     is_project: bool = False
     is_name_derived: bool = False
     """True if `stack` is the name that `up --git` chooses without --project-name."""
     is_takeover: bool = False
-    """True if the stack has no sync yet, or was last deployed in another way."""
+    """True if the stack has no sync yet, was last deployed in another way, or loses its local files."""
+
+    @property
+    def shell(self) -> dict[str, str]:
+        """The variables that take the place of a user's environment."""
+        return {**self.local.variables, **self.variables}
 
 
 class RenderedCommit(Value, frozen=True, kw_only=True):
@@ -35,7 +58,10 @@ class RenderedCommit(Value, frozen=True, kw_only=True):
     """Contents of the file, or None if it is missing or unreadable."""
     variables: Mapping[str, bool] = {}
     """Maps each variable that the file uses to whether it is set."""
+    project_name: str = ""
+    """The name that the files give the project, if the sync's name is derived and differs from it."""
     refusal: str = ""
+    is_submodule_missing: bool = False
     warnings: tuple[str, ...] = ()
     content: msgspec.Raw = msgspec.Raw(b"null")
     """A `Manifest` or a `ParsedProject`. The daemon passes it on without decoding it."""
@@ -58,7 +84,11 @@ class PrepareJob(Value, frozen=True, kw_only=True):
 class PreparedCommit(Value, frozen=True, kw_only=True):
     """Output of `shoal.deploy.git.prepare`."""
 
+    path: str = ""
+    """The first file. The daemon copies it from `RenderedCommit`."""
     refusal: str = ""
+    is_submodule_missing: bool = False
+    """True if the refusal lasts only until a submodule can be fetched."""
     is_image_missing: bool = False
     """True if the refusal lasts only until an image is available."""
     warnings: tuple[str, ...] = ()

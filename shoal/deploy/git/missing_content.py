@@ -1,7 +1,7 @@
 """Rejects a commit if a mount or a build needs content that a sync does not have.
 
-A sync fetches no submodules and runs no checkout filters, such as Git LFS or git-crypt. In their place, its
-checkout has empty directories, pointers and ciphertext. Those are harmless unless they reach a container.
+A sync runs no checkout filters, such as Git LFS or git-crypt, and may be unable to fetch a submodule. Its
+checkout then has pointers, ciphertext and empty directories. Those matter only if they reach a container.
 """
 
 from __future__ import annotations
@@ -15,7 +15,12 @@ from shoal.client.builder.context import read_dockerignore
 from shoal.client.builder.dockerfile import ContextSource, list_context_sources
 from shoal.client.builder.dockerignore import IgnoreMatcher
 from shoal.client.errors import CliError
-from shoal.deploy.git.files import RepositoryFiles, describe_placeholder
+from shoal.deploy.git.files import (
+    RepositoryFiles,
+    SubmoduleUnavailable,
+    describe_placeholder,
+    describe_submodule,
+)
 from shoal.deploy.project.build_flags import read_dockerfile
 from shoal.deploy.project.files.sources import Checkout
 from shoal_common.api.storage.sticky_paths import is_subpath
@@ -34,12 +39,11 @@ class MissingContent(NamedTuple):
     problem: str
     remedy: str
     is_directory: bool = False
+    is_temporary: bool = False
 
     @classmethod
-    def for_submodule(cls, path: str) -> MissingContent:
-        return cls(
-            path, f"Git submodule {path} is not fetched", "commit its files directly", is_directory=True
-        )
+    def for_submodule(cls, path: str, error: str = "") -> MissingContent:
+        return cls(path, *describe_submodule(path, error), is_directory=True, is_temporary=bool(error))
 
 
 class _Input(NamedTuple):
@@ -57,7 +61,7 @@ class _Input(NamedTuple):
 
 def find_missing_content(files: RepositoryFiles, root: str) -> list[MissingContent]:
     """Return the submodules of the checkout in `root`, and the files that a filter would have replaced."""
-    missing = [MissingContent.for_submodule(path) for path in files.submodules]
+    missing = [MissingContent.for_submodule(path, error) for path, error in files.submodules.items()]
     for path in files.regular_files:
         has_filter = path in files.filtered
         with open(os.path.join(root, path), "rb") as file:
@@ -78,7 +82,7 @@ def check_missing_content(
     warnings = []
     try:
         for used in _iter_inputs(project, builds, root) if missing else ():
-            if unused := _check_input(used, root, missing):
+            if unused := _check_input(project, used, root, missing):
                 others = f" and {len(unused) - 1} more like it" if len(unused) > 1 else ""
                 warnings.append(
                     f"{'.'.join(used.key)}: {unused[0].problem}. The Dockerfile does not copy it, so you can "
@@ -89,13 +93,20 @@ def check_missing_content(
     return warnings
 
 
-def _check_input(used: _Input, root: str, missing: Sequence[MissingContent]) -> list[MissingContent]:
-    """Return what is missing from the input, but not needed. Raises FieldError for anything that is."""
+def _check_input(
+    project: Project, used: _Input, root: str, missing: Sequence[MissingContent]
+) -> list[MissingContent]:
+    """Return what is missing from the input, but not needed. Raises CliError for anything that is."""
+
+    def build_error(item: MissingContent, remedy: str) -> CliError:
+        message = str(project.locate_error(FieldError(used.key, item.problem, remedy)))
+        return SubmoduleUnavailable(message) if item.is_temporary else CliError(message)
+
     real, unused = os.path.realpath(used.path), []
     for item in missing if is_subpath(real, root) else ():
         path = os.path.join(root, item.path)
         if item.is_directory and is_subpath(real, path):
-            raise FieldError(used.key, item.problem, item.remedy)
+            raise build_error(item, item.remedy)
         if not is_subpath(path, real):
             continue
         entry = os.path.normpath(os.path.join(used.prefix, os.path.relpath(path, real)))
@@ -106,10 +117,10 @@ def _check_input(used: _Input, root: str, missing: Sequence[MissingContent]) -> 
         ):
             continue
         if path == real:
-            raise FieldError(used.key, item.problem, item.remedy)
+            raise build_error(item, item.remedy)
         if any(source.may_include(entry, is_directory=item.is_directory) for source in used.sources):
             hint = f"{item.remedy}, or add {entry} to {used.ignore_list} if the service does not need it"
-            raise FieldError(used.key, item.problem, hint)
+            raise build_error(item, hint)
         unused.append(item)
     return unused
 
@@ -148,5 +159,5 @@ def _follow_links(context: str, sources: Sequence[ContextSource]) -> Iterator[Co
     for source in sources:
         for match in glob.iglob(source.pattern, root_dir=context, include_hidden=True):
             target = os.path.relpath(os.path.realpath(os.path.join(context, match)), context)
-            if target != match:
+            if target != match and not is_subpath(target, ".."):
                 yield source._replace(pattern=glob.escape(target))

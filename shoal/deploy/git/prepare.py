@@ -8,7 +8,6 @@ nothing.
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Iterable, Sequence
 from contextlib import closing
@@ -21,12 +20,13 @@ from shoal.client.context import ClientContext
 from shoal.client.errors import ApiError, CliError, DaemonUnavailable
 from shoal.client.images import digests
 from shoal.deploy import apply
-from shoal.deploy.git.files import CHECKOUT_DIRECTORY, RepositoryFiles
-from shoal.deploy.git.lost_settings import RunningStack, describe_lost_settings
+from shoal.deploy.git.files import RepositoryFiles, SubmoduleUnavailable
+from shoal.deploy.git.lost_settings import RunningStack, describe_lost_settings, describe_replaced_files
 from shoal.deploy.git.messages import PreparedCommit, PrepareJob
+from shoal.deploy.git.sanitize import sanitize_message
 from shoal.deploy.manifest import Manifest
 from shoal.deploy.pending import PendingDeployment, RenderedStack, upload
-from shoal.deploy.plan import KEEP, Plan
+from shoal.deploy.plan import KEEP, UPDATE, Plan
 from shoal.deploy.planner.api import HttpApi
 from shoal.deploy.planner.existing import fetch_stack, fetch_stored_file
 from shoal.deploy.planner.images import get_image
@@ -76,18 +76,23 @@ def _render(context: ClientContext, job: PrepareJob, holds: Holds) -> tuple[Rend
         ), ()
     from shoal.deploy.git.project import build_commit_project  # noqa: PLC0415 - needed only for Compose projects
 
-    with closing(RepositoryFiles(job.job.commit, job.job.age_key)) as files:
-        return build_commit_project(context, job, files, holds)
+    with closing(RepositoryFiles(job.job)) as files:
+        try:
+            return build_commit_project(context, job, files, holds)
+        except CliError as error:
+            if files.is_submodule_missing:
+                raise SubmoduleUnavailable(error.message) from error
+            raise
 
 
 def _fetch_losses(
     context: ClientContext, job: PrepareJob, pending: PendingDeployment, builds: Sequence[str]
 ) -> list[str]:
     """Describe the settings that the running stack would lose to this commit."""
-    plan, api, variables = pending.plan, HttpApi(context), job.job.variables
+    plan, api, variables = pending.plan, HttpApi(context), job.job.shell
     changed = {(step.kind, step.name) for step in plan.steps if step.action != KEEP}
     # A preview builds nothing, so its steps do not show the effect of a build argument.
-    if plan.steps and not (changed or plan.orphans or builds):
+    if plan.steps and not (changed or plan.orphans or builds or pending.manifest.policies.untouched):
         return []
     specs = {name: service["Spec"] for name, service in fetch_stack(api, plan.stack).services.items()}
     if not specs:
@@ -106,7 +111,11 @@ def _fetch_losses(
         ]
     stored = fetch_stored_file(api, plan.stack)
     running = RunningStack(stored.get("Text") or "", stored.get("Variables") or {}, specs)
-    return [*describe_lost_settings(job.job, pending.manifest, variables, running, rotated)]
+    updated = {(step.kind, step.name) for step in plan.steps if step.action == UPDATE}
+    return [
+        *describe_lost_settings(job.job, pending.manifest, variables, running, rotated),
+        *describe_replaced_files(job.job, pending.manifest, updated),
+    ]
 
 
 def _find_missing_image(context: ClientContext, pending: PendingDeployment, job: PrepareJob) -> str:
@@ -212,12 +221,12 @@ def main() -> None:
             # The daemon retries a failed process, whereas a refusal is final for the commit.
             if isinstance(error, DaemonUnavailable) or (isinstance(error, ApiError) and error.status >= 500):
                 sys.exit(error.message)
-            result = PreparedCommit(refusal=error.message)
-    # Show paths relative to the repository.
-    refusal = result.refusal.replace(f"{os.path.realpath(CHECKOUT_DIRECTORY)}/", "")
-    sys.stdout.buffer.write(
-        msgspec.json.encode(replace(result, refusal=refusal, warnings=tuple(context.warnings)))
+            is_missing = isinstance(error, SubmoduleUnavailable)
+            result = PreparedCommit(refusal=error.message, is_submodule_missing=is_missing)
+    refusal, *warnings = (
+        sanitize_message(text, job.job.local) for text in (result.refusal, *context.warnings)
     )
+    sys.stdout.buffer.write(msgspec.json.encode(replace(result, refusal=refusal, warnings=tuple(warnings))))
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
 """Parses and builds the Compose project of a commit, like `shoal up`.
 
 `shoal.deploy.git.render` extracts the commit into the working directory and parses it.
-`shoal.deploy.git.prepare` then builds images and uploads directories as a remote client would. Paths and
-symlinks must not escape that directory, or a commit could copy a manager's files, such as `/etc/shadow`, into
-a container.
+`shoal.deploy.git.prepare` then builds images and uploads directories as a remote client would. No path or
+symlink may be followed out of that directory, or a commit could copy a manager's files, such as
+`/etc/shadow`, into a container.
 """
 
 from __future__ import annotations
@@ -12,15 +12,17 @@ import errno
 import os
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 
 import msgspec
 from msgspec.structs import replace
 
-from shoal.client.builder.context import is_remote_context
+from shoal.client.builder.context import default_dockerfile, is_remote_context
 from shoal.client.context import ClientContext
 from shoal.client.errors import ApiError, CliError, DaemonUnavailable
-from shoal.deploy.git.checkout import extract_commit, is_within
-from shoal.deploy.git.files import CHECKOUT_DIRECTORY, RepositoryFiles
+from shoal.deploy.confinement import is_within
+from shoal.deploy.git.checkout import add_local_file
+from shoal.deploy.git.files import CHECKOUT_DIRECTORY, UNCOMMITTED_REMEDY, RepositoryFiles
 from shoal.deploy.git.messages import PrepareJob, RenderJob
 from shoal.deploy.git.missing_content import check_missing_content, find_missing_content
 from shoal.deploy.manifest import Location
@@ -32,13 +34,16 @@ from shoal.deploy.project.published_images import use_published_images
 from shoal.deploy.project.relative_binds import check_relative_binds
 from shoal.deploy.project.render import COMPOSE_POLICIES, UpOptions, render_project
 from shoal_common.api.stacks.deployments import DeploymentSource
+from shoal_common.api.stacks.gitops import list_named_files
+from shoal_common.api.storage.sticky_paths import is_subpath
 from shoal_common.api.values import Value
-from stack_specs.compose.files import ProjectOptions
+from stack_specs.compose.files import NoProjectFiles, ProjectOptions, find_project_files
 from stack_specs.compose.model import Build, Model, Service
 from stack_specs.compose.project import Project
 from stack_specs.compose.project_loader import read_project, read_project_name
 from stack_specs.compose.selecting import build_dependencies
 from stack_specs.compose.source_map import SourceMap
+from stack_specs.compose.swarm.host_paths import bind_mounts
 from stack_specs.errors import FieldError, KeyPath, StackError, format_key_path
 
 _MAX_LOCATED_DEPTH = 4
@@ -47,20 +52,37 @@ _REGISTRY_CACHE = re.compile("(type=registry,ref=)?[^=,]+")
 
 
 class _CommitTree:
-    """Read-only view of a commit's files. Encrypted files are decrypted in memory."""
+    """Read-only view of a commit's files and the local files. Encrypted files are decrypted in memory."""
 
-    def __init__(self, root: str, files: RepositoryFiles) -> None:
-        self._root = root
-        self._files = files
+    def __init__(self, job: RenderJob, files: RepositoryFiles) -> None:
+        self.root, self._files = os.path.realpath(CHECKOUT_DIRECTORY), files
+        self.cwd = os.path.normpath(os.path.join(self.root, os.path.dirname(job.path)))
+        self.env = {"PWD": self.cwd, **job.shell}
+        self.local = {
+            os.path.normpath(os.path.join(self.root, path)): file for path, file in job.local.files.items()
+        }
 
     def read(self, path: str) -> bytes:
         """Return a file's contents. Raises OSError."""
-        if not is_within(self._root, path):
-            raise OSError(errno.EXDEV, "path is outside the repository")
-        return self._files.read(f"/{os.path.relpath(path, self._root)}")
+        path = self._locate(path)
+        if path in self.local:
+            return self.local[path].data
+        if not is_within(self.root, path):
+            raise OSError(errno.EINVAL, f"path is outside the repository. {UNCOMMITTED_REMEDY}")
+        return self._files.read(f"/{os.path.relpath(path, self.root)}")
 
     def is_file(self, path: str) -> bool:
-        return is_within(self._root, path) and os.path.isfile(path)
+        """An optional file that a checkout may have counts, so that it is reported rather than skipped."""
+        path = self._locate(path)
+        if path in self.local or self._files.submodules.get(
+            self._files.find_submodule(os.path.relpath(path, self.root))
+        ):
+            return True
+        return os.path.isfile(path) if is_within(self.root, path) else is_subpath(path, self.root)
+
+    def _locate(self, path: str) -> str:
+        path = os.path.normpath(os.path.join(self.cwd, path))
+        return real if path not in self.local and (real := os.path.realpath(path)) in self.local else path
 
 
 class ParsedProject(Value, frozen=True, kw_only=True):
@@ -75,6 +97,8 @@ class ParsedProject(Value, frozen=True, kw_only=True):
     relative_binds: Mapping[str, str]
     locations: dict[str, Location]
     """Source locations by key path."""
+    other_name: str = ""
+    """See `RenderedCommit.project_name`."""
 
 
 class _LocationTable(SourceMap):
@@ -96,42 +120,54 @@ class _LocationTable(SourceMap):
         )
 
 
-def parse_commit_project(job: RenderJob, files: RepositoryFiles) -> ParsedProject:
-    """Extract the commit into the working directory and load its Compose project. Raises CliError."""
-    root = os.path.realpath(CHECKOUT_DIRECTORY)
-    extract_commit(job.commit, root)
-    file = os.path.join(root, job.path)
-    directory = os.path.dirname(file)
-    tree, env = _CommitTree(root, files), {"PWD": directory, **job.variables}
+def _select_project(job: RenderJob) -> ProjectOptions:
+    return ProjectOptions(
+        files=list_named_files(job.path, job.files),
+        env_files=job.env_files,
+        directory=job.project_directory,
+        profiles=job.profiles,
+    )
+
+
+def find_first_file(job: RenderJob, files: RepositoryFiles) -> str:
+    """Return the path of the first file that `up` loads from the extracted commit, or an empty string."""
+    tree = _CommitTree(job, files)
     try:
-        options = ProjectOptions(files=(file,), name=job.stack)
-        project = read_project(options, files=tree, env=env, cwd=directory)
+        path = find_project_files(_select_project(job), tree, tree.env, tree.cwd).paths[0]
+    except NoProjectFiles:
+        return ""
+    except StackError as error:
+        raise CliError(str(error)) from error
+    if not is_within(tree.root, os.path.join(tree.cwd, path)):
+        raise CliError(f"{path} is outside the repository")
+    return os.path.relpath(os.path.join(tree.cwd, path), tree.root)
+
+
+def parse_commit_project(job: RenderJob, files: RepositoryFiles) -> ParsedProject:
+    """Load the Compose project of the extracted commit. Raises CliError."""
+    tree, options = _CommitTree(job, files), _select_project(job)
+    options = replace(options, files=[os.path.join(tree.cwd, name) for name in options.files])
+    try:
+        project = read_project(replace(options, name=job.stack), files=tree, env=tree.env, cwd=tree.cwd)
         check_relative_binds(project)
     except StackError as error:
-        raise CliError(str(error).replace(f"{root}/", "")) from error
-    warnings = _check_ignored_name(job.stack, file, tree, env) if job.is_name_derived else ()
-    return replace(flatten_project(project), warnings=(*warnings, *project.warnings))
-
-
-def _check_ignored_name(stack: str, file: str, tree: _CommitTree, env: Mapping[str, str]) -> tuple[str, ...]:
-    """Return a warning if `name:` or COMPOSE_PROJECT_NAME gives a checkout of the project another name.
-
-    A sync cannot adopt that name, because the project would lose its volumes.
-    """
-    directory = os.path.dirname(file)
-    try:
-        name = read_project_name(ProjectOptions(files=(file,)), files=tree, env=env, cwd=directory)
-    except StackError:
-        return ()  # a checkout would not have a name either
-    # If nothing sets the name, it is that of the file's directory.
-    if name in (stack, os.path.basename(directory)):
-        return ()
+        raise CliError(str(error)) from error
+    if not project.model.services and project.disabled:
+        raise CliError("no service selected: all services have a profile. Enable one with --profile")
+    parsed, name = flatten_project(project), job.stack
+    if job.is_name_derived:
+        with suppress(StackError):  # a checkout would not have a name either
+            name = read_project_name(options, files=tree, env=tree.env, cwd=tree.cwd)
+    # If nothing sets the name, it is that of the directory.
+    if name in (job.stack, os.path.basename(project.directory)):
+        return parsed
+    # A sync cannot adopt the name, because the project would lose its volumes.
     warning = (
-        f"the project name {name} in the repository is ignored, so this project is named {stack}. To deploy "
-        f"{name} as a separate project with its own volumes, run `shoal up` with --git and `-p {name}`. To "
-        f"keep this one, change the name in the repository to {stack}"
+        f"the project name {name} in the repository is ignored, so this project is named {job.stack}. To "
+        f"deploy {name} as a separate project with its own volumes, run `shoal up` with --git and "
+        f"`-p {name}`. To keep this one, change the name in the repository to {job.stack}"
     )
-    return (warning,)
+    return replace(parsed, warnings=(warning, *parsed.warnings), other_name=name)
 
 
 def flatten_project(project: Project) -> ParsedProject:
@@ -160,6 +196,7 @@ def _iter_key_paths(value: object, path: KeyPath = ()) -> Iterator[KeyPath]:
 
 def restore_project(parsed: ParsedProject) -> Project:
     fields = msgspec.structs.asdict(parsed)
+    del fields["other_name"]
     return Project(origins=_LocationTable(fields.pop("locations")), **fields)
 
 
@@ -167,17 +204,22 @@ def build_commit_project(
     context: ClientContext, job: PrepareJob, files: RepositoryFiles, holds: Holds
 ) -> tuple[RenderedStack, list[str]]:
     """Build the project's images, unless previewing. Return its manifest and the built services' names."""
-    root = os.path.realpath(CHECKOUT_DIRECTORY)
+    tree = _CommitTree(job.job, files)
+    root = tree.root
     project = restore_project(msgspec.json.decode(job.content, type=ParsedProject))
     if not is_within(root, project.directory):
-        raise CliError(f"{job.job.path} is outside the repository")
+        raise CliError(f"the project directory of {job.job.path} is outside the repository")
     check_builds(project, root)
     buildable = build.get_buildable_services(project.model).keys()
     project = use_published_images(context, project)
+    _add_local_files(project, tree)
     warnings = check_missing_content(project, list_builds(project), root, find_missing_content(files, root))
     for warning in warnings:
         context.warn_once(warning)
-    mounted = prepare_files(context, project, Selection(confirm=lambda _: True), root=root)
+    untracked = {path for path, file in tree.local.items() if not file.base}
+    mounted = prepare_files(
+        context, project, Selection(confirm=lambda _: True), root=root, untracked=untracked
+    )
     for transfer in () if job.is_preview else mounted.transfers:
         # Nothing would upload the files later if the commit counted as deployed.
         if transfer.comparison.can_retry and not transfer.source.is_empty:
@@ -187,7 +229,7 @@ def build_commit_project(
             f"{', '.join(pulled)}: using the published image, so changes to the source have no effect. To "
             "build each commit, set `pull_policy: build`"
         )
-    read, services = _CommitTree(root, files).read, build.get_buildable_services(project.model)
+    read, services = tree.read, build.get_buildable_services(project.model)
     policies = replace(COMPOSE_POLICIES, prune=job.job.prune)
     if job.is_preview:
         images = built_images.dry_run_builds(context, project, services)
@@ -207,6 +249,17 @@ def build_commit_project(
     for warning in () if job.is_preview else mounted.iter_warnings():
         context.warn_once(warning)
     return rendered, list(services)
+
+
+def _add_local_files(project: Project, tree: _CommitTree) -> None:
+    """Write the local files that a mount or a build can see. The others stay in memory."""
+    sources = [mount.source for service in project.model.services.values() for mount in bind_mounts(service)]
+    for settings in list_builds(project).values():
+        sources += filter(os.path.isabs, (settings.context, *settings.additional_contexts.values()))
+    visible = {os.path.realpath(source) for source in sources if is_within(tree.root, source)}
+    for path, file in tree.local.items():
+        if any(is_subpath(path, source) for source in visible):
+            add_local_file(tree.root, path, file)
 
 
 def list_builds(project: Project) -> dict[str, Build]:
@@ -237,9 +290,14 @@ def _find_host_access(build: Build, root: str) -> Iterator[tuple[tuple[str, ...]
         for context in (build.context, *build.additional_contexts.values())
         if not is_remote_context(context) and not context.startswith(("docker-image://", "service:"))
     ]
+    implied = [os.path.join(context, ".dockerignore") for context in paths]
     # With a remote context, the Dockerfile is local only if its path is absolute.
     if not is_remote_context(build.context) or os.path.isabs(build.dockerfile):
-        paths.append(os.path.join(build.context, build.dockerfile))
+        is_default = build.dockerfile in ("", "Dockerfile")
+        for name in (build.dockerfile, *[default_dockerfile(build.context)] * is_default):
+            paths.append(dockerfile := os.path.join(build.context, name))
+            implied += (f"{path}.dockerignore" for path in (dockerfile, os.path.realpath(dockerfile)))
+    paths += filter(os.path.islink, implied)
     for path in paths:
         if not os.path.isabs(path) or not is_within(root, path):
             yield (), f"{path} is outside the repository", "commit it to the repository"

@@ -19,13 +19,16 @@ from msgspec.structs import replace
 
 from shoal.client.errors import CliError
 from shoal.deploy.git.checkout import list_tree
-from shoal.deploy.git.files import RepositoryFiles
+from shoal.deploy.git.files import CHECKOUT_DIRECTORY, RepositoryFiles
 from shoal.deploy.git.messages import RenderedCommit, RenderJob
+from shoal.deploy.git.sanitize import sanitize_message
 from shoal.deploy.manifest import Policies
 from shoal.deploy.render import StackFiles, render_stack
 from shoal.deploy.stack_source import find_used_variables
 from shoal_common.api.stacks.deployments import DeploymentOptions, DeploymentSource
+from shoal_common.api.stacks.gitops import list_named_files
 from stack_specs.compose.files import DEFAULT_FILE_NAMES
+from stack_specs.paths import resolve_path
 
 MAX_MEMORY = 512 * 1024 * 1024
 """In bytes. Excludes mapped files, such as Git's pack files."""
@@ -35,41 +38,64 @@ _MAX_SUGGESTIONS = 3
 
 def render_commit(job: RenderJob, files: RepositoryFiles) -> RenderedCommit:
     """Return the file's path, text and variables, with its parsed content or the reason for rejection."""
-    names = () if job.path else list_tree(job.commit)
-    path = job.path or next((name for name in DEFAULT_FILE_NAMES if name in names), "")
+    result = RenderedCommit()
     try:
-        text = files.read(f"/{path}").decode("utf-8", "replace") if path else None
-    except (FileNotFoundError, IsADirectoryError):
-        text = None
-    except OSError as error:
-        return RenderedCommit(path=path, refusal=f"{path}: {error.strerror}")
-    if text is None:
-        return RenderedCommit(refusal=format_missing_file(path, [*list_tree(job.commit)]))
-    result = RenderedCommit(path=path, text=text, variables=find_used_variables(text, job.variables))
-    try:
-        content, warnings = _parse(replace(job, path=path), files)
+        files.check_local_files()
+        if job.is_project:
+            files.extract(os.path.realpath(CHECKOUT_DIRECTORY))
+        if not job.path:
+            names = list_tree(job.commit)
+            job = replace(job, path=next((name for name in DEFAULT_FILE_NAMES if name in names), ""))
+        path = _find_first_file(job, files)
+        try:
+            text = files.read(f"/{path}").decode("utf-8", "replace")
+        except (FileNotFoundError, IsADirectoryError):
+            raise CliError(format_missing_file(path, [*list_tree(job.commit)])) from None
+        except OSError as error:
+            result = RenderedCommit(path=path)
+            raise CliError(f"{path}: {error.strerror}") from error
+        result = RenderedCommit(path=path, text=text, variables=find_used_variables(text, job.shell))
+        content, warnings, name = _parse(job, files)
     except CliError as error:
-        return replace(result, refusal=error.message)
-    return replace(result, content=msgspec.Raw(msgspec.json.encode(content)), warnings=warnings)
+        refusal = sanitize_message(error.message, job.local)
+        return replace(result, refusal=refusal, is_submodule_missing=files.is_submodule_missing)
+    return replace(
+        result,
+        content=msgspec.Raw(msgspec.json.encode(content)),
+        warnings=tuple(sanitize_message(warning, job.local) for warning in warnings),
+        project_name=name,
+    )
 
 
-def _parse(job: RenderJob, files: RepositoryFiles) -> tuple[object, tuple[str, ...]]:
-    """Return a parsed project or a stack's manifest, and the warnings. Raises CliError."""
+def _find_first_file(job: RenderJob, files: RepositoryFiles) -> str:
+    if job.is_project and job.path.endswith("/"):
+        from shoal.deploy.git.project import find_first_file  # noqa: PLC0415 - needed only for Compose projects
+
+        return find_first_file(job, files) or job.path.removeprefix("./")
+    return next(iter(_list_stack_files(job)), job.path).lstrip("/")
+
+
+def _list_stack_files(job: RenderJob) -> list[str]:
+    return [resolve_path(name, f"/{dirname(job.path)}") for name in list_named_files(job.path, job.files)]
+
+
+def _parse(job: RenderJob, files: RepositoryFiles) -> tuple[object, tuple[str, ...], str]:
+    """Return a parsed project or a stack's manifest, the warnings and any other name. Raises CliError."""
     if job.is_project:
         from shoal.deploy.git.project import parse_commit_project  # noqa: PLC0415 - needed only for Compose projects
 
         project = parse_commit_project(job, files)
-        return project, project.warnings
-    path = f"/{job.path}"
+        return project, project.warnings, project.other_name
+    paths = _list_stack_files(job)
     # Use only the stack's variables. The daemon's environment must not leak into repository files.
     manifest = render_stack(
         job.stack,
-        StackFiles((path,), files.read, dirname(path)),
-        job.variables,
+        StackFiles(paths, files.read, dirname(paths[0])),
+        job.shell,
         Policies(prune=job.prune, rotate=True),
         DeploymentOptions(source=DeploymentSource.GIT),
     )
-    return manifest, manifest.objects.warnings
+    return manifest, manifest.objects.warnings, ""
 
 
 def format_missing_file(path: str, names: Sequence[str]) -> str:
@@ -77,6 +103,10 @@ def format_missing_file(path: str, names: Sequence[str]) -> str:
     message = (
         f"file {path} not found in the repository" if path else "no compose.yaml found in the repository root"
     )
+    if path.endswith("/"):
+        message = f"no compose.yaml found in {path} in the repository"
+    elif any(name.startswith(f"{path}/") for name in names):
+        return f"{path} is a directory. Specify a file in it, or for a Compose project, {path}/"
     suffixes = tuple(f"/{name}" for name in (*DEFAULT_FILE_NAMES, os.path.basename(path)) if name)
     suggestions = [name for name in names if f"/{name}".endswith(suffixes)]
     if suggestions:
@@ -96,7 +126,7 @@ def main() -> None:
         f"the commit's files need more than {MAX_MEMORY >> 20} MiB of memory to parse. Make them smaller"
     )
     output = msgspec.json.encode(RenderedCommit(refusal=refusal))
-    with closing(RepositoryFiles(job.commit, job.age_key)) as files, suppress(MemoryError):
+    with closing(RepositoryFiles(job)) as files, suppress(MemoryError):
         output = msgspec.json.encode(render_commit(job, files))
     sys.stdout.buffer.write(output)
 

@@ -6,6 +6,7 @@ two managers fetch different commits, only one deploy succeeds: the other is bas
 
 import posixpath
 import re
+from collections.abc import Sequence
 from typing import NamedTuple
 from urllib.parse import unquote
 
@@ -17,6 +18,7 @@ from shoal_common.api.values import Value
 from shoal_common.text.confusables import find_confusable
 
 MIN_POLL_INTERVAL, DEFAULT_POLL_INTERVAL = 10 * SECOND, 60 * SECOND
+DEFAULT_BUILD_TIMEOUT = 3600 * SECOND
 IMAGE_MISSING = "image_missing"
 """Rejection code of a commit that is retried until its images are available."""
 ROLLED_BACK = "rolled_back"
@@ -31,7 +33,7 @@ class Repository(Value, frozen=True, kw_only=True):
     ref: str = ""
     """Branch or tag; empty for the default branch."""
     path: str = ""
-    """Path of the stack file within the repository."""
+    """Path of the stack file in the repository. With a trailing slash, the directory that `up` runs in."""
     every: int = DEFAULT_POLL_INTERVAL
     """Poll interval in ns; 0 to sync only on request."""
     credential: str = ""
@@ -48,6 +50,27 @@ class Repository(Value, frozen=True, kw_only=True):
     registry_auth: bool = False
     is_project: bool = False
     """True if the file is a Compose project rather than a stack file."""
+    files: tuple[str, ...] | None = None
+    """Files that are merged after `path`. Like the other paths, they are relative to its directory."""
+    profiles: tuple[str, ...] | None = None
+    env_files: tuple[str, ...] | None = None
+    project_directory: str | None = None
+    build_timeout: int | None = None
+    """Limit for all builds and uploads of a commit, in ns."""
+    local_files: str = ""
+    """Name of the secret that holds the `LocalFiles`."""
+    is_like_clone: bool = False
+    """False for a sync from before feature level 16. Its files stay group-writable, so nothing is rebuilt."""
+
+    @property
+    def has_checkout_options(self) -> bool:
+        """True if the settings need `features.CHECKOUT_OPTIONS`."""
+        is_set = any(getattr(self, name) is not None for name in CHECKOUT_FIELDS)
+        return is_set or self.is_like_clone or bool(self.local_files) or self.path.endswith("/")
+
+
+CHECKOUT_FIELDS = ("files", "profiles", "env_files", "project_directory", "build_timeout")
+"""The fields of `Repository` that keep their stored values if a request omits them."""
 
 
 class Commit(Value, frozen=True, kw_only=True):
@@ -83,6 +106,12 @@ class GitOpsState(Value, frozen=True, kw_only=True):
     """ID of the pending manual sync request, if any."""
     force_sync: bool = msgspec.field(default=False, name="Insists")
     """True if that request deploys the latest commit even if it was rejected or is older."""
+    found_path: str = ""
+    """The deployed commit's first file, if `repository.path` is a directory."""
+
+    @property
+    def file_path(self) -> str:
+        return self.found_path or self.repository.path
 
 
 # -- stack file locations ------------------------------------------------------------------------------------
@@ -107,30 +136,39 @@ _SCP_STYLE_URL = re.compile(r"(?!-)[\w.-]+@(?!-)[\w.-]+:(?!//)[^\s\x00-\x1f]+", 
 _URL = re.compile(r"(?:https?|ssh)://(?!-)[^\s\x00-\x1f]+")
 _REF = re.compile(r"(?![-/.])[^\s\x00-\x1f~^:?*\[\\]+")
 _USER_INFO = re.compile(r"(?:https?|ssh)://([^/]*)@")
+_MISSING_PATH = "missing stack file path. Specify it after the branch, for example #main:shop/stack.yml"
 _TOKEN = re.compile(r"(?:gh[pousr]_|github_pat_|glpat-|gldt-)\S{16,}|(?=.*\d)[A-Za-z0-9]{32,}")
 """Matches an access token passed as the username, which GitHub, Gitea and Azure DevOps allow."""
 
 
-def parse_git_location(text: str) -> GitLocation:
+def parse_git_location(text: str, *, needs_path: bool = True) -> GitLocation:
     """Parse `URL#REF:PATH`. Raises InvalidGitLocation."""
     url, _, rest = text.partition("#")
     ref, _, path = rest.partition(":")
-    validate_git_location(GitLocation(url, ref, path))
+    validate_git_location(GitLocation(url, ref, path if path or needs_path else "./"))
+    if needs_path and path.endswith("/"):
+        raise InvalidGitLocation("path", _MISSING_PATH)
     return GitLocation(url, ref, normalize_path(path))
 
 
 def derive_project_name(address: str) -> str:
     """Derive a project name from `URL#REF:PATH`: the file's directory name, or else the repository name."""
     url, _, fragment = address.partition("#")
-    directory = posixpath.dirname(normalize_path(fragment.partition(":")[2]))
+    directory = posixpath.dirname(normalize_path(fragment.partition(":")[2]).removeprefix("./"))
     # Also split on ":", for addresses like `git@git.example.org:shop.git`.
     repository = re.split("[/:]", url.removesuffix("/").removesuffix(".git"))[-1]
     return re.sub("[^a-z0-9_-]", "", (posixpath.basename(directory) or repository).lower()).lstrip("_-")
 
 
 def normalize_path(path: str) -> str:
-    """Normalize a path to Git's form, without `./` or repeated slashes."""
-    return path and posixpath.normpath(path)
+    """Normalize a path to Git's form, without `./` or repeated slashes. A trailing slash is kept."""
+    normalized = path and posixpath.normpath(path)
+    return f"{normalized}/" if path.endswith("/") else normalized
+
+
+def list_named_files(path: str, files: Sequence[str]) -> tuple[str, ...]:
+    """Return a sync's files relative to the directory of `path`. Without any, the defaults apply."""
+    return tuple(dict.fromkeys(filter(None, (posixpath.basename(path), *files))))
 
 
 def url_userinfo(url: str) -> str:
@@ -168,10 +206,11 @@ def validate_git_location(location: GitLocation) -> None:
             "root",
         )
     if path in ("", ".") or not path.isprintable():
-        raise InvalidGitLocation(
-            "path",
-            "missing stack file path. Specify it after the branch, for example #main:shop/stack.yml",
-        )
+        raise InvalidGitLocation("path", _MISSING_PATH)
+
+
+def validate_git_url(url: str) -> None:
+    validate_git_location(GitLocation(url, "", "./"))
 
 
 def is_ssh_url(url: str) -> bool:
@@ -182,3 +221,19 @@ def get_git_server(url: str) -> str:
     """Return the scheme, host and port of a repository URL. A credential is valid only for these."""
     scheme, _, rest = (url if "://" in url else f"ssh://{url.replace(':', '/', 1)}").partition("://")
     return f"{scheme}://{re.split('[/?#]', rest)[0].rpartition('@')[2].lower()}"
+
+
+def get_git_host(url: str) -> str:
+    return re.sub(r":\d*$", "", get_git_server(url).partition("://")[2])
+
+
+def split_git_url(url: str) -> tuple[str, str]:
+    """Split a URL after the slash or colon that ends its server."""
+    path = re.sub("^[^/]*//[^/]*/?" if "://" in url else "^[^:]*:", "", url)
+    return (url.removesuffix(path), path) if path else (f"{url.rstrip('/')}/", "")
+
+
+def is_same_repository(first: str, second: str) -> bool:
+    """Return True if the URLs have the same host and path, whatever their protocols."""
+    paths = {split_git_url(url)[1].strip("/").removesuffix(".git").lower() for url in (first, second)}
+    return len(paths) == 1 and get_git_host(first) == get_git_host(second)

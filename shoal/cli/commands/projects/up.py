@@ -78,6 +78,8 @@ def _up(session: Session, parsed: ParsedArguments) -> None:
     parsed = parsed._replace(flags=check_flags(session, parsed.flags))
     if "git" in parsed.flags:
         _deploy_from_git(session, parsed)
+    elif parsed.flags.has_any("local-files", "build-timeout"):
+        raise CliError("--local-files and --build-timeout apply to a Git sync. Specify one with --git URL")
     else:
         with closing(Holds(session)) as holds:
             _build_and_deploy(session, parsed, holds)
@@ -222,21 +224,22 @@ def _build_and_commit(
 
 def _deploy_from_git(session: Session, parsed: ParsedArguments) -> None:
     """Configure the cluster to sync the project from a Git repository."""
-    from shoal_common.api.stacks.gitops import derive_project_name  # noqa: PLC0415 - slow import
-
     flags = parsed.flags
-    if parsed.args or flags.has_any(
-        "file", "env-file", "profile", "watch", "scale", "primary-node", "overwrite"
-    ):
-        raise CliError(
-            "--git deploys the entire project from the repository. Omit service names, --file, --env-file, "
-            "--profile, --watch, --scale, --primary-node and --overwrite"
-        )
+    partial = ("watch", "scale", "primary-node", "overwrite", "no-start", "renew-anon-volumes")
+    if named := [*parsed.args, *(f"--{name}" for name in partial if name in flags)]:
+        raise CliError(f"--git deploys the entire project from the repository. Omit {', '.join(named)}")
+    for name in flags.names():
+        if name.startswith(("abort-", "exit-", "no-build", "pull")) or "recreate" in name:
+            session.warn(f"WARNING: --{name} has no effect with --git")
     check_manager(session)
     require_feature_level(session.client, PROJECT_FILES.level, "does not support GitOps for Compose projects")
-    name = flags.text("project-name") or derive_project_name(flags.text("git"))
-    _announce(session, name, flags)
-    stack_gitops.enable_gitops(session, name, flags, is_project=True)
+    stack_gitops.enable_gitops(
+        session,
+        flags.text("project-name"),
+        flags,
+        is_project=True,
+        announce=lambda name: _announce(session, name, flags),
+    )
 
 
 def _select_images(session: Session, project: Project, flags: Flags) -> Project:
@@ -389,6 +392,7 @@ up = Command(
         *(flag._replace(short="") for flag in LOG_FLAGS),  # -t means --timeout here
         YES,
         *stack_gitops.GITOPS_FLAGS,
+        stack_gitops.BUILD_TIMEOUT,
     ),
     waits=Waits.SERVICES,
     scope="cluster",

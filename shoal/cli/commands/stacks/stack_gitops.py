@@ -6,7 +6,7 @@ commands only configure the sync and report its result.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 
 from shoal.cli.framework.command import Command, Names, Waits
@@ -15,13 +15,12 @@ from shoal.cli.session import Session
 from shoal.client.connection.client import Json
 from shoal.client.errors import ApiError, CliError, ConvergenceError
 from shoal.client.flags.parser import DURATION, LIST, SWITCH, TEXT, Flag, Flags, ParsedArguments
-from shoal.client.util.known_hosts import read_host_keys
 from shoal.client.waiting import Waiter
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.suggestion import Suggestion
 
 FLAG_GROUP = "GitOps options"
-GIT = Flag("git", TEXT, "Git source to deploy and keep in sync (URL#BRANCH:FILE)", group=FLAG_GROUP)
+GIT = Flag("git", TEXT, "Git source to deploy and keep in sync (URL[#BRANCH[:PATH]])", group=FLAG_GROUP)
 ROLLBACK_FLAG = Flag(
     "rollback-on-failure",
     SWITCH,
@@ -58,92 +57,76 @@ GITOPS_FLAGS = (
         complete="secret",
     ),
     Flag("env", LIST, "Stack file variables (KEY=VALUE)", group=FLAG_GROUP),
+    Flag(
+        "local-files",
+        SWITCH,
+        "Store this checkout's uncommitted env and secret files in a secret (default for a new sync)",
+        group=FLAG_GROUP,
+    ),
 )
-_KEPT_OPTIONS = {
-    "Every": ("every",),
-    "Credential": ("git-credential",),
-    "AgeKey": ("age-key",),
-    "Webhook": ("webhook",),
-    "Prune": ("prune", "remove-orphans"),
-    "RegistryAuth": ("with-registry-auth",),
-}
-"""The settings that an existing sync keeps unless one of their flags is given."""
+BUILD_TIMEOUT = Flag(
+    "build-timeout", DURATION, "Time limit for the builds of a commit (s|m|h)", default="1h", group=FLAG_GROUP
+)
 
 
-def enable_gitops(session: Session, stack: str, flags: Flags, *, is_project: bool = False) -> None:
-    """Configure a stack to sync from a Git repository, and wait for the first deploy.
+def enable_gitops(
+    session: Session,
+    stack: str,
+    flags: Flags,
+    *,
+    is_project: bool = False,
+    announce: Callable[[str], None] = lambda _: None,
+) -> None:
+    """Show the plan, configure a stack to sync from a Git repository, and wait for the first deploy.
 
-    Later syncs can't read the client's environment, so variables must be passed with --env and are stored.
-    `is_project` marks the file as a Compose project. Raises CliError if the commit is not deployed.
+    For a Compose project, `stack` may be empty, and `announce` receives its name. Raises CliError if the
+    commit is not deployed.
     """
     # Imported lazily, because `up` imports this module just for its flags.
-    from shoal_common.api.stacks.gitops import DEFAULT_POLL_INTERVAL, is_ssh_url, parse_git_location  # noqa: PLC0415 - slow import
+    from shoal.cli.commands.stacks.sync_request import SyncRequest  # noqa: PLC0415 - slow import
 
-    for name in ("compose-file", "resolve-image"):
-        if name in flags:
-            raise CliError(f"cannot use --{name} with --git: the stack file is read from the repository")
+    if "resolve-image" in flags:
+        raise CliError("cannot use --resolve-image with --git: images are resolved for each commit")
     if not flags.value(ROLLBACK_FLAG.name, default=True):
         raise CliError(
             "cannot use --rollback-on-failure=false with --git: a failed commit is always rolled back"
         )
-    try:
-        source = parse_git_location(flags.text("git"))
-    except ValueError as error:
-        raise CliError(f"invalid argument for --git: {error}") from error
-    body = {
-        "URL": source.url,
-        "Ref": source.ref,
-        "Path": source.path,
-        "Every": flags.value("every", DEFAULT_POLL_INTERVAL),
-        "Credential": flags.text("git-credential"),
-        "AgeKey": flags.text("age-key"),
-        "Webhook": flags.text("webhook"),
-        # The managers can't prompt for SSH host key verification, so send the keys that this user trusts.
-        "HostKeys": read_host_keys(source.url) if is_ssh_url(source.url) else "",
-        "Variables": _parse_variables(session.env, flags.get_list("env")),
-        "Prune": flags.is_enabled("prune") or flags.is_enabled("remove-orphans"),
-        "RegistryAuth": is_project or flags.is_enabled("with-registry-auth"),
-        "IsProject": is_project,
-        "Keep": [
-            field
-            for field, names in _KEPT_OPTIONS.items()
-            if not flags.has_any(*names) and not (is_project and field == "RegistryAuth")
-        ],
-    }
-    if body["Credential"] and source.url.startswith("http://"):
+    request = SyncRequest(session, flags, partial(_fetch_preview, session), is_project=is_project)
+    announce(stack := stack or request.select_project_name())
+    body = request.build(stack)
+    if body["Credential"] and body["URL"].startswith("http://"):
         session.warn("The repository URL uses http://, so the token is sent unencrypted")
+    preview = _fetch_preview(session, stack, body)
     if flags.is_enabled("dry-run"):
-        _show_preview(session, stack, body)
+        _show_preview(session, stack, preview)
         return
-    # The first sync validates the URL, the credentials and the file.
-    revision = _sync_and_wait(session, stack, lambda: _save_settings(session, stack, body))
+    builds = preview.get("Builds") or ()
+    for line in (preview.get("Lines") or ())[len(builds) :] if is_project else ():
+        session.print_line(escape_control_chars(line))
+
+    def save() -> None:
+        _save_settings(session, stack, body, is_checked=preview.get("Losses") == [])
+        if builds:
+            session.report_progress(escape_control_chars(f"Building {', '.join(builds)} on the cluster"))
+
+    revision = _sync_and_wait(session, stack, save)
     # As without --git, `up` always waits for the rollout, and `stack deploy` only on request.
     if is_project or not flags.value("detach", default=True):
-        _wait_for_rollout(session, stack, revision)
+        _wait_for_rollout(session, stack, revision, show_progress=is_project)
 
 
-def _show_preview(session: Session, stack: str, repository: Json) -> None:
+def _fetch_preview(session: Session, stack: str, body: Json) -> Json:
+    return session.client.post(f"/shoal/stacks/{stack}/repository/preview", {"Repository": body})
+
+
+def _show_preview(session: Session, stack: str, preview: Json) -> None:
     """Print the changes that the latest commit would make. Raises CliError if it cannot be deployed."""
-    response = session.client.post(f"/shoal/stacks/{stack}/repository/preview", {"Repository": repository})
-    for warning in response.get("Warnings") or ():
-        session.warn(warning)
-    for line in response.get("Lines") or ():
-        session.print_line(line)
-    if rejection := response.get("Refusal"):
+    for warning in preview.get("Warnings") or ():
+        session.warn(escape_control_chars(warning))
+    for line in preview.get("Lines") or ():
+        session.print_line(escape_control_chars(line))
+    if rejection := preview.get("Refusal"):
         raise CliError(f"{stack}: {rejection}")
-
-
-def _parse_variables(env: Mapping[str, str], entries: list[str]) -> dict[str, str]:
-    """Parse --env entries like `run --env`: a bare name takes its value from the client's environment."""
-    variables = {}
-    for text in entries:
-        name, equals, value = text.partition("=")
-        if name and not equals and name not in env:
-            raise CliError(f'invalid argument "{text}" for --env: the variable is not set. Use KEY=VALUE')
-        if not name:
-            raise CliError(f'invalid argument "{text}" for --env: expected KEY=VALUE')
-        variables[name] = value if equals else env[name]
-    return variables
 
 
 def _sync_and_wait(session: Session, stack: str, request: Callable[[], object]) -> int:
@@ -175,11 +158,11 @@ def _sync_and_wait(session: Session, stack: str, request: Callable[[], object]) 
     return int(deployment.get("Revision", 0))
 
 
-def _save_settings(session: Session, stack: str, body: Json) -> None:
+def _save_settings(session: Session, stack: str, body: Json, *, is_checked: bool) -> None:
     """Store the sync, after asking the user if the running stack would lose settings."""
     path = f"/shoal/stacks/{stack}/repository"
     try:
-        session.client.post(path, body)
+        session.client.post(path, body, {"accept-losses": "true"} if is_checked else None)
     except ApiError as error:
         if error.error_code != "confirmation_required":
             raise
@@ -196,14 +179,19 @@ def _fetch_stack(session: Session, name: str) -> Json:
     return next((stack for stack in session.client.get("/shoal/stacks") if stack["Name"] == name), {})
 
 
-def _wait_for_rollout(session: Session, stack: str, revision: int) -> None:
+def _wait_for_rollout(session: Session, stack: str, revision: int, *, show_progress: bool = False) -> None:
     """Raise ConvergenceError unless the revision succeeds, after printing the logs of its failed tasks."""
     from shoal.deploy.wait import wait_for_deployment  # noqa: PLC0415 - `stack ls` imports this module
 
     if not revision:
         return
     try:
-        wait_for_deployment(session, stack, revision, until_promotion=True)
+        if show_progress:
+            from shoal.cli.project.rollout import follow_revision  # noqa: PLC0415 - slow import
+
+            follow_revision(session, stack, revision)
+        else:
+            wait_for_deployment(session, stack, revision, until_promotion=True)
     except ConvergenceError:
         from shoal.cli.project.failures import print_logs_of_failed_tasks  # noqa: PLC0415 - slow import
 

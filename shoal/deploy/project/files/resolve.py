@@ -72,13 +72,22 @@ class Selection(NamedTuple):
 
 
 def prepare_files(
-    context: ClientContext, project: Project, selection: Selection | None = None, *, root: str = "/"
+    context: ClientContext,
+    project: Project,
+    selection: Selection | None = None,
+    *,
+    root: str = "/",
+    untracked: Collection[str] = (),
 ) -> ProjectFiles:
     """Lay out the project's mounts and compare their files with the cluster. Raises CliError.
 
     Only files below `root` are read. It is the repository for GitOps, and empty for the console.
     """
-    checkout, name, selection = Checkout(project, root), project.model.name, selection or Selection()
+    checkout, name, selection = (
+        Checkout(project, root, untracked),
+        project.model.name,
+        selection or Selection(),
+    )
     try:
         binds = [*checkout.iter_binds()]
     except FieldError as error:

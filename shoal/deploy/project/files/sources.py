@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from functools import cached_property
 from typing import Literal, NamedTuple
 
 from shoal.client.builder.dockerignore import IgnoreMatcher
+from shoal.deploy.confinement import is_within
 from shoal.deploy.project.mount_sources import is_global
 from shoal.deploy.stack_source import find_used_variables
 from shoal_common.api.storage.sticky_paths import is_subpath
@@ -71,8 +72,9 @@ def format_project_path(path: str) -> str:
 class Checkout:
     """A project's local files. Nothing outside `root` is examined, and nothing at all if that is empty."""
 
-    def __init__(self, project: Project, root: str = "/") -> None:
-        self.project, self.root = project, root
+    def __init__(self, project: Project, root: str = "/", untracked: Collection[str] = ()) -> None:
+        """`untracked` has the absolute paths of the files that a sync has added to its commit."""
+        self.project, self.root, self.untracked = project, root, untracked
         # Unselected services count, because they share files with the selected ones.
         self._services = {**project.model.services, **project.disabled}
 
@@ -165,8 +167,9 @@ class Checkout:
         )
 
     def _examine(self, path: str, absolute: str, *, measure: bool = False) -> Source:
-        if not self.root or not is_subpath(real := os.path.realpath(absolute), self.root):
+        if not self.root or (self.root != "/" and not is_within(self.root, absolute)):
             return Source(path, absolute, absolute, "unknown")
+        real = os.path.realpath(absolute)
         try:
             status = os.stat(real)
         except OSError:

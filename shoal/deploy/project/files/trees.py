@@ -17,6 +17,7 @@ from shoal.deploy.project.files.sources import Bind, Checkout, Source
 from shoal.deploy.project.files.sync import Transfer
 from shoal.deploy.project.files.work_tree import find_work_tree
 from shoal_common.api.stacks.project_files import (
+    IGNORED,
     OWNED,
     TRACKED,
     UNWANTED_NAMES,
@@ -170,7 +171,11 @@ def _read(checkout: Checkout, bind: Bind, tree: LocalTree) -> tuple[LocalTree, S
         # `mktemp -d` and home directories are private, which says nothing about the project.
         entries = {**entries, b"": replace(root, mode=root.mode | 0o755)}
     if checkout.root != "/":  # a commit
-        tracked = {path: replace(entry, flags=entry.flags | TRACKED) for path, entry in entries.items()}
+        local = {*map(os.fsencode, checkout.untracked)}
+        tracked = {
+            path: replace(entry, flags=entry.flags | (IGNORED if tree.locate(path) in local else TRACKED))
+            for path, entry in entries.items()
+        }
         return tree, scan, GitTree(tracked, is_repository=True)
     if tree.file_name and not tree.is_writable:
         name = os.fsencode(os.path.basename(source.real))

@@ -56,7 +56,7 @@ def find_refusal(request, tmp_path, monkeypatch):
         commit = repository.push("First", compose__yaml=text)
         monkeypatch.chdir(repository.tree)
         job = RenderJob(stack="shop", commit=commit, path="compose.yaml", is_project=is_project)
-        with closing(RepositoryFiles(commit, "")) as files:
+        with closing(RepositoryFiles(job)) as files:
             return render_commit(job, files).refusal
 
     def from_console(text, *, is_project):

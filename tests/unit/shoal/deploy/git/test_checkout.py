@@ -49,7 +49,7 @@ def test_files_match_a_clone(repository, tmp_path):
     repository.git("clone", str(repository.bare), str(clone))
     extract_commit(commit, str(tmp_path / "files"))
     assert describe_tree(tmp_path / "files") == describe_tree(clone)
-    with closing(RepositoryFiles(commit, "")) as reader:
+    with closing(RepositoryFiles(RenderJob(stack="shop", commit=commit, path=""))) as reader:
         for name in (*names, "wide", "link/a.bat", "link/up"):
             assert reader.read(f"/{name}") == (clone / name).read_bytes(), name
 
@@ -65,8 +65,9 @@ def test_filters_of_the_manager_are_not_run(repository, tmp_path, monkeypatch):
 def is_rejected(repository, keys, content=LFS_POINTER, top="", **files):
     text = f"services: {{web: {{image: a, {keys}}}}}\n{top}"
     commit = repository.push("First", compose__yaml=text, **files, **{"media/a.png": content})
-    with closing(RepositoryFiles(commit, "")) as reader:
+    with closing(RepositoryFiles(RenderJob(stack="shop", commit=commit, path=""))) as reader:
         job, root = RenderJob(stack="shop", commit=commit, path="compose.yaml"), os.path.realpath("files")
+        reader.extract(root)
         project = restore_project(parse_commit_project(job, reader))
         try:
             check_missing_content(project, list_builds(project), root, find_missing_content(reader, root))

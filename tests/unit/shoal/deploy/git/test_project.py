@@ -8,12 +8,14 @@ from pathlib import Path
 import pytest
 
 from shoal.client.errors import CliError
-from shoal.deploy.git.checkout import extract_commit, is_within
+from shoal.deploy.confinement import is_within
+from shoal.deploy.git.checkout import add_local_file, extract_commit
+from shoal.deploy.git.project import check_builds
+from shoal.deploy.project.files.sources import Checkout
 from shoal_common.api.stacks.gitops import derive_project_name
-from testkit.assertions import GoldenTable
+from shoal_common.api.stacks.local_files import LocalFile
 from testkit.git_server import Repository
-
-GOLDEN = GoldenTable("cli_messages")
+from tests.unit.stack_specs.compose.compose_projects import project
 
 
 @pytest.fixture
@@ -35,11 +37,31 @@ def test_an_unchanged_file_keeps_its_time(repository: Repository, tmp_path: Path
     assert (first_changed != second_changed, first_same) == (True, second_same)
 
 
-@pytest.mark.parametrize("target", ["/etc/passwd", "../../x", "folder/../../x"])
-def test_links_that_lead_out_are_refused(repository: Repository, tmp_path: Path, target: str) -> None:
-    os.symlink(target, repository.tree / "link")
-    with GOLDEN.raises(CliError, "repository: symlink escapes"):
-        extract_commit(repository.push("Link"), str(tmp_path / "files"))
+@pytest.mark.parametrize("target", ["{outside}", "../private", "loop/../out/private"])
+def test_link_that_leads_out_is_copied_but_not_followed(
+    repository: Repository, tmp_path: Path, target: str
+) -> None:
+    outside, root = tmp_path / "private", tmp_path / "files"
+    outside.mkdir()
+    links = {"link": target.format(outside=outside), "loop": "loop", "out": str(tmp_path)}
+    for name, text in links.items():
+        os.symlink(text, repository.tree / name)
+    extract_commit(repository.push("Link"), str(root))
+    assert os.readlink(root / "link") == links["link"]
+    loaded = project(f"services: {{web: {{build: {root}/link}}}}")
+    assert Checkout(loaded, str(root)).locate(f"{root}/link").kind == "unknown"
+    with pytest.raises(CliError, match="outside"):
+        check_builds(loaded, str(root))
+    with pytest.raises(CliError, match="outside"):
+        add_local_file(str(root), f"{root}/link/.env", LocalFile())
+
+
+@pytest.mark.parametrize("name", ["Dockerfile", "dockerfile", ".dockerignore", "Dockerfile.dockerignore"])
+def test_builder_follows_no_link_that_leads_out(tmp_path: Path, name: str) -> None:
+    (root := tmp_path / "files").mkdir()
+    (root / name).symlink_to(tmp_path / "private")
+    with pytest.raises(CliError, match="outside"):
+        check_builds(project(f"services: {{web: {{build: {root}}}}}"), str(root))
 
 
 def test_paths_count_by_where_they_lead(tmp_path: Path) -> None:

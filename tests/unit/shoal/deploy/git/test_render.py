@@ -15,6 +15,7 @@ from shoal.deploy.git.missing_content import MissingContent, check_missing_conte
 from shoal.deploy.git.project import ParsedProject, list_builds, restore_project
 from shoal.deploy.git.render import MAX_MEMORY, render_commit
 from shoal_common.api.stacks import gitops
+from shoal_common.api.stacks.local_files import LocalFiles
 from stack_specs.errors import FieldError
 from testkit.git_server import Repository
 from tests.unit.manager.orchestrator.conftest import World
@@ -55,9 +56,9 @@ def test_ignored_project_name_is_reported(tmp_path, monkeypatch, *, name, dotenv
     (repository.tree / ".env").write_text(dotenv)
     commit = repository.push("First", compose__yaml=f"{name}\nservices: {{web: {{image: nginx}}}}")
     source = gitops.Repository(url=url, path="compose.yaml", is_project=True)
-    job = _build_job(World().now, "shop", source, gitops.Commit(id=commit))
+    job = _build_job(World().now, "shop", source, gitops.Commit(id=commit), LocalFiles())
     monkeypatch.chdir(repository.tree)
-    with closing(RepositoryFiles(commit, "")) as files:
+    with closing(RepositoryFiles(RenderJob(stack="shop", commit=commit, path=""))) as files:
         rendered = render_commit(job, files)
     assert msgspec.json.decode(rendered.content, type=ParsedProject).model.name == "shop"
     assert ["-p chat" in warning for warning in rendered.warnings] == ([True] if is_reported else [])
@@ -79,7 +80,7 @@ def test_oversized_file_is_rejected_and_others_can_still_be_read(tmp_path, monke
     repository = Repository(tmp_path)
     commit = repository.push("Large", large="x" * (MAX_FILE_SIZE + 1), small="x")
     monkeypatch.chdir(repository.tree)
-    with closing(RepositoryFiles(commit, "")) as files:
+    with closing(RepositoryFiles(RenderJob(stack="shop", commit=commit, path=""))) as files:
         with pytest.raises(OSError, match="size limit"):
             files.read("large")
         assert files.read("small") == b"x"

@@ -1,0 +1,52 @@
+"""What a Git sync needs and Git does not carry: a checkout's uncommitted files and shell variables.
+
+They are the data of one secret, which `Repository.local_files` names. Clients can change it, but not read it.
+"""
+
+from collections.abc import Mapping
+
+import msgspec
+
+from shoal_common.api.values import Value
+
+
+class LocalFile(Value, frozen=True, kw_only=True):
+    data: bytes = b""
+    mode: int = 0o600
+    uid: int = 0
+    gid: int = 0
+    base: str = ""
+    """The object ID of the committed file that this is an edit of. Empty for an untracked file."""
+
+
+class LocalFiles(Value, frozen=True, kw_only=True):
+    files: Mapping[str, LocalFile] = {}
+    """By path, which is absolute or relative to the repository root."""
+    variables: Mapping[str, str] = {}
+
+    def __repr__(self) -> str:
+        return f"LocalFiles({[*self.files, *self.variables]})"
+
+
+class LocalFilesUpdate(Value, frozen=True, kw_only=True):
+    files: Mapping[str, LocalFile | None] = {}
+    """None removes a file. Files that are not listed are kept, because a checkout may lack them."""
+    variables: Mapping[str, str] | None = None
+    """None keeps the stored ones."""
+    clear: bool = False
+    """True to discard everything that is stored first."""
+
+    def apply(self, stored: LocalFiles) -> LocalFiles:
+        stored = LocalFiles() if self.clear else stored
+        return LocalFiles(
+            files={path: file for path, file in {**stored.files, **self.files}.items() if file is not None},
+            variables=stored.variables if self.variables is None else self.variables,
+        )
+
+
+def parse_local_files(data: bytes) -> LocalFiles:
+    """Decode the secret. Raises ValueError."""
+    try:
+        return msgspec.msgpack.decode(data, type=LocalFiles)
+    except msgspec.DecodeError:
+        raise ValueError("it can only be changed by deploying with --git and --local-files") from None
