@@ -26,6 +26,7 @@ class Site:
     node: Daemon
     repository: Repository
     kind: str
+    cwd: Path | None = None
 
     def commit(self, version, script=SERVE, **options):
         timing = {"monitor": "500ms"}
@@ -41,7 +42,7 @@ class Site:
         return self.repository.push(version, compose__yaml=json.dumps({"services": {"web": web | options}}))
 
     def expect(self, code, *arguments):
-        done = shoal("-H", self.node.url, *arguments)
+        done = shoal("-H", self.node.url, *arguments, cwd=self.cwd)
         output = (done.stdout + done.stderr).decode()
         assert done.returncode == code, output
         return output
@@ -297,3 +298,107 @@ def test_build_argument_and_secret_of_an_included_file_are_kept(site, monkeypatc
         0, *COMMANDS["project"], "--git", f"{repository.url}#main:compose.yaml", "--env=FLAVOR", "--env=KEY"
     )
     site.wait_for("mint real")
+
+
+@pytest.mark.parametrize("site", ["project"], indirect=True)
+def test_checkout_switches_to_git_with_one_command(site, tmp_path):
+    repository, tree, theme = site.repository, site.repository.tree, Repository(tmp_path, "theme")
+    theme.push("Theme", color="blue")
+    repository.add_submodule("www/theme", theme)
+    repository.git("remote", "add", "origin", repository.url)
+    (tree / "www" / "link").symlink_to("/run/secrets/key")
+    script = "echo $$PW $$MODE $$(cat /www/theme/color /www/link) > /version; exec httpd -f -p 80 -h /"
+    site.commit(
+        "v1", script, environment={"PW": "${PW:-changeme}"}, volumes=["./www:/www:ro"], profiles=["a"]
+    )
+    repository.push(
+        "Production",
+        prod__yaml="name: site\nsecrets: {key: {file: key}}\n"
+        "services: {web: {secrets: [key], environment: {MODE: prod}}}",
+        __gitignore="*.env\nkey\n",
+        prod__env="PW=swordfish",
+        key="-key",
+    )
+    site.cwd, up = tree, ("up", "--git", repository.url)
+    options = ("-f", "compose.yaml", "-f", "prod.yaml", "--profile", "a", "--env-file", "prod.env")
+    site.expect(0, "up", "-d", *options)
+    (task,) = site.node.tasks("site_web")
+    output = site.expect(0, *up, *options, "--every", "0s")
+    assert mentions(output, "secret", "prod.env", "key")
+    assert mentions(output, "live", "8080")
+
+    (tree / "prod.env").write_text("PW=rotated")
+    site.expect(0, *up, "-p", "site", "--build-timeout", "2h")
+    assert [item["ID"] for item in site.node.tasks("site_web")] == [task["ID"]]
+    site.wait_for("swordfish prod blue-key")
+    assert "environment" in site.expect(0, *up, "-p", "site", "--local-files")
+    site.wait_for("rotated prod blue-key")
+    assert len(site.node.get("/secrets")) == 2
+    site.expect(0, "stack", "unfollow", "site")
+    assert [secret["Spec"]["Name"] for secret in site.node.get("/secrets")] == ["site_key"]
+
+
+@pytest.mark.parametrize("site", ["project"], indirect=True)
+def test_build_is_stopped_at_its_time_limit(site):
+    site.commit("v1", image="localhost/slow", build={"dockerfile_inline": "FROM shoal-lab\nRUN sleep 600"})
+    output = site.expect(1, *COMMANDS["project"], "--git", site.repository.url, "--build-timeout", "2s")
+    assert mentions(output, "cannot deploy commit", "build timed out", "--build-timeout")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("site", ["project"], indirect=True)
+def test_local_files_are_replaced_only_on_request_and_never_shown(site):
+    repository, tree = site.repository, site.repository.tree
+    site.cwd, up = tree, (*COMMANDS["project"], "--every", "0s", "--git", repository.url)
+    current = {"__env": "PASSWORD=swordfish\nUNUSED=unused-value", "key": "current-key"}
+    override = "services: {web: {secrets: [key]}}\nsecrets: {key: {file: key}}"
+    repository.push("First", __gitignore=".env\nkey", compose__override__yaml=override, **current)
+    site.commit("${PASSWORD:-changeme}")
+    site.expect(0, "up", "-d", "-p", "site")
+    repository.push("An old checkout", __env="PASSWORD=outdated", key="outdated-key")
+    assert mentions(site.expect(1, *up), "PASSWORD", "site_key", "--yes")
+    repository.push("The current checkout", **current)
+    site.expect(0, *up)
+    assert "--local-files" in site.expect(1, *up, "--local-files=false")
+
+    site.commit("v2", ports=["$UNUSED"])
+    routes = ("/secrets", "/shoal/stacks", "/shoal/stacks/site/file?services=1")
+    shown = site.sync(1) + str([*map(site.node.get, routes)])
+    assert "${UNUSED}" in shown
+    assert not any(value in shown for value in ("unused-value", "current-key"))
+
+    repository.push("Commit a placeholder", __gitignore="key", __env="PASSWORD=changeme")
+    site.commit("$PASSWORD")
+    assert mentions(site.sync(1), ".env", "--local-files")
+    site.wait_for("swordfish")
+    (tree / ".env").write_text("PASSWORD=edited")
+    site.expect(0, *up, "--local-files")
+    site.wait_for("edited")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("site", ["stack"], indirect=True)
+def test_live_stack_keeps_its_second_file(site):
+    site.cwd, files = site.repository.tree, ("-c", "compose.yaml", "-c", "prod.yaml")
+    site.commit("v1", environment={})
+    site.repository.push(
+        "Add", prod__yaml="services: {web: {env_file: a}}", a="VERSION=prod", __gitignore="a"
+    )
+    site.expect(0, *COMMANDS["stack"], *files)
+    assert mentions(site.deploy(1), "prod.yaml", "-c")
+    site.expect(0, *COMMANDS["stack"], *files, "--git", site.repository.url)
+    assert len(site.node.tasks("site_web")) == 1
+    site.wait_for("prod")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("site", ["project"], indirect=True)
+def test_commit_waits_for_its_submodule(site, tmp_path):
+    theme = Repository(tmp_path, "theme")
+    theme.push("Theme", version="theme")
+    site.repository.add_submodule("www", theme)
+    site.commit("v1", "exec httpd -f -p 80 -h /www", volumes=["./www:/www:ro"])
+    theme.bare.rename(tmp_path / "away")
+    assert "submodule www" in site.deploy(1)
+    (tmp_path / "away").rename(theme.bare)
+    site.wait_for("theme")

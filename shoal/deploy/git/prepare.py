@@ -33,6 +33,7 @@ from shoal.deploy.planner.images import get_image
 from shoal.deploy.planner.steps import format_plan, step_to_json
 from shoal.deploy.project.build_tags import Holds
 from shoal.deploy.project.change_summary import describe_orphans, format_project_plan
+from shoal_common.api.storage.file_deliveries import format_paths
 from stack_specs.names import STACK_IMAGE_LABEL
 
 
@@ -91,9 +92,12 @@ def _fetch_losses(
     """Describe the settings that the running stack would lose to this commit."""
     plan, api, variables = pending.plan, HttpApi(context), job.job.shell
     changed = {(step.kind, step.name) for step in plan.steps if step.action != KEEP}
+    files, losses = pending.rendered.files, []
+    if job.job.is_takeover and files is not None and (paths := format_paths(files.mounted_in_place)):
+        losses.append(f"commits would not update {paths}, which the project mounts from a checkout on a node")
     # A preview builds nothing, so its steps do not show the effect of a build argument.
     if plan.steps and not (changed or plan.orphans or builds or pending.manifest.policies.untouched):
-        return []
+        return losses
     specs = {name: service["Spec"] for name, service in fetch_stack(api, plan.stack).services.items()}
     if not specs:
         return []
@@ -113,6 +117,7 @@ def _fetch_losses(
     running = RunningStack(stored.get("Text") or "", stored.get("Variables") or {}, specs)
     updated = {(step.kind, step.name) for step in plan.steps if step.action == UPDATE}
     return [
+        *losses,
         *describe_lost_settings(job.job, pending.manifest, variables, running, rotated),
         *describe_replaced_files(job.job, pending.manifest, updated),
     ]
