@@ -128,6 +128,10 @@ def is_failing_requests(snapshot: Snapshot, service: Service) -> bool:
 
 def is_deployed_from_git(snapshot: Snapshot, stack: str) -> bool:
     """Return True if a sync deployed the current revision, or the one that it restored."""
+    # A sync that finds the stack as its commit describes it creates no revision.
+    stored = snapshot.stacks.get(stack)
+    if stored and stored.gitops and stored.spec.author == stored.gitops.deployed.author_label:
+        return True
     revisions = {revision.number: revision for revision in snapshot.revisions_of(stack)}
     revision = snapshot.current_revision(stack)
     while revision is not None and revision.options.rollback_to:

@@ -297,7 +297,7 @@ class GitOpsController:
         manifest, request_id = prepared.manifest, self._swarm.generate_id()
         assert manifest is not None
         author, options = (
-            f"commit {commit.short_id}",
+            commit.author_label,
             build_deployment_options(await self._swarm.read(), commit, digest),
         )
         if prepared.requests is None and options is not None:

@@ -83,6 +83,11 @@ class Commit(Value, frozen=True, kw_only=True):
     def short_id(self) -> str:
         return self.id[:7]
 
+    @property
+    def author_label(self) -> str:
+        """The author of the stack file that a sync stores."""
+        return f"commit {self.short_id}"
+
 
 class GitOpsState(Value, frozen=True, kw_only=True):
     """A stack's repository and sync status."""
