@@ -2648,6 +2648,7 @@ components:
       type: object
       properties:
         Paths: {type: array, items: {type: string}}
+        Unscanned: {type: array, items: {type: string}, description: Directories in `Paths` whose size is not needed.}
         Volumes: {type: array, items: {type: string}}
         Project: {type: string, description: Compose project whose standalone containers to list.}
         Constraints:

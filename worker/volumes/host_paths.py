@@ -48,24 +48,20 @@ _SHARED_FILESYSTEMS = frozenset(
 
 
 async def inspect_host_paths(
-    paths: Sequence[str], ctime_paths: Collection[str] = ()
+    paths: Sequence[str], ctime_paths: Collection[str] = (), unscanned: Collection[str] = ()
 ) -> dict[str, HostPathInfo]:
     """Return each path's type, size and change time.
 
-    More files are scanned under `ctime_paths`, for a more accurate change time. Raises InvalidArgument, or
-    Unavailable on a filesystem error or timeout.
+    More files are scanned under `ctime_paths`, for a more accurate change time, and none under `unscanned`.
+    Raises InvalidArgument, or Unavailable on a filesystem error or timeout.
     """
     for path in paths:
         _validate_path(path)
 
     def inspect_all() -> dict[str, HostPathInfo]:
         mounts = read_process_mounts()
-        return {
-            path: _inspect_path(
-                path, mounts, MAX_FILES_FOR_CTIME if path in ctime_paths else MAX_FILES_FOR_SIZE
-            )
-            for path in paths
-        }
+        limits = dict.fromkeys(ctime_paths, MAX_FILES_FOR_CTIME) | dict.fromkeys(unscanned, 0)
+        return {path: _inspect_path(path, mounts, limits.get(path, MAX_FILES_FOR_SIZE)) for path in paths}
 
     try:
         return await asyncio.wait_for(

@@ -49,6 +49,8 @@ _COMPOSE_PROJECT_LABEL = "com.docker.compose.project"
 
 class _DataQuery(Struct, frozen=True, kw_only=True, rename="pascal"):
     paths: tuple[str, ...] = ()
+    unscanned: tuple[str, ...] = ()
+    """The directories in `paths` of which only the existence matters."""
     volumes: tuple[str, ...] = ()
     project: str = ""
     """Compose project whose containers may be running outside the swarm."""
@@ -166,7 +168,11 @@ class DataLocationsResource:
                     if mountpoint and name in node_data.decided
                 ]
                 path_info = await fetch_host_paths(
-                    client, all_paths, is_local=node.id == self._swarm.node_id, mtime_paths=mtime_paths
+                    client,
+                    all_paths,
+                    is_local=node.id == self._swarm.node_id,
+                    mtime_paths=mtime_paths,
+                    unscanned={*query.unscanned}.difference(mountpoints.values()),
                 )
                 return msgspec.structs.replace(
                     node_data,

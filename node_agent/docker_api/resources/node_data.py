@@ -22,11 +22,12 @@ def build_node_data_routes(engine: EngineClient) -> Sequence[Route]:
             requested = msgspec.json.decode(request.query.get("paths", ""), type=list[str])
             # Older managers do not request modification times.
             mtime_paths = msgspec.json.decode(request.query.get("dated", "[]"), type=list[str])
+            unscanned = msgspec.json.decode(request.query.get("unscanned", "[]"), type=list[str])
         except msgspec.DecodeError as error:
             raise InvalidArgument(
                 f"invalid paths or dated parameter: expected a list of paths: {error}", code="invalid_json"
             ) from error
-        return json_response(msgspec.to_builtins(await inspect_host_paths(requested, mtime_paths)))
+        return json_response(msgspec.to_builtins(await inspect_host_paths(requested, mtime_paths, unscanned)))
 
     async def handle_create_directory(request: ApiRequest) -> ApiResponse:
         await ensure_host_directory(request.query.get("path", ""))

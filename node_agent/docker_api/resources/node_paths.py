@@ -16,18 +16,23 @@ CREATE_DIRECTORY_PATH = "/shoal/folders"
 
 
 async def fetch_host_paths(
-    engine: EngineClient, paths: Sequence[str], *, is_local: bool, mtime_paths: Collection[str] = ()
+    engine: EngineClient,
+    paths: Sequence[str],
+    *,
+    is_local: bool,
+    mtime_paths: Collection[str] = (),
+    unscanned: Collection[str] = (),
 ) -> Mapping[str, HostPathInfo]:
     """Fetch metadata for host paths on a node. Raises ShoalError on failure.
 
     With `is_local`, the paths are read directly, because the local engine does not serve this endpoint.
-    `mtime_paths` lists the paths whose modification time is needed.
+    `mtime_paths` lists the paths whose modification time is needed, and `unscanned` those whose size is not.
     """
     if not paths:
         return {}
     if is_local:
-        return await inspect_host_paths(paths, mtime_paths)
-    parameters = {"paths": paths, "dated": [*mtime_paths]}
+        return await inspect_host_paths(paths, mtime_paths, unscanned)
+    parameters = {"paths": paths, "dated": [*mtime_paths], "unscanned": [*unscanned]}
     query = urlencode({name: msgspec.json.encode(value).decode() for name, value in parameters.items()})
     reply = await engine.request("GET", HOST_PATHS_ENDPOINT, query=query)
     if reply.status == 404:

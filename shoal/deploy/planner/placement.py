@@ -343,6 +343,7 @@ def _query_nodes(
     parents = [directory for path in paths for directory in parent_directories(path)]
     request = {
         "Paths": [*dict.fromkeys([*paths, *parents])],
+        "Unscanned": sorted({*parents} - {*paths}),
         "Volumes": [source.name for source in source_list if not source.is_path],
         "Project": data.project,
         "Constraints": data.constraints,

@@ -67,3 +67,10 @@ def test_a_share_is_recognized_by_its_place_on_the_server() -> None:
     assert resolve_network_share("/mnt/media/new", mounts) == "nas:/films/new"
     assert resolve_network_share("/srv/data", mounts) == "mon1:/shop/data"
     assert resolve_network_share("/home", mounts) == ""
+
+
+async def test_unscanned_directory_is_only_checked_for_existence(tmp_path: Path) -> None:
+    (tmp_path / "file").write_text("data")
+    paths = [str(tmp_path)]
+    (info,) = (await inspect_host_paths(paths, paths, unscanned=paths)).values()
+    assert (info.kind, info.size) == ("folder", 0)
