@@ -7,7 +7,7 @@ rollback, so it must not remove or replace them. It does restore the rules that 
 from msgspec.structs import fields, replace
 
 from shoal_common.api.ingress.web import Web
-from shoal_common.api.network.endpoint import format_port_key
+from shoal_common.api.network.publish_keys import format_address_key
 from shoal_common.api.objects import Service
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.services.service_options import Effect, iter_effects
@@ -38,7 +38,7 @@ def keep_access_rules(
         return spec, extensions
     addresses, ports = dict(extensions.publish_on), []
     for port in spec.endpoint_spec.ports:
-        key = format_port_key(port.protocol, port.published_port)
+        key = format_address_key(port.protocol, port.published_port, port.target_port)
         if address := current.extensions.publish_on.get(key):
             addresses[key] = address
         ports.append(replace(port, host_ip=address or port.host_ip))

@@ -92,6 +92,7 @@ from shoal_common.api.ingress.dns_providers import LEXICON_PROVIDERS
 from shoal_common.api.ingress.web import CONSOLE_LABEL, TRUSTED_PROXIES_LABEL, Web, WebRoute
 from shoal_common.api.network.address_pools import ADDRESS_POOL_LABEL
 from shoal_common.api.network.endpoint import is_encrypted
+from shoal_common.api.network.publish_keys import DYNAMIC_PREFIX
 from shoal_common.api.network.wireguard import WIREGUARD_LABEL, WIREGUARD_MTU_LABEL
 from shoal_common.api.node_timeouts import NODE_DOWN_AFTER_LABEL
 from shoal_common.api.objects import (
@@ -601,6 +602,8 @@ def _feature_for_extensions(extensions: Extensions) -> Feature | None:
         required.append(features.PROBE_HOSTS)
     if extensions.backup_keep.strip() == RETAIN_ALL:
         required.append(features.BACKUP_MAINTENANCE)
+    if any(key.startswith(DYNAMIC_PREFIX) for key in extensions.publish_on):
+        required.append(features.DYNAMIC_PORT_ADDRESSES)
     web = extensions.web or Web()
     if web.log:
         required.append(features.REQUEST_LOGS)

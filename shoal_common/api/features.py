@@ -378,6 +378,8 @@ VALUE_CHANGES = Feature(16, "recording who changed a project's variables and sec
 """Stack.values and DeployStack.values. Implicit: below this level, they are not set."""
 CREDENTIAL_READS = Feature(16, "auditing a read of the backup repository's credentials")
 """The action `read-credentials` of ControlClusterBackups. Implicit: below this level, it is not sent."""
+DYNAMIC_PORT_ADDRESSES = Feature(16, "publishing a dynamic port on one address")
+"""A key such as `0:80/tcp` in Extensions.publish_on. An older manager would reject the service's updates."""
 HOOK_EDITS = Feature(16, "running an edited pre-start hook")
 """Service.hooks_edited_at. Implicit: below this level, the hook runs with the next version."""
 UNDONE_REVISIONS = Feature(16, "recording that a revision's services rolled themselves back")

@@ -21,6 +21,7 @@ from typing import Any
 from shoal.client.errors import CliError, UsageError
 from shoal.client.flags.parser import Flags
 from shoal.client.util.files import read_file
+from shoal_common.api.network.publish_keys import format_address_key
 from stack_specs.option_values import stringify_scalars
 from stack_specs.service_options import (
     BLKIO_OPTIONS,
@@ -114,7 +115,7 @@ def merge_publish_addresses(current: Mapping[str, str], added: Sequence[Mapping[
     """
     addresses = dict(current)
     for port in added:
-        key = f"{port.get('PublishedPort', 0)}/{port['Protocol']}"
+        key = format_address_key(port["Protocol"], port.get("PublishedPort"), port.get("TargetPort", 0))
         addresses.pop(key, None)
         if "HostIP" in port:
             addresses[key] = port["HostIP"]

@@ -30,6 +30,7 @@ from shoal.console.service_editor.spec_paths import (
     Path,
     format_mount,
 )
+from shoal_common.api.network.publish_keys import format_address_key
 from stack_specs import service_options
 from stack_specs.difference import FieldChange, diff_specs, should_restart_tasks
 from stack_specs.names import NAMESPACE_LABEL, is_user_defined
@@ -193,7 +194,7 @@ def _extract_publish_addresses(spec: Json) -> dict[str, str]:
 
 def _get_port_key(port: Json) -> str:
     """Return a port's key in `PublishOn`."""
-    return f"{port.get('PublishedPort') or 0}/{port.get('Protocol') or 'tcp'}"
+    return format_address_key(port.get("Protocol"), port.get("PublishedPort"), port.get("TargetPort", 0))
 
 
 def _rename_networks(merged: Json, names: Mapping[str, str]) -> None:

@@ -24,6 +24,7 @@ from shoal.client.services import extensions
 from shoal.deploy.plan import CREATE, KEEP, REJECTED, REMOVE, UPDATE, PlanStep
 from shoal.deploy.planner.existing import ExistingStack
 from shoal_common.api.images.images import strip_digest
+from shoal_common.api.network.publish_keys import format_address_key
 from shoal_common.api.services.service_options import Effect
 from shoal_common.text.humanize import format_count
 from stack_specs.difference import FieldChange, diff_specs, get_effect, should_restart_tasks
@@ -343,7 +344,8 @@ def _plan_service_step(
 def _moves_host_port(spec: Mapping[str, Any], changes: Sequence[FieldChange]) -> bool:
     """Return True if the address of a host-mode port changes, which is part of its container."""
     paths = {
-        f"Shoal.PublishOn.{port.get('PublishedPort')}/{port.get('Protocol') or 'tcp'}"
+        "Shoal.PublishOn."
+        + format_address_key(port.get("Protocol"), port.get("PublishedPort"), port.get("TargetPort", 0))
         for port in (spec.get("EndpointSpec") or {}).get("Ports") or ()
         if port.get("PublishMode") == "host"
     }

@@ -4,6 +4,7 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from shoal_common.api.network.publish_keys import format_address_key
 from shoal_common.api.services.replicas import ANONYMOUS_VOLUMES, CONTAINER_NAME_LABEL
 from shoal_common.api.stacks.project_data import RESTARTS_AFTER_LABEL
 from stack_specs import capabilities
@@ -364,7 +365,7 @@ def build_extension_options(model: Model, name: str, service: Service) -> dict[s
         values["gpus"] = _format_gpu_request(("services", name, "gpus"), gpus)
     # A port bound to one host address must not be exposed on all addresses.
     if addresses := {
-        f"{published_port(port)}/{port.protocol}": port.host_ip
+        format_address_key(port.protocol, published_port(port), port.target): port.host_ip
         for port in service.ports
         if port.host_ip not in ("", "0.0.0.0", "::")
     }:

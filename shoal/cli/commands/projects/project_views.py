@@ -58,6 +58,7 @@ from shoal.deploy.deployed import (
     select_current_tasks,
 )
 from shoal.deploy.project.lifecycle import is_stopped
+from shoal_common.api.network.publish_keys import format_address_key
 from shoal_common.text.suggestion import Suggestion
 from stack_specs.images import parse, without_digest
 from stack_specs.names import NAMESPACE_LABEL, STACK_IMAGE_LABEL
@@ -329,12 +330,16 @@ def _build_publishers(service: Json) -> list[dict[str, Any]]:
         return []  # nothing is forwarded to such a container
     # Service ports have no bind address in the Docker API, so the addresses come from a Shoal extension.
     addresses = (service.get("Shoal") or {}).get("PublishOn") or {}
+    fixed = {
+        port.get("PublishedPort") for port in (service["Spec"].get("EndpointSpec") or {}).get("Ports") or ()
+    }
     publishers = []
     for port in (service.get("Endpoint") or {}).get("Ports") or ():
         published, protocol = port.get("PublishedPort", 0), port.get("Protocol", "tcp")
+        key = format_address_key(protocol, published if published in fixed else 0, port["TargetPort"])
         publishers.append(
             {
-                "URL": addresses.get(f"{published}/{protocol}", "0.0.0.0"),
+                "URL": addresses.get(key, "0.0.0.0"),
                 "TargetPort": port["TargetPort"],
                 "PublishedPort": published,
                 "Protocol": protocol,
