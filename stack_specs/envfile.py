@@ -29,7 +29,7 @@ def parse_env_file(source: bytes, env: Mapping[str, str]) -> list[tuple[str, str
         raise ValueError(
             f"line 1: unsupported UTF-16 encoding (typical of Notepad and PowerShell); {_ENCODING_HINT}"
         )
-    if b"\n" not in source and b"\r" in source.strip(b"\r"):
+    if b"\n" not in source.strip() and b"\r" in source.strip():
         raise ValueError(
             "line 1: unsupported CR (classic Mac OS) line endings; save the file with LF line endings"
         )

@@ -23,11 +23,11 @@ from stack_specs.limits import SizeBudget
 UnsetCallback: TypeAlias = Callable[[str, str], None]
 """Called with the variable being defined and the unset variable that its value refers to."""
 
-_SPACE = r"[ \t\v\f\r\x85\xa0]"
-"""Whitespace other than a newline."""
-_BLANKS_AND_COMMENTS = re.compile(r"(?:\s+|#[^\n]*)*")
-_NAME = re.compile(rf"(?:export{_SPACE}+)?(?P<name>[^=:\n]*)(?P<end>[=:]|\n|$){_SPACE}*")
-_REST_OF_LINE = re.compile(r"[^\n]*")
+_SPACE = r"[ \t\v\f\x85\xa0]"
+"""Whitespace other than a line end. Unlike in Compose, a lone CR also ends a line."""
+_BLANKS_AND_COMMENTS = re.compile(r"(?:\s+|#[^\r\n]*)*")
+_NAME = re.compile(rf"(?:export{_SPACE}+)?(?P<name>[^=:\r\n]*)(?P<end>[=:\r\n]|$){_SPACE}*")
+_REST_OF_LINE = re.compile(r"[^\r\n]*")
 _VALID_NAME = re.compile(r"[\w.\[\]-]*")
 _QUOTED = {
     quote: re.compile(rf"{quote}([^{quote}\\]*(?:\\.[^{quote}\\]*)*){quote}", re.DOTALL) for quote in "'\""
@@ -65,6 +65,8 @@ def parse_dotenv(
         raise ValueError(
             f"line {_line_number_at(source, error.start)}: invalid UTF-8; save the file as UTF-8"
         ) from error
+    if "\n" not in text.rstrip("\n"):
+        text = text.replace("\r", "\n")  # for quoted values and line numbers
     variables = dict(inherited)
 
     def look_up(name: str) -> str | None:

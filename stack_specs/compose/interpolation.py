@@ -11,7 +11,7 @@ ${HOST:-${NAME:-localhost}}. Stack files use the legacy rules in `stack_specs.in
 """
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple, TypeAlias
 
 from stack_specs.errors import FieldError, KeyPath, format_key_path
@@ -108,6 +108,32 @@ def substitute(text: str, lookup: Lookup, warn: Callable[[str], None], depth: in
                 raise _make_syntax_error(text)
             replaced.append(_expand_braced(braced, lookup, warn, depth))
     return "".join(replaced) + text[end:]
+
+
+class VariableUse(NamedTuple):
+    name: str
+    operator: str = ""
+    """`-`, `+`, `?` or empty."""
+    operand: str = ""
+
+
+def iter_variable_uses(value: Value, depth: int = 0) -> Iterator[VariableUse]:
+    """Yield the expressions in a value, including nested ones. Raises InterpolationError."""
+    if isinstance(value, list | dict):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from iter_variable_uses(item)
+    end = 0
+    while isinstance(value, str) and (dollar := _DOLLAR.search(value, end)):
+        end = dollar.end()
+        if dollar["name"]:
+            yield VariableUse(dollar["name"])
+        elif dollar["brace"]:
+            end = _find_closing_brace(value, end)
+            braced = _BRACED.fullmatch(value, dollar.end(), end - 1)
+            if braced is None or depth > _MAX_NESTING_DEPTH:
+                raise _make_syntax_error(value)
+            yield VariableUse(braced["name"], braced["operator"] or "", braced["operand"] or "")
+            yield from iter_variable_uses(braced["operand"], depth + 1)
 
 
 def _expand_name(name: str, lookup: Lookup, warn: Callable[[str], None]) -> str:

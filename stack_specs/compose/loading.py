@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from stack_specs import limits, schema, x_shoal
 from stack_specs.compose import document, model, model_codec
+from stack_specs.compose.changed_scalars import iter_scalar_warnings
 from stack_specs.compose.deduplicate import deduplicate_lists
 from stack_specs.compose.document import Layer
 from stack_specs.compose.files import FileReader, load_env_files, read_compose_file
@@ -56,6 +57,7 @@ class Loader:
         """Content of each file read, by the path that it was read from."""
         self.relative_binds: dict[str, str] = {}
         self.variable_files: list[str] = []
+        self.included_environments: dict[KeyPath, Mapping[str, str]] = {}
         self.source_map = SourceMap()
         self.unset = UnsetVariables({})
         self.budget = limits.SizeBudget()
@@ -83,6 +85,11 @@ class Loader:
             self.sources[path] = read_compose_file(path, name, self._files)
             self._layers[path] = list(document.parse_layers(name, self.sources[path]))
         return self._layers[path]
+
+    def list_warnings(self) -> list[str]:
+        documents = (layer.document for layers in self._layers.values() for layer in layers)
+        changed = dict.fromkeys(warning for item in documents for warning in iter_scalar_warnings(item))
+        return [*self.unset.format_warnings(), *changed]
 
     @contextmanager
     def _locate_errors(self) -> Iterator[None]:
@@ -156,7 +163,11 @@ class Loader:
         # The including project's variables take precedence over the included env files.
         self.variable_files += env_files
         env = load_env_files(env_files, scope.env, self._files, self.unset, self.budget)
-        return self.load(paths, scope._replace(directory=directory, env=env))
+        included = self.load(paths, scope._replace(directory=directory, env=env))
+        for section in ("secrets", "configs"):
+            for name in as_mapping(included.get(section)):
+                self.included_environments.setdefault((section, name), env)
+        return included
 
     # -- extends ---------------------------------------------------------------------------------------------
 

@@ -1,6 +1,6 @@
 """Project normalization: fills in implicit resource names, networks and service dependencies."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import TypeVar
 
 from msgspec.structs import replace
@@ -81,6 +81,12 @@ def _normalize_build(build: Build, env: Mapping[str, str]) -> Build:
 def resolve_variables(variables: Mapping[str, str | None], env: Mapping[str, str]) -> dict[str, str | None]:
     """Fill in variables that have no value from `env`."""
     return {name: env.get(name) if value is None else value for name, value in variables.items()}
+
+
+def resolve_assignments(entries: Iterable[str], env: Mapping[str, str]) -> dict[str, str]:
+    """Parse the NAME=VALUE arguments of a flag. A bare name takes its value from `env`, or is dropped."""
+    parts = (entry.partition("=") for entry in entries)
+    return {name: value if equals else env[name] for name, equals, value in parts if equals or name in env}
 
 
 def _implied_dependencies(service: Service) -> Iterator[tuple[str, Dependency]]:

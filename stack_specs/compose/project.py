@@ -14,7 +14,7 @@ from stack_specs.compose.model import EnvFile, Model, Service
 from stack_specs.compose.model_codec import encode_struct
 from stack_specs.compose.source_map import SourceMap
 from stack_specs.document import decode_source
-from stack_specs.errors import FieldError, StackError
+from stack_specs.errors import FieldError, KeyPath, StackError
 
 
 class ProjectOutline(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,6 +55,12 @@ class Project(msgspec.Struct, frozen=True, kw_only=True):
     """The files that supplied variables, such as `.env`. Those of included projects come last."""
     env_files: tuple[EnvFile, ...] = ()
     """The `env_file` entries that were merged into the selected services."""
+    included_environments: Mapping[KeyPath, Mapping[str, str]] = {}
+    """For each secret and config of an included project, that project's variables."""
+
+    def get_environment(self, path: KeyPath) -> Mapping[str, str]:
+        """Return the variables from which the secret or config at `path` can take its data."""
+        return self.included_environments.get(path, self.environment)
 
     def locate_error(self, error: FieldError) -> StackError:
         """Convert a FieldError to a StackError with the key's file and line."""

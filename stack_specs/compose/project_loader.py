@@ -36,7 +36,15 @@ from stack_specs.yaml_scalars import Value, as_mapping, format_scalar
 _VALID_PROJECT_NAME = re.compile(r"[a-z0-9][a-z0-9_-]*")
 
 
-def read_project(options: ProjectOptions, *, files: FileReader, env: Mapping[str, str], cwd: str) -> Project:
+def read_project(
+    options: ProjectOptions,
+    *,
+    files: FileReader,
+    env: Mapping[str, str],
+    cwd: str,
+    check_consistency: bool = True,
+    resolve_env_files: bool = True,
+) -> Project:
     """Load and validate a project. `cwd` must be absolute. Raises StackError."""
     project_files = find_project_files(options, files, env, cwd)
     loader = Loader(files, project_files.directory.path)
@@ -52,10 +60,13 @@ def read_project(options: ProjectOptions, *, files: FileReader, env: Mapping[str
             model_codec.decode_struct(Model, content), name, loader.budget.meter(variables)
         )
         external_volumes = tuple(volume.name for volume in model.volumes.values() if volume.external)
-        model, disabled = _select_services(model, options.services, _get_profiles(options, variables))
+        model, disabled = _select_services(
+            model, options.services, _get_profiles(options, variables), check=check_consistency
+        )
         env_files = tuple(file for service in model.services.values() for file in service.env_file)
         # Runs after selection, because the files of disabled services may be missing.
-        model = _load_env_and_label_files(model, files, variables, loader)
+        if resolve_env_files:
+            model = _load_env_and_label_files(model, files, variables, loader)
     except FieldError as error:
         raise loader.source_map.locate_error(error) from error
     return Project(
@@ -69,7 +80,7 @@ def read_project(options: ProjectOptions, *, files: FileReader, env: Mapping[str
         environment=variables,
         warnings=(
             *project_files.warnings,
-            *loader.unset.format_warnings(),
+            *loader.list_warnings(),
             *x_shoal.iter_unknown_key_warnings(model.extensions),
         ),
         variable_files=(*project_files.variable_files, *loader.variable_files),
@@ -77,6 +88,7 @@ def read_project(options: ProjectOptions, *, files: FileReader, env: Mapping[str
         origins=loader.source_map,
         relative_binds=loader.relative_binds,
         external_volumes=external_volumes,
+        included_environments=loader.included_environments,
         is_name_inferred=not (
             options.name or project_files.env.get("COMPOSE_PROJECT_NAME") or content.get("name")
         ),
@@ -182,7 +194,7 @@ def read_merged_files(
 
 
 def _select_services(
-    model: Model, names: Sequence[str], profiles: Sequence[str]
+    model: Model, names: Sequence[str], profiles: Sequence[str], *, check: bool
 ) -> tuple[Model, dict[str, Service]]:
     """Return the model reduced to the selected services and their dependencies, and the disabled services.
 
@@ -193,9 +205,10 @@ def _select_services(
     named = [disabled[name] for name in names if name in disabled]
     profiles = [*profiles, *chain.from_iterable(service.profiles for service in named)]
     enabled = selecting.select_by_profiles(model.services, profiles)
-    consistency.check_consistency(
-        replace(model, services=enabled), _disabled_services(model.services, enabled)
-    )
+    if check:
+        consistency.check_consistency(
+            replace(model, services=enabled), _disabled_services(model.services, enabled)
+        )
     enabled = selecting.select_by_names(enabled, names)
     consistency.check_container_names(enabled)  # alternatives may share a name
     disabled = _disabled_services(model.services, enabled)

@@ -147,7 +147,9 @@ def build_secret_flags(
         secret, path = project.model.secrets[mount.source], ("secrets", mount.source)
         if not secret.file and not secret.environment:
             raise FieldError(path, "cannot be used in a build", "specify `file:` or `environment:`")
-        data = read_data(path, secret, project.environment, read or (lambda file: Path(file).read_bytes()))
+        data = read_data(
+            path, secret, project.get_environment(path), read or (lambda file: Path(file).read_bytes())
+        )
         if secret.file and read is None:
             source = f"src={secret.file}"
         elif b"\0" in data:

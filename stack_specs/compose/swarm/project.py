@@ -77,17 +77,16 @@ def _convert_project(project: Project, context: ConversionContext) -> ConvertedP
         name: {other: "" for other in service.depends_on if other in model.services}
         for name, service in model.services.items()
     }
-    environment = project.environment
     embedded_secrets = [request for request in embedded.values() if isinstance(request, SecretRequest)]
     embedded_configs = [request for request in embedded.values() if isinstance(request, ConfigRequest)]
-    configs = (*config_requests(model, environment, context.read_file), *embedded_configs)
+    configs = (*config_requests(project, context.read_file), *embedded_configs)
     # Needs the configs, because a job reruns when a mounted file changes.
     requests = add_rerun_labels(model, requests, configs)
     return ConvertedProject(
         requests=StackRequests(
             external_networks=external_networks(model),
             networks=tuple(network_requests(model)),
-            secrets=(*secret_requests(model, environment, context.read_file), *embedded_secrets),
+            secrets=(*secret_requests(project, context.read_file), *embedded_secrets),
             configs=configs,
             services=tuple(requests[name] for name in sort_by_dependencies(dependencies)),
             warnings=project.warnings,

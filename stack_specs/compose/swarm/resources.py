@@ -1,10 +1,11 @@
 """Converts a project's networks, configs and secrets to API format."""
 
 import base64
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 
 from shoal_common.api.network.hostnames import dns_label_length_error
 from stack_specs.compose.model import Config, FileMount, Model, Network, Secret, Service
+from stack_specs.compose.project import Project
 from stack_specs.compose.swarm.sidecars import is_shared_namespace
 from stack_specs.convert import ConfigRequest, NetworkRequest, SecretRequest
 from stack_specs.file_data import read_data
@@ -73,10 +74,9 @@ def _convert_ipam_pools(network: Network) -> Iterator[Json]:
 
 
 # -- secrets and configs -------------------------------------------------------------------------------------
-def secret_requests(
-    model: Model, environment: Mapping[str, str], read_file: FileReader
-) -> Iterator[SecretRequest]:
+def secret_requests(project: Project, read_file: FileReader) -> Iterator[SecretRequest]:
     """Yield a request for each non-external secret in use."""
+    model = project.model
     used = _referenced_keys(service.secrets for service in model.services.values())
     for key, secret in model.secrets.items():
         if secret.external or key not in used:
@@ -86,15 +86,14 @@ def secret_requests(
         if secret.driver:
             body["Driver"] = {"Name": secret.driver, "Options": dict(secret.driver_opts)}
         else:
-            body["Data"] = _encode_base64(read_data(path, secret, environment, read_file))
+            body["Data"] = _encode_base64(read_data(path, secret, project.get_environment(path), read_file))
         # Compose picks up a changed file on the next `up`, so rotate existing secrets.
         yield SecretRequest(name=secret.name, body=body, rotate=True)
 
 
-def config_requests(
-    model: Model, environment: Mapping[str, str], read_file: FileReader
-) -> Iterator[ConfigRequest]:
+def config_requests(project: Project, read_file: FileReader) -> Iterator[ConfigRequest]:
     """Yield a request for each non-external config in use."""
+    model = project.model
     used = _referenced_keys(service.configs for service in model.services.values())
     for key, config in model.configs.items():
         if config.external or key not in used:
@@ -103,7 +102,7 @@ def config_requests(
         data = (
             config.content.encode()
             if config.content
-            else read_data(("configs", key), config, environment, read_file)
+            else read_data(("configs", key), config, project.get_environment(("configs", key)), read_file)
         )
         body["Data"] = _encode_base64(data)
         yield ConfigRequest(name=config.name, body=body, rotate=True)

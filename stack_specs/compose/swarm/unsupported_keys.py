@@ -64,6 +64,11 @@ def service_notes(name: str, service: Service) -> Iterator[PlanNote]:
     for key, reason in IGNORED_KEYS.items():
         if getattr(service, key):
             yield PlanNote(path=(*path, key), text=reason)
+    if service.links and service.network_mode in ("bridge", "default"):
+        text = (
+            "ignored: names don't resolve on a node's bridge. Remove `network_mode` from the linked services"
+        )
+        yield PlanNote(path=(*path, "links"), text=text)
     if is_always_pulled(service) and service.pull_policy != "always":
         yield PlanNote(
             path=(*path, "pull_policy"), text="the interval is ignored: every `up` checks the registry"
