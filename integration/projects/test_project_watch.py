@@ -1,5 +1,6 @@
 """`up --watch` works with several built services, and an edit repairs a service that has crashed."""
 
+import shutil
 import subprocess
 import sys
 from contextlib import contextmanager, suppress
@@ -73,3 +74,16 @@ def test_edit_repairs_the_only_service(manager, tmp_path, action, restart):
         wait_until(lambda: "Watching for changes" in output(), what="it watches after the crash")
         main.write_text("echo repaired; exec sleep 1000")
         wait_until(lambda: "| repaired" in output(), what="the repaired version runs")
+
+
+def test_directory_is_watched_whenever_it_exists(manager, tmp_path):
+    rule = "{path: ./dist, target: /dist, action: sync+exec, exec: {command: cat /dist/page}}"
+    other = f"other: {{build: ., command: sleep 1000, stop_grace_period: 0s, develop: {{watch: [{rule}]}}}}"
+    write_project(tmp_path, "sync", others=other).write_text("exec sleep 1000")
+    with watching(manager, tmp_path) as (_, output):
+        wait_until(lambda: "Watching for changes" in output(), what="it watches")
+        for text in ("first page", "second page"):
+            shutil.rmtree(tmp_path / "dist", ignore_errors=True)
+            (tmp_path / "dist").mkdir()
+            (tmp_path / "dist/page").write_text(text)
+            wait_until(lambda text=text: text in output(), what="the hook prints the file")

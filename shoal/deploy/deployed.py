@@ -76,7 +76,7 @@ class DeployedProject(NamedTuple):
         """Return the task's Compose container name: its `container_name`, or a name such as shop-web-1."""
         service = self.services[task.service]
         if get_run_service(service):
-            return f"{self.name}-{task.service}"
+            return _get_container_name(service) or f"{self.name}-{task.service}"
         return _get_container_name(service) or f"{self.name}-{task.service}-{task.slot}"
 
 

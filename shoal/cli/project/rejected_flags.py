@@ -18,8 +18,6 @@ REJECTED_FLAGS: Mapping[str, Mapping[str, str]] = {
     "build": dict.fromkeys(("check", "m", "memory", "print"), _BUILD_WITH_COMPOSE),
     "config": {
         "lock-image-digests": "omit it, because `up` pins image digests at deploy time",
-        "models": "run a model server as a service, and list it with --services",
-        "no-env-resolution": _NO_INTERPOLATE,
         "no-normalize": _NO_INTERPOLATE,
         "no-path-resolution": _NO_INTERPOLATE,
         "resolve-image-digests": "omit it, because `up` resolves image digests at deploy time",

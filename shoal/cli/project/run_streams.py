@@ -11,6 +11,7 @@ import fcntl
 import sys
 import termios
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 
@@ -45,26 +46,46 @@ def run_attached(
     streams = AttachOptions(
         ("stdin", "stdout", "stderr"), tty, signals=_FORWARDED_SIGNALS, forward_stdin=interactive
     )
+    tasks = _poll_task(session, service_id, quiet=quiet)
+    while True:
+        task = next(tasks)
+        if is_held and task.container and task.state == "starting":
+            release = partial(_release, session, task.container)
+            try:
+                return attach.attach_and_wait(session, task.container, streams, start=release)
+            except ApiError as error:
+                if error.status not in _NOT_HELD_STATUSES:
+                    raise
+        elif _check_started(session, task):
+            return _stream_started_container(session, task.container, streams)
+
+
+def wait_until_started(session: Session, service_id: str, *, quiet: bool) -> None:
+    """Wait for the container of a detached job to start. Raises CliError if it can't."""
+    for task in _poll_task(session, service_id, quiet=quiet):
+        if _check_started(session, task):
+            return
+
+
+def _check_started(session: Session, task: ProjectTask) -> bool:
+    """Return True if the task's process has started. Raises CliError if it never will."""
+    if task.state not in TERMINAL_STATES:
+        return task.state == "running"
+    if not task.container or _fetch_container_status(session, task.container) == "created":
+        reason = escape_control_chars(str(task.task["Status"].get("Err") or ""))
+        raise CliError(f"container failed to start: {reason}", code=_EXIT_NOT_RUN)
+    return True
+
+
+def _poll_task(session: Session, service_id: str, *, quiet: bool) -> Iterator[ProjectTask]:
+    """Yield the job's task again and again, and report why it is waiting."""
     report_at, last_reason = time.monotonic() + _REPORT_INTERVAL, ""
     waiter = Waiter(session, pace=Pace.every(_POLL_INTERVAL))
     while True:
         reason = ""
-        for task_json in waiter.poll(lambda: session.client.list("/tasks", {"service": [service_id]})):
-            task, reason = (
-                ProjectTask("", "", task_json),
-                escape_control_chars(str(task_json["Status"].get("Err") or "")),
-            )
-            if is_held and task.container and task.state == "starting":
-                release = partial(_release, session, task.container)
-                try:
-                    return attach.attach_and_wait(session, task.container, streams, start=release)
-                except ApiError as error:
-                    if error.status not in _NOT_HELD_STATUSES:
-                        raise
-            elif task.state == "running" or task.state in TERMINAL_STATES:
-                if not task.container or _fetch_container_status(session, task.container) == "created":
-                    raise CliError(f"container failed to start: {reason}", code=_EXIT_NOT_RUN)
-                return _stream_started_container(session, task.container, streams)
+        for task in waiter.poll(lambda: session.client.list("/tasks", {"service": [service_id]})):
+            reason = escape_control_chars(str(task["Status"].get("Err") or ""))
+            yield ProjectTask("", "", task)
         if not quiet and time.monotonic() >= report_at:
             report_at = time.monotonic() + _REPORT_INTERVAL
             reason = reason or _fetch_pending_reason(session, service_id)

@@ -127,7 +127,9 @@ def plan_watch_actions(rules: Iterable[WatchRule], paths: Iterable[str]) -> dict
 def find_initial_sync_files(rules: Iterable[WatchRule]) -> Iterator[str]:
     """Yield the files covered by rules with `initial_sync`."""
     for rule in rules:
-        if rule.watch.initial_sync and rule.watch.action in _SYNC_ACTIONS:
+        is_initial = rule.watch.initial_sync or rule.watch.extensions.get("x-initialSync") is True
+        # Syncing a missing path would delete the image's files.
+        if is_initial and rule.watch.action in _SYNC_ACTIONS and os.path.lexists(rule.watch.path):
             yield from find_matching_files([rule], rule.watch.path)
 
 

@@ -19,6 +19,7 @@ from queue import Empty, SimpleQueue
 from threading import Event, Thread
 from typing import IO
 
+from shoal.cli.containers.exec_result import fetch_finished_exec
 from shoal.cli.project.watch_rules import (
     WatchActions,
     WatchRule,
@@ -66,23 +67,39 @@ class ProjectWatcher:
         """Services with synced files that are not in their image."""
         self._file_stats: dict[str, tuple[int, int] | None] = {}
         """Each file's (mtime, size) when its last change was handled, or None if it was deleted."""
+        self._watched: set[str] = set()
+        """The rules' paths for which the kernel reports changes. The others are polled until they exist."""
+        self._unwatch = Event()
 
     def run(self, stop: Event) -> None:
         """Watch for changes until `stop` is set. Raises CliError if a path cannot be watched."""
-        changes: SimpleQueue[set[str] | CliError] = SimpleQueue()
-        directories, file_parents = set(), set()
-        for path in {rule.watch.path for rule in self._rules}:
-            if not os.path.exists(path):
-                raise CliError(f"cannot watch {path}: path does not exist")
-            # Watch a file's parent directory, because editors save by replacing the file.
-            file_parents.add(os.path.dirname(path)) if os.path.isfile(path) else directories.add(path)
-        for paths, recursive in ((directories, True), (file_parents, False)):
+        try:
+            self._handle_changes(stop)
+        finally:
+            self._unwatch.set()
+
+    def _watch_new_paths(self, changes: SimpleQueue[set[str] | CliError]) -> set[str]:
+        """Start to watch the paths that have appeared since the last call, and return them."""
+        existing = {rule.watch.path for rule in self._rules if os.path.exists(rule.watch.path)}
+        new, self._watched = existing - self._watched, existing
+        if not new:
+            return new
+        previous, self._unwatch = self._unwatch, Event()
+        files = {*filter(os.path.isfile, existing)}
+        # Watch a file's parent directory, because editors save by replacing the file.
+        for paths, recursive in ((existing - files, True), ({*map(os.path.dirname, files)}, False)):
             if paths:
                 ready = Event()
-                Thread(
-                    target=self._watch_paths, args=(paths, recursive, stop, changes, ready), daemon=True
-                ).start()
+                arguments = (paths, recursive, self._unwatch, changes, ready)
+                Thread(target=self._watch_paths, args=arguments, daemon=True).start()
                 ready.wait()
+        previous.set()
+        return new
+
+    def _handle_changes(self, stop: Event) -> None:
+        changes: SimpleQueue[set[str] | CliError] = SimpleQueue()
+        for path in sorted({rule.watch.path for rule in self._rules} - self._watch_new_paths(changes)):
+            self._session.warn(f"Waiting for {path}, which does not exist yet")
         self._session.print_line("Watching for changes")
         self._session.out.flush()
         self._refresh_containers()
@@ -94,6 +111,8 @@ class ProjectWatcher:
                 changed = set()
             if isinstance(changed, CliError):
                 raise changed
+            for path in self._watch_new_paths(changes):
+                changed.update(find_matching_files(self._rules, path))
             # Drop duplicates: one save can cause several events, which queue up during a rebuild.
             changed = {path for path in changed if self._record_change(path)}
             try:
@@ -131,10 +150,14 @@ class ProjectWatcher:
                 ready.set()
                 files: set[str] = set()
                 for kind, path in changed:
+                    if kind == Change.deleted and path in paths:
+                        self._watched.discard(path)  # a build tool may create it again
                     # A directory that is moved in causes no events for its files.
                     files.update(find_matching_files(self._rules, path) if kind == Change.added else (path,))
                 if files:
                     changes.put(files)
+        except FileNotFoundError:
+            self._watched.clear()  # a path was deleted meanwhile, so start again
         except (OSError, RuntimeError) as error:
             # The usual cause is the inotify watch limit.
             hint = "To raise the inotify watch limit, run `sysctl fs.inotify.max_user_watches=1000000`"
@@ -254,7 +277,8 @@ class ProjectWatcher:
                                 client, container, Hook(command=["rm", "-rf", "--", *removed], user="0")
                             )
                         for command in actions.commands:
-                            exec_hook(client, container, command)
+                            for line in exec_hook(client, container, command).splitlines():
+                                self._session.print_line(line)
                     except ApiError as error:
                         if error.status not in _CONTAINER_GONE_STATUSES:
                             raise
@@ -285,8 +309,8 @@ def write_archive(archive: IO[bytes], files: Mapping[str, str]) -> None:
                 raise CliError(f"cannot read {path}: {error.strerror}") from error
 
 
-def exec_hook(client: Client, container: str, hook: Hook) -> None:
-    """Run a command in a container. Raises CliError if it fails."""
+def exec_hook(client: Client, container: str, hook: Hook) -> str:
+    """Run a command in a container, and return its output. Raises CliError if it fails."""
     command = hook.command or []
     request = {
         "Cmd": command,
@@ -300,7 +324,7 @@ def exec_hook(client: Client, container: str, hook: Hook) -> None:
     exec_id = client.post(f"/containers/{container}/exec", request)["Id"]
     with client.hijack(f"/exec/{exec_id}/start", {"Detach": False, "Tty": False}) as output:
         raw_output = b"".join(text for _, text in iter_frames(output))
-    code = client.get(f"/exec/{exec_id}/json")["ExitCode"]
-    if code:
-        text = raw_output.decode("utf-8", "replace").strip()
+    text = raw_output.decode("utf-8", "replace").strip()
+    if code := fetch_finished_exec(client, exec_id)["ExitCode"]:
         raise CliError(f"{' '.join(command)}: exit code {code}: {text}".rstrip(": "))
+    return text

@@ -69,9 +69,9 @@ def _transfer(
         display_progress(out or StringIO(), chain([] if first is None else [first], messages))
 
 
-def pull_for_next_up(session: ClientContext, image: str, out: TextIO | None) -> None:
+def pull_for_next_up(session: ClientContext, image: str, out: TextIO | None, *, platform: str = "") -> None:
     """Pull an image and retag it, because engines record the last tag time but not the pull time."""
-    pull_image(session, image, out)
+    pull_image(session, image, out, platform=platform)
     reference = images.parse(images.with_default_tag(image))
     if reference.digest:
         return  # digest references are immutable

@@ -210,7 +210,11 @@ def use_pulled_images(
         # Keep the pinned digest if the node does not have the image.
         pulled_digests = local_digests.get(name) or [digest]
         digest_differs = request.name in existing.services and digest not in pulled_digests
-        if request.always_pull or not digest_differs or _fetch_last_tag_time(api, name) <= deploy_time:
+        if request.always_pull or not digest_differs:
+            return request
+        # A deployment of other services, such as the dependencies of `run`, doesn't use up the pull.
+        updated_at = humanize.parse_rfc3339(existing.services[request.name].get("UpdatedAt") or deployed_at)
+        if _fetch_last_tag_time(api, name) <= min(deploy_time, updated_at.timestamp()):
             return request
         body = copy_body(request)
         body["TaskTemplate"]["ContainerSpec"]["Image"] = f"{name}@{pulled_digests[0]}"

@@ -18,6 +18,8 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 
+from msgspec.structs import replace
+
 from shoal.client.context import ClientContext
 from shoal.client.errors import CliError
 from shoal.deploy.deployed import fetch_deployed_project
@@ -54,6 +56,7 @@ def build_all(
     all_platforms: bool = False,
     read: FileReader | None = None,
     is_checkout: bool = True,
+    arguments: Mapping[str, str] = {},
 ) -> dict[str, str]:
     """Build the selected services and return each one's image name with its build tag.
 
@@ -62,12 +65,19 @@ def build_all(
 
     `flags` are extra `shoal build` flags. `all_platforms` builds every entry in `platforms` instead of only
     the one to run. `read` reads secret files that cannot be used directly from disk, such as encrypted ones.
+    `arguments` override the `args` of every build.
     """
     if not selected:
         return {}
     from shoal.deploy.project.build_order import group_builds, order_builds  # noqa: PLC0415 - lazy import
 
     services = {**project.disabled, **project.model.services, **selected}
+    overridden = {
+        name: replace(service, build=replace(service.build, args={**service.build.args, **arguments}))
+        for name, service in services.items()
+        if service.build is not None and not arguments.items() <= service.build.args.items()
+    }
+    services |= overridden
     names = {name: get_image_name(project.model.name, name, service) for name, service in services.items()}
     builder = _Builder(
         project,
@@ -82,7 +92,7 @@ def build_all(
     sharing: dict[str, list[str]] = {}
 
     def build(context: ClientContext, name: str) -> None:
-        image = builder.build(context, name, services[name])
+        image = builder.build(context, name, services[name], has_arguments=name in overridden)
         builder.built.update(dict.fromkeys(sharing[name], image))
 
     def describe(name: str) -> object:
@@ -185,7 +195,9 @@ class _Builder:
         self._results: dict[str, str] = {}
         """The results by normalized image name."""
 
-    def build(self, session: ClientContext, name: str, service: Service) -> str:
+    def build(
+        self, session: ClientContext, name: str, service: Service, *, has_arguments: bool = False
+    ) -> str:
         """Build one image and return its name with the build tag."""
         assert service.build is not None
         image_name = get_image_name(self._project.model.name, name, service)
@@ -210,7 +222,9 @@ class _Builder:
         self._results |= dict.fromkeys(map(normalize_image_name, (image_name, *service.build.tags)), result)
         if self._is_checkout:
             self._record(
-                session, image_name, BuildRecord(result, time.time(), hold if self._is_for_later else "")
+                session,
+                image_name,
+                BuildRecord(result, time.time(), hold if self._is_for_later else "", has_arguments),
             )
         self.holds.prune(build_tags.select_obsolete_tags(listed, image_name, time.time()), hold)
         return result

@@ -31,6 +31,8 @@ class BuildRecord(msgspec.Struct, frozen=True):
     """Unix time in seconds, by this computer's clock."""
     hold: str = ""
     """The tag that protects a build which was made for later use. Empty once a command has deployed it."""
+    has_arguments: bool = False
+    """True if --build-arg changed the build, so that the Compose files cannot reproduce it."""
 
 
 def load_record(session: ClientContext, project: Project, name: str) -> BuildRecord | None:

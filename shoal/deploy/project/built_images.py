@@ -115,6 +115,29 @@ def require_existing_builds(
     return keep_deployed_names(session, project, images)
 
 
+def select_builds_with_arguments(
+    session: ClientContext, project: Project, selected: Mapping[str, Service]
+) -> dict[str, Service]:
+    """Return the services that `up` doesn't build again, because it would drop their --build-arg values."""
+    kept = {}
+    for name, service in selected.items():
+        record = load_record(session, project, get_image_name(project.model.name, name, service))
+        if record is None or not record.has_arguments:
+            continue
+        if service.pull_policy != "build" and _fetch_builds(session, project, name, service).own:
+            session.warn(
+                f"Using {record.image} for {name}, which was built with --build-arg. To include later edits, "
+                "repeat that build, or add --build to build without the arguments"
+            )
+            kept[name] = service
+        else:
+            session.warn(
+                f"WARNING: building {name} without the --build-arg values of its last build. To deploy an "
+                "existing build, add --no-build"
+            )
+    return kept
+
+
 def dry_run_builds(
     session: ClientContext, project: Project, selected: Mapping[str, Service]
 ) -> dict[str, str]:

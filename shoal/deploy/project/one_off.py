@@ -1,8 +1,8 @@
 """Builds the request for a one-off copy of a service, for `project run`.
 
 The copy is not part of a revision, so the client plans the service itself and creates the copy directly. It
-gets the same placement as the service, and the same image as its running containers even if the tag has
-moved. It changes nothing that they use: where a local secret, config or file differs, it gets its own.
+gets the same placement as the service, and the same image as its running containers unless a newer one was
+pulled. It changes nothing that they use: where a local secret, config or file differs, it gets its own.
 """
 
 from __future__ import annotations
@@ -20,12 +20,13 @@ from shoal.client.errors import ApiError, CliError
 from shoal.client.services.extensions import build_deploy_headers
 from shoal.client.util.humanize import utc_now
 from shoal.deploy import fallback
+from shoal.deploy.deployed import TERMINAL_STATES, get_run_service
 from shoal.deploy.pending import PendingDeployment
 from shoal.deploy.planner.prepare import bind_plan_ids
 from shoal.deploy.project.files.layout import add_path_digest
 from shoal.deploy.project.files.resolve import Selection, prepare_files
 from shoal.deploy.project.render import COMPOSE_POLICIES, UpOptions, render_project
-from shoal_common.api.services.replicas import RUN_OF
+from shoal_common.api.services.replicas import CONTAINER_NAME_LABEL, RUN_OF
 from stack_specs.compose.project import Project
 from stack_specs.names import NAMESPACE_LABEL
 from stack_specs.requests import ServiceRequest
@@ -46,7 +47,7 @@ def plan_one_off(
     context: ClientContext, project: Project, images: Mapping[str, str], name: str
 ) -> PendingDeployment:
     """Plan the service that is copied. The plan has only the warnings and rejections that affect the copy."""
-    policies = replace(COMPOSE_POLICIES, only=(name,), pulled_images=False, restart_exited=False)
+    policies = replace(COMPOSE_POLICIES, only=(name,), restart_exited=False)
     files = prepare_files(context, project, Selection((name,), "run"))
     if obstacle := files.find_obstacle():
         raise CliError(obstacle)
@@ -88,6 +89,18 @@ def prepare_one_off(
     headers = build_deploy_headers(request.extensions, request.stack_name, request.body["Labels"], None)
     auth = pending.manifest.registry_auth[request.stack_name]
     return OneOff(request.body, {**headers, "X-Registry-Auth": auth}, copies)
+
+
+def release_name(context: ClientContext, project: str, name: str) -> None:
+    """Remove the project's exited one-off container with this name. Raises CliError if the name is in use."""
+    for service in context.client.list("/services", {"label": [f"{CONTAINER_NAME_LABEL}={name}"]}):
+        states = {
+            task["Status"]["State"] for task in context.client.list("/tasks", {"service": [service["ID"]]})
+        }
+        is_own = get_run_service(service) and service["Spec"]["Labels"].get(NAMESPACE_LABEL) == project
+        if not (is_own and states and states <= TERMINAL_STATES):
+            raise CliError(f"container name {name} is already in use by service {service['Spec']['Name']}")
+        context.client.delete(f"/services/{service['ID']}")
 
 
 def remove_copies(context: ClientContext, paths: Iterable[str]) -> None:

@@ -52,6 +52,15 @@ def build_compose_labels(project: str, service_name: str, slot: int) -> dict[str
     }
 
 
+def build_one_off_labels(project: str, service: str) -> dict[str, str]:
+    """Return the labels by which tools identify a container from `docker compose run`."""
+    return {
+        COMPOSE_PROJECT_LABEL: project,
+        "com.docker.compose.service": service,
+        "com.docker.compose.oneoff": "True",
+    }
+
+
 def default_hostname(project: str, service_name: str, replica: str) -> str:
     """Return `compose_container_name` as a valid DNS label. Java and Erlang, for example, reject other
     hostnames.

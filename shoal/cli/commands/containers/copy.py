@@ -63,16 +63,24 @@ class PathStat(NamedTuple):
 
 
 def _cp(session: Session, parsed: ParsedArguments) -> None:
-    """Copy files. The size summary is printed only to a terminal, because scripts compare the output."""
     source, target = (parse_copy_location(argument) for argument in parsed.args)
-    with notify_if_slow(session, f"Copying to {parsed.args[1]}"):
-        size, destination = _copy(session, source, target, parsed.flags)
-    if not parsed.flags.is_enabled("quiet") and session.err.isatty():
+    copy_path(session, source, target, parsed.flags, parsed.args[1])
+
+
+def copy_path(session: Session, source: CopyLocation, target: CopyLocation, flags: Flags, shown: str) -> None:
+    """Copy files to a target that messages call `shown`.
+
+    The size summary is printed only to a terminal, because scripts compare the output.
+    """
+    destination = "standard output" if shown == "-" else shown
+    with notify_if_slow(session, f"Copying to {destination}"):
+        size = _copy(session, source, target, flags)
+    if not flags.is_enabled("quiet") and session.err.isatty():
         session.warn(f"Successfully copied {humanize.format_decimal_size(size, digits=3)} to {destination}")
 
 
-def _copy(session: Session, source: CopyLocation, target: CopyLocation, flags: Flags) -> tuple[int, str]:
-    """Run the copy, and return the byte count and the destination's display name.
+def _copy(session: Session, source: CopyLocation, target: CopyLocation, flags: Flags) -> int:
+    """Run the copy, and return the byte count.
 
     Raises CliError unless exactly one side is a container.
     """
@@ -82,12 +90,10 @@ def _copy(session: Session, source: CopyLocation, target: CopyLocation, flags: F
         raise CliError("must specify at least one container source")
     if source.container:
         source = source._replace(container=inspect_container(session.client, source.container)["Id"])
-        size = _copy_from_container(session, source, target.path, flags)
-        return size, "standard output" if target.path == "-" else target.path
-    destination = f"{target.container}:{target.path}"
+        return _copy_from_container(session, source, target.path, flags)
     container = inspect_container(session.client, target.container)
     target = target._replace(container=container["Id"])
-    return _copy_to_container(session, source.path, target, container, flags), destination
+    return _copy_to_container(session, source.path, target, container, flags)
 
 
 def parse_copy_location(argument: str) -> CopyLocation:

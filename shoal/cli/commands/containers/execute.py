@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from shoal.cli.containers import attach, terminal
+from shoal.cli.containers.detach_keys import DetachKeyFilter, parse_key_sequence
+from shoal.cli.containers.exec_result import fetch_finished_exec
 from shoal.cli.containers.resolve_target import resolve_container
 from shoal.cli.framework.command import Command, Names
 from shoal.cli.session import Session
@@ -57,9 +59,9 @@ def _exec(session: Session, parsed: ParsedArguments) -> None:
     if flags.is_enabled("detach"):
         session.client.post(f"/exec/{exec_id}/start", {"Detach": True, "Tty": flags.is_enabled("tty")})
         return
-    _run_attached(session, flags, exec_id, stdin_fd)
-    # The stream does not carry the exit code, so inspect the exec instance.
-    exec_state = session.client.get(f"/exec/{exec_id}/json")
+    if not _run_attached(session, flags, exec_id, stdin_fd):
+        return
+    exec_state = fetch_finished_exec(session.client, exec_id)
     has_not_started = exec_state.get("ExitCode") in (126, 127) and not exec_state.get("Pid")
     if has_not_started and command[0].rpartition("/")[2] in ("sh", "bash"):
         session.warn(fill_template(NO_SHELL_HINT))
@@ -96,8 +98,9 @@ def build_exec_request(
     }
 
 
-def _run_attached(session: Session, flags: Flags, exec_id: str, stdin_fd: int) -> None:
-    """Start the exec instance and attach the terminal until it exits."""
+def _run_attached(session: Session, flags: Flags, exec_id: str, stdin_fd: int) -> bool:
+    """Start the exec instance and attach the terminal until it exits. Return False if the user detaches."""
+    keys = DetachKeyFilter(parse_key_sequence(attach.resolve_detach_keys(flags)))
     tty = flags.is_enabled("tty")
     response = session.client.hijack(f"/exec/{exec_id}/start", {"Detach": False, "Tty": tty})
     # The output bypasses the text buffer, so flush it first to preserve ordering.
@@ -110,7 +113,9 @@ def _run_attached(session: Session, flags: Flags, exec_id: str, stdin_fd: int) -
         resize=lambda rows, columns: session.client.post(
             f"/exec/{exec_id}/resize", query={"h": rows, "w": columns}
         ),
+        keys=keys,
     )
+    return not keys.detached
 
 
 exec_command = Command(

@@ -6,11 +6,10 @@ Most subcommands are in separate modules: `project_views` (listings), `project_l
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from shoal.cli.formatting.json_format import format_compact_json
 from shoal.cli.framework.command import Command, CommandGroup, LazyCommand
@@ -18,7 +17,6 @@ from shoal.cli.session import Session
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import LIST, SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.util.cwd import get_working_directory
-from shoal.client.util.files import open_output_file
 from shoal.deploy.deployed import DeployedProject, ProjectTarget, fetch_deployed_project
 from shoal_common.version import VERSION
 from stack_specs.compose.files import NoProjectFiles, ProjectOptions, chain_env
@@ -31,8 +29,7 @@ from stack_specs.compose.project_loader import (
     read_project_outline,
 )
 from stack_specs.errors import StackError
-from stack_specs.render import dump_yaml
-from stack_specs.yaml_scalars import Value, as_mapping
+from stack_specs.yaml_scalars import as_mapping
 
 PROJECT_FLAGS = (
     Flag("env-file", LIST, "Environment files to use instead of .env", complete="file"),
@@ -70,8 +67,6 @@ PROJECT_FLAGS = (
 """Project selection flags. As in `docker compose`, they may precede the subcommand."""
 UNUSED_PROJECT_FLAGS = tuple(flag._replace(short="", hidden=True) for flag in PROJECT_FLAGS)
 """For a command that needs no project. Scripts put the same flags before every subcommand."""
-_HASH_EXCLUDED_KEYS = ("build", "pull_policy", "scale", "depends_on", "profiles")
-"""Service keys that don't affect the container configuration."""
 
 
 class _LocalFiles:
@@ -104,7 +99,7 @@ class _LocalFiles:
 Content = TypeVar("Content")
 
 
-def _load_project_files(
+def load_project_files(
     session: Session, flags: Flags, services: tuple[str, ...], reader: Callable[..., Content]
 ) -> Content:
     """Call `reader` on the Compose files selected by the flags. Raises CliError if they are invalid."""
@@ -130,7 +125,7 @@ def _load_project_files(
 
 def load_project(session: Session, flags: Flags, services: tuple[str, ...] = ()) -> Project:
     """Load the project selected by the flags and print its warnings. Raises CliError if it is invalid."""
-    project = _load_project_files(session, flags, services, read_project)
+    project = load_project_files(session, flags, services, read_project)
     for warning in project.warnings:
         session.warn(f"WARNING: {warning}")
     return project
@@ -142,7 +137,7 @@ def resolve_project_name(session: Session, flags: Flags) -> str:
     Commands that act on a running project need only the name. A half-edited file or a missing `env_file`
     therefore doesn't block commands such as `logs`.
     """
-    return get_explicit_project_name(session, flags) or _load_project_files(
+    return get_explicit_project_name(session, flags) or load_project_files(
         session, flags, (), read_project_name
     )
 
@@ -150,7 +145,7 @@ def resolve_project_name(session: Session, flags: Flags) -> str:
 def load_project_context(session: Session, flags: Flags) -> tuple[str, str]:
     """Return the context that the Compose files name, and its file. Raises CliError if that is unclear."""
     try:
-        return _load_project_files(session, flags, (), read_project_context)
+        return load_project_files(session, flags, (), read_project_context)
     except CliError as error:
         raise CliError(
             f"{error.message}\nThe Compose file may select a cluster (x-shoal.context). Fix the file, or add "
@@ -176,7 +171,7 @@ def load_outline(session: Session, flags: Flags, project: DeployedProject) -> Pr
     if flags.text("project-name") and "file" not in flags:
         return None
     try:
-        return _load_project_files(session, flags, (), read_project_outline)
+        return load_project_files(session, flags, (), read_project_outline)
     except CliError as error:
         if isinstance(error.__cause__, NoProjectFiles):
             return None  # COMPOSE_PROJECT_NAME named the project
@@ -249,7 +244,7 @@ def try_load_project(session: Session, flags: Flags) -> Project | None:
     if "-" in flags.get_list("file"):
         return None
     try:
-        return _load_project_files(session, flags, (), read_project)
+        return load_project_files(session, flags, (), read_project)
     except CliError:
         return None
 
@@ -257,7 +252,7 @@ def try_load_project(session: Session, flags: Flags) -> Project | None:
 def load_service_names(session: Session, path: str) -> Iterable[str]:
     """Return the services of one file, or none if it is not a Compose file."""
     with suppress(CliError):
-        tree = _load_project_files(session, Flags({"file": [path]}), (), read_merged_files)
+        tree = load_project_files(session, Flags({"file": [path]}), (), read_merged_files)
         return as_mapping(tree.get("services"))
     return ()
 
@@ -268,103 +263,16 @@ def load_external_volumes(session: Session, flags: Flags) -> tuple[str, ...]:
     Other invalid files are accepted, because a cleanup job often lacks the deployment's variables.
     """
     try:
-        return _load_project_files(session, flags, (), read_project).external_volumes
+        return load_project_files(session, flags, (), read_project).external_volumes
     except CliError as error:
         with suppress(CliError):
-            volumes = as_mapping(_load_project_files(session, flags, (), read_merged_files).get("volumes"))
+            volumes = as_mapping(load_project_files(session, flags, (), read_merged_files).get("volumes"))
             if not any(as_mapping(options).get("external") for options in volumes.values()):
                 return ()
         raise CliError(
             f"{error.message}\nNothing was removed, because the file may declare external volumes. Fix the "
             "error, or omit --volumes to keep all data"
         ) from error
-
-
-# -- `project config` ----------------------------------------------------------------------------------------
-
-
-def _show_config(session: Session, parsed: ParsedArguments) -> None:
-    """Print the project in canonical form, or the part selected by a flag."""
-    flags = parsed.flags
-    if flags.is_enabled("no-interpolate"):
-        _write_output(
-            session, flags, _format_project(_load_project_files(session, flags, (), read_merged_files), flags)
-        )
-        return
-    project = load_project(session, flags, parsed.args)
-    if flags.is_enabled("quiet"):
-        return
-    lister = next((show for name, show in _LISTERS.items() if flags.is_enabled(name)), None)
-    if lister is not None:
-        text = "".join(f"{line}\n" for line in sorted(lister(project)))
-    elif "hash" in flags:
-        text = "".join(f"{line}\n" for line in _hash_services(project, flags.text("hash")))
-    else:
-        tree = project.to_dict(in_yaml=flags.text("format", "yaml") == "yaml")
-        # Escape dollar signs, which Compose would otherwise interpolate.
-        text = _format_project(tree, flags).replace("$", "$$")
-    _write_output(session, flags, text)
-
-
-def _write_output(session: Session, flags: Flags, text: str) -> None:
-    """Write the text to the --output file, or to stdout."""
-    if "output" not in flags:
-        session.print_raw(text)
-        return
-    with open_output_file(flags.text("output")) as file:
-        file.write(text.encode())
-
-
-def _format_project(tree: Value, flags: Flags) -> str:
-    """Serialize a project as YAML or JSON. Raises CliError for an unknown format."""
-    output_format = flags.text("format", "yaml")
-    if output_format not in ("yaml", "json"):
-        raise CliError(f"invalid value {output_format!r} for --format: expected yaml or json")
-    if output_format == "yaml":
-        return dump_yaml(tree)
-    return json.dumps(tree, indent=2, ensure_ascii=False) + "\n"
-
-
-def _list_images(project: Project) -> Iterable[str]:
-    """Return the image of each service. Build-only services get Compose's default image name."""
-    services = project.model.services.items()
-    return [service.image or f"{project.model.name}-{name}" for name, service in services]
-
-
-def _list_profiles(project: Project) -> Iterable[str]:
-    """Return the profiles of all services, including disabled ones."""
-    services = [*project.model.services.values(), *project.disabled.values()]
-    return {profile for service in services for profile in service.profiles}
-
-
-def _list_environment(project: Project) -> Iterable[str]:
-    """Return the variables available for interpolation."""
-    return [f"{name}={value}" for name, value in project.environment.items()]
-
-
-_LISTERS: dict[str, Callable[[Project], Iterable[str]]] = {
-    "environment": _list_environment,
-    "images": _list_images,
-    "networks": lambda project: project.model.networks,
-    "profiles": _list_profiles,
-    "services": lambda project: project.model.services,
-    "volumes": lambda project: project.model.volumes,
-}
-"""Listing function for each `config` flag that prints one entry per line."""
-
-
-def _hash_services(project: Project, names: str) -> Iterable[str]:
-    """Yield "NAME HASH" for each named service, hashing its container configuration."""
-    import hashlib  # noqa: PLC0415 - only needed for `config --hash`
-
-    services: dict[str, Any] = project.to_dict()["services"]
-    selected = sorted(services) if names == "*" else names.split(",")
-    for name in selected:
-        if name not in services:
-            raise CliError(f"no such service: {name}")
-        options = {key: value for key, value in services[name].items() if key not in _HASH_EXCLUDED_KEYS}
-        text = json.dumps(options, sort_keys=True)
-        yield f"{name} {hashlib.sha256(text.encode()).hexdigest()}"
 
 
 def _show_version(session: Session, parsed: ParsedArguments) -> None:
@@ -376,48 +284,6 @@ def _show_version(session: Session, parsed: ParsedArguments) -> None:
 
 
 # -- command definitions -------------------------------------------------------------------------------------
-_NO_INTERPOLATE_HINT = "use --no-interpolate to show the files without variable substitution"
-config = Command(
-    "config",
-    _show_config,
-    help="Show the resolved project configuration in canonical form",
-    arguments="[SERVICE...]",
-    flags=(
-        *PROJECT_FLAGS,
-        Flag("environment", SWITCH, "Show the variables available for interpolation"),
-        Flag("format", TEXT, "Output format: yaml or json", default='"yaml"', complete="yaml|json"),
-        Flag(
-            "hash",
-            TEXT,
-            "Show the configuration hashes of the given services (comma-separated, or * for all)",
-        ),
-        Flag("images", SWITCH, "List image names"),
-        Flag("networks", SWITCH, "List network names"),
-        Flag(
-            "no-consistency",
-            SWITCH,
-            "Ignored, for Compose compatibility (inconsistent projects are always rejected)",
-            hidden=True,
-        ),
-        Flag("no-interpolate", SWITCH, "Skip variable interpolation"),
-        Flag("output", TEXT, "Output file (default: standard output)", short="o", complete="file"),
-        Flag("profiles", SWITCH, "List profile names"),
-        Flag("quiet", SWITCH, "Validate the project without printing it", short="q"),
-        Flag("services", SWITCH, "List service names"),
-        Flag("volumes", SWITCH, "List volume names"),
-    ),
-    hints={
-        "lock-image-digests": "`up` pins image digests at deploy time",
-        "models": "models require Docker Desktop's model runner",
-        "no-env-resolution": _NO_INTERPOLATE_HINT,
-        "no-normalize": _NO_INTERPOLATE_HINT,
-        "no-path-resolution": _NO_INTERPOLATE_HINT,
-        "resolve-image-digests": "`up` resolves image digests at deploy time",
-        "variables": (
-            "use --environment to show variable values, or --no-interpolate to see where they are used"
-        ),
-    },
-)
 version = Command(
     "version",
     _show_version,
@@ -446,7 +312,11 @@ group = CommandGroup(
         "backup": LazyCommand(_BACKUP, "backup", "Back up the project's volumes"),
         "build": LazyCommand(_IMAGES, "build", "Build service images"),
         "commit": LazyCommand(_EXEC, "commit", "Create an image from a container's changes"),
-        "config": config,
+        "config": LazyCommand(
+            "shoal.cli.commands.projects.project_config",
+            "config",
+            "Show the resolved project configuration in canonical form",
+        ),
         "cp": LazyCommand(_EXEC, "cp", "Copy files between a service container and the local filesystem"),
         "create": LazyCommand(
             "shoal.cli.commands.projects.up", "create", "Deploy services without starting them"

@@ -5,18 +5,25 @@ These commands resolve a Compose service name to a container, then delegate to t
 
 from __future__ import annotations
 
+import shutil
 import sys
-from contextlib import suppress
+import tempfile
+from contextlib import ExitStack, closing, suppress
 
 from shoal.cli.commands.containers.attach import attach as attach_to_container
 from shoal.cli.commands.containers.container import commit as commit_container
 from shoal.cli.commands.containers.container import export as export_container
+from shoal.cli.commands.containers.copy import CopyLocation, copy_path, parse_copy_location
 from shoal.cli.commands.containers.copy import cp as copy_files
-from shoal.cli.commands.containers.copy import parse_copy_location
 from shoal.cli.commands.containers.execute import FLAGS as EXEC_FLAGS
 from shoal.cli.commands.containers.execute import exec_command
 from shoal.cli.commands.events import format_event
-from shoal.cli.commands.projects.project import PROJECT_FLAGS, fetch_selected_project
+from shoal.cli.commands.projects.project import (
+    PROJECT_FLAGS,
+    fetch_selected_project,
+    load_project_files,
+    resolve_project_name,
+)
 from shoal.cli.commands.projects.project_logs import TIME_RANGE_FLAGS
 from shoal.cli.formatting.json_format import format_compact_json
 from shoal.cli.framework.command import ONE, Arity, Command
@@ -26,8 +33,18 @@ from shoal.client.errors import CliError
 from shoal.client.flags.parser import SWITCH, UINT, Flag, Flags, ParsedArguments
 from shoal.client.flags.timestamps import parse_time_range
 from shoal.client.tasks import NameCache
-from shoal.deploy.deployed import ProjectTarget, fetch_running_task
+from shoal.deploy.deployed import (
+    DeployedProject,
+    ProjectTarget,
+    ProjectTask,
+    fetch_deployed_project,
+    fetch_project_tasks,
+    fetch_running_task,
+    get_run_service,
+)
 from shoal.deploy.project.lifecycle import is_on_this_node
+from stack_specs.compose.files import find_project_files
+from stack_specs.compose.normalizing import resolve_assignments
 from stack_specs.names import NAMESPACE_LABEL
 
 _INDEX_FLAG = Flag("index", UINT, "Container index, for services with multiple replicas")
@@ -37,7 +54,12 @@ def _exec(session: Session, parsed: ParsedArguments) -> None:
     """Run a command in a container. As in Compose, a TTY is allocated unless -T is given."""
     flags, (target, *command) = parsed.flags, parsed.args
     name = _resolve_container_name(session, target, flags)
-    flags = flags.with_value("interactive", True)
+    if any("=" not in entry for entry in flags.get_list("env")):
+        with suppress(CliError):  # without Compose files, only the client's variables apply
+            env = load_project_files(session, flags, (), find_project_files).env
+            variables = resolve_assignments(flags.get_list("env"), env)
+            flags = flags.with_value("env", [f"{key}={value}" for key, value in variables.items()])
+    flags = flags.with_value("interactive", flags.value("interactive", True))
     flags = flags.with_value("tty", _should_allocate_tty(session, flags))
     exec_command.handler(session, ParsedArguments(flags, (name, *command)))
 
@@ -47,23 +69,76 @@ def _should_allocate_tty(session: Session, flags: Flags) -> bool:
 
 
 def _resolve_container_name(session: Session, target: str, flags: Flags) -> str:
-    """Resolve a Compose service to the task name of its running container, such as shop_web.1."""
-    project = fetch_selected_project(session, flags)
-    task = fetch_running_task(session, project, target, flags.number("index"))
+    """Resolve a service to a running task, such as shop_web.1, or else to one of its one-off containers."""
+    project = fetch_deployed_project(session, resolve_project_name(session, flags), with_runs=True)
+    try:
+        task = fetch_running_task(session, project, target, flags.number("index"))
+    except CliError:
+        runs = [] if flags.number("index") else _fetch_runs(session, project, target)
+        if running := [run for run in runs if run.is_running]:
+            return running[0].container
+        raise
+    if get_run_service(project.services[task.service]):
+        return task.container
     return project.full_name(ProjectTarget(task.service, task.slot))
 
 
+def _fetch_runs(session: Session, project: DeployedProject, name: str) -> list[ProjectTask]:
+    runs = [
+        ProjectTarget(key) for key, service in project.services.items() if get_run_service(service) == name
+    ]
+    return fetch_project_tasks(session, project, runs)
+
+
 def _cp(session: Session, parsed: ParsedArguments) -> None:
-    """Copy files between a container and the local filesystem."""
-    flags = parsed.flags
+    """Copy files to all of a service's containers, or from its first one, which may have exited."""
+    flags, (source, target) = parsed.flags, map(parse_copy_location, parsed.args)
+    if bool(source.container) == bool(target.container):
+        raise CliError("exactly one of the source and the destination must be SERVICE:PATH")
+    name, index = source.container or target.container, flags.number("index")
+    project = fetch_deployed_project(session, resolve_project_name(session, flags), with_runs=True)
+    tasks = _fetch_runs(session, project, name) if flags.is_enabled("all") and not index else []
+    if name in project.services or not tasks:
+        selected = project.resolve_target(name)
+        selected = selected._replace(slot=str(index or selected.slot))
+        tasks = fetch_project_tasks(session, project, [selected], with_predecessors=True) + tasks
+    usable = [task for task in tasks if task.is_running]
+    if source.container:
+        usable += [task for task in tasks if task.container]
+    usable = usable or [fetch_running_task(session, project, name, index)]  # explains why there is none
+    if source.container:
+        copy_path(session, source._replace(container=usable[0].container), target, flags, target.path)
+        return
+    for task in tasks:
+        if not task.is_running:
+            session.warn(f"WARNING: skipping {project.container_name(task)}, which is not running")
+    _copy_to_all(
+        session, source, {task.container: project.container_name(task) for task in usable}, target.path, flags
+    )
 
-    def resolve_argument(argument: str) -> str:
-        container, path = parse_copy_location(argument)
-        if not container:
-            return argument
-        return f"{_resolve_container_name(session, container, flags)}:{path}"
 
-    copy_files.handler(session, parsed._replace(args=tuple(map(resolve_argument, parsed.args))))
+def _copy_to_all(
+    session: Session, source: CopyLocation, containers: dict[str, str], path: str, flags: Flags
+) -> None:
+    """Copy to each container, then raise CliError if any failed. `containers` maps IDs to names."""
+    errors = []
+    with ExitStack() as stack:
+        is_replayed = source.path == "-" and len(containers) > 1
+        if is_replayed:
+            archive = stack.enter_context(tempfile.TemporaryFile())
+            shutil.copyfileobj(session.stdin, archive)
+            session = stack.enter_context(
+                closing(session.clone(out=session.out, err=session.err, stdin=archive))
+            )
+        for container, name in containers.items():
+            if is_replayed:
+                session.stdin.seek(0)
+            try:
+                copy_path(session, source, CopyLocation(container, path), flags, f"{name}:{path}")
+            except CliError as error:
+                errors.append(f"{name}: {error.message}")
+    if errors:
+        raise CliError("\n".join(errors))
 
 
 def _attach(session: Session, parsed: ParsedArguments) -> None:
@@ -131,8 +206,8 @@ exec_ = Command(
         *PROJECT_FLAGS,
         *(flag for flag in EXEC_FLAGS if flag.name in ("detach", "env", "privileged", "user", "workdir")),
         _INDEX_FLAG,
-        Flag("interactive", SWITCH, "Attach standard input (always enabled)", short="i", hidden=True),
-        Flag("no-tty", SWITCH, "Do not allocate a TTY", short="T"),
+        Flag("interactive", SWITCH, "Attach standard input", short="i", default="true"),
+        Flag("no-tty", SWITCH, "Do not allocate a TTY", short="T", aliases=("no-TTY",)),
         Flag("tty", SWITCH, "Allocate a TTY (enabled by default)", short="t", hidden=True),
     ),
     interspersed=False,
@@ -143,8 +218,12 @@ cp = Command(
     help="Copy files between a service container and the local filesystem",
     arguments="SERVICE:PATH|PATH|- SERVICE:PATH|PATH|-",
     # Drop the trailing --help flag, which every command adds automatically.
-    flags=(*PROJECT_FLAGS, *copy_files.flags[:-1], _INDEX_FLAG),
-    hints={"all": "specify a single container, for example web-2:/path"},
+    flags=(
+        *PROJECT_FLAGS,
+        Flag("all", SWITCH, "Include one-off containers created by `run`"),
+        *copy_files.flags[:-1],
+        _INDEX_FLAG,
+    ),
 )
 attach = Command(
     "attach",

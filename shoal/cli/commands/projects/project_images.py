@@ -2,52 +2,67 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-
-from msgspec.structs import replace
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from shoal.cli.commands.projects.project import PROJECT_FLAGS, load_project
 from shoal.cli.framework.command import Command
 from shoal.cli.session import Session
 from shoal.client.connection.client import get_or_none
 from shoal.client.errors import CliError
-from shoal.client.flags import values
-from shoal.client.flags.parser import LIST, MAP, SWITCH, TEXT, Flag, ParsedArguments
+from shoal.client.flags.parser import LIST, MAP, SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.images.pull_push import pull_for_next_up
 from shoal.deploy.project import build as building
 from shoal.deploy.project.built_images import find_latest_builds, push_build
-from shoal.deploy.project.published_images import is_published, is_pullable
+from shoal.deploy.project.published_images import is_published, is_pullable, share_builds
 from stack_specs.compose.model import Service
+from stack_specs.compose.normalizing import resolve_assignments
 from stack_specs.compose.project import Project
+from stack_specs.images import with_default_tag
 
 
 def _pull(session: Session, parsed: ParsedArguments) -> None:
     """Pull service images for use by the next `up`."""
     flags = parsed.flags
-    project = load_project(session, flags, parsed.args)
-    images = []
-    for name, service in project.model.services.items():
-        is_selected = not parsed.args or name in parsed.args or flags.is_enabled("include-deps")
-        if not is_selected or not is_pullable(service):
-            continue
-        # An image that can be built may not exist in any registry.
-        if service.build is not None and (
-            flags.is_enabled("ignore-buildable") or not is_published(session, service.image)
-        ):
-            continue
-        is_present = flags.text("policy") == "missing" and get_or_none(
-            session.client, f"/images/{service.image}/json"
-        )
-        if not is_present:
-            images.append(service.image)
+    project = share_builds(load_project(session, flags, parsed.args))
+    if flags.text("policy") not in ("", "missing", "always"):
+        session.warn(f"WARNING: --policy {flags.text('policy')} is ignored: expected missing or always")
+    platforms = {
+        image: service.platform
+        for name, service in project.model.services.items()
+        if not parsed.args or name in parsed.args or flags.is_enabled("include-deps")
+        for image in _select_pulled_images(session, service, flags)
+    }
     out = None if flags.is_enabled("quiet") else session.err
     _transfer_images(
         session,
         "Pulling",
-        images,
-        lambda image: pull_for_next_up(session, image, out),
+        platforms,
+        lambda image: pull_for_next_up(session, image, out, platform=platforms[image]),
+        is_quiet=out is None,
         ignore_failures=flags.is_enabled("ignore-pull-failures"),
     )
+
+
+def _select_pulled_images(session: Session, service: Service, flags: Flags) -> Iterator[str]:
+    """Yield the images of a service and its hooks that `pull` fetches."""
+    images = [
+        hook.image
+        for hook in service.pre_start
+        if hook.image != service.image and service.pull_policy != "never"
+    ]
+    # An image that can be built may not exist in any registry.
+    if is_pullable(service) and (
+        service.build is None
+        or (not flags.is_enabled("ignore-buildable") and is_published(session, service.image))
+    ):
+        images.append(service.image)
+    for image in images:
+        # As in Compose, `pull_policy: missing` doesn't apply to the `latest` tag.
+        default = "" if with_default_tag(image).endswith(":latest") else service.pull_policy
+        if flags.text("policy", default) != "missing" or not get_or_none(
+            session.client, f"/images/{image}/json"
+        ):
+            yield image
 
 
 def _push(session: Session, parsed: ParsedArguments) -> None:
@@ -73,17 +88,21 @@ def _push_built_images(
     is_quiet: bool,
     ignore_failures: bool = False,
 ) -> None:
-    """Push each service's build, if it has one, under the service's image name."""
-    images = {
-        building.get_image_name(project.model.name, name, project.model.services[name]): build
-        for name, build in builds.items()
-    }
+    """Push each service's build, if it has one, under its `image` and `build.tags`."""
+    images: dict[str, str | None] = {}
+    for name, image in builds.items():
+        service = project.model.services[name]
+        if service.image and service.build is not None:
+            images |= dict.fromkeys((service.image, *service.build.tags), image)
+        else:
+            session.warn(f"Not pushing {name}: it has no `image`")
     out = None if is_quiet else session.err
     _transfer_images(
         session,
         "Pushing",
         images,
         lambda name: push_build(session, name, images[name], out),
+        is_quiet=is_quiet,
         ignore_failures=ignore_failures,
     )
 
@@ -94,18 +113,22 @@ def _transfer_images(
     images: Iterable[str],
     transfer: Callable[[str], None],
     *,
+    is_quiet: bool,
     ignore_failures: bool,
 ) -> None:
     """Pull or push every image, then raise CliError if any failed, unless `ignore_failures` is set."""
     errors = []
     for image in dict.fromkeys(images):
-        session.warn(f"{action} {image}")
+        if not is_quiet:
+            session.warn(f"{action} {image}")
         try:
             transfer(image)
         except CliError as error:
             errors.append(f"{image}: {error.message}")
     if errors and not ignore_failures:
         raise CliError("\n".join(errors))
+    for message in errors:
+        session.warn(f"WARNING: {message}")
 
 
 def _build(session: Session, parsed: ParsedArguments) -> None:
@@ -117,30 +140,20 @@ def _build(session: Session, parsed: ParsedArguments) -> None:
         services = {name: service for name, service in services.items() if name in parsed.args}
     if not services:
         session.warn("No services to build")
-    services = {
-        name: _add_build_args(service, flags.get_list("build-arg")) for name, service in services.items()
-    }
+    arguments = resolve_assignments(flags.get_list("build-arg"), project.environment)
     build_flags = [f"--{name}" for name in ("no-cache", "pull") if flags.is_enabled(name)]
     build_flags += [
         f"--{name}={flags.text(name)}" for name in ("builder", "provenance", "sbom") if name in flags
     ]
     build_flags += [f"--ssh={key}" for key in flags.get_list("ssh")]
-    builds = building.build_all(session, project, services, flags=build_flags, all_platforms=True)
+    builds = building.build_all(
+        session, project, services, flags=build_flags, all_platforms=True, arguments=arguments
+    )
     if flags.is_enabled("push"):
         _push_built_images(session, project, builds, is_quiet=flags.is_enabled("quiet"))
 
 
-def _add_build_args(service: Service, build_args: Sequence[str]) -> Service:
-    """Return a copy of the service with additional build arguments."""
-    assert service.build is not None
-    return replace(
-        service,
-        build=replace(service.build, args={**service.build.args, **values.parse_key_values(build_args)}),
-    )
-
-
 # -- command definitions -------------------------------------------------------------------------------------
-_BUILDX_HINT = "run `docker compose build` with this flag, then `<up --no-build>`"
 pull = Command(
     "pull",
     _pull,
@@ -185,5 +198,4 @@ build = Command(
         Flag("ssh", LIST, "SSH agent or keys to expose to the build (default or ID=KEY)"),
         Flag("with-dependencies", SWITCH, "Include service dependencies"),
     ),
-    hints=dict.fromkeys(("check", "memory", "m", "print"), _BUILDX_HINT),
 )

@@ -7,6 +7,7 @@ node that has them. Published ports and network aliases stay with the service.
 from __future__ import annotations
 
 import copy
+import re
 import signal
 import sys
 from collections.abc import Callable, Sequence
@@ -18,28 +19,33 @@ from msgspec.structs import replace
 
 from shoal.cli.commands.projects.project import PROJECT_FLAGS, load_project
 from shoal.cli.confirmations import check_data_location, check_plan, confirm_one_off
+from shoal.cli.containers.attach import AttachOptions, check_tty_input
 from shoal.cli.framework.command import Command, Waits
+from shoal.cli.project import run_overrides
 from shoal.cli.project.identity import confirm_same_project
 from shoal.cli.project.rollout import INCIDENTAL_PROMPTS, deploy_and_wait
-from shoal.cli.project.run_streams import run_attached
+from shoal.cli.project.run_streams import run_attached, wait_until_started
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json
-from shoal.client.errors import ApiError, SilentExit
+from shoal.client.errors import ApiError, CliError, SilentExit
 from shoal.client.flags import values
 from shoal.client.flags.key_values import ENV, LABELS
-from shoal.client.flags.parser import LIST, SWITCH, TEXT, Flag, Flags, ParsedArguments
-from shoal.client.services.create_spec import build_environment
+from shoal.client.flags.parser import LIST, SWITCH, TEXT, Flag, Flags, FlagType, ParsedArguments
 from shoal.client.services.feature_gate import fetch_feature_level
-from shoal.client.util.files import read_option_file
-from shoal.deploy.deployed import RUN_OF, check_manager
+from shoal.deploy.deployed import RUN_OF, check_manager, fetch_deployed_project
 from shoal.deploy.project import one_off
 from shoal.deploy.project.built_images import ensure_images
-from shoal.deploy.project.published_images import use_published_images
+from shoal.deploy.project.published_images import is_pullable, use_published_images
 from shoal.deploy.project.render import COMPOSE_POLICIES, UpOptions
 from shoal_common.api.features import ATTACHED_START
+from shoal_common.api.network.hostnames import dns_label_length_error
+from shoal_common.api.services.replicas import CONTAINER_NAME_LABEL, build_one_off_labels
 from shoal_common.api.services.service_options import Inheritor, iter_uninherited_options
 from shoal_common.api.services.start_on_attach import START_ON_ATTACH
+from shoal_common.text.suggestion import Suggestion
 from stack_specs.compose.project import Project
+from stack_specs.compose.shell_split import split_command
+from stack_specs.compose.swarm.values import escape_template
 from stack_specs.convert import ServiceRequest
 from stack_specs.names import NAMESPACE_LABEL, STACK_IMAGE_LABEL
 from stack_specs.service_options import KEYS
@@ -49,13 +55,19 @@ def _run(session: Session, parsed: ParsedArguments) -> None:
     """Run the command and exit with its exit code."""
     flags, (name, *command) = parsed.flags, parsed.args
     project = load_project(session, flags, (name,))
+    variables = run_overrides.read_variables(session, project, flags)
+    ports, mounts = run_overrides.read_ports(flags), run_overrides.read_mounts(flags)
+    tty = _should_allocate_tty(session, flags)
     check_manager(session)
     confirm_same_project(session, project)
-    project = use_published_images(session, project, rebuild=(name,) if flags.is_enabled("build") else ())
+    if "name" in flags:
+        one_off.release_name(session, project.model.name, flags.text("name"))
+    if flags.is_enabled("remove-orphans"):
+        _warn_about_orphans(session, project)
+    project = _select_images(session, project, name, flags)
     start_on_attach = (
         not flags.is_enabled("detach") and fetch_feature_level(session.client) >= ATTACHED_START.level
     )
-    tty = not flags.is_enabled("no-tty") and session.is_terminal and sys.stdin.isatty()
     # Reserve stdout for the command's output.
     discarded_output = StringIO()
     status_session = session.clone(
@@ -64,9 +76,13 @@ def _run(session: Session, parsed: ParsedArguments) -> None:
     try:
         project, images = ensure_images(status_session, project, (name,) if flags.is_enabled("build") else ())
         _start_dependencies(status_session, project, name, images, flags)
-        variables = _read_environment(session, flags)
+        project, direct_mounts = run_overrides.add_mounts(status_session, project, name, mounts)
+        if ports:
+            project = run_overrides.replace_service(
+                project, name, replace(project.model.services[name], ports=ports)
+            )
         transform = make_one_off_transform(
-            flags, command, variables, tty=tty, start_on_attach=start_on_attach
+            flags, command, variables, tty=tty, start_on_attach=start_on_attach, mounts=direct_mounts
         )
         spec, headers, copies = _prepare_run(status_session, project, images, name, transform)
         try:
@@ -77,13 +93,16 @@ def _run(session: Session, parsed: ParsedArguments) -> None:
         status_session.report_warnings(service)
     finally:
         status_session.close()
-    if flags.is_enabled("detach"):
-        session.print_line(spec["Name"])
-        return
     # By default, a closed terminal or `timeout` would kill this process without running the cleanup below.
     for signum in (signal.SIGHUP, signal.SIGTERM):
         signal.signal(signum, _exit_on_signal)
+    is_detached = False
     try:
+        if flags.is_enabled("detach"):
+            wait_until_started(session, str(service["ID"]), quiet=flags.is_enabled("quiet"))
+            is_detached = True
+            session.print_line(flags.text("name", spec["Name"]))
+            return
         interactive = "interactive" not in flags or flags.is_enabled("interactive")
         exit_code = run_attached(
             session,
@@ -95,8 +114,9 @@ def _run(session: Session, parsed: ParsedArguments) -> None:
         )
     finally:
         # A completed job persists until it is removed.
-        session.client.delete(f"/services/{service['ID']}")
-        one_off.remove_copies(session, copies)
+        if not is_detached:
+            session.client.delete(f"/services/{service['ID']}")
+            one_off.remove_copies(session, copies)
     if exit_code:
         raise SilentExit(exit_code)
 
@@ -106,19 +126,33 @@ def _exit_on_signal(signum: int, _: object) -> NoReturn:
     raise SilentExit(128 + signum)
 
 
-def _read_environment(session: Session, flags: Flags) -> list[str]:
-    """Collect variables from --env and --env-from-file. A bare name takes its value from the client's
-    environment.
-    """
-    variables = []
-    for text in flags.get_list("env"):
-        if "=" in text:
-            variables.append(text)
-        elif text in session.env:
-            variables.append(f"{text}={session.env[text]}")
-    return build_environment(
-        flags.get_list("env-from-file"), variables, read=read_option_file, env=session.env
-    )
+def _should_allocate_tty(session: Session, flags: Flags) -> bool:
+    if "tty" in flags and "no-tty" in flags:
+        raise CliError("--tty and --no-tty cannot be used together")
+    if "tty" not in flags:
+        return not flags.is_enabled("no-tty") and session.is_terminal and sys.stdin.isatty()
+    if flags.value("interactive", True) and not flags.is_enabled("detach"):
+        check_tty_input(session, AttachOptions(("stdin",), flags.is_enabled("tty")))
+    return flags.is_enabled("tty")
+
+
+def _select_images(session: Session, project: Project, name: str, flags: Flags) -> Project:
+    """Apply --pull and --build. A dependency's spec must not change merely because it isn't pulled."""
+    policy = flags.text("pull", "policy")
+    for key, service in project.model.services.items():
+        if policy != "policy" and is_pullable(service):
+            own = "missing" if policy == "never" and key != name else policy
+            project = run_overrides.replace_service(project, key, replace(service, pull_policy=own))
+    return use_published_images(session, project, rebuild=(name,) if flags.is_enabled("build") else ())
+
+
+def _warn_about_orphans(session: Session, project: Project) -> None:
+    deployed = fetch_deployed_project(session, project.model.name).services
+    if orphans := sorted(deployed.keys() - project.model.services.keys() - project.disabled.keys()):
+        session.warn(
+            f"WARNING: `run` does not remove services. To remove {', '.join(orphans)}, run "
+            f"`{Suggestion('up -d --remove-orphans')}`"
+        )
 
 
 def _start_dependencies(
@@ -158,6 +192,7 @@ def make_one_off_transform(
     *,
     tty: bool,
     start_on_attach: bool = False,
+    mounts: Sequence[Json] = (),
 ) -> Callable[[ServiceRequest], ServiceRequest]:
     """Return a function that converts a service create request into a one-off job request.
 
@@ -180,19 +215,31 @@ def make_one_off_transform(
         body.pop("UpdateConfig", None)
         body.pop("RollbackConfig", None)
         # Jobs can only publish ports in host mode.
-        ports = body["EndpointSpec"].get("Ports") or () if flags.is_enabled("service-ports") else ()
+        is_published = flags.is_enabled("service-ports") or "publish" in flags
+        ports = body["EndpointSpec"].get("Ports") or () if is_published else ()
         body["EndpointSpec"] = {"Ports": [{**port, "PublishMode": "host"} for port in ports]}
         template = body["TaskTemplate"]
         # Never retry: the exit code is returned to the user.
         template["RestartPolicy"] = {"Condition": "none"}
-        if not flags.is_enabled("use-aliases"):
-            for network in template["Networks"]:
-                # Keep the service's traffic away from this container.
-                network.pop("Aliases", None)
-        _apply_container_overrides(template["ContainerSpec"], flags, command, variables, tty=tty)
+        container, name = template["ContainerSpec"], flags.text("name")
+        for network in template["Networks"]:
+            # Keep the service's traffic away from this container. Only user-defined networks have aliases.
+            if aliases := network.pop("Aliases", None):
+                own = [name] if name and not dns_label_length_error(name) else []
+                if kept := [*aliases, *own] if flags.is_enabled("use-aliases") else own:
+                    network["Aliases"] = kept
+        _apply_container_overrides(container, flags, command, variables, tty=tty)
+        container["Labels"] |= build_one_off_labels(labels[NAMESPACE_LABEL], request.stack_name)
+        if name:
+            body["Labels"][CONTAINER_NAME_LABEL] = container["Labels"][CONTAINER_NAME_LABEL] = name
+        if mounts:
+            by_target = {mount["Target"]: mount for mount in (*container.get("Mounts", ()), *mounts)}
+            container["Mounts"] = [*by_target.values()]
         if start_on_attach:
-            template["ContainerSpec"]["Labels"][START_ON_ATTACH] = "true"
+            container["Labels"][START_ON_ATTACH] = "true"
         excluded = {option.name for option in iter_uninherited_options(Inheritor.ONE_OFF)}
+        if ports:
+            excluded.remove("publish-on")  # a port on 127.0.0.1 must not become public
         if flags.is_enabled("no-deps"):
             excluded.add("depends-on")
         extensions = {
@@ -210,14 +257,14 @@ def _apply_container_overrides(
 ) -> None:
     """Apply the command and flag overrides to the container spec."""
     container["TTY"] = tty
-    container["OpenStdin"] = tty
+    container["OpenStdin"] = tty or (flags.is_enabled("detach") and flags.value("interactive", True))
     # The service's health check may not apply to a one-off command.
     container["Healthcheck"] = {"Test": ["NONE"]}
     if command:
         container["Args"] = [*command]
     if "entrypoint" in flags:
         # An empty string clears the image's entrypoint.
-        container["Command"] = flags.text("entrypoint").split() or [""]
+        container["Command"] = flags.value("entrypoint") or [""]
         container["Args"] = [*command]
     if "user" in flags:
         container["User"] = flags.text("user")
@@ -234,12 +281,27 @@ def _apply_container_overrides(
         # Flags override conflicting entries in the Compose file.
         added = flags.get_list(flag)
         container[field] = [*(container.get(field) or ()), *added]
+        overridden = {name.upper().removeprefix("CAP_") for name in added}
         container[opposite_field] = [
-            name for name in container.get(opposite_field) or () if name not in added
+            name
+            for name in container.get(opposite_field) or ()
+            if name.removeprefix("CAP_") not in overridden
         ]
     names = {text.partition("=")[0] for text in variables}
     inherited = [text for text in container.get("Env") or () if text.partition("=")[0] not in names]
-    container["Env"] = [*inherited, *variables]
+    container["Env"] = [*inherited, *map(escape_template, variables)]
+
+
+def _parse_name(text: str) -> str:
+    if not re.fullmatch(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+", text):
+        raise ValueError("expected a letter or digit, followed by letters, digits, _, . or -")
+    return text
+
+
+def _parse_pull_policy(text: str) -> str:
+    if text not in ("always", "missing", "never", "policy"):
+        raise ValueError("expected always, missing or never")
+    return text
 
 
 _COMPAT_FLAG_HELP = "Ignored, for Compose compatibility (always enabled)"
@@ -254,13 +316,21 @@ run = Command(
         Flag("cap-add", LIST, "Linux capabilities to add"),
         Flag("cap-drop", LIST, "Linux capabilities to drop"),
         Flag("detach", SWITCH, "Run the container in the background and print its name", short="d"),
-        Flag("entrypoint", TEXT, "Override the image's entrypoint"),
+        Flag("entrypoint", FlagType("string", split_command), "Override the image's entrypoint"),
         Flag("env", ENV, "Set environment variables", short="e"),
         Flag("env-from-file", LIST, "Files to read environment variables from", complete="file"),
         Flag("interactive", SWITCH, "Attach standard input", short="i", default="true"),
-        Flag("label", LABELS, "Container labels", short="l"),
+        Flag("label", LABELS, "Container labels", short="l", aliases=("labels",)),
+        Flag("name", FlagType("string", _parse_name), "Container name"),
         Flag("no-deps", SWITCH, "Do not start or wait for dependencies"),
-        Flag("no-tty", SWITCH, "Do not allocate a TTY", short="T"),
+        Flag("no-tty", SWITCH, "Do not allocate a TTY", short="T", aliases=("no-TTY",)),
+        Flag("publish", LIST, "Ports to publish on the container's node", short="p"),
+        Flag(
+            "pull",
+            FlagType("string", _parse_pull_policy),
+            "Image pull policy: always, missing or never",
+            complete="always|missing|never",
+        ),
         Flag("quiet", SWITCH, "Print only the command's output", short="q"),
         Flag("quiet-build", SWITCH, _COMPAT_FLAG_HELP, hidden=True),
         Flag("quiet-pull", SWITCH, _COMPAT_FLAG_HELP, hidden=True),
@@ -272,19 +342,13 @@ run = Command(
         ),
         Flag("rm", SWITCH, "Remove the container when it exits (always enabled)"),
         Flag("service-ports", SWITCH, "Publish the service's ports", short="P"),
+        Flag("tty", SWITCH, "Allocate a TTY (the default in a terminal)", short="t", hidden=True),
         Flag("use-aliases", SWITCH, "Apply the service's network aliases to the container"),
         Flag("user", TEXT, "User and optional group to run as (name or ID)", short="u"),
+        Flag("volume", LIST, "Volumes or paths to mount", short="v", aliases=("volumes",)),
         Flag("workdir", TEXT, "Working directory for the command", short="w"),
         Flag("yes", SWITCH, "Confirm changes to dependencies that reach other services", short="y"),
     ),
     interspersed=False,
-    hints={
-        "name": "the container name is generated automatically. Use `-d` to print it",
-        "p": "use --service-ports, or add the port to the Compose file",
-        "pull": "run `<project pull>` first",
-        "publish": "use --service-ports, or add the port to the Compose file",
-        "v": "add the volume to the service in the Compose file",
-        "volume": "add the volume to the service in the Compose file",
-    },
     waits=Waits.SERVICES,
 )

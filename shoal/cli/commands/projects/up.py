@@ -270,13 +270,16 @@ def _build_images(
     services = build.get_buildable_services(project.model)
     if only is not None:
         services = {name: service for name, service in services.items() if name in only}
-    if flags.is_enabled("no-build"):
-        return built_images.require_existing_builds(
-            session, project, services, None if flags.is_enabled("dry-run") else holds
-        )
+    kept = services if flags.is_enabled("no-build") else {}
+    if not kept and not flags.is_enabled("build"):
+        kept = built_images.select_builds_with_arguments(session, project, services)
+    images = built_images.require_existing_builds(
+        session, project, kept, None if flags.is_enabled("dry-run") else holds
+    )
+    services = {name: service for name, service in services.items() if name not in kept}
     if flags.is_enabled("dry-run"):
-        return built_images.dry_run_builds(session, project, services)
-    return build.build_all(session, project, services, holds)
+        return images | built_images.dry_run_builds(session, project, services)
+    return images | build.build_all(session, project, services, holds)
 
 
 def _show_logs(

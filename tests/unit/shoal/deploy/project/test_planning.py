@@ -109,7 +109,12 @@ def test_a_run_has_the_service_s_container_and_none_of_its_traffic() -> None:
     assert container["Env"] == ["A=1", "B=3"]
     assert (container["User"], container["TTY"]) == ("app", True)
     assert (container["CapabilityAdd"], container["CapabilityDrop"]) == (["NET_ADMIN"], [])
-    assert container["Labels"] == {"a": "b"}
+    assert container["Labels"] == {
+        "a": "b",
+        "com.docker.compose.project": "shop",
+        "com.docker.compose.service": "web",
+        "com.docker.compose.oneoff": "True",
+    }
 
 
 def test_unset_variables_are_listed_for_the_planner(tmp_path) -> None:

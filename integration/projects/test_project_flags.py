@@ -1,0 +1,133 @@
+"""The flags of `project run`, `exec`, `cp`, `build`, `pull` and `push` mean what they mean in Compose."""
+
+import io
+import json
+import tarfile
+
+import pytest
+
+from testkit.commands import CommandFailed, output
+from testkit.engine_choice import skip_without_dockerd
+from testkit.forked_cli import shoal
+from testkit.images import saved_image
+from testkit.registry import push, serve_registry
+from testkit.waits import wait_until
+
+pytestmark = [pytest.mark.root, pytest.mark.engine]
+SERVICE = {"image": "shoal-lab", "command": "sleep 999", "stop_grace_period": "0s"}
+ON_MANAGER = {"deploy": {"placement": {"constraints": ["node.hostname == m1"]}}}
+
+
+@pytest.fixture
+def define(tmp_path):
+    def write(**services):
+        services = {name: {**SERVICE, **keys} for name, keys in services.items()}
+        (tmp_path / "compose.yaml").write_text(json.dumps({"name": "pflags", "services": services}))
+
+    return write
+
+
+@pytest.fixture
+def project(manager, tmp_path):
+    def run(*words, stdin=b""):
+        return output(shoal("-H", manager.url, "project", *words, cwd=tmp_path, stdin=stdin))
+
+    yield run
+    run("down")
+
+
+def fetch(host, address):
+    return host.run("sh", "-c", f"curl -s --noproxy '*' -m 3 http://{address}/hostname || true")
+
+
+def test_run_takes_variables_and_volumes(manager, project, define, tmp_path):
+    define(tool={"network_mode": "none"})
+    (tmp_path / ".env").write_text("TOKEN=abc\n")
+    (tmp_path / "extra.env").write_text('export A="x {{y}}"\nTOKEN=other\n')
+    project(
+        *(
+            "run",
+            "-e",
+            "TOKEN",
+            "--env-from-file",
+            "extra.env",
+            "-v",
+            "./out:/out",
+            "--volume",
+            "pflags-own:/own",
+        ),
+        *("--entrypoint", "sh -c 'echo $TOKEN $A | tee /out/result /own/result'", "tool"),
+    )
+    assert (tmp_path / "out/result").read_text() == "abc x {{y}}\n"
+    project("-p", "pflags", "down", "-v", "--yes")
+    assert "abc x" in project("run", "-v", "pflags-own:/own:ro", "tool", "cat", "/own/result")
+    manager.remove_volumes("pflags-own", node="m1")
+
+
+def test_named_run_is_published_on_its_address_and_can_be_entered(manager, project, define, tmp_path):
+    define(web={"command": "httpd -f -h /etc", **ON_MANAGER})
+    project("run", "-d", "--name", "pflags-debug", "--publish", "127.0.0.1:18457:80", "web")
+    assert wait_until(lambda: fetch(manager.host, "127.0.0.1:18457"), what="the port answers")
+    assert not fetch(manager.host, f"{manager.address}:18457")
+    listed = manager.shoal(
+        "ps", "--filter", "label=com.docker.compose.project=pflags", "--format", "{{.Names}}"
+    )
+    assert "pflags-debug" in listed
+    with pytest.raises(CommandFailed, match="already in use"):
+        project("run", "--name", "pflags-debug", "web")
+    (tmp_path / ".env").write_text("TOKEN=abc\n")
+    project("cp", "--all", ".env", "web:/copy")
+    assert project("exec", "-e", "TOKEN", "web", "sh", "-c", "echo $TOKEN; cat /copy").split() == [
+        "abc",
+        "TOKEN=abc",
+    ]
+
+
+def test_cp_reaches_all_replicas_and_a_dynamic_port_keeps_its_address(manager, project, define, tmp_path):
+    define(web={"command": "httpd -f -h /etc", "scale": 2, "ports": ["127.0.0.1::80"]})
+    project("up", "-d")
+    address, _, port = project("port", "web", "80").strip().partition(":")
+    assert address == "127.0.0.1"
+    wait_until(lambda: fetch(manager.host, f"127.0.0.1:{port}"), what="the port answers")
+    assert not fetch(manager.host, f"{manager.address}:{port}")
+
+    archive = io.BytesIO()
+    with tarfile.open(fileobj=archive, mode="w") as tar:
+        tar.add(tmp_path / "compose.yaml", "cp-piped")
+    project("cp", "-", "web:/", stdin=archive.getvalue())
+    project("cp", "compose.yaml", "web:/cp-all")
+    project("cp", "--index", "2", "compose.yaml", "web:/cp-one")
+    listed = [project("exec", "--index", index, "web", "sh", "-c", "echo /cp-*").strip() for index in "12"]
+    assert listed == ["/cp-all /cp-piped", "/cp-all /cp-one /cp-piped"]
+
+
+def test_up_deploys_the_build_with_arguments(project, define, tmp_path):
+    skip_without_dockerd()
+    image = {"image": "localhost/pflags", "network_mode": "none", **ON_MANAGER}
+    define(web={**image, "build": "."}, worker={**image, "profiles": ["all"]})
+    (tmp_path / "Dockerfile").write_text("FROM shoal-lab\nARG REL=dev\nENV REL=$REL\n")
+    (tmp_path / ".env").write_text("REL=4.2\n")
+    project("--profile", "all", "pull", "--ignore-buildable")
+    project("build", "--build-arg", "REL")
+    for flags, release in (((), "4.2"), ((), "4.2"), (("--build",), "dev")):
+        project("up", "-d", *flags)
+        assert project("exec", "web", "sh", "-c", "echo $REL").strip() == release
+
+
+def test_run_uses_a_newer_image_only_after_a_pull(manager, project, define, tmp_path):
+    def release(number):
+        push(manager.host, saved_image(tmp_path, "any", {"Env": ["PATH=/bin", f"REL={number}"]}), "pflags:1")
+
+    def read(*command):
+        return project(*command, "web", "sh", "-c", "echo $REL").split()[-1]
+
+    with serve_registry([manager.host], tmp_path / "registry") as registry:
+        define(web={"image": f"{registry}/pflags:1", "network_mode": "none", **ON_MANAGER})
+        release(1)
+        project("up", "-d")
+        release(2)
+        assert read("run", "-q", "--pull", "never") == "1"
+        assert read("run", "-q", "--pull", "always") == "2"
+        release(3)
+        project("pull")
+        assert (read("run", "-q"), read("exec")) == ("3", "1")
