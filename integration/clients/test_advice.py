@@ -4,6 +4,7 @@ Without a selection, a command reaches the project `shop` on `prod`. Both cluste
 """
 
 import os
+import re
 import shlex
 from concurrent.futures import ThreadPoolExecutor
 
@@ -12,10 +13,11 @@ import pytest
 from shoal.client.connection.contexts import Context, ContextStore
 from testkit.cluster_rig import Cluster
 from testkit.forked_cli import shoal
+from testkit.restic_repository import make_repository
 from tests.remedies.commands import commands_in
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
-SERVICE = "{{image: shoal-lab, stop_grace_period: 0s, command: '{}', environment: [VERSION={}]}}"
+SERVICE = "{{image: shoal-lab, stop_grace_period: 0s, command: '{}', environment: [VERSION={}], volumes: ['data:/data']}}"
 WAYS = {
     "flags": {"prefix": "shoal --context staging -p flags"},
     "variables": {"prefix": "SHOAL_CONTEXT=staging COMPOSE_PROJECT_NAME=variables shoal"},
@@ -34,16 +36,30 @@ WAYS = {
 """How each project is selected on `staging`."""
 
 
+@pytest.fixture(
+    scope="module", params=[False, pytest.param(True, marks=pytest.mark.soak)], ids=["short", "long"]
+)
+def is_long(request):
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def clusters(tmp_path_factory, archive):
+def clusters(tmp_path_factory, archive, is_long):
     """The client talks to a follower of `staging`, so that the leader's advice is forwarded."""
     folder = tmp_path_factory.mktemp("advice")
     with Cluster("advp", folder / "p") as prod, Cluster("advs", folder / "s") as staging:
         staging.bring_up(managers=2, workers=0, archive=archive)
-        yield {
+        daemons = {
             "prod": prod.bring_up(managers=1, workers=0, archive=archive),
             "staging": staging.daemons["m2"],
         }
+        for name, daemon in daemons.items() if is_long else ():
+            make_repository(folder / name, "night")
+            daemon.shoal("secret", "create", "keys", "-", stdin=b"RESTIC_PASSWORD=night\n")
+            daemon.shoal(
+                "swarm", "update", "--backup-repository", str(folder / name), "--backup-keys", "keys"
+            )
+        yield daemons
 
 
 @pytest.fixture
@@ -76,8 +92,35 @@ def find(output, word):
     return commands[0]
 
 
-def test_advice_changes_only_the_selection(clusters, run_in, tmp_path):
-    staging, original = clusters["staging"], f"services:\n  web: {SERVICE.format('sleep 1000', 0)}"
+def follow_advice_about_data_and_replicas(run, prefix):
+    def follow(mistake, word, **placeholders):
+        command = find(run(f"{prefix} {mistake}", 1), word)
+        for placeholder, value in {"SERVICE": "web", **placeholders}.items():
+            command = command.replace(placeholder, value)
+        return run(command)
+
+    def list_files():
+        return re.findall("(?m)^(first|second)$", run(f"{prefix} project exec -T web ls /data"))
+
+    follow("migrate", "run", COMMAND="touch /data/first")
+    follow("dump", "project")
+    follow("migrate", "run", COMMAND="touch /data/second")
+    restored = follow("snapshot restore", "restore", SERVICE="web --yes")
+    assert list_files() == ["first"]
+    run(f"{find(restored, '--undo')} --yes")
+    assert list_files() == ["first", "second"]
+    follow("suspend", "stop")
+    assert not run(f"{prefix} project ps -q web")
+    follow("suspend", "start")
+    follow("resize", "scale", REPLICAS="2")
+    assert len(run(f"{prefix} project ps -q web").split()) == 2
+
+
+def test_advice_changes_only_the_selection(clusters, run_in, tmp_path, is_long):
+    staging, original = (
+        clusters["staging"],
+        f"volumes: {{data: }}\nservices:\n  web: {SERVICE.format('sleep 1000', 0)}",
+    )
 
     def list_others():
         return {
@@ -99,7 +142,12 @@ def test_advice_changes_only_the_selection(clusters, run_in, tmp_path):
             return run_in(directory, line, code)
 
         def write(version, command="sleep 1000", idle=()):
-            lines = [way.get("header", ""), "services:", f"  web: {SERVICE.format(command, version)}"]
+            lines = [
+                way.get("header", ""),
+                "volumes: {data: }",
+                "services:",
+                f"  web: {SERVICE.format(command, version)}",
+            ]
             lines += (f"  {name}: {{image: shoal-lab, command: 'true', scale: 0}}" for name in idle)
             (directory / way.get("file", "compose.yaml")).write_text("\n".join(lines))
 
@@ -127,6 +175,8 @@ def test_advice_changes_only_the_selection(clusters, run_in, tmp_path):
         run(find(run(f"{selected} service run {project}_web", 1), "--force"))
         assert run(f"{prefix} project ps -q web") != container
 
+        if is_long:
+            follow_advice_about_data_and_replicas(run, prefix)
         run(find(run(f"{prefix} destroy", 1), "down"))
         assert "web" not in list_services()
 
@@ -137,6 +187,9 @@ def test_advice_changes_only_the_selection(clusters, run_in, tmp_path):
         before = list_others()
         list(pool.map(follow_advice, WAYS))
     assert list_others() == before
+    assert [
+        flags for flags in others if run_in(tmp_path, f"shoal {flags} project exec -T web ls /data")
+    ] == []
 
 
 def test_member_can_follow_the_leaders_advice_although_a_hidden_name_occurs_in_it(clusters, run_in, tmp_path):

@@ -20,6 +20,8 @@ from shoal_common.text.escape import escape_control_chars
 
 SELECTION_HEADER = "shoal-selection"
 """Carries a client's cluster flags and project flags, as a JSON array of two strings."""
+_TAKES_SHORT_NAME = "(cp|exec|logs -f|service restore) SERVICE"
+"""These commands look up the name that the reader fills in within the directory's project."""
 
 
 class Suggestion:
@@ -68,7 +70,9 @@ class Reader:
 
     def format(self, suggestion: Suggestion) -> str:
         """Return the command line that acts on the reader's cluster and project."""
-        project = ""
+        project, line = "", " ".join(suggestion.words)
+        if re.match(_TAKES_SHORT_NAME, line) and self.select_project():
+            suggestion = Suggestion(f"project {line.removeprefix('service ')}", *suggestion.arguments)
         if suggestion.project:
             project = join_words("-p", suggestion.project)
         elif suggestion.is_for_project:

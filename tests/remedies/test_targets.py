@@ -58,6 +58,12 @@ def test_every_suggestion_keeps_the_cluster_and_the_project():
             assert parse(command) == before, location
 
 
+def test_service_name_that_the_reader_fills_in_belongs_to_the_selected_project():
+    restore = Suggestion("service restore SERVICE")
+    assert Reader("", "-p staging").format(restore) == "shoal project restore -p staging SERVICE"
+    assert Reader().format(restore) == "shoal service restore SERVICE"
+
+
 @pytest.mark.slow
 def test_commands_for_the_cluster_are_values():
     """These packages compose text for a reader, so a plain command would lose the reader's flags."""
