@@ -64,6 +64,7 @@ class FakeManager(http.server.BaseHTTPRequestHandler):
         self.send_response(status)
         self.send_header("Api-Version", "1.51")
         self.send_header("Ostype", "linux")
+        self.send_header("Docker-Experimental", "true")
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(data)))
         self.end_headers()
@@ -122,7 +123,7 @@ class _Server(socketserver.ThreadingMixIn, socketserver.UnixStreamServer):
 class Recording:
     """A fake manager on a socket; `posted` is what it was asked to make or change."""
 
-    def __init__(self, base: dict[str, Any] | None = None) -> None:
+    def __init__(self, base: dict[str, Any] | None = None, server: type[FakeManager] = FakeManager) -> None:
         self._folder = tempfile.TemporaryDirectory()
         self.home = Path(self._folder.name)
         self.socket = str(Path(self._folder.name) / "docker.sock")
@@ -130,7 +131,7 @@ class Recording:
         self.auths: list[tuple[str, str, str | None]] = []
         handler = type(
             "Handler",
-            (FakeManager,),
+            (server,),
             {"posted": self.posted, "auths": self.auths, "base": base or EMPTY_BASE},
         )
         self._server = _Server(self.socket, handler)

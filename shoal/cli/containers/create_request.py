@@ -118,7 +118,7 @@ def _build_host_config(flags: Flags, read: ReadFile) -> Request:
             *(device for device in devices if "PathOnHost" not in device),
         ],
         "LogConfig": omit_empty(log),
-        "MemorySwap": parse_memory_swap(flags) if "memory-swap" in flags else None,
+        "MemorySwap": flags.value("memory-swap"),
         # NetworkMode holds only the first network; EndpointsConfig lists them all.
         "NetworkMode": _get_networks(flags)[0].network or "default",
         "Links": flags.get_list("link"),
@@ -133,15 +133,6 @@ def _build_host_config(flags: Flags, read: ReadFile) -> Request:
         raise CliError("conflicting options: cannot specify both --restart and --rm")
     # Merge the security fields last, because their empty lists are significant and must not be dropped.
     return omit_empty(host) | _build_security_config(flags.get_list("security-opt"), read)
-
-
-def parse_memory_swap(flags: Flags) -> int:
-    """Return --memory-swap in bytes, or -1 for unlimited."""
-    text = flags.text("memory-swap")
-    try:
-        return -1 if text == "-1" else values.parse_size(text)
-    except ValueError as error:
-        raise CliError(f'invalid argument "{text}" for "--memory-swap" flag: {error}', code=125) from None
 
 
 def _resolve_bind(volume: str) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from shoal.client.flags.key_values import DISABLE_CONTENT_TRUST, EXTRA_HOSTS, LABELS, ULIMIT
-from shoal.client.flags.parser import BYTES, INT, LIST, SWITCH, TEXT, Flag, Flags
+from shoal.client.flags.parser import BYTES, INT, LIST, SWAP_BYTES, SWITCH, TEXT, Flag, Flags
 
 # -- engine builder flags ------------------------------------------------------------------------------------
 QUERY_PARAMS: Mapping[Flag, str] = {
@@ -21,7 +21,7 @@ QUERY_PARAMS: Mapping[Flag, str] = {
     Flag("cpuset-mems", TEXT, "Allowed NUMA memory nodes (e.g. 0-3 or 0,1)"): "cpusetmems",
     Flag("force-rm", SWITCH, "Remove intermediate containers even if the build fails"): "forcerm",
     Flag("memory", BYTES, "Memory limit for RUN instructions", short="m"): "memory",
-    Flag("memory-swap", BYTES, "Combined memory and swap limit"): "memswap",
+    Flag("memory-swap", SWAP_BYTES, "Combined memory and swap limit (-1 for unlimited)"): "memswap",
     Flag(
         "network", TEXT, "Network mode for RUN instructions", default='"default"', complete="network"
     ): "networkmode",

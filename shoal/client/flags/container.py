@@ -27,6 +27,7 @@ from shoal.client.flags.parser import (
     MAP,
     POSITIVE_DURATION,
     SECONDS,
+    SWAP_BYTES,
     SWITCH,
     TEXT,
     UINT,
@@ -166,7 +167,7 @@ OTHER_FLAGS = (
     Flag("log-driver", TEXT, "Logging driver"),
     Flag("log-opt", LIST, "Log driver options"),
     Flag("mac-address", TEXT, "MAC address (e.g. 92:d0:c6:0a:29:33)"),
-    Flag("memory-swap", TEXT, "Combined memory and swap limit (-1 for unlimited)"),
+    Flag("memory-swap", SWAP_BYTES, "Combined memory and swap limit (-1 for unlimited)"),
     Flag("name", TEXT, "Container name"),
     Flag("network", ATTACHMENT, "Networks to attach to (NAME or name=NAME,ip=...)", complete="network"),
     # Legacy names that the Docker CLI still accepts.

@@ -51,6 +51,7 @@ TEXT_DURATION = FlagType("duration", values.add_default_unit)
 SECONDS = FlagType("duration", values.parse_seconds)
 TIME_LIMIT = FlagType("duration", values.parse_time_limit)
 BYTES = FlagType("bytes", values.parse_size)
+SWAP_BYTES = FlagType("bytes", lambda text: -1 if text == "-1" else values.parse_size(text))
 DECIMAL = FlagType("decimal", values.parse_nano_cpus)
 COMMAND = FlagType("command", values.split_command)
 

@@ -7,7 +7,6 @@ limits.
 from __future__ import annotations
 
 from shoal.cli.cmdutil.batch import run_for_each
-from shoal.cli.containers.create_request import parse_memory_swap
 from shoal.cli.framework.command import Command, Names
 from shoal.cli.session import Session
 from shoal.client.errors import CliError
@@ -45,7 +44,7 @@ def _update(session: Session, parsed: ParsedArguments) -> None:
     }
     # These two flags need special handling.
     if "memory-swap" in flags:
-        body["MemorySwap"] = parse_memory_swap(flags)
+        body["MemorySwap"] = flags.value("memory-swap")
     if "restart" in flags:
         body["RestartPolicy"] = flags.value("restart")
     run_for_each(

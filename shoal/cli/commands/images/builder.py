@@ -23,7 +23,8 @@ def _prune(session: Session, parsed: ParsedArguments) -> None:
     )
     query = {**encode_filters(read_prune_filters(session, parsed)), **({"all": True} if prune_all else {})}
     if "keep-storage" in flags:
-        query["keep-storage"] = flags.value("keep-storage")
+        # API 1.48 renamed the parameter. An engine that finds neither name deletes the whole cache.
+        query["keep-storage"] = query["reserved-space"] = flags.value("keep-storage")
     report = session.client.post("/build/prune", query=query) or {}
     print_removed(session, "Deleted build cache objects:", report.get("CachesDeleted") or ())
     print_reclaimed_space(session, report.get("SpaceReclaimed") or 0)
