@@ -3,6 +3,7 @@ as it was.
 """
 
 import json
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -17,6 +18,7 @@ from bench.docker_swarm import DockerSwarm
 from node_agent.host_tools.adoption.export_file import DecryptionKeys, decrypt_export
 from node_agent.host_tools.adoption.old_swarm import OldSwarm
 from node_agent.host_tools.adoption.swarm_reader import TEMP_SERVICE_NAME
+from shoal_common.formats import age
 from testkit.api_client import filtered, get, send_request
 from testkit.cluster_rig import REPOSITORY
 from testkit.images import FOREVER
@@ -162,6 +164,18 @@ def test_all_is_saved_and_nothing_changes_also_after_one_that_was_killed(
     assert list(saved.registry_auths.values()) == [AUTH]
     assert [one["Spec"]["Name"] for one in saved.services] == ["web"]
     assert state(swarm) == before
+
+
+@pytest.mark.soak
+@pytest.mark.skipif(shutil.which("age") is None, reason="needs age")
+def test_export_is_encrypted_to_the_recipient(saver: Saver, tmp_path: Path) -> None:
+    key = age.generate_identity()
+    (tmp_path / "key").write_text(key)
+    subprocess.run(
+        (*saver.command[:-2], "--recipient", age.derive_recipient(key)), check=True, cwd=REPOSITORY
+    )
+    keys = DecryptionKeys(passphrase=str, identities=[str(tmp_path / "key")])
+    assert data(decrypt_export("it", saver.file.read_bytes(), keys)) == SECRETS
 
 
 @pytest.mark.soak

@@ -504,6 +504,20 @@ def test_the_log_of_a_removed_service_is_kept(node: Daemon) -> None:
 
 
 @pytest.mark.soak
+def test_each_task_can_have_its_own_shim(containerd) -> None:
+    node, engine = containerd
+    node.remove_services()
+    node.stop()
+    node.start("--engine", f"containerd://{engine.socket}", "--shims", "task")
+    before = {*engine.shims()}
+    create = ("service", "create", "-d", "--no-resolve-image", "--stop-grace-period=0s", "--name=apart")
+    node.shoal(*create, "--replicas=6", IMAGE, "sleep", "1000")
+    node.wait_running("apart", 6)
+    assert len(engine.shims().keys() - before) == 6
+    node.remove_services()
+
+
+@pytest.mark.soak
 def test_the_doctor_knows_it_and_a_purge_leaves_nothing_but_named_volumes(
     containerd: tuple[Daemon, Containerd],
 ) -> None:

@@ -58,6 +58,12 @@ def serving(*command: str | Path, **environment: str) -> Iterator[None]:
 
 @pytest.fixture
 def ssh(tmp_path: Path) -> Iterator[BackupStore]:
+    with serve_sftp(tmp_path) as store:
+        yield store
+
+
+@contextmanager
+def serve_sftp(tmp_path: Path) -> Iterator[BackupStore]:
     """A repository behind an SSH server of the test's own."""
     for name in ("host", "user"):
         subprocess.run(("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", tmp_path / name), check=True)

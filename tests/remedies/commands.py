@@ -118,6 +118,18 @@ def _strings(node):
                 yield from _strings(child)
 
 
+def iter_typed_strings(node):
+    """Yield the strings below a node, except docstrings and expected messages, which only quote commands."""
+    match node:
+        case ast.Expr(value=ast.Constant()):
+            pass
+        case ast.Constant(value=str(text)) if not re.search(r"shoald? ", text):
+            yield text
+        case _:
+            for child in ast.iter_child_nodes(node):
+                yield from iter_typed_strings(child)
+
+
 @cache
 def recommended_in_source():
     """Return the location and text of each command in a string of the product's Python and JavaScript."""

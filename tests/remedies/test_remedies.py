@@ -18,6 +18,7 @@ from tests.remedies.commands import (
     COMPUTED,
     ROOT,
     commands_in,
+    iter_typed_strings,
     parse,
     plain_commands_in_source,
     recommended_in_source,
@@ -53,24 +54,12 @@ def test_tests_use_the_checked_status_and_why():
     assert [path.name for path in paths if unchecked.search(path.read_text())] == []
 
 
-def _literals(node):
-    """Yield the strings below a node, except docstrings and expected messages, which only quote commands."""
-    match node:
-        case ast.Expr(value=ast.Constant()):
-            pass
-        case ast.Constant(value=str(text)) if not re.search(r"shoald? ", text):
-            yield text
-        case _:
-            for child in ast.iter_child_nodes(node):
-                yield from _literals(child)
-
-
 @cache
 def _integration_words():
     """Return the path and the literal words of each top-level definition of the integration tests and rigs."""
     paths = (*(ROOT / "integration").rglob("*.py"), *(ROOT / "testkit").glob("*.py"))
     return [
-        (str(path.relative_to(ROOT)), f" {' '.join(_literals(definition))} ")
+        (str(path.relative_to(ROOT)), f" {' '.join(iter_typed_strings(definition))} ")
         for path in paths
         for definition in ast.parse(path.read_text()).body
     ]

@@ -6,21 +6,22 @@ from manager.deployments.images import NeededImages
 from manager.store.snapshot import EMPTY_SNAPSHOT
 from shoal_common.api.changes import Put
 from shoal_common.api.cluster_spec import ClusterSpec
-from shoal_common.api.images.image_gc import IMAGE_GC_LABEL, NodeImage, RetentionRequest
+from shoal_common.api.images.image_gc import NodeImage, RetentionRequest
 from shoal_common.api.images.images import FROM_NODES
 from shoal_common.api.objects import Cluster, Service
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.services.hooks import Hook
 from shoal_common.api.specs import ContainerSpec, ServiceSpec, TaskSpec
 from testkit.snapshots import apply_changes
+from testkit.swarm_flags import labels_after
 
 
 def spec(image):
     return ServiceSpec(name="web", task_template=TaskSpec(container_spec=ContainerSpec(image=image)))
 
 
-async def check(service, *, from_registry=True, setting="true"):
-    cluster = Cluster(id="c", spec=ClusterSpec(labels={IMAGE_GC_LABEL: setting} if setting else {}))
+async def check(service, *, from_registry=True, setting="--image-gc"):
+    cluster = Cluster(id="c", spec=ClusterSpec(labels=labels_after(f"swarm update {setting}")))
 
     async def read():
         return apply_changes(EMPTY_SNAPSHOT, Put(object=cluster), Put(object=service))
@@ -49,6 +50,6 @@ async def test_needed_images(fields, from_registry, is_needed):
     assert (response.is_enabled, bool(response.needed)) == (True, is_needed)
 
 
-@pytest.mark.parametrize("setting", ["", "false"])
+@pytest.mark.parametrize("setting", ["", "--image-gc=false"])
 async def test_collection_is_off_without_the_setting(setting):
     assert not (await check(Service(id="s", spec=spec("app")), setting=setting)).is_enabled

@@ -12,6 +12,7 @@ from shoal_common.api.objects import Rebalance
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import Mount, Reservations, Resources, UpdateConfig
 from shoal_common.api.states import Availability, NodeState, TaskState
+from testkit.swarm_flags import labels_after
 from tests.unit.manager.orchestrator.conftest import runs
 
 ORDER = {"io.shoal.drain-order": "start-first"}
@@ -88,7 +89,9 @@ def test_the_cluster_may_ask_for_it_for_all_services_that_say_nothing(make_world
     cluster = world.now.cluster
     world.do(
         Put(
-            object=replace(cluster, spec=replace(cluster.spec, labels={"io.shoal.rebalance": "2"})),
+            object=replace(
+                cluster, spec=replace(cluster.spec, labels=labels_after("swarm update --rebalance 2"))
+            ),
             base=cluster.version,
         )
     )
