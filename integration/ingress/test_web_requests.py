@@ -19,6 +19,8 @@ from integration.ingress import test_web_proxy
 from integration.ingress.test_web_proxy import ANN, API, APP, CHAT, Echo, Server, curl, proxy_on, site, status
 from shoal_common.aio.clock import SystemClock
 from shoal_common.api.ingress.web import (
+    URL_CHECK_MARKER,
+    URL_CHECK_PATH,
     WebCertificate,
     WebLogin,
     WebProxyConfig,
@@ -32,6 +34,7 @@ from testkit.netlab import Lab
 from testkit.waits import WAIT_TIMEOUT, wait_until
 from worker.data_plane.web import driver
 from worker.data_plane.web.configuration import GRACEFUL_CLOSE_OPTION, render_haproxy_config
+from worker.data_plane.web.metrics import METRICS_TABLE
 from worker.data_plane.web.monitor import RequestMonitor
 from worker.data_plane.web.request_log import MAX_BATCH_LINES
 
@@ -481,3 +484,39 @@ async def test_replacing_the_process_loses_no_kept_alive_request(host, tmp_path,
     finally:
         done.set()
         await proxy.stop()
+
+
+async def test_forwarded_port_is_the_one_that_the_visitor_used(host, proxy):
+    secure = {"X-Forwarded-Proto": "https"}
+    for is_trusted, address, headers, port in (
+        (True, "app", secure, "443"),
+        (True, "app", {}, "80"),
+        (True, "app:8443", secure, "8443"),
+        (True, "app:8443", {**secure, "X-Forwarded-Port": "9443"}, "9443"),
+        (False, "app:8443", {**secure, "X-Forwarded-Port": "9443"}, "80"),
+    ):
+        config = WebProxyConfig(trusted_proxies={host.address: "headers"} if is_trusted else {})
+        await proxy.configure([site(APP, "app")], config)
+        with connect(host) as connection:
+            assert json.loads(send(connection, address, **headers)[1])["x-forwarded-port"] == port
+
+
+async def test_visitors_get_neutral_error_pages_and_the_applications_own(host, proxy):
+    closed = replace(site(API), routes=(restricted("closed", allow=("192.0.2.1/32",)),))
+    await serve(proxy, app=site(APP, "app"), down=site(CHAT, "down"), closed=closed)
+    for address, code in {"closed": 403, "other": 404, "app/crash": 502, "down": 503}.items():
+        page = curl(host, f"http://{address}", "-i")
+        assert page.startswith(f"HTTP/1.1 {code} ")
+        assert "content-type: text/html" in page
+        assert f"<h1>{code} " in page
+        assert not re.search("task|shoal|haproxy", page, re.IGNORECASE)
+    assert curl(host, "http://app/503") == ""
+
+
+async def test_url_check_is_redirected_but_not_restricted_or_counted(host, proxy):
+    await serve(proxy, tls=["app"], app=replace(site(CHAT, "app/api", users=(ANN,)), rate_limit=(1, 3600)))
+    address = f"app/api{URL_CHECK_PATH}"
+    assert status(host, f"http://{address}") == f"308 https://{address}"
+    assert curl(host, f"https://{address}").split() == [URL_CHECK_MARKER, "https"]
+    assert "key=" not in await proxy._send_command(f"show table {METRICS_TABLE}")
+    assert status(host, "https://app/api") == "401"

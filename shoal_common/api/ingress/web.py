@@ -25,6 +25,8 @@ HAPROXY_INSTALL_COMMAND = "apt-get install haproxy"
 """Appears in the reason if HAProxy is not installed."""
 HAPROXY_TOO_OLD = "is too old: Shoal needs"
 """Appears in the reason if HAProxy is older than the minimum version."""
+URL_CHECK_PATH, URL_CHECK_MARKER = "/.well-known/shoal-url-check", "reached"
+"""Below every route, the proxy answers this path with the marker, the visitor's scheme and the thumbprint."""
 LATENCY_BUCKETS = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 """Upper bounds of the latency histogram, in seconds."""
 

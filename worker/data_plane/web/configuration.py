@@ -9,6 +9,7 @@ others with `req.fhdr`. Everything here and in `rules.lua` must work on `driver.
 
 import hashlib
 from collections.abc import Iterator
+from http import HTTPStatus
 
 import msgspec
 
@@ -19,6 +20,8 @@ from shoal_common.api.ingress.web import (
     PROXY_PROTOCOL,
     RATE_LIMIT_UNITS,
     RATE_LIMIT_WINDOW_SECONDS,
+    URL_CHECK_MARKER,
+    URL_CHECK_PATH,
 )
 from shoal_common.api.values import Value
 from worker.data_plane.plan.published_ports import PROXY_PORTS
@@ -124,6 +127,9 @@ _MARK_UPLOAD = f"""  http-request set-var(txn.length) req.body_len unless {{ req
 """
 """A task is not to blame if a client leaves before it has sent the whole body."""
 _IS_REDIRECT = f"{{ var(txn.site) -m sub {REDIRECT_MARKER} }}"
+_IS_INSECURE = "!{ var(txn.scheme) -m str https }"
+_NEEDS_TLS = f"{_IS_INSECURE} {{ var(txn.site) -m sub :{SECURE_FLAG} }}"
+_REDIRECT_TO_TLS = "http-request redirect code 308 location https://%[var(txn.host)]%[pathq]"
 _AVG_REUSE = 100
 """Average number of requests per backend connection. A connection is pinned to one task, so recycling
 connections lets new tasks receive traffic.
@@ -156,7 +162,14 @@ it as HTTP_PROXY (httpoxy).
 """
 _IF_LUA = ".if feature(LUA)\n"
 """Some HAProxy builds lack Lua. In those, routes with rules deny all requests."""
-_TEXT = "content-type text/plain string"
+_UNAVAILABLE = "This site is temporarily unavailable. Please try again in a moment."
+_ERROR_TEXTS = {
+    403: "You do not have access to this page.",
+    404: "There is no page at this address.",
+    429: "You have sent too many requests. Please try again later.",
+    **dict.fromkeys((502, 503, 504), _UNAVAILABLE),
+}
+"""Written for a site's visitors. Its operator finds the cause in the request log."""
 _AUTH_TIMEOUT = 5
 _MAX_AUTH_BODY_SIZE = 32_000
 """Limit, in bytes, on a forward auth denial page, which HAProxy must send from a single buffer."""
@@ -247,7 +260,9 @@ def render_haproxy_config(settings: ProxySettings) -> str:
   {GRACEFUL_CLOSE_OPTION}
 .endif
   retries 3
-  http-error status 503 content-type text/plain string "the service has no ready tasks" hdr Retry-After 5
+  http-error {_error_page(502)}
+  http-error {_error_page(503)} hdr Retry-After 5
+  http-error {_error_page(504)}
 frontend web
   bind {plain}
   bind {secure} ssl crt-list {CRT_LIST_FILE} strict-sni alpn h2,http/1.1
@@ -268,8 +283,8 @@ frontend web
   http-request set-var(txn.site) var(txn.host),regsub(^[^.]*,*),{site} unless {{ var(txn.site) -m found }}
   http-request return status 200 content-type text/plain lf-string "{key_auth}" if {is_token} !{is_plain}
   http-request set-var(txn.port) var(txn.site),field(1,:{RULES_MARKER}{OPTIONS_MARKER}{REDIRECT_MARKER}),add(0)
-  http-request return status 404 {_TEXT} "no service matches this hostname and path" unless {has_port} || {_IS_REDIRECT}
-  http-request track-sc0 var(txn.port) table {METRICS_TABLE}
+  http-request return {_error_page(404)} unless {has_port} || {_IS_REDIRECT}
+{_render_url_check(thumbprint)}  http-request track-sc0 var(txn.port) table {METRICS_TABLE}
   http-request set-var(txn.since) date(0,ms)
   http-request del-header '^({_PROXY_HEADERS})$' -m reg unless {trusted}
   http-request set-var(txn.variant) str({_HALF_CLOSE_SUFFIX}) if {_MAY_HALF_CLOSE}
@@ -277,8 +292,7 @@ frontend web
   http-request set-header Connection upgrade if {{ req.hdr(upgrade) -m found }}
   http-request set-header X-Forwarded-For %[src]
   http-request set-header X-Forwarded-Host %[req.fhdr(host)]
-  http-request set-header X-Forwarded-Port %[dst_port] unless {trusted} {{ req.hdr(x-forwarded-port) -m found }}
-  http-request set-header X-Forwarded-Proto %[var(txn.scheme)]
+{_render_forwarded_port(trusted)}  http-request set-header X-Forwarded-Proto %[var(txn.scheme)]
   http-request set-header X-Real-IP %[src]
   http-request set-header Connection close if {{ rand({_AVG_REUSE}) eq 0 }} !{{ req.hdr(upgrade) -m found }}
   http-request set-dst ipv4(127.0.0.1)
@@ -297,31 +311,66 @@ def _bind_addresses(port: int, *, ipv6: bool) -> str:
 
 
 # -- Configuration sections ----------------------------------------------------------------------------------
+def _error_page(status: int, text: str = "") -> str:
+    """Return the arguments of a response with an HTML page. `text` must not contain quotes or markup."""
+    title = f"{status} {HTTPStatus(status).phrase}"
+    page = (
+        '<!DOCTYPE html><html lang="en"><meta name="viewport" content="width=device-width">'
+        f'<meta name="color-scheme" content="light dark"><title>{title}</title>'
+        '<body style="font-family:sans-serif;max-width:36em;margin:15vh auto;padding:0 1em">'
+        f"<h1>{title}</h1><p>{text or _ERROR_TEXTS[status]}</p></body></html>"
+    )
+    return (
+        f"status {status} content-type 'text/html; charset=utf-8' string '{page}' hdr Cache-Control no-store"
+    )
+
+
+def _render_url_check(thumbprint: str) -> str:
+    """Render the answer to the managers' URL check, which is redirected like a visitor but never counted."""
+    is_check = f"{{ path_end {URL_CHECK_PATH} }}"
+    body = f"{URL_CHECK_MARKER} %[var(txn.scheme)] %[{thumbprint}]"
+    return f"""  {_REDIRECT_TO_TLS} if {is_check} {_NEEDS_TLS}
+  http-request return status 200 content-type text/plain lf-string "{body}" hdr Cache-Control no-store if {is_check}
+"""
+
+
+def _render_forwarded_port(trusted: str) -> str:
+    """Render the rules for the port that the visitor used.
+
+    Behind a trusted proxy that does not send it, this is the port in the Host header, or else the scheme's.
+    """
+    is_missing = f"{trusted} !{{ req.hdr(x-forwarded-port) -m found }}"
+    return f"""  http-request set-header X-Forwarded-Port %[dst_port] unless {trusted}
+  http-request set-header X-Forwarded-Port %[req.fhdr(host),field(-1,:)] if {is_missing} {{ req.fhdr(host) -m reg ':[0-9]+$' }}
+  http-request set-header X-Forwarded-Port 80 if {is_missing} {_IS_INSECURE}
+  http-request set-header X-Forwarded-Port 443 if {is_missing}
+"""
+
+
 def _render_access_rules(settings: ProxySettings) -> str:
     """Render the redirects, the rate limit and the call of the Lua script.
 
     Response rules do not run for these responses, so each is counted, and its logging decided, in advance.
     """
-    is_insecure = "!{ var(txn.scheme) -m str https }"
-    needs_tls = f"{is_insecure} {{ var(txn.site) -m sub :{SECURE_FLAG} }}"
     # The console handles passwords, so it returns an error instead of being served over plain HTTP.
     is_console = f"{{ var(txn.site) -m sub {OPTIONS_MARKER}:{CONSOLE_FLAG} }}"
-    no_cert_message = "the console has no TLS certificate yet; for details, run shoal status"
+    no_cert_message = "The console has no TLS certificate yet. For details, run shoal status"
     has_rules = "{ var(txn.rules) -m found }"
     is_denied = f"{has_rules} !{{ var(txn.passed) -m bool }}"
     has_reply = "{ var(txn.reply) -m found }"
     return f"""  http-request set-log-level silent unless {_LOGS_ALL}
-  http-request track-sc2 var(txn.port),add({LOCAL_OFFSET + BUCKET_FACTOR + 3 * CLASS_FACTOR}) table {METRICS_TABLE} if {_IS_REDIRECT} || {needs_tls}
+  http-request track-sc2 var(txn.port),add({LOCAL_OFFSET + BUCKET_FACTOR + 3 * CLASS_FACTOR}) table {METRICS_TABLE} if {_IS_REDIRECT} || {_NEEDS_TLS}
   http-request redirect code 308 prefix %[var(txn.site),field(2,{REDIRECT_MARKER})] if {_IS_REDIRECT}
-  http-request redirect code 308 location https://%[var(txn.host)]%[pathq] if {needs_tls}
-  http-request return status 503 {_TEXT} "{no_cert_message}" hdr Retry-After 5 if {is_insecure} {is_console}
+  {_REDIRECT_TO_TLS} if {_NEEDS_TLS}
+  http-request return {_error_page(503, no_cert_message)} hdr Retry-After 5 if {_IS_INSECURE} {is_console}
   http-request set-var(txn.rules) var(txn.site),field(1,{OPTIONS_MARKER}),field(2,{RULES_MARKER}) if {{ var(txn.site) -m sub {RULES_MARKER} }}
 {_render_rate_limit()}  http-request set-log-level notice
 {_IF_LUA}  http-request lua.pass {_socket_path(settings, AUTH_PROXY)} if {has_rules}
   http-request set-var(txn.cause) str(auth) if {is_denied}
-{_render_accounting("http-request", "var(txn.reply)", has_reply)}  http-request lua.reply if {has_reply}
+{_render_accounting("http-request", "var(txn.reply)", has_reply)}  http-request return {_error_page(403)} if {{ var(txn.forbidden) -m found }}
+  http-request lua.reply if {has_reply}
 .endif
-  http-request return status 503 {_TEXT} "authentication is temporarily unavailable" hdr Retry-After 5 if {is_denied}
+  http-request return {_error_page(503)} hdr Retry-After 5 if {is_denied}
   http-request set-header Cookie {_OTHER_COOKIES} if {_HAS_AUTH_COOKIE} {{ req.fhdr_cnt(cookie) eq 1 }}
   http-request replace-header Cookie '^(.*; *)?{FORWARD_AUTH_COOKIE}=[^;]*;? *(.*)$' '\\1\\2' if {_HAS_AUTH_COOKIE}
 """
@@ -346,7 +395,7 @@ def _render_rate_limit() -> str:
   http-request set-var(txn.window) int({RATE_LIMIT_WINDOW_SECONDS}) if {of_route}
   http-request set-var(txn.client) src,ipmask(32,64) if {has_limit}
   http-request set-var(txn.client) src if {has_limit} {{ src ::ffff:0:0/96 }}
-{tracking}  http-request return status 429 {_TEXT} "too many requests" hdr Retry-After %[var(txn.window)] if {has_limit} {{ sc_gpc0_rate(1),sub(txn.most) ge 0 }}
+{tracking}  http-request return {_error_page(429)} hdr Retry-After %[var(txn.window)] if {has_limit} {{ sc_gpc0_rate(1),sub(txn.most) ge 0 }}
   http-request sc-inc-gpc0(1) if {has_limit}
 """
 
@@ -474,7 +523,7 @@ def _console_server(settings: ProxySettings, options: str = "") -> str:
 
 def _console_errors() -> str:
     """Return the console's error responses for when no manager responds."""
-    text = f'{_TEXT} "no manager is available" hdr Retry-After 5'
+    text = 'content-type text/plain string "no manager is available" hdr Retry-After 5'
     return "".join(f"  http-error status {code} {text}\n" for code in (502, 503, 504))
 
 
@@ -551,15 +600,15 @@ def _render_auth_proxy(settings: ProxySettings) -> str:
   http-request del-header x-shoal-port
   http-request set-header Connection close if {{ rand({_AVG_REUSE}) eq 0 }}
 {_auth_errors()}  http-response wait-for-body time {_AUTH_TIMEOUT}s
-  http-response return status 502 {_TEXT} "the response from the authentication service is too large" if {is_too_long}
+  http-response return {_error_page(502, "The sign-in page is too large.")} if {is_too_long}
   use-server {CONSOLE_FLAG} if {{ dst_port {CONSOLE_PORT} }}
 {_task_server(settings)}{_console_server(settings, " weight 0")}"""
 
 
 def _auth_errors() -> str:
     """Return the error responses for when the forward auth service is down or sends invalid HTTP."""
-    text = "the authentication service is not responding"
-    return "".join(f'  http-error status {code} {_TEXT} "{text}"\n' for code in (502, 503, 504))
+    text = "Signing in is temporarily unavailable. Please try again in a moment."
+    return "".join(f"  http-error {_error_page(code, text)}\n" for code in (502, 503, 504))
 
 
 def _bind_unix(settings: ProxySettings, name: str) -> str:

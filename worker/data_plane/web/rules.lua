@@ -458,7 +458,8 @@ end
 core.register_action("pass", { "http-req" }, function(txn, way)
   local rules = rules_of(txn)
   if rules.from and not is_allowed(txn, rules.from) then
-    respond(txn, txn:reply({ status = 403, body = "Forbidden" }))
+    txn:set_var("txn.reply", 403)
+    txn:set_var("txn.forbidden", true) -- the configuration has the error page
     return
   end
   if rules.preflight then
