@@ -103,6 +103,7 @@ _PARSERS: Mapping[ValueSyntax, Parser] = {
     ValueSyntax.GPUS: option_values.parse_gpus,
     ValueSyntax.ROUTES: web.parse_routes,
     ValueSyntax.LOGIN: forward_auth.parse_forward_auth,
+    ValueSyntax.HEADERS: web.parse_headers,
     ValueSyntax.NETWORKS: web.parse_cidrs,
     ValueSyntax.DISK_WEIGHTS: option_values.make_device_limits_parser("Weight", option_values.parse_int),
     ValueSyntax.DISK_BYTES: option_values.make_device_limits_parser("Rate", option_values.parse_size),

@@ -12,7 +12,7 @@ from itertools import chain
 from typing import Any
 
 from shoal_common.text.hostnames import H2C, HTTPS, PROTOCOLS, parse_route_path, parse_route_url
-from stack_specs.option_values import parse_list, parse_string
+from stack_specs.option_values import parse_list, parse_pairs, parse_string
 
 ApiFields = dict[str, Any]
 _ROUTE_KEYS = ("host", "path", "port")
@@ -43,6 +43,15 @@ def parse_cidrs(raw: Any) -> list[str]:
                 f"invalid address {entry!r}: expected an IP address or CIDR such as 192.0.2.7 or 10.0.0.0/8"
             ) from None
     return cidrs
+
+
+def parse_headers(raw: Any) -> dict[str, str]:
+    """Parse a mapping or NAME=VALUE entries. A bare name is an error, as it results from an unquoted comma."""
+    for entry in () if isinstance(raw, Mapping) else parse_list(raw):
+        if "=" not in entry:
+            raise ValueError(f"invalid header {entry!r}: expected NAME=VALUE, such as X-Frame-Options=DENY")
+    # A folded YAML scalar ends with a line break.
+    return {name: value.strip() for name, value in parse_pairs(raw).items()}
 
 
 def normalize_web_option(raw: Any) -> Mapping[str, Any]:

@@ -49,6 +49,9 @@ class Visitor:
             found.add(text if status == "200" else status)
         return found
 
+    def fetch_headers(self, node: Daemon, name: str, path: str) -> str:
+        return self._host.run("curl", "-sfI", "-H", f"Host: {name}", f"{node.address}{path}").lower()
+
     def wait_for(self, address: str, answer: str) -> None:
         wait_until(
             lambda: self.can_view(address) == {answer}, what=f"every node answers {answer} at {address}"
@@ -79,6 +82,17 @@ def test_names_and_a_path_lead_to_their_services_while_no_task_is_replaced(
     manager.docker("service", "rollback", "--detach", "shop")
     visitor.wait_for("shop.example", "shop")
     assert [task["ID"] for task in manager.wait_running("shop", 2)] == [task["ID"] for task in before]
+    headers = ("--web-header", "Cache-Control=public, max-age=60", "--web-header", "Last-Modified=")
+    manager.shoal(
+        "service", "update", "-d", "--web", "shop.example/v2=3000", "--web-strip-prefix", *headers, "api"
+    )
+    visitor.wait_for("shop.example/v2/index.html", "api")
+    changed, unchanged = (visitor.fetch_headers(manager, "shop.example", path) for path in ("/v2", "/"))
+    assert "cache-control: public, max-age=60" in changed
+    assert ("last-modified" in changed, "last-modified" in unchanged) == (False, True)
+    manager.shoal("service", "update", "-d", "--web-strip-prefix=false", "--web-header", "", "api")
+    visitor.wait_for("shop.example/v2/index.html", "404")
+    assert "cache-control" not in visitor.fetch_headers(manager, "shop.example", "/api/")
     with fails_with("shop.example", "'shop'"):
         manager.shoal(*create, "--name", "late", "--web", "shop.example=3000", *serving("late"))
     manager.remove_services()

@@ -1,7 +1,7 @@
 """Validation of a service's HTTP ingress routes and access rules. Pure."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from ipaddress import ip_network
 
 from manager.web.traefik.middlewares import parse_traefik_file
@@ -12,6 +12,9 @@ from shoal_common.text.hostnames import H2C, HTTPS, PROTOCOLS, normalize_hostnam
 MAX_WEB_ROUTES = 250
 """Per-service limit. Each route adds an entry to the proxy configuration on every node."""
 MAX_FORWARD_AUTH_ENTRIES = 50
+MAX_HEADER_BYTES = 8000
+"""Even if every byte is percent-encoded, the headers fit in a route's entry in the proxy."""
+_FRAMING_HEADERS = ("connection", "content-length", "keep-alive", "transfer-encoding", "upgrade")
 _AUTH_PATH = re.compile(r"/[!-~]{0,1023}")
 _HEADER_NAME = re.compile(r"[A-Za-z0-9-]{1,100}\*?")
 _LOGIN_PAGE_URL = re.compile(r"(?:https?://|/)[!-~]{0,1023}")
@@ -87,6 +90,7 @@ def check_web(web: Web, service: str) -> None:
             )
     _check_allowed_networks(web.allow)
     _check_request_options(web)
+    _check_response_headers(web.headers)
     if web.plain and web.login is not None and web.login.accounts:
         raise InvalidArgument(
             "web: login cannot be combined with plain, which would expose sign-in sessions over "
@@ -112,6 +116,29 @@ def _check_request_options(web: Web) -> None:
             f"web: invalid log mode {web.log[:80]!r}: expected errors, all or off",
             code="invalid_value",
             field="Web.Log",
+        )
+
+
+def _check_response_headers(headers: Mapping[str, str]) -> None:
+    # The constant covers the separators between two headers.
+    if sum(len(f"{name}{value}".encode()) + 4 for name, value in headers.items()) > MAX_HEADER_BYTES:
+        raise InvalidArgument(
+            f"web: the headers exceed the limit of {MAX_HEADER_BYTES} bytes",
+            code="limit_exceeded",
+            field="Web.Headers",
+            limit=MAX_HEADER_BYTES,
+        )
+    for name, value in headers.items():
+        if not re.fullmatch(r"[A-Za-z0-9_-]+", name):
+            reason = "expected NAME=VALUE, such as X-Frame-Options=DENY"
+        elif not value.isprintable():
+            reason = "its value contains a line break or another control character"
+        elif name.lower() in _FRAMING_HEADERS:
+            reason = "the proxy manages this header"
+        else:
+            continue
+        raise InvalidArgument(
+            f"web: invalid header {name[:80]!r}: {reason}", code="invalid_value", field="Web.Headers"
         )
 
 

@@ -8,7 +8,7 @@ and no service runs Traefik: two proxies cannot share ports 80 and 443, and a re
 them free.
 """
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, lru_cache
 from urllib.parse import unquote
@@ -293,8 +293,8 @@ def get_requested_web(snapshot: Snapshot, service: Service) -> Web | None:
     web = service.extensions.web
     if web is None:
         return get_traefik_routes(snapshot).get(service.id, EMPTY_TRANSLATION).web
-    if web.login is not None or web.allow:
-        web = replace(web, routes=tuple(map(_make_rule_applier(web), web.routes)))
+    if web.login is not None or web.allow or web.strip_prefix or web.headers:
+        web = replace(web, routes=tuple(_with_rules(route, web) for route in web.routes))
     # A native route must not expose a subpath that another service's labels may protect.
     scopes, own_keys = get_protected_scopes(snapshot), {route_key(route) for route in web.routes}
     blocked: dict[WebRoute, None] = {}
@@ -314,10 +314,15 @@ def find_blocked_routes(snapshot: Snapshot, service: Service) -> Iterator[WebRou
     yield from (route for route in blocked if find_route_owner(snapshot, route) is None)
 
 
-def _make_rule_applier(web: Web) -> Callable[[WebRoute], WebRoute]:
-    """Return a function that adds the service-wide access rules to a route."""
-    rules = WebRules(login=web.login, allow=web.allow)
-    return lambda route: replace(route, rules=rules) if route.port else route
+def _with_rules(route: WebRoute, web: Web) -> WebRoute:
+    """Return a route with the rules that follow from the service's options."""
+    rules = WebRules(
+        login=web.login,
+        allow=web.allow,
+        strip=(route.path,) if web.strip_prefix and route.path != "/" else (),
+        response=tuple(f"{name}: {value}" for name, value in sorted(web.headers.items())),
+    )
+    return replace(route, rules=rules) if route.port and rules != WebRules() else route
 
 
 # -- allocated routes ----------------------------------------------------------------------------------------

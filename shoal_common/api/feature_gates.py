@@ -605,6 +605,8 @@ def _feature_for_extensions(extensions: Extensions) -> Feature | None:
     if any(key.startswith(DYNAMIC_PREFIX) for key in extensions.publish_on):
         required.append(features.DYNAMIC_PORT_ADDRESSES)
     web = extensions.web or Web()
+    if web.strip_prefix or web.headers:
+        required.append(features.WEB_REWRITES)
     if web.log:
         required.append(features.REQUEST_LOGS)
     if web.rate_limit:

@@ -39,6 +39,7 @@ from shoal_common.api.features import (
     STOPPED_ATTACHMENTS,
     SYNC_ADMINISTRATORS,
     TEAM_ALERTS,
+    WEB_REWRITES,
     WEB_RULES,
     Feature,
 )
@@ -84,6 +85,7 @@ MEMBERS: dict[str, Feature | None] = {
     "WebRoute protocol": HTTP2_BACKENDS,
     "WebRoute to": HTTP_REDIRECTS,
     "Web rate_limit": RATE_LIMITS,
+    **dict.fromkeys(("Web strip_prefix", "Web headers"), WEB_REWRITES),
     "Web log": REQUEST_LOGS,
     **dict.fromkeys(("WebRoute rules", "Web login", "Web allow"), WEB_RULES),
     **dict.fromkeys(("WebLogin accounts", "WebLogin teams"), CONSOLE_FORWARD_AUTH),

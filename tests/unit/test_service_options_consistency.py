@@ -275,6 +275,11 @@ SAME: list[tuple[dict[str, str], list[str], list[str]]] = [
         ["--web=a.example=80", "--web-rate-limit=20/s", "--web-log=off"],
         ["web: {routes: a.example=80, rate_limit: 20/s, log: off}"],
     ),
+    (
+        {"web": "a.example/api=80", "web.strip-prefix": "true", "web.headers": '"A=b, c=d",Server='},
+        ["--web=a.example/api=80", "--web-strip-prefix", "--web-header=A=b, c=d", "--web-header=Server="],
+        ["web: {routes: a.example/api=80, strip_prefix: true, headers: {A: 'b, c=d', Server: ''}}"],
+    ),
     # the options of `docker run`
     *(
         ({name: "true"}, [f"--{name}"], [f"{name}: true", f"{name}: 'true'"])

@@ -32,6 +32,7 @@ _FLAG_TYPES: Mapping[ValueSyntax, FlagType] = {
     ),
     **dict.fromkeys((ValueSyntax.DISK_WEIGHTS, ValueSyntax.DISK_BYTES, ValueSyntax.DISK_OPERATIONS), LIST),
     ValueSyntax.PERCENTAGE: FlagType("percent"),
+    ValueSyntax.HEADERS: FlagType("map", repeatable=True),
     ValueSyntax.PAIRS: FlagType("map", repeatable=True),
     ValueSyntax.SWITCH: FlagType("", is_boolean=True),
 }

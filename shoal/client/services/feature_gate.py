@@ -141,9 +141,9 @@ def _iter_required_levels(fields: Mapping[str, Any]) -> Iterator[tuple[str, int]
         if field == "Web" and value:
             # If these options were ignored, the hostnames would be publicly accessible.
             yield from ((f"web {part.lower()}", 10) for part in ("Login", "Allow") if value.get(part))
-            yield from (
-                (f"web {_humanize_field_name(part)}", 14) for part in ("RateLimit", "Log") if value.get(part)
-            )
+            for part, level in (("RateLimit", 14), ("Log", 14), ("StripPrefix", 16), ("Headers", 16)):
+                if value.get(part):
+                    yield f"web {_humanize_field_name(part)}", level
         if field in EXTENSIONS_WITH_HOST and value and value.get("Host"):
             yield f"{_humanize_field_name(field)} host", 4
 

@@ -147,7 +147,7 @@ class WebRules(Value, frozen=True, kw_only=True):
     login: WebLogin | None = None
     allow: tuple[str, ...] = ()
     """Allowed client subnets. If empty, all are allowed."""
-    # The remaining fields are set only from Traefik labels.
+    # Except for `strip` and `response`, the remaining fields are set only from Traefik labels.
     users: tuple[str, ...] = ()
     """Basic auth entries in htpasswd format (`name:hash`). If empty, basic auth is disabled."""
     most: int = 0
@@ -227,6 +227,10 @@ class Web(Value, frozen=True, kw_only=True):
     """Requests that each client may send to each node. See `parse_rate_limit`."""
     log: str = ""
     """One of `LOG_MODES`, or empty for the default."""
+    strip_prefix: bool = False
+    """Remove each route's path from the requests that it matches."""
+    headers: Mapping[str, str] = {}
+    """Headers to set in the tasks' responses. An empty value removes the header."""
 
     @property
     def has_access_control(self) -> bool:
@@ -272,8 +276,14 @@ def find_forward_auth_port(login: WebLogin, sites: Iterable[WebSite]) -> int:
             # As for client requests, the longest matching route wins, even if a shorter one is public.
             if is_candidate and is_subpath(path, route.path) and len(route.path) > longest:
                 longest = len(route.path)
-                is_public = route.rules is None and not site.users and login.port in (0, route.port)
-                port = site.ports.get(route.port, 0) if is_public else 0
+                rules = route.rules or WebRules()
+                task_port = route.port or rules.port
+                # Auth requests skip the rules, so a public URL whose prefix is stripped would be a wrong path.
+                harmless = WebRules(
+                    port=rules.port, response=rules.response, strip=rules.strip if login.port else ()
+                )
+                is_public = rules == harmless and not site.users and login.port in (0, task_port)
+                port = site.ports.get(task_port, 0) if is_public else 0
     return port
 
 

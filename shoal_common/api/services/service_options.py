@@ -65,6 +65,7 @@ class ValueSyntax(StrEnum):
     WEB = auto()
     LOGIN = auto()
     NETWORKS = auto()
+    HEADERS = auto()
 
 
 class Inheritor(Flag):
@@ -713,6 +714,14 @@ SUBOPTIONS: Mapping[str, tuple[Option, ...]] = {
             complete="secret",
         ),
         Option("compress", "Compress", ValueSyntax.SWITCH, "Compress HTTP responses"),
+        Option("strip-prefix", "StripPrefix", ValueSyntax.SWITCH, "Remove a route's path from its requests"),
+        Option(
+            "headers",
+            "Headers",
+            ValueSyntax.HEADERS,
+            "Response headers to set (NAME=VALUE), or to remove (NAME=)",
+            flag="web-header",
+        ),
         Option("plain", "Plain", ValueSyntax.SWITCH, "Serve plain HTTP only, without TLS"),
         Option(
             "rate-limit",

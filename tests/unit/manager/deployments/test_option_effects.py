@@ -34,7 +34,7 @@ CHECK = {
 }
 SAMPLES = {
     "true": "endpoint-prefer-local files-in-place stateful ordered-start web.sticky web.compress web.plain "
-    "oom-kill-disable privileged",
+    "web.strip-prefix oom-kill-disable privileged",
     "1": "rebalance update-canary max-unavailable schedule.keep cpuset-cpus cpuset-mems memory-swappiness",
     "1000": "blkio-weight cpu-period cpu-quota cpu-rt-period cpu-rt-runtime cpu-shares",
     "90s": "drain-timeout restart-backoff update-promote-after update-progress-deadline schedule.deadline",
@@ -69,6 +69,7 @@ VALUES = {
     "web.routes": "b.test=80",
     "web.auth": "users",
     "web.login": "shop_db=80/verify",
+    "web.headers": "A=b",
     "web.allow": "10.0.0.0/8",
     "web.cert": "pem",
     "web.rate-limit": "5/s",

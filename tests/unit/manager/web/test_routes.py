@@ -41,7 +41,9 @@ from shoal_common.api.ingress.web import (
     INGRESS_UNAVAILABLE_PREFIX,
     TRUSTED_PROXIES_LABEL,
     Web,
+    WebLogin,
     WebRoute,
+    find_forward_auth_port,
 )
 from shoal_common.api.network.endpoint import EndpointUpdate, ServiceEndpoint
 from shoal_common.api.objects import Cluster, Network, Node, NodeStatus, Secret, Service, Task
@@ -685,3 +687,25 @@ def test_nodes_that_do_not_serve_names_are_told_together() -> None:
     [(title, reason, _)] = told_of_names(chosen)
     GOLDEN.check("ingress down on all nodes", title)
     assert mentions(reason, "--web-nodes node.labels.edge==maybe")
+
+
+@pytest.mark.parametrize("headers", [{"A: b": "c"}, {"A": "b\r\nC: d"}, {"Content-Length": "1"}])
+def test_header_that_would_corrupt_responses_is_rejected(headers) -> None:
+    with raises_code(InvalidArgument, "invalid_value", field="Web.Headers"):
+        admit(SWARM, create("s1", APP, headers=headers))
+
+
+@pytest.mark.parametrize(
+    ("options", "port", "is_usable"),
+    [
+        ({"headers": {"A": "b"}}, 0, True),
+        ({"strip_prefix": True}, 8080, True),
+        ({"strip_prefix": True}, 0, False),
+        ({"headers": {"A": "b"}, "allow": ("10.0.0.0/8",)}, 8080, False),
+    ],
+)
+def test_auth_service_may_have_options_that_restrict_nothing(options, port, is_usable) -> None:
+    snapshot = done(SWARM, create("s1", API, **options))
+    login = WebLogin(service="name-s1" if port else API.host, port=port, path="/api/verify")
+    for site in (endpoint(snapshot, "s1").web, snapshot.services["s1"].endpoint.web):
+        assert bool(find_forward_auth_port(login, [site])) is is_usable

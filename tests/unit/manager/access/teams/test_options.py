@@ -64,7 +64,7 @@ JUDGED = {
     "Ulimit": "name soft hard",
     "UpdateConfig": "parallelism delay failure_action monitor max_failure_ratio order",
     "VolumeOptions": "no_copy labels driver_config subpath",
-    "Web": "routes sticky auth cert compress plain login allow rate_limit log",
+    "Web": "routes sticky auth cert compress plain login allow rate_limit log strip_prefix headers",
     "WebLogin": "accounts teams service port path free headers page",
     "WebRoute": "host path port protocol to matches rules",
     "WebRules": "port login allow users most strip add request response origins preflight",

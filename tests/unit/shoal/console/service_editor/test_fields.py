@@ -104,6 +104,8 @@ TEXTS = {
     "web-compress": "true",
     "web-plain": "true",
     "web-rate-limit": "20/s",
+    "web-strip-prefix": "true",
+    "web-header": 'A=b,"Cache-Control=public, max-age=60"',
     "web-log": "all",
     "volume-move-cmd": "psql -c checkpoint",
     "backup-schedule": "0 3 * * *",
