@@ -15,7 +15,7 @@ from manager.controlapi.admission import Admission
 from manager.store.apply import apply_change_set
 from manager.store.indexes import PortKey, get_published_ports
 from manager.store.snapshot import Snapshot
-from manager.web.routes import RouteKey, iter_claimed_routes, route_key
+from manager.web.routes import INGRESS_PORTS, RouteKey, iter_claimed_routes, route_key
 from manager.web.traefik.labels import has_traefik_routers
 from shoal_common.api.changes import Change, ChangeSet, ExpectPorts, Put
 from shoal_common.api.commands import AsUser, Command, CreateService, UpdateService
@@ -37,7 +37,7 @@ NO_HANDOVERS: Handovers = {}
 
 def find_handovers(snapshot: Snapshot, parts: Sequence[Command]) -> Handovers:
     requests = [part for part in parts if isinstance(part, CreateService | UpdateService)]
-    wanted = [_get_requested_claims(request) for request in requests]
+    wanted = [_get_needed_claims(request) for request in requests]
     routes = {key for claims in wanted for key in claims.routes}
     ports = {key for claims in wanted for key in claims.ports}
     handovers = {}
@@ -59,7 +59,7 @@ def admit_with_handovers(
     part = command.command if isinstance(command, AsUser) else command
     if not handovers or not isinstance(part, CreateService | UpdateService):
         return admit(snapshot, command)
-    wanted = _get_requested_claims(part)
+    wanted = _get_needed_claims(part)
     givers = [
         (snapshot.services[service_id], claims)
         for service_id, claims in handovers.items()
@@ -87,6 +87,12 @@ def _get_requested_claims(request: CreateService | UpdateService) -> Claims:
         set() if web is None else set(map(route_key, web.routes)),
         set(map(get_port_key, get_published_ports(request.spec))),
     )
+
+
+def _get_needed_claims(request: CreateService | UpdateService) -> Claims:
+    """Return what other services must not hold, which for a hostname includes the proxy's ports."""
+    routes, ports = _get_requested_claims(request)
+    return Claims(routes, {*ports, *(("tcp", port) for port in INGRESS_PORTS if routes)})
 
 
 def _find_released_claims(service: Service, request: UpdateService) -> Claims:

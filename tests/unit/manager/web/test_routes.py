@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from manager.allocator.controller import Allocator
 from manager.allocator.plan import plan
 from manager.controlapi.control import admit
+from manager.controlapi.handovers import admit_with_handovers, find_handovers
 from manager.dispatcher.assign import build_assigned_task
 from manager.dispatcher.endpoint_cache import EndpointCache
 from manager.dispatcher.endpoints import build_full_update, build_incremental_update
@@ -614,9 +615,12 @@ def test_ports_80_and_443_are_for_names_or_for_a_service() -> None:
     with raises_code(InvalidArgument, "port_conflict", port=443, service="name-s1", mode="web"):
         admit(named, create("s2", ports=(port,)))
     published = done(SWARM, create("s2", ports=(port,)))
-    [warning] = admit(published, create("s1", APP)).warnings
+    with raises_code(InvalidArgument, "port_conflict", port=443):
+        admit(published, create("s1", APP))
+    restored = replace(create("s1", APP), restore=True)
+    [warning] = admit(published, restored).warnings
     assert mentions(warning, "name-s2", 443)
-    both = done(published, create("s1", APP))
+    both = done(published, restored)
     [cause] = [
         one for one in of_service(both, both.services["s1"]).causes if one.code == "ingress_port_conflict"
     ]
@@ -624,7 +628,43 @@ def test_ports_80_and_443_are_for_names_or_for_a_service() -> None:
     [(title, reason, _)] = told_of_names(both)
     GOLDEN.check("ingress down on all nodes", title)
     assert mentions(reason, "name-s2", 443)
-    done(both, update(both.services["s2"]))
+    done(both, update(both.services["s2"]), update(both.services["s1"], APP, API))
+
+
+HTTP_PORT = PortConfig(target_port=8000, published_port=80)
+
+
+def test_first_hostname_is_rejected_together_with_port_80() -> None:
+    published = done(SWARM, create("s1", ports=(HTTP_PORT,)))
+    unallocated = put(SWARM, *admit(SWARM, create("s1", APP)).changes)
+    for snapshot, command in (
+        (SWARM, create("s1", APP, ports=(HTTP_PORT,))),
+        (published, update(published.services["s1"], APP)),
+        (unallocated, create("s2", ports=(HTTP_PORT,))),
+    ):
+        with pytest.raises(InvalidArgument, match='"80:8000"'):
+            admit(snapshot, command)
+
+
+def test_service_can_exchange_port_80_for_a_hostname_and_back() -> None:
+    original = create("s1", ports=(HTTP_PORT,))
+    snapshot = done(SWARM, original)
+    snapshot = done(snapshot, replace(update(snapshot.services["s1"], APP), spec=create("s1").spec))
+    done(snapshot, replace(update(snapshot.services["s1"]), spec=original.spec))
+
+
+def test_deployment_can_add_a_hostname_before_another_service_releases_port_80() -> None:
+    snapshot = done(SWARM, create("s1", ports=(HTTP_PORT,)))
+    parts = create("s2", APP), replace(update(snapshot.services["s1"]), spec=create("s1").spec)
+    assert not admit_with_handovers(snapshot, parts[0], find_handovers(snapshot, parts), admit).warnings
+
+
+def test_hostname_can_be_added_before_traefik_is_removed() -> None:
+    proxy, template = (
+        create("s1", ports=(HTTP_PORT,)),
+        TaskSpec(container_spec=ContainerSpec(image="traefik:v3")),
+    )
+    done(SWARM, replace(proxy, spec=replace(proxy.spec, task_template=template)), create("s2", APP))
 
 
 # -- nodes that do not answer --------------------------------------------------------------------------------
