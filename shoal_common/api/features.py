@@ -394,8 +394,6 @@ WEB_REWRITES = Feature(16, "stripping a route's path and setting response header
 """Web.strip_prefix and Web.headers. An older manager would drop them."""
 URL_CHECKS = Feature(16, "checking that a URL reaches the cluster")
 """Implicit: the proxy of an older node would pass the check to the application, so none is sent."""
-CHAT_FORMATS = Feature(16, "sending notifications to Teams and Telegram")
-"""The `teams+` and `telegram+` prefixes. An older leader would ignore all receivers if one had them."""
 KEPT_CHECKS = Feature(16, "keeping the readiness check of a running task")
 """Service.kept_checks. Implicit: below this level, a changed check applies to all tasks at once."""
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from typing import Any, NamedTuple, assert_never
-from urllib.parse import unquote, urlsplit, urlunsplit
+from urllib.parse import parse_qsl, unquote, urlsplit, urlunsplit
 
 import msgspec
 
@@ -126,12 +126,34 @@ def build_webhook_request(address: ReceiverAddress, message: Notification, at: i
                 _ensure_path_suffix(address.url, "/message"),
                 {**payload, "priority": 8 if message.firing else 4},
             )
+        case ReceiverFormat.TEAMS:
+            # The same hosts run other workflows, which read the generic fields.
+            card = _build_teams_card(_format_within_limit(message, at))
+            return _json_request(address.url, {**message_to_json(message, text), **card})
+        case ReceiverFormat.TELEGRAM:
+            return _json_request(
+                _ensure_path_suffix(address.url, "/sendMessage"),
+                {**dict(parse_qsl(urlsplit(address.url).query)), "text": _format_within_limit(message, at)},
+            )
         case ReceiverFormat.ALERTMANAGER:
             return _json_request(
                 _ensure_path_suffix(address.url, "/api/v2/alerts"), to_alertmanager_alerts(message)
             )
         case _:
             assert_never(address.format)
+
+
+def _build_teams_card(text: str) -> dict[str, Any]:
+    """Teams accepts any JSON, but posts only cards. Unlike a TextBlock, a TextRun applies no Markdown."""
+    body = [
+        {"type": "RichTextBlock", "inlines": [{"type": "TextRun", "text": line}]}
+        for line in text.splitlines()
+    ]
+    card = {"type": "AdaptiveCard", "version": "1.2", "body": body}
+    return {
+        "type": "message",
+        "attachments": [{"contentType": "application/vnd.microsoft.card.adaptive", "content": card}],
+    }
 
 
 def message_to_json(message: Notification, text: str) -> dict[str, Any]:
@@ -208,7 +230,8 @@ def build_email(url: str, message: Notification, at: int) -> Mail:
     from email.policy import SMTP  # noqa: PLC0415
 
     sender, to_addresses = sender_address(url), parse_recipients(url)
-    mail = EmailMessage(policy=SMTP)
+    # A 7-bit body needs no 8BITMIME extension, so every server accepts it.
+    mail = EmailMessage(policy=SMTP.clone(cte_type="7bit"))
     mail["Subject"] = f"Shoal: {format_title(message)}"
     mail["From"] = f"Shoal <{sender}>"
     mail["To"] = ", ".join(to_addresses)

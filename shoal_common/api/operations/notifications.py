@@ -45,6 +45,8 @@ class ReceiverFormat(enum.StrEnum):
     DISCORD = "discord"
     NTFY = "ntfy"
     GOTIFY = "gotify"
+    TEAMS = "teams"
+    TELEGRAM = "telegram"
     ALERTMANAGER = "alertmanager"
     EMAIL = "email"
 
@@ -108,9 +110,13 @@ _FORMAT_BY_HOST = {
         for host in ("discord.com", "discordapp.com")
     },
     "ntfy.sh": ReceiverFormat.NTFY,
+    "api.telegram.org": ReceiverFormat.TELEGRAM,
 }
 """Hosts that accept only one format. Discord's preview clients produce webhook URLs on their own subdomains.
 """
+_UNPREFIXED_FORMATS = {ReceiverFormat.EMAIL, ReceiverFormat.TEAMS, ReceiverFormat.TELEGRAM}
+"""Selected by the scheme or the host alone. An older leader ignores all receivers if it doesn't know a prefix."""
+_TEAMS_DOMAINS = (".logic.azure.com", ".api.powerplatform.com", ".webhook.office.com")
 
 
 def receivers_from_labels(labels: Mapping[str, str]) -> tuple[Receiver, ...]:
@@ -186,12 +192,12 @@ def parse_receiver_address(text: str) -> ReceiverAddress:
         return _parse_smtp_address(text, f"{scheme}://{host_port}", host_port)
     prefix, plus, transport = scheme.rpartition("+")
     if transport not in ("http", "https") or (
-        plus and prefix not in set(ReceiverFormat) - {ReceiverFormat.EMAIL}
+        plus and prefix not in set(ReceiverFormat) - _UNPREFIXED_FORMATS
     ):
         supported = ", ".join(
             f"{receiver_format}+https"
             for receiver_format in ReceiverFormat
-            if receiver_format not in (ReceiverFormat.JSON, ReceiverFormat.EMAIL)
+            if receiver_format not in (ReceiverFormat.JSON, *_UNPREFIXED_FORMATS)
         )
         raise ValueError(
             f"unsupported URL scheme in {scheme}://{host_port}: expected https, {supported}, smtp or smtps"
@@ -199,6 +205,8 @@ def parse_receiver_address(text: str) -> ReceiverAddress:
     receiver_format = (
         ReceiverFormat(prefix) if prefix else _FORMAT_BY_HOST.get(host.rstrip("."), ReceiverFormat.JSON)
     )
+    if not prefix and host.rstrip(".").endswith(_TEAMS_DOMAINS):
+        receiver_format = ReceiverFormat.TEAMS
     if receiver_format is ReceiverFormat.DISCORD and not prefix and parts.path.rstrip("/").endswith("/slack"):
         receiver_format = (
             ReceiverFormat.SLACK

@@ -8,6 +8,7 @@ from email.policy import default
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from manager.diagnostics.notify.formats import build_email, build_webhook_request, format_lines, format_title
 from shoal_common.api.operations.notifications import (
@@ -197,3 +198,26 @@ def test_commit_subject_cannot_add_markup_to_a_chat_message(url, field):
     assert (line[0], line[-1], line.count("`")) == ("`", "`", 2)
     assert "[a](https://a.example)" in line
     assert "<" not in body.get("text", "")
+
+
+@pytest.mark.parametrize("host", ["prod-1.westus.logic.azure.com:443", "a.environment.api.powerplatform.com"])
+def test_teams_workflow_gets_a_card_and_the_generic_fields(host):
+    _, body = sent(f"https://{host}/workflows/1?sig=S", BEGUN)
+    [attachment] = body["attachments"]
+    assert attachment["contentType"] == "application/vnd.microsoft.card.adaptive"
+    assert FAILS.title in [block["inlines"][0]["text"] for block in attachment["content"]["body"]]
+    assert sent("https://hook.example/", BEGUN)[1].items() <= body.items()
+
+
+@pytest.mark.parametrize("method", ["", "/sendMessage"])
+def test_telegram_gets_the_chat_and_the_text(method):
+    url, body = sent(f"https://api.telegram.org/bot1:T{method}?chat_id=-5", BEGUN)
+    assert (url, body["chat_id"]) == ("https://api.telegram.org/bot1:T/sendMessage?chat_id=-5", "-5")
+    assert FAILS.title in body["text"]
+
+
+def test_mail_with_non_ascii_text_has_only_seven_bit_bytes():
+    message = replace(BEGUN, firing=(replace(FAILS, title="Größe"),))
+    content = build_email("smtp://mail.example/?to=a@example.org", message, SINCE).content
+    assert content.isascii()
+    assert "Größe" in message_from_bytes(content, policy=default).get_content()
