@@ -349,7 +349,7 @@ class HttpAcmeClient:
         try:
             await self._post(challenge.url, {})
         except AcmeError as error:
-            if error.kind == "malformed":
+            if error.kind in ("malformed", "conflict"):
                 raise ChallengeAlreadyStarted(error.kind, error.detail) from error
             raise
 

@@ -125,10 +125,13 @@ class HetznerApi(_JsonApi):
             raise ValueError(action["error"]["message"])
 
 
-def open_hetzner(provider: str, options: Mapping[str, Any], zone: str) -> ZoneApi:
-    """A short token belongs to Hetzner's former DNS Console, which has another API."""
-    is_former = len(options["auth_token"] or "") == 32
-    return LexiconApi(provider, options, zone) if is_former else HetznerApi(options, zone)
+def open_hetzner(_provider: str, options: Mapping[str, Any], zone: str) -> ZoneApi:
+    if len(options["auth_token"] or "") == 32:
+        raise ValueError(
+            "the token belongs to Hetzner's former DNS Console, whose API has closed. Create an API token in "
+            "the Hetzner Console, and update the secret"
+        )
+    return HetznerApi(options, zone)
 
 
 class OvhApi(LexiconApi):

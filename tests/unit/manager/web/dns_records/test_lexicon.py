@@ -11,6 +11,7 @@ from lexicon._private.discovery import find_providers
 from manager.web.dns_records.lexicon_challenges import LexiconProvider
 from manager.web.dns_records.lexicon_process import run_job
 from manager.web.dns_records.lexicon_zone import Job, JobResult, LexiconZone
+from manager.web.dns_records.provider_apis import open_hetzner
 from manager.web.dns_records.records import RecordChange
 from shoal_common.aio.clock import SystemClock
 from shoal_common.api.ingress.dns_failover import parse_failover_settings
@@ -141,3 +142,8 @@ async def test_edits_of_one_zone_do_not_overlap():
     zones = [RecordingZone(LexiconCredentials("ovh", TOKEN), ZONE, SystemClock()) for _ in range(2)]
     await asyncio.gather(*(zone.apply([]) for zone in zones))
     assert steps == ["start", "end"] * 2
+
+
+def test_token_of_hetzners_closed_api_is_rejected():
+    with pytest.raises(ValueError, match="Hetzner Console"):
+        open_hetzner("hetzner", {"auth_token": "a" * 32}, "example.org")
