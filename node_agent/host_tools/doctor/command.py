@@ -44,6 +44,7 @@ CHECKS: tuple[Check, ...] = (
     network_checks.check_subnet_overlap,
     network_checks.check_port_conflicts,
     network_checks.check_http_ingress,
+    network_checks.check_haproxy_version,
     check_leftovers,
     check_firewall,
     check_web_ports,

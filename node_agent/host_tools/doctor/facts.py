@@ -199,6 +199,7 @@ class HostFacts(Value, frozen=True, kw_only=True):
     """Locations in Docker's firewall rules that contain Shoal's accept rules."""
     firewalls: tuple[Firewall, ...] = ()
     is_firewall_unreadable: bool = False
+    haproxy_version: tuple[int, ...] = ()
     restic_version: tuple[int, ...] = ()
     """Empty if restic is missing or a custom build."""
     python_prerelease: str = ""

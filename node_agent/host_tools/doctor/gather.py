@@ -55,7 +55,7 @@ from worker.data_plane.plan.object_names import ROUTING_MESH_DEVICE
 from worker.data_plane.plan.published_ports import PROXY_PORTS, is_ssh_port
 from worker.data_plane.runtime_files import STATE_FILE
 from worker.data_plane.userspace.driver import SOCKET
-from worker.data_plane.web.driver import probe_version_problem, proxy_config_path
+from worker.data_plane.web.driver import probe_version, probe_version_problem, proxy_config_path
 from worker.engines.host_dns import read_text_or_empty
 
 
@@ -98,6 +98,7 @@ def gather_facts(config: Config, daemons: Sequence[DaemonProcess], peers: Sequen
         snapshots=read_snapshot_facts(member, swarm) if is_root else None,
         disks=disks,
         required_peers=tuple(peers),
+        haproxy_version=probe_version("haproxy"),
         restic_version=_read_restic_version(),
         python_prerelease="" if sys.version_info.releaselevel == "final" else platform.python_version(),
         unwritable={path: problem for path, problem in write_errors.items() if problem},

@@ -209,3 +209,14 @@ def check_http_ingress(facts: HostFacts) -> Iterator[Finding]:
         ports = " and ".join(map(str, PROXY_PORTS))
         plural = "" if ingress.count == 1 else "s"
         yield ok("names", f"HTTP ingress is serving {ingress.count} route{plural} on ports {ports}")
+
+
+def check_haproxy_version(facts: HostFacts) -> Iterator[Finding]:
+    """Name the limits of HAProxy 2 even without a hostname, while a new host is still easy to replace."""
+    if facts.haproxy_version[:1] == (2,):
+        yield warn(
+            "software",
+            f"with HAProxy 2.{facts.haproxy_version[1]}, an upload that an application rejects early may get "
+            "no response, and a download that it cuts off may look complete over HTTP/2",
+            "install HAProxy 3.0 or later, which Debian 13 includes",
+        )

@@ -92,20 +92,24 @@ def proxy_config_path(secrets: Path) -> Path:
     return secrets / PROXY_DIR / _CONFIG_FILE
 
 
-def probe_version_problem(executable: str) -> str:
-    """Run `haproxy -v` and return an error message if the version is known to be too old, else ""."""
+def probe_version(executable: str) -> tuple[int, ...]:
+    """Run `haproxy -v` and return the major and minor version, or () if they are unknown."""
     try:
         output = subprocess.run(
             (executable, "-v"), capture_output=True, timeout=_COMMAND_TIMEOUT, check=False
         )
     except (OSError, subprocess.TimeoutExpired):
-        return ""
+        return ()
     version = re.search(rb"version (\d+)\.(\d+)", output.stdout)
-    if version is None:
+    return () if version is None else tuple(map(int, version.groups()))
+
+
+def probe_version_problem(executable: str) -> str:
+    """Return an error message if the version is known to be too old, else ""."""
+    version = probe_version(executable)
+    if not version or version >= MINIMUM_VERSION:
         return ""
-    major, minor = map(int, version.groups())
-    if (major, minor) >= MINIMUM_VERSION:
-        return ""
+    major, minor = version
     return f"HAProxy {major}.{minor} {HAPROXY_TOO_OLD} {'.'.join(map(str, MINIMUM_VERSION))} or newer"
 
 

@@ -1,10 +1,12 @@
 """An HAProxy that is too old is reported by its version, before it can reject the configuration."""
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from worker.data_plane.web.driver import ProxyUnavailable, WebProxy, probe_version_problem
+from node_agent.host_tools.doctor.network_checks import check_haproxy_version
+from worker.data_plane.web.driver import ProxyUnavailable, WebProxy, probe_version, probe_version_problem
 
 
 def install_haproxy(directory: Path, banner: str) -> str:
@@ -32,3 +34,11 @@ async def test_an_old_version_is_not_started(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(ProxyUnavailable, match=r"HAProxy 2\.2 .*2\.4"):
         await WebProxy(control=tmp_path / "web.sock", directory=tmp_path / "web").ensure_running()
+
+
+@pytest.mark.parametrize(("version", "levels"), [("2.6.12", ["warn"]), ("3.0.11", []), ("unknown", [])])
+def test_doctor_names_the_limits_of_version_2(tmp_path, version, levels):
+    facts = SimpleNamespace(
+        haproxy_version=probe_version(install_haproxy(tmp_path, f"HAProxy version {version}"))
+    )
+    assert [finding.level for finding in check_haproxy_version(facts)] == levels
