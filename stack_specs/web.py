@@ -46,7 +46,7 @@ def parse_cidrs(raw: Any) -> list[str]:
 
 
 def parse_headers(raw: Any) -> dict[str, str]:
-    """Parse a mapping or NAME=VALUE entries. A bare name is an error, as it results from an unquoted comma."""
+    """Parse a mapping or NAME=VALUE entries. A bare name is an error: it follows an unquoted comma."""
     for entry in () if isinstance(raw, Mapping) else parse_list(raw):
         if "=" not in entry:
             raise ValueError(f"invalid header {entry!r}: expected NAME=VALUE, such as X-Frame-Options=DENY")

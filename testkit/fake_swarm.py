@@ -38,6 +38,7 @@ from manager.streams.image_broker import ImageLocation
 from manager.streams.logs.selection import LogRequest
 from manager.volumes.backups.nodes import RepositoryBackup
 from manager.web.traffic import TrafficHistory
+from manager.web.url_checks.checker import UrlChecker
 from node_agent.docker_api.http.listeners import bind_unix
 from node_agent.docker_api.http.messages import (
     ApiRequest,
@@ -95,6 +96,7 @@ from shoal.console.api_client import DaemonClient
 from shoal.console.auth.local import ConsoleSettings
 from shoal.console.guards import AccessGuard
 from shoal.console.server import run_server
+from shoal_common.aio.clock import SystemClock
 from shoal_common.aio.supervise import background
 from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.api.assignment import AssignedTask, Assignments, DiskUsage, LogChunk, NodeUsage, TaskUsage
@@ -327,6 +329,7 @@ class FakeMetrics:
     def __init__(self, snapshot: Snapshot) -> None:
         self._snapshot = snapshot
         self.traffic = TrafficHistory()
+        self.urls = UrlChecker(SystemClock())
 
     async def fetch_scaling_decisions(self) -> Sequence[AutoscaleReport]:
         return ()

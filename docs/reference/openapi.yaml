@@ -32,6 +32,7 @@ paths:
       summary: List current and predicted problems
       tags: [cluster]
       x-role: view
+      parameters: [{$ref: '#/components/parameters/urls'}]
       responses:
         '200':
           description: Success.
@@ -1079,6 +1080,7 @@ paths:
           description: List the changes since the current revision first, with the number that they will be saved under.
         - {name: check, in: query, schema: {type: boolean}, description: Query nodes and registries to set `Unavailable`.}
         - {name: changes, in: query, schema: {type: boolean}, description: Set `Changes`.}
+        - {$ref: '#/components/parameters/urls'}
       responses:
         '200':
           description: Empty for a stack that only Docker's client has deployed.
@@ -1129,6 +1131,7 @@ paths:
       summary: Get the status of a revision's deployment
       tags: [stacks]
       x-role: view
+      parameters: [{$ref: '#/components/parameters/urls'}]
       responses:
         '200':
           description: Success.
@@ -2177,6 +2180,13 @@ paths:
 components:
   securitySchemes: {token: {type: http, scheme: bearer}, certificate: {type: mutualTLS}}
   parameters:
+    urls:
+      name: urls
+      in: query
+      schema: {enum: [quick, wait]}
+      description: >-
+        Check the URLs of the services, and wait up to 0.3 or 3 seconds for the results. A stack has them in
+        `URLChecks`. An administrator's status has a note for each failure.
     id:
       name: id
       in: path
@@ -3115,6 +3125,22 @@ components:
           type: [object, 'null']
           description: With `check`, what a rollback to this revision would find missing.
           properties: {Kind: {type: string}, Name: {type: string}, Message: {type: string}}
+        URLs:
+          type: array
+          items: {type: string}
+          description: The addresses of the stack's ingress routes. A list has them with `urls`, in its newest revision.
+        URLChecks:
+          type: array
+          description: Set with `urls`.
+          items:
+            type: object
+            properties:
+              URL: {type: string}
+              State: {enum: [reachable, waiting, failing, unverified]}
+              Cause: {type: string, description: 'Such as `dns`, `certificate` or `redirect_loop`.'}
+              Title: {type: string}
+              Reason: {type: string}
+              Cure: {type: object, properties: {Text: {type: string}, Command: {type: string}}}
         ChangedFiles: {type: array, items: {type: string}, description: Updated services whose writable mounts changed.}
         Summary:
           type: object
@@ -3132,7 +3158,6 @@ components:
           description: When the deployment fails unless it makes progress.
         Index: {type: integer, description: The Raft index of the revision.}
         LiveRevision: {type: integer, description: 'The successful revision that the stack runs, or 0.'}
-        URLs: {type: array, items: {type: string}, description: The addresses of the stack's ingress routes.}
         Ports: {type: array, items: {type: string}, description: 'The published ports, as [ADDRESS:]PORT/PROTOCOL.'}
         Probation:
           type: [object, 'null']

@@ -1,7 +1,7 @@
 """Rejects a hostname that could not be served because a service publishes port 80 or 443. Pure.
 
-Only a new conflict is rejected, so that a service that already has one can still be updated. Traefik is exempt,
-because a migration adds the hostnames first and removes Traefik last.
+Only a new conflict is rejected, so that a service that already has one can still be updated. Traefik is
+exempt, because a migration adds the hostnames first and removes Traefik last.
 """
 
 from collections.abc import Iterator

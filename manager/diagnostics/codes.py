@@ -100,6 +100,7 @@ PROBLEM_CODES: Mapping[str, str] = {
     "http-hangs": "requests_hanging",
     "errors-unknown": "error_rate_not_evaluated",
     "no-login": "forward_auth_unavailable",
+    "url-failing": "url_failing",
     "router-left-out": "traefik_router_ignored",
     "certificate": "certificate_issuance_failed",
     "certificates": "certificate_issuance_failed",

@@ -16,12 +16,13 @@ if TYPE_CHECKING:
     from manager.streams.stream_broker import NodeStream
     from manager.volumes.backups.nodes import RepositoryBackup
     from manager.web.traffic import TrafficHistory
+    from manager.web.url_checks.checker import UrlChecker
     from shoal_common.api.commands import Command
     from shoal_common.api.objects import Network, Task
 else:
     Command = Network = Task = Any
     CheckImages = Forecast = ImageLocation = UsagePoint = LogRequest = Any
-    NodeStream = RepositoryBackup = Snapshot = TrafficHistory = Any
+    NodeStream = RepositoryBackup = Snapshot = TrafficHistory = UrlChecker = Any
 
 __all__ = [
     "CheckImages",
@@ -35,5 +36,6 @@ __all__ = [
     "Snapshot",
     "Task",
     "TrafficHistory",
+    "UrlChecker",
     "UsagePoint",
 ]

@@ -21,6 +21,7 @@ from manager.raft.proposer import StoreMachine
 from manager.raft.transport import PeerStreams
 from manager.store.store import Store
 from manager.web.certificates.preflight import HttpPreflight
+from manager.web.url_checks.visitor import build_url_check
 from node_agent.console_server import ConsoleServer, open_console
 from node_agent.dependencies import NodeDependencies
 from node_agent.engine_setup.old_images import OldImageRemover
@@ -248,6 +249,7 @@ def _build_manager(
             open_console=partial(open_console, deps.runtime),
             probe_host=probe_host,
             resolve_hostname=HttpPreflight(deps.clock).resolve,
+            check_url=build_url_check(node.advertise_addr, store, deps.clock),
             resolve_image=partial(_resolve_image, deps.open_registries),
             remove_images=OldImageRemover().remove,
         )

@@ -65,6 +65,10 @@ def describe_live(status: Json) -> str:
     return text
 
 
+def describe_url_check(check: Json) -> str:
+    return ": ".join(filter(None, (check["Title"], check["Reason"])))
+
+
 def iter_probation_notes(status: Json) -> Iterator[str]:
     """Yield what happens if the revision fails its probation, provided that anything is rolled back."""
     if not (probation := status.get("Probation")):

@@ -17,7 +17,13 @@ from shoal.client.request_stats import format_requests
 from shoal.client.util.humanize import format_decimal_size, format_time_ago
 from shoal.client.util.names import natural_sort_key
 from shoal.deploy.deployed import NOT_READY, SERVING, TERMINAL_STATES, get_run_service
-from shoal.deploy.revisions import describe_outcome, format_commit, get_outcome, name_revision
+from shoal.deploy.revisions import (
+    describe_outcome,
+    describe_url_check,
+    format_commit,
+    get_outcome,
+    name_revision,
+)
 from shoal_common.api.services.exit_reasons import format_task_error
 from shoal_common.api.stacks.deployments import RevisionHealth, RevisionOutcome
 from shoal_common.api.stacks.project_data import (
@@ -69,6 +75,7 @@ class ServiceSummary(NamedTuple):
     rollout: Sequence[str]
     """What each group of tasks is doing. Empty if all of them are ready and up to date."""
     volumes: Sequence[VolumeSummary]
+    url_checks: Sequence[str] = ()
 
 
 class StackSummary(NamedTuple):
@@ -95,6 +102,7 @@ def list_requests(stack: str, services: Sequence[Json]) -> dict[str, Request]:
         "volumes": ("/shoal/volumes", {}),
     }
     if routed := [service["ID"] for service in services if _get_options(service).get("HostNames")]:
+        requests["revisions"] = requests["revisions"][0], {"urls": "quick"}
         requests["traffic"] = "/shoal/usage", {"tasks": False, **encode_filters({"service": routed})}
     return requests
 
@@ -111,7 +119,7 @@ def build_summary(
         last_states[task["ServiceID"]] = task["Status"]["State"]
         if task["Status"]["State"] not in TERMINAL_STATES and task["DesiredState"] not in TERMINAL_STATES:
             tasks[task["ServiceID"]].append(task)
-    rows = []
+    rows, latest = [], (known.get("revisions") or [{}])[0]
     for service in sorted(services, key=lambda service: natural_sort_key(service["Spec"]["Name"])):
         if get_run_service(service):
             continue
@@ -120,13 +128,19 @@ def build_summary(
         replicas = _format_replicas(service, len(ready) if "tasks" in known else "?")
         if replicas != STOPPED and not tasks[key] and last_states.get(key) == "complete":
             replicas = "completed"  # and not restarted, such as a migration
+        addresses = [*_iter_addresses(service, latest.get("URLs", ()))]
         rows.append(
             ServiceSummary(
                 id=key,
                 name=service["Spec"]["Name"].removeprefix(f"{stack}_"),
                 replicas=replicas,
                 nodes=_format_nodes(ready, nodes),
-                addresses=[*_iter_addresses(service)],
+                addresses=addresses,
+                url_checks=[
+                    describe_url_check(check)
+                    for check in latest.get("URLChecks", ())
+                    if check["URL"] in addresses
+                ],
                 requests=format_requests(requests[key]) if key in requests else "",
                 rollout=[] if _is_job(service) else _describe_rollout(service, tasks[key], nodes),
                 volumes=[
@@ -223,13 +237,14 @@ def _format_nodes(tasks: Iterable[Json], nodes: Mapping[str, Json]) -> str:
     return f"on {join_names(sorted(names, key=natural_sort_key))}" if names else ""
 
 
-def _iter_addresses(service: Json) -> Iterator[str]:
+def _iter_addresses(service: Json, urls: Sequence[str]) -> Iterator[str]:
     options = _get_options(service)
     endpoint, is_plain = service.get("Endpoint") or {}, (options.get("Web") or {}).get("Plain")
     for address, target in (options.get("HostNames") or {}).items():
         if isinstance(target, int):  # not a redirect
-            # Without a certificate, the nodes answer only over HTTP.
+            # An older daemon, or a stack without revisions, has no `urls`.
             is_secure = not is_plain and address.partition("/")[0] in endpoint.get("Certificates", ())
+            is_secure = is_secure or f"https://{address}" in urls
             yield f"{'https' if is_secure else 'http'}://{address}"
     for port in endpoint.get("Ports") or ():
         if port.get("PublishedPort"):

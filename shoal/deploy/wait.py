@@ -221,9 +221,9 @@ def stack_path(stack: str) -> str:
     return f"/shoal/stacks/{quote(stack, safe='')}"
 
 
-def fetch_deployment(context: ClientContext, stack: str, revision: int = 0) -> Json:
+def fetch_deployment(context: ClientContext, stack: str, revision: int = 0, **query: str) -> Json:
     """Return the status of a revision's deployment, by default the current one."""
-    return context.client.get(f"{stack_path(stack)}/deployments/{revision or 'current'}")
+    return context.client.get(f"{stack_path(stack)}/deployments/{revision or 'current'}", query)
 
 
 def wait_for_deployment(

@@ -1,5 +1,6 @@
 """User-facing explanations and remediations for missing or overdue certificates. No I/O."""
 
+import re
 import ssl
 from datetime import UTC, datetime
 from math import ceil
@@ -21,6 +22,7 @@ RETRY_COMMAND = "shoal swarm update --acme-retry"
 _CHECK_RECORDS_HINT = (
     "Check that all DNS records for the hostname, including AAAA records, point to cluster nodes, then retry"
 )
+STOP_REDIRECT_HINT = 'Turn off the redirect in the proxy (at Cloudflare, "Always Use HTTPS"), then retry'
 _CHANGE_EMAIL_HINT = "Use a different email address"
 
 
@@ -105,6 +107,13 @@ def explain_failure(error: Exception) -> FailureExplanation:
                 AcmeFailureKind.LIMIT,
                 f"CA rate limit exceeded: {error.detail}",
                 retry_after=error.retry_after,
+            )
+        case AcmeError(kind="unauthorized") if re.search(r"(?::|returned) 52[56]\b", error.detail):
+            return FailureExplanation(
+                AcmeFailureKind.REFUSED,
+                f"a proxy in front of the cluster redirected the CA to HTTPS: {error.detail}",
+                STOP_REDIRECT_HINT,
+                RETRY_COMMAND,
             )
         case AcmeError():
             summary, remediation, command = _ACME_ERROR_MESSAGES.get(

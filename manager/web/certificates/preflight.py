@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import enum
+import ssl
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from ipaddress import ip_address
@@ -23,7 +24,7 @@ from shoal_common.api.errors import ShoalError
 from shoal_common.api.external_addresses import list_public_addresses, parse_public_address
 from shoal_common.api.ingress.certificates import parse_web_addresses
 from shoal_common.api.ingress.dns_failover import parse_node_addresses
-from shoal_common.http.client import send_request
+from shoal_common.http.client import HttpResponse, send_request
 from shoal_common.http.dial import connect, describe_connection_error
 from shoal_common.http.protocol import RemoteProtocolError
 from shoal_common.text.escape import escape_control_chars
@@ -138,6 +139,26 @@ def is_routable(address: str) -> bool:
 
 
 # -- probing -------------------------------------------------------------------------------------------------
+async def fetch_path(
+    addresses: Sequence[str],
+    port: int,
+    name: str,
+    path: str,
+    context: ssl.SSLContext | None = None,
+    *,
+    truncate: bool = False,
+) -> HttpResponse:
+    """Send a GET request to the first address that accepts a connection. The caller sets the deadline."""
+    connection = await connect([(address, port) for address in addresses], context, server_hostname=name)
+    try:
+        headers = (("Host", name), ("User-Agent", "Shoal"), ("Connection", "close"))
+        return await send_request(
+            connection, "GET", path, headers=headers, max_bytes=1 << 16, truncate=truncate
+        )
+    finally:
+        connection.abort()
+
+
 class HttpPreflight:
     """Implements `PreflightCheck` with DNS lookups and HTTP probes."""
 
@@ -199,18 +220,7 @@ class HttpPreflight:
             return ProbeResult(address, ProbeOutcome.MISMATCH, "the address is not routable")
         try:
             async with self._clock.timeout(PROBE_TIMEOUT):
-                connection = await connect([(address, self._port)], None, server_hostname=name)
-                try:
-                    headers = (("Host", name), ("User-Agent", "Shoal"), ("Connection", "close"))
-                    response = await send_request(
-                        connection,
-                        "GET",
-                        challenge_path(SELF_CHECK_TOKEN),
-                        headers=headers,
-                        max_bytes=1 << 16,
-                    )
-                finally:
-                    connection.abort()
+                response = await fetch_path([address], self._port, name, challenge_path(SELF_CHECK_TOKEN))
         except TimeoutError:
             return ProbeResult(address, ProbeOutcome.UNREACHABLE, f"timed out after {PROBE_TIMEOUT:g} s")
         except OSError as error:

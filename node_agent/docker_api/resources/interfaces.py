@@ -18,6 +18,7 @@ from node_agent.docker_api.manager_types import (
     RepositoryBackup,
     Snapshot,
     TrafficHistory,
+    UrlChecker,
     UsagePoint,
 )
 from shoal_common.aio.byte_stream import ByteStream
@@ -145,6 +146,7 @@ class ManagerQueries(Protocol):
 
     traffic: TrafficHistory
     """Recent HTTP ingress requests."""
+    urls: UrlChecker
 
     async def fetch_usage(self) -> UsagePage:
         """Return the leader's latest per-node usage and autoscaling metrics."""

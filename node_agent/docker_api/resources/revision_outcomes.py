@@ -11,9 +11,6 @@ from manager.deployments.auto_rollback import choose_rollback
 from manager.deployments.verdict import assess_site, list_sites
 from manager.orchestrator.late_rollback import can_roll_back
 from manager.store.snapshot import Snapshot
-from manager.web.certificates.plan import get_acme_settings
-from manager.web.certificates.selection import iter_host_certificates
-from manager.web.routes import get_allocated_site
 from manager.web.traffic import TrafficHistory
 from shoal_common.api.objects import Service
 from shoal_common.api.services.progress import ProgressState
@@ -98,22 +95,6 @@ def _will_roll_back(service: Service, revision: Revision) -> bool:
     status = service.update_status
     is_updated = status is not None and status.state in (UpdateState.UPDATING, UpdateState.COMPLETED)
     return is_updated and not revision.options.rollback_to and can_roll_back(service)
-
-
-def iter_urls(snapshot: Snapshot, services: Sequence[Service]) -> Iterator[str]:
-    """Yield the addresses that the services answer at, without those that only redirect.
-
-    A hostname that neither has a certificate nor is going to get one is served only over HTTP.
-    """
-    has_acme = get_acme_settings(snapshot) is not None
-    for service in services:
-        if (site := get_allocated_site(service)) is None:
-            continue
-        secured = {certificate.host for certificate in iter_host_certificates(snapshot, service)}
-        for route in site.routes:
-            is_https = not site.plain and (has_acme or route.host in secured)
-            if route.port and not route.to:
-                yield f"{'https' if is_https else 'http'}://{route.address}"
 
 
 def iter_published_ports(services: Sequence[Service]) -> Iterator[str]:

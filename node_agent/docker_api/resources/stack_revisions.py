@@ -31,6 +31,8 @@ from manager.store.revisions import RevisionContent, find_rollback_cause, requir
 from manager.store.secret_versions import get_file_references
 from manager.store.snapshot import Snapshot
 from manager.web.traffic import TrafficHistory
+from manager.web.url_checks.checker import UrlChecker
+from manager.web.url_checks.targets import iter_urls
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response, parse_int64
 from node_agent.docker_api.http.routing import Route
 from node_agent.docker_api.http.timestamps import format_rfc3339
@@ -42,9 +44,9 @@ from node_agent.docker_api.resources.revision_outcomes import (
     describe_probation,
     get_outcome,
     iter_published_ports,
-    iter_urls,
 )
 from node_agent.docker_api.resources.shared_images import SharedImages
+from node_agent.docker_api.resources.url_checks import fetch_url_verdicts, restrict_to_member, verdict_to_json
 from node_agent.docker_api.resources.views import normalize_for_diff
 from shoal.deploy.project.changed_keys import describe_changed_services
 from shoal_common.aio.clock import Clock, SystemClock
@@ -86,11 +88,13 @@ class StackRevisionHandlers:
         redact: Redact | None = None,
         clock: Clock | None = None,
         get_traffic: Callable[[], TrafficHistory] = TrafficHistory,
+        get_urls: Callable[[], UrlChecker] = lambda: UrlChecker(SystemClock()),
     ) -> None:
         """For a team member, `user` is the name and `unfiltered` the whole cluster, which a dry run needs."""
         self._swarm, self._unfiltered, self._user = swarm, unfiltered or swarm, user
         self._images, self._redact = images, redact
         self._clock, self._get_traffic = clock or SystemClock(), get_traffic
+        self._get_urls = get_urls
 
     def routes(self) -> Sequence[Route]:
         path = "/shoal/stacks/{name}"
@@ -113,6 +117,8 @@ class StackRevisionHandlers:
         rows = [revision_to_json(snapshot, revision) for revision in reversed(revisions)]
         if rows and rows[0]["State"] is DeploymentState.SUCCESSFUL:
             rows[0]["Health"] = (await self._assess(snapshot, revisions[-1]))["Health"]
+        if rows:
+            rows[0] |= await self._check_urls(request, snapshot)
         if request.query.get_bool("check"):
             cluster, check = await self._unfiltered.read(), self._create_image_check()
             await asyncio.gather(*(_add_obstacle(cluster, check, row) for row in rows))
@@ -129,7 +135,21 @@ class StackRevisionHandlers:
 
     async def status(self, request: ApiRequest) -> ApiResponse:
         """Return a deployment and, if it is the current one, the progress of the stack's services."""
-        return json_response(await self._assess(*_get_revision(await self._read(), request)))
+        snapshot, revision = _get_revision(await self._read(), request)
+        return json_response(
+            await self._assess(snapshot, revision) | await self._check_urls(request, snapshot)
+        )
+
+    async def _check_urls(self, request: ApiRequest, snapshot: Snapshot) -> Json:
+        if not request.query.get("urls"):
+            return {}
+        full = snapshot if self._redact is None else await self._unfiltered.read()
+        services, checks = list_stack_services(snapshot, request.params["name"]), []
+        for target, verdict in (await fetch_url_verdicts(request, self._get_urls, full, services)).items():
+            checks.append(verdict_to_json(target, verdict))
+            if self._redact is not None:
+                checks[-1] = restrict_to_member(checks[-1])
+        return {"URLs": [*dict.fromkeys(iter_urls(full, services))], "URLChecks": checks}
 
     async def _assess(self, snapshot: Snapshot, revision: Revision) -> Json:
         # A team member's view lacks the node labels that decide where tasks belong.

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from manager.diagnostics.checks.autoscaling import is_at_max_replicas
 from manager.diagnostics.checks.slot_scan import SlotScan, scan_slots
 from manager.diagnostics.checks.status import ClusterStatus, build_cluster_status
+from manager.diagnostics.checks.urls import check_urls
 from manager.diagnostics.lost_images import LostImageDetector
 from manager.diagnostics.problem import Problem, Remediation, RemediationAction
 from manager.load.utilization_history import Forecast
@@ -26,6 +27,7 @@ from node_agent.docker_api.resources import views
 from node_agent.docker_api.resources.cluster_backups import backup_summary_to_json
 from node_agent.docker_api.resources.interfaces import AdminSwarm
 from node_agent.docker_api.resources.lists import build_index_header
+from node_agent.docker_api.resources.url_checks import fetch_url_verdicts
 from node_agent.docker_api.resources.views import Json
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.time_slicing import run_with_pauses
@@ -54,10 +56,13 @@ class StatusHandlers:
             Route("POST", "/shoal/notify-test", self.notify_test),
         )
 
-    async def get_status(self, _: ApiRequest) -> ApiResponse:
+    async def get_status(self, request: ApiRequest) -> ApiResponse:
         response, snapshot = await self.fetch_status(with_notes=True)
         if snapshot is None:
             return json_response(response)
+        services = snapshot.services.values()
+        verdicts = await fetch_url_verdicts(request, lambda: self._swarm.manager().urls, snapshot, services)
+        response["Notes"] += [_problem_to_json(note, snapshot) for note in check_urls(verdicts)]
         if (backups := backup_summary_to_json(snapshot)) is not None:
             response["ClusterBackup"] = backups
         # Relays exist only with WireGuard.

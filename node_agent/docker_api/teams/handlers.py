@@ -112,6 +112,7 @@ def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Seq
             redact=swarm.redact_messages,
             clock=clock,
             get_traffic=lambda: swarm.traffic,
+            get_urls=lambda: swarm.urls,
         ),
         StackDeployHandlers(swarm),
         GitOpsResource(swarm),

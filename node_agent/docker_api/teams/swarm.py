@@ -36,6 +36,7 @@ from manager.streams.logs.selection import (
 from manager.streams.stream_broker import NodeStream
 from manager.volumes.backups.nodes import RepositoryBackup
 from manager.web.traffic import TrafficHistory
+from manager.web.url_checks.checker import UrlChecker
 from node_agent.docker_api.passthrough.remote_containers import find_remote_task
 from node_agent.docker_api.resources.event_log import PROBLEM
 from node_agent.docker_api.resources.event_merge import Event
@@ -220,6 +221,10 @@ class TeamSwarm:
     @property
     def traffic(self) -> TrafficHistory:
         return self._swarm.manager().traffic
+
+    @property
+    def urls(self) -> UrlChecker:
+        return self._swarm.manager().urls
 
     def load_history(self, service: Service) -> Sequence[UsagePoint]:
         return self._swarm.manager().get_load_history(service.id)

@@ -159,7 +159,7 @@ def format_summary(summary: StackSummary, width: int) -> Iterator[str]:
             start, [f"{service.replicas} {service.nodes}".rstrip(), *service.addresses], width, indent=indent
         )
         volumes = [f"volume {volume.label}: {volume.backup}" for volume in service.volumes]
-        for detail in filter(None, (*service.rollout, service.requests, *volumes)):
+        for detail in filter(None, (*service.url_checks, *service.rollout, service.requests, *volumes)):
             yield from wrap_words(" " * indent + detail, width, indent=2)
     for note in summary.notes:
         yield from wrap_words(f"  {note}", width, indent=2)
@@ -191,7 +191,7 @@ def _add_project_summary(session: Session) -> None:
 def _show_status(session: Session, parsed: ParsedArguments) -> None:
     """Print the status report, and exit with 1 if there are problems."""
     use_json = is_json_format(parsed.flags)
-    report = session.client.get("/shoal/status")
+    report = session.client.get("/shoal/status", {"urls": "wait"})
     if use_json:
         session.print_line(format_compact_json(report))
     else:

@@ -15,10 +15,10 @@ from shoal.cli.project import failures
 from shoal.cli.project.progress import ProjectProgressDisplay
 from shoal.cli.project_directory import list_defined_services
 from shoal.cli.prompts import ask
-from shoal.cli.services.convergence import warn_about_problems
+from shoal.cli.services.convergence import format_problem, warn_about_problems
 from shoal.cli.services.stack_rollout import wait_for_stack
 from shoal.cli.services.verdict import wait_for_verdict
-from shoal.cli.services.wrapping import print_wrapped
+from shoal.cli.services.wrapping import print_wrapped, wrap_message
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json
 from shoal.client.errors import ApiError, CliError, ConvergenceError
@@ -38,7 +38,7 @@ from shoal.deploy.project.change_summary import describe_orphans, find_text_colu
 from shoal.deploy.project.files.resolve import Selection, prepare_files
 from shoal.deploy.project.files.scan import FileChanged
 from shoal.deploy.project.render import UpOptions, render_project
-from shoal.deploy.revisions import describe_live, iter_probation_notes
+from shoal.deploy.revisions import describe_live, describe_url_check, iter_probation_notes
 from shoal.deploy.wait import fetch_deployment, wait_for_deployment
 from shoal_common.text.escape import escape_control_chars
 from stack_specs.compose.project import Project
@@ -163,13 +163,15 @@ def wait_for_rollout(
 
     if pending.fallback is None:
         _announce_restarts(session, plan)
+    service_ids = [result.services[name] for name in keys if name in result.services]
     try:
         wait_for_stack(session, pending, result, wait)
     except ConvergenceError as error:
+        warn_about_problems(session, (), stack=plan.stack)
         raise failures.ServicesNotRunning(error.message, code=error.code) from error
     _warn_about_denied_writes(session, pending)
     # Report problems such as port conflicts, which would have failed the start in Compose.
-    warn_about_problems(session, [result.services[name] for name in keys if name in result.services])
+    warn_about_problems(session, service_ids, stack=plan.stack)
     if pending.fallback is not None:
         _finish_on_client(session, pending)
 
@@ -183,7 +185,7 @@ def print_outcome(session: Session, pending: PendingDeployment, result: ApplyRes
 
 def _print_live_revision(session: Session, stack: str, result: ApplyResult) -> None:
     with suppress(CliError):  # the outcome is already known, so an error must not replace it
-        status = fetch_deployment(session, stack)
+        status = fetch_deployment(session, stack, urls="wait" if result.changed else "quick")
         number = status["Revision"]
         if result.changed and number != result.revision:
             print_wrapped(session, f"Revision {number} has already replaced revision {result.revision}.")
@@ -191,6 +193,12 @@ def _print_live_revision(session: Session, stack: str, result: ApplyResult) -> N
             print_wrapped(session, describe_live(status))
             for note in iter_probation_notes(status) if result.changed else ():
                 print_wrapped(session, note)
+            # These go to stderr, because scripts read the URL from the output.
+            for check in status.get("URLChecks", ()):
+                text = (
+                    f"! {format_problem(check)}" if check["State"] == "failing" else describe_url_check(check)
+                )
+                session.warn(wrap_message(session, text))
         elif status["State"] == "running":
             print_wrapped(session, f"Revision {number} is not fully deployed yet.")
 

@@ -16,12 +16,13 @@ from shoal.cli.views.explanations import (
     format_task_summary,
     group_tasks_by_reason,
 )
-from shoal.client.connection.client import Client, Json
+from shoal.client.connection.client import Client, Json, Query, encode_filters
 from shoal.client.errors import ApiError, CliError, ConvergenceError, DaemonUnavailable
 from shoal.deploy.progress import PROGRESS_DEADLINE_EXCEEDED, Progress, Result, Target, WaitOptions
 from shoal.deploy.wait import ServicesFailed, wait_for_services
 from shoal_common.api.services.progress import ProgressCode
 from shoal_common.text.escape import escape_control_chars
+from stack_specs.names import NAMESPACE_LABEL
 
 _DEFAULT_OPTIONS = WaitOptions()
 
@@ -119,9 +120,24 @@ def fetch_node_rejections(client: Client, row: Progress) -> str:
     return "; ".join(format_node_rejections(nodes, limit=3))
 
 
-def warn_about_problems(session: Session, service_ids: Collection[str]) -> None:
-    for problem in format_service_problems(service_ids, _fetch_optional(session.client, "/shoal/status")):
+def warn_about_problems(session: Session, service_ids: Collection[str], *, stack: str = "") -> None:
+    """Print the problems of these services, and those of the nodes that the tasks of `stack` are on."""
+    status = _fetch_optional(session.client, "/shoal/status")
+    problems = [*format_service_problems(service_ids, status)]
+    of_nodes = [problem for problem in status.get("Troubles") or () if problem["Kind"] == "node"]
+    if stack and of_nodes:
+        query = {"brief": True, **encode_filters({"label": [f"{NAMESPACE_LABEL}={stack}"]})}
+        tasks = _fetch_optional(session.client, "/tasks", query)
+        # The latest task of a slot counts even if it has failed, because its node may be the cause.
+        latest = {(task["ServiceID"], task.get("Slot") or task.get("NodeID")): task for task in tasks}
+        used = {task.get("NodeID") for task in latest.values()}
+        problems += [format_problem(problem) for problem in of_nodes if used.intersection(problem["IDs"])]
+    for problem in problems:
         session.warn(wrap_message(session, f"! {problem}"))
+
+
+def format_problem(problem: Json) -> str:
+    return ". ".join(filter(None, (f"{problem['Title']}: {problem['Reason']}", format_remediation(problem))))
 
 
 def format_service_problems(services: Collection[str], status: Json) -> Iterator[str]:
@@ -134,13 +150,12 @@ def format_service_problems(services: Collection[str], status: Json) -> Iterator
     notes = [note for note in status.get("Notes") or () if note.get("Code") in codes]
     for problem in (*(status.get("Troubles") or ()), *notes):
         if problem["Kind"] == "service" and not set(problem["IDs"]).isdisjoint(services):
-            remediation = format_remediation(problem)
-            yield ". ".join(filter(None, (f"{problem['Title']}: {problem['Reason']}", remediation)))
+            yield format_problem(problem)
 
 
-def _fetch_optional(client: Client, path: str) -> Json:
+def _fetch_optional(client: Client, path: str, query: Query | None = None) -> Json:
     """Fetch details that Docker lacks. The outcome is already known, so an error must not replace it."""
     try:
-        return client.get(path)
+        return client.get(path, query)
     except (ApiError, DaemonUnavailable):
         return {}

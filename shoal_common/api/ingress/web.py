@@ -278,7 +278,7 @@ def find_forward_auth_port(login: WebLogin, sites: Iterable[WebSite]) -> int:
                 longest = len(route.path)
                 rules = route.rules or WebRules()
                 task_port = route.port or rules.port
-                # Auth requests skip the rules, so a public URL whose prefix is stripped would be a wrong path.
+                # Auth requests skip the rules, so a public URL with a stripped prefix has the wrong path.
                 harmless = WebRules(
                     port=rules.port, response=rules.response, strip=rules.strip if login.port else ()
                 )

@@ -115,7 +115,7 @@ _FORMAT_BY_HOST = {
 """Hosts that accept only one format. Discord's preview clients produce webhook URLs on their own subdomains.
 """
 _UNPREFIXED_FORMATS = {ReceiverFormat.EMAIL, ReceiverFormat.TEAMS, ReceiverFormat.TELEGRAM}
-"""Selected by the scheme or the host alone. An older leader ignores all receivers if it doesn't know a prefix."""
+"""Selected by the scheme or the host alone. A new prefix would make an older leader ignore all receivers."""
 _TEAMS_DOMAINS = (".logic.azure.com", ".api.powerplatform.com", ".webhook.office.com")
 
 
