@@ -45,7 +45,7 @@ def describe_verdict(target: Target, verdict: Verdict) -> str:
 
 
 def find_remediation(verdict: Verdict) -> Remediation | None:
-    if verdict.state is not UrlState.FAILING:
+    if verdict.cause not in _REMEDIES:
         return None
     text, command = _REMEDIES[verdict.cause]
     return Remediation(code="fix_url", text=text, command=command)

@@ -11,6 +11,7 @@ from contextlib import suppress
 from math import inf
 from typing import NamedTuple
 
+from manager.web.certificates.preflight import PROBE_TIMEOUT
 from manager.web.url_checks.targets import Target
 from manager.web.url_checks.verdict import UrlState, Verdict, judge_without_visit
 from shoal_common.aio.clock import Clock
@@ -31,6 +32,8 @@ UNFINISHED = Verdict(UrlState.UNVERIFIED, "the check has not finished yet")
 class _Result(NamedTuple):
     verdict: Verdict = UNFINISHED
     at: float = -inf
+    is_slow: bool = False
+    """True if the check timed out without a finding. Waiting for the next one would delay every command."""
 
 
 class UrlChecker:
@@ -54,9 +57,8 @@ class UrlChecker:
             if target not in self._running and len(self._running) < MAX_RUNNING:
                 self._running[target] = self._clock.monotonic(), asyncio.Event()
                 self._queue.put_nowait(target)
-        # A host that cannot reach its own address would otherwise delay every command.
         awaited = [
-            self._running[key] for key in targets if key in self._running and not self._is_unverifiable(key)
+            self._running[key] for key in targets if key in self._running and not self._get(key).is_slow
         ]
         for started_at, done in awaited:
             with suppress(TimeoutError):
@@ -68,18 +70,13 @@ class UrlChecker:
         return self._results.get(target, _Result())
 
     def _is_due(self, target: Target) -> bool:
-        verdict, at = self._get(target)
+        verdict, at, _ = self._get(target)
         lifetime = SUCCESS_LIFETIME if verdict.state is UrlState.REACHABLE else OTHER_LIFETIME
         return judge_without_visit(target) is None and self._clock.monotonic() - at >= lifetime
 
-    def _is_unverifiable(self, target: Target) -> bool:
-        return target in self._results and self._results[target].verdict.state is UrlState.UNVERIFIED
-
     def _get_verdict(self, target: Target) -> Verdict:
-        verdict, at = self._get(target)
-        return (
-            verdict if self._clock.monotonic() - at < MAX_AGE or self._is_unverifiable(target) else UNFINISHED
-        )
+        verdict, at, is_slow = self._get(target)
+        return verdict if is_slow or self._clock.monotonic() - at < MAX_AGE else UNFINISHED
 
     async def _refresh(self, target: Target) -> None:
         assert self._check is not None
@@ -91,8 +88,10 @@ class UrlChecker:
         except Exception:
             log.exception("cannot check %s", target.url)
             verdict = Verdict(UrlState.UNVERIFIED, "the check failed with an internal error")
+        now, (started_at, done) = self._clock.monotonic(), self._running.pop(target)
+        is_inconclusive = verdict.state in (UrlState.UNVERIFIED, UrlState.WAITING)
         self._results.pop(target, None)
-        self._results[target] = _Result(verdict, self._clock.monotonic())
+        self._results[target] = _Result(verdict, now, is_inconclusive and now - started_at >= PROBE_TIMEOUT)
         if len(self._results) > MAX_RESULTS:
             del self._results[next(iter(self._results))]
-        self._running.pop(target)[1].set()
+        done.set()

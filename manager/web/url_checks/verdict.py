@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from manager.web.url_checks.targets import Target
 
+_DOWNGRADE = "a proxy in front of the cluster forwards HTTPS to port 80"
 _GATEWAY_ERRORS = (502, 504, *range(520, 527))
 _ORIGIN_TLS_ERRORS = (525, 526)
 """The statuses from 520 are Cloudflare's. 503 is missing, because access walls use it too."""
@@ -80,10 +81,12 @@ def judge(target: Target, visit: Visit, plain: Visit) -> Verdict:
     if visit.ending is Ending.NO_RECORD:
         return Verdict(UrlState.WAITING, visit.detail, Cause.DNS)
     # The cluster redirects with 308. An access wall that sets a cookie also loops, but with other statuses.
-    is_loop = visit.ending is Ending.LOOP and 308 in visit.redirects
-    if is_loop or (target.is_https and visit.scheme == "http" and not visit.redirects):
-        reason = "a proxy in front of the cluster forwards HTTPS to port 80, which causes a redirect loop"
-        return _fail(Cause.REDIRECT_LOOP, reason if is_loop else f"{reason} once the certificate is issued")
+    if visit.ending is Ending.LOOP and 308 in visit.redirects:
+        return _fail(Cause.REDIRECT_LOOP, f"{_DOWNGRADE}, which causes a redirect loop")
+    if target.is_https and visit.scheme == "http":
+        return Verdict(
+            UrlState.WAITING, f"{_DOWNGRADE}, which will then cause a redirect loop", Cause.REDIRECT_LOOP
+        )
     if visit.ending is Ending.PROXY:
         if visit.is_certificate_wrong:
             return _fail(Cause.HANDSHAKE, f"its certificate is invalid: {visit.certificate_error}")

@@ -195,9 +195,7 @@ def _print_live_revision(session: Session, stack: str, result: ApplyResult) -> N
                 print_wrapped(session, note)
             # These go to stderr, because scripts read the URL from the output.
             for check in status.get("URLChecks", ()):
-                text = (
-                    f"! {format_problem(check)}" if check["State"] == "failing" else describe_url_check(check)
-                )
+                text = f"! {format_problem(check)}" if "Cure" in check else describe_url_check(check)
                 session.warn(wrap_message(session, text))
         elif status["State"] == "running":
             print_wrapped(session, f"Revision {number} is not fully deployed yet.")

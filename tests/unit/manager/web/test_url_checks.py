@@ -36,7 +36,7 @@ def foreign(status, *redirects):
         *((SECURE, foreign(code), foreign(code, 308), "unverified") for code in (200, 302, 401, 403, 503)),
         (SECURE, Visit(Ending.LOOP, redirects=(307,)), SILENCE, "unverified"),
         (SECURE, Visit(Ending.LOOP, redirects=(308,)), SILENCE, "failing redirect_loop"),
-        (PENDING, OVER_HTTP, SILENCE, "failing redirect_loop"),
+        (PENDING, OVER_HTTP, SILENCE, "waiting redirect_loop"),
         (PENDING, foreign(525), Visit(Ending.PROXY), "waiting certificate"),
         (SECURE, foreign(525), OVER_HTTP, "waiting certificate"),
         (PENDING, foreign(525), foreign(525, 301), "failing challenge_redirected"),

@@ -152,7 +152,7 @@ class NoImages:
     def __init__(self) -> None:
         self.client = self
 
-    def get(self, path: str) -> object:
+    def get(self, path: str, _query: object = None) -> object:
         if path != "/shoal/images/known:latest/pinned":
             raise ApiError(404, "no node has it")
         return {}
