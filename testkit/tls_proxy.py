@@ -37,7 +37,8 @@ defaults
 frontend edge
   bind {address}:80
   bind {address}:443 ssl crt {certificate}
-  http-request set-var(txn.mode) req.hdr(host),field(1,:),map({modes})
+  http-request set-header Host %[req.hdr(host),field(1,:)]
+  http-request set-var(txn.mode) req.hdr(host),map({modes})
   http-request redirect scheme https code 301 if !{{ ssl_fc }} {{ var(txn.mode) -m str redirect }}
   http-request deny if {{ ssl_fc }} {{ var(txn.mode) -m str wall }}
   http-request set-header X-Forwarded-For %[src]

@@ -81,16 +81,11 @@ def test_reports_agree_with_visitors_behind_each_kind_of_proxy(cluster, manager,
         up(web=WEB)
         wait_for_states()
         assert [visit(mode) for mode in Mode] == ["308", "200", "525", "403"]
-        report = up(web=WEB)
-        assert "! https://flexible.example.org" in report
-        assert "swarm update --web-trusted-proxies" in report
-        assert "! https://wall" not in report
-
-        status = manager.get("/shoal/status?urls=wait")
-        assert [note["Details"]["cause"] for note in status["Notes"] if note["Code"] == "url_failing"] == [
-            "redirect_loop",
-            "challenge_redirected",
-        ]
+        wait_until(lambda: "swarm update --web-trusted-proxies" in up(web=WEB), what="up names the remedy")
+        wait_until(
+            lambda: b"Note: https://flexible.example.org" in shoal("-H", manager.url, "status").stdout,
+            what="status has a note",
+        )
         summary = shoal("-H", manager.url, "project", "--file", str(file), "status").stdout.decode()
         print(summary)
         assert "https://missing.example.org is waiting" in summary

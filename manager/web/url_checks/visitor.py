@@ -4,6 +4,7 @@ Redirects are followed only to the same path on the cluster's own hostnames and 
 an application nor a third party gets a request. Each hop has the address checks of the certificate preflight.
 """
 
+import asyncio
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
 from urllib.parse import quote, urlsplit
@@ -45,6 +46,7 @@ class UrlVisitor:
     ) -> None:
         self._clock, self._resolve, self._is_own_hostname = clock, resolve, is_own_hostname
         self._verifying: ssl.SSLContext | None = None
+        self._context_lock = asyncio.Lock()
 
     async def check(self, target: Target) -> Verdict:
         path = quote(urlsplit(target.url).path, safe="/%") + URL_CHECK_PATH
@@ -107,7 +109,8 @@ class UrlVisitor:
 
         if scheme == "http":
             return await fetch(None), None
-        self._verifying = self._verifying or await load_client_context()
+        async with self._context_lock:  # loading the trust store costs more than a check
+            self._verifying = self._verifying or await load_client_context()
         try:
             return await fetch(self._verifying), None
         except ssl.SSLCertVerificationError as error:
