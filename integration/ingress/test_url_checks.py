@@ -89,6 +89,7 @@ def test_reports_agree_with_visitors_behind_each_kind_of_proxy(cluster, manager,
         summary = shoal("-H", manager.url, "project", "--file", str(file), "status").stdout.decode()
         print(summary)
         assert "https://missing.example.org is waiting" in summary
+        assert "--web-trusted-proxies" in summary
         assert "http://missing" not in summary
 
         wait_until(

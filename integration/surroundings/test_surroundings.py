@@ -7,10 +7,12 @@ import pytest
 
 from integration.installation.test_provision import pytestmark
 from integration.surroundings.hosts import DROP_POLICY, FINAL_REJECT, Nat, OwnRules, RustTools, Ufw
+from integration.surroundings.proxies import BehindProxy
 from integration.surroundings.site import Site
 from testkit.cloud_lab import Cloud
 from testkit.netlab import Lab
 from testkit.pebble import pebble
+from testkit.tls_proxy import Mode
 
 __all__ = ["pytestmark"]
 SURROUNDINGS = {
@@ -18,6 +20,10 @@ SURROUNDINGS = {
     "final-reject": OwnRules(FINAL_REJECT),
     "drop-policy": OwnRules(DROP_POLICY),
     "nat": Nat(),
+    "tls-flexible": BehindProxy(Mode.FLEXIBLE, "203.0.113.110"),
+    "tls-trusted": BehindProxy(Mode.FLEXIBLE, "203.0.113.111", trusts_proxy=True),
+    "tls-redirect": BehindProxy(Mode.REDIRECT, "203.0.113.112"),
+    "tls-full": BehindProxy(Mode.FULL, "203.0.113.113"),
     "rust-tools": RustTools(),
 }
 """A name is also the server's hostname, and must be unique in its first 13 characters."""

@@ -12,7 +12,7 @@ from shoal.client.flags.parser import ParsedArguments
 
 def _show_status(session: Session, parsed: ParsedArguments) -> None:
     name = resolve_project_name(session, parsed.flags)
-    report = session.client.get("/shoal/status")
+    report = session.client.get("/shoal/status", {"urls": "wait"})
     print_report(session, report)
     if not print_summary(session, name) or report.get("Troubles"):
         raise SilentExit(1)

@@ -14,6 +14,6 @@ def test_only_the_nodes_of_the_latest_tasks_are_reported():
         "/tasks": [{"ServiceID": "s", "Slot": 1, "NodeID": name} for name in ("old", "new")],
     }
     warnings, client = [], SimpleNamespace(get=lambda path, _: responses[path])
-    session = SimpleNamespace(client=client, warn=warnings.append, is_terminal=False)
+    session = SimpleNamespace(client=client, warn=warnings.append, is_interactive=False)
     warn_about_problems(session, ["s"], stack="blog")
     assert warnings == ["! new: x"]
