@@ -119,7 +119,9 @@ class EntryPoint:
         if done.returncode:
             return done.stderr.decode(), []
         lines = done.stderr.decode().splitlines()
-        return "", [line.removeprefix("WARNING: ") for line in lines if not line.startswith("Restarting ")]
+        # Progress and the check of the URL follow the plan, whose warnings are compared.
+        later = ("Restarting ", "http://shop.example ")
+        return "", [line.removeprefix("WARNING: ") for line in lines if not line.startswith(later)]
 
     def clear(self):
         for stack in get(self.socket, "/shoal/stacks"):

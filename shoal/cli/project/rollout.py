@@ -223,7 +223,7 @@ def follow_revision(session: Session, project: str, revision: int) -> None:
     status = wait_for_deployment(session, project, revision, until_promotion=True, on_status=show)
     wait_for_verdict(session, project, revision)
     services = {row["Name"]: row["ID"] for row in status["Services"]}
-    warn_about_problems(session, [*services.values()])
+    warn_about_problems(session, [*services.values()], stack=project)
     _print_live_revision(session, project, ApplyResult(changed=True, revision=revision, services=services))
 
 

@@ -28,7 +28,7 @@ from shoal_common.api.commands import (
     UpdateService,
     UserCommand,
 )
-from shoal_common.api.errors import Forbidden, NotFound, ShoalError
+from shoal_common.api.errors import Forbidden, InvalidArgument, NotFound, ShoalError
 from shoal_common.api.ingress.certificates import AcmeOrder, IssuanceAttempt
 from shoal_common.api.ingress.web import Web, WebRoute, WebSite
 from shoal_common.api.objects import (
@@ -760,6 +760,10 @@ def test_a_warning_does_not_name_other_teams_services() -> None:
         ).changes,
     )
     asked = made(service("shop_db"), web=web())
+    with pytest.raises(InvalidArgument, match="80:80") as rejection:
+        admit(snapshot, AsUser(person="ann", command=asked))
+    assert "bank_proxy" not in f"{rejection.value} {rejection.value.details}"
+    asked = replace(asked, restore=True)  # a rollback only warns
     [full] = [warning for warning in admit(snapshot, asked).warnings if "bank_proxy" in warning]
     redacted = admit(snapshot, AsUser(person="ann", command=asked)).warnings
     assert "80" in full
