@@ -87,7 +87,9 @@ nav:
       - reference/daemon.md
       - reference/node-failures.md
       - reference/metrics.md
+      - reference/revisions.md
       - reference/volumes.md
+      - reference/backups.md
       - reference/engines.md
       - reference/compatibility.md
       - reference/limitations.md
