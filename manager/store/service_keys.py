@@ -4,14 +4,18 @@ A key only selects candidates. The rule that decides among them stays with the c
 every service that the rule can match.
 """
 
+import re
 from collections.abc import Iterator
 from enum import StrEnum, auto
 
 from shoal_common.api.images.image_gc import normalize_image_name
 from shoal_common.api.objects import Service
+from shoal_common.api.specs import ServiceSpec
+from shoal_common.api.storage.system_paths import is_engine_socket
 
 TRAEFIK_IMAGE_NAME = "traefik"
 """Last path component of the Traefik image name."""
+_TRAEFIK_SETTING = re.compile(r"providers\.(docker|swarm)|TRAEFIK_PROVIDERS_|traefik\.(ya?ml|toml)")
 
 
 class ServiceKey(StrEnum):
@@ -25,6 +29,8 @@ class ServiceKey(StrEnum):
     """Has a label for Traefik."""
     TRAEFIK_IMAGE = auto()
     """May run Traefik."""
+    LABEL_PROXY = auto()
+    """Is set up like Traefik, whatever its image is called."""
     STATIC_ADDRESS = auto()
     """By each network on which it requests an address: the name or ID, whichever the user specified."""
     GENERATED_NAMES = auto()
@@ -38,6 +44,20 @@ class ServiceKey(StrEnum):
 def has_backup_options(service: Service) -> bool:
     options = service.extensions
     return bool(options.backup_schedule or options.backup_keep or options.backup_cmd or options.restore_cmd)
+
+
+def _is_set_up_like_traefik(spec: ServiceSpec) -> bool:
+    container = spec.task_template.container
+    files = [mount.target for mount in container.mounts]
+    files += (config.file.name for config in container.configs if config.file is not None)
+    if _TRAEFIK_SETTING.search("\n".join((*container.command, *container.args, *container.env, *files))):
+        return True
+    # The settings may be part of the image.
+    ports = () if spec.endpoint_spec is None else spec.endpoint_spec.ports
+    return any(is_engine_socket(mount.source) for mount in container.mounts) and (
+        TRAEFIK_IMAGE_NAME in f"{spec.name} {container.image}"
+        or any(port.target_port in (80, 443) for port in ports)
+    )
 
 
 def iter_service_keys(service: Service) -> Iterator[tuple[ServiceKey, str]]:
@@ -54,6 +74,8 @@ def iter_service_keys(service: Service) -> Iterator[tuple[ServiceKey, str]]:
         yield ServiceKey.TRAEFIK_LABELS, ""
     if TRAEFIK_IMAGE_NAME in image:
         yield ServiceKey.TRAEFIK_IMAGE, ""
+    if _is_set_up_like_traefik(service.spec):
+        yield ServiceKey.LABEL_PROXY, ""
     for reference in options.network_ip:
         yield ServiceKey.STATIC_ADDRESS, reference
     if options.stateful or options.primary is not None:

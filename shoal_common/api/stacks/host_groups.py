@@ -13,10 +13,11 @@ from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.services.sidecars import parse_main_service
 from shoal_common.api.specs import Mode, Mount, ServiceSpec, replica_count, service_mode
 from shoal_common.api.storage.sticky_paths import is_subpath
+from shoal_common.api.storage.system_paths import ENGINE_SOCKETS, clean_path
 
 DOCKER_SOCKET = "the Docker socket"
 _HOST_NETWORK = "the host network"
-_SOCKET_PATHS = ("/var/run/docker.sock", "/run/docker.sock", "/var/run", "/run")
+_SOCKET_PATHS = (*ENGINE_SOCKETS, "/var/run", "/run")
 _SCRATCH_DIRECTORIES = ("/dev/shm", "/run", "/tmp", "/var/log", "/var/run", "/var/tmp")
 """Directories that every node has, and in which containers exchange sockets and files."""
 _NETWORK_FILE_SYSTEMS = ("nfs", "cifs", "smb", "ceph", "glusterfs", "fuse", "davfs", "lustre")
@@ -47,7 +48,9 @@ def find_host_groups(services: ProjectServices) -> list[HostGroup]:
 def watches_local_containers(spec: ServiceSpec) -> bool:
     """Return True if the service mounts the Docker socket, and isn't set up for a swarm."""
     container = spec.task_template.container
-    if not any(mount.type == "bind" and mount.source in _SOCKET_PATHS for mount in container.mounts):
+    if not any(
+        mount.type == "bind" and clean_path(mount.source) in _SOCKET_PATHS for mount in container.mounts
+    ):
         return False
     settings = (text.lower() for text in (*container.command, *container.args, *container.env))
     return not any(
@@ -110,7 +113,7 @@ def _iter_resources(
 def _iter_scratch_paths(spec: ServiceSpec) -> Iterator[tuple[str, bool]]:
     """Yield each mounted path in a scratch directory, and whether the mount is writable."""
     for mount in spec.task_template.container.mounts:
-        is_path = mount.type == "bind" and mount.source not in _SOCKET_PATHS
+        is_path = mount.type == "bind" and clean_path(mount.source) not in _SOCKET_PATHS
         if is_path and any(is_subpath(mount.source, directory) for directory in _SCRATCH_DIRECTORIES):
             yield mount.source, not mount.read_only
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 import msgspec
 from msgspec.structs import replace
 
+from shoal_common.api.storage.system_paths import clean_path, is_system_path
 from stack_specs.compose.model import Mount, Service
 
 DOCKER_SOCKET = "/var/run/docker.sock"
@@ -43,7 +44,8 @@ def normalize_bind_sources(service: Service) -> Service:
     volumes = []
     for mount in service.volumes:
         if mount.type == "bind":
-            mount = replace(mount, source=posixpath.normpath(mount.source))  # noqa: PLW2901
+            normalize = clean_path if is_system_path(mount.source) else posixpath.normpath
+            mount = replace(mount, source=normalize(mount.source))  # noqa: PLW2901
         volumes.append(mount)
     return replace(service, volumes=tuple(volumes))
 

@@ -53,6 +53,7 @@ from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import (
     ContainerSpec,
     EndpointSpec,
+    Mount,
     NetworkSpec,
     NodeSpec,
     PortConfig,
@@ -459,6 +460,26 @@ def reading(snapshot: Snapshot, value: str = "true") -> Snapshot:
             request_id=f"l{version}", version=version, spec=ClusterSpec(labels={TRAEFIK_LABELS: value})
         ),
     )
+
+
+SOCKET = Mount(type="bind", source="//var/run/docker.sock", target="/var/run/docker.sock")
+
+
+@pytest.mark.parametrize(
+    ("container", "port", "is_proxy"),
+    [
+        (ContainerSpec(image="edge", args=("--providers.swarm.endpoint=tcp://socket:2375",)), 8000, True),
+        (ContainerSpec(image="edge", mounts=(SOCKET,)), 443, True),
+        (ContainerSpec(image="my-traefik", mounts=(SOCKET,)), 8000, True),
+        (ContainerSpec(image="traefik/whoami"), 80, False),
+        (ContainerSpec(image="portainer", mounts=(SOCKET,)), 9000, False),
+    ],
+)
+def test_traefik_in_an_image_with_another_name_causes_no_warning(container, port, is_proxy) -> None:
+    endpoint = EndpointSpec(ports=(PortConfig(target_port=port, published_port=8000),))
+    spec = ServiceSpec(name="edge", task_template=TaskSpec(container_spec=container), endpoint_spec=endpoint)
+    snapshot = done(SWARM, CreateService(id="t", spec=spec))
+    assert bool(admit(snapshot, with_labels("s1")).warnings) is not is_proxy
 
 
 def test_labels_count_by_a_setting_and_while_no_service_runs_traefik() -> None:
