@@ -21,6 +21,8 @@ FIELD_DEFAULTS: Mapping[str, Any] = {
     "FailureAction": "pause",
     "Order": "stop-first",
 }
+_RESTART_CONDITION = "TaskTemplate.RestartPolicy.Condition"
+"""Not in `FIELD_DEFAULTS`, which would display a change from `none` to `any` as `none -> (none)`."""
 REPLICATED_DEFAULTS: dict[str, Any] = {"Replicas": 1}
 LIST_MERGE_KEYS = {
     "Networks": "Target",
@@ -79,6 +81,8 @@ def diff_specs(before: Any, after: Any) -> list[FieldChange]:
     for path in sorted(old.keys() | new.keys()):
         values = old.get(path, ""), new.get(path, "")
         change = FieldChange(path, *map(str, values))
+        if path == _RESTART_CONDITION and set(values) == {"", "any"}:
+            continue
         if change.before != change.after and any(map(_is_nonzero, values)):
             differences.append(change)
     return differences

@@ -169,6 +169,10 @@ class Worker:
         return processes
 
     @property
+    def live_assignments(self) -> list[AssignedTask]:
+        return [runner.task for runner in self._runners.values() if not runner.record.state.is_terminal]
+
+    @property
     def load_targets(self) -> list[tuple[AssignedTask, str]]:
         """Ready tasks that require load metrics, with their container IDs."""
         targets = []

@@ -14,9 +14,8 @@ from msgspec.structs import replace
 from manager.dispatcher import web
 from manager.dispatcher.nodes import is_node_lost
 from manager.dispatcher.shared_addresses import get_routed_addresses, is_backend
-from manager.store.indexes import slot_of
 from manager.store.readiness_checks import get_check
-from manager.store.replicas import expand_for_task, format_replica_name, get_project_id
+from manager.store.replicas import expand_for_task, get_compose_name, get_project_id
 from manager.store.roles import get_role
 from manager.store.snapshot import Snapshot
 from manager.store.unconfirmed_tasks import has_writable_mounts
@@ -33,7 +32,6 @@ from shoal_common.api.network.endpoint import (
 )
 from shoal_common.api.objects import Endpoint, Service, Task, Template
 from shoal_common.api.reports import TaskStatus
-from shoal_common.api.services.replicas import RUN_OF, compose_container_name
 from shoal_common.api.services.stateful import get_primary_ports, replica_hostname
 from shoal_common.api.services.templates import TemplateError
 from shoal_common.api.specs import STACK_LABEL, PortConfig, replica_count
@@ -271,7 +269,7 @@ def task_to_backend(snapshot: Snapshot, task: Task, service_name: str) -> Backen
         return None
     template, service = snapshot.template_of(task), snapshot.services.get(task.service_id)
     project = get_project_id(snapshot, template)
-    names = _container_names(snapshot, task, template, project)
+    names = _container_names(snapshot, task, template)
     is_started = task.state >= TaskState.STARTING
     is_available = is_started and _is_available(snapshot, task)
     is_lost = is_started and is_node_lost(snapshot.nodes.get(task.node_id))
@@ -301,20 +299,11 @@ def task_to_backend(snapshot: Snapshot, task: Task, service_name: str) -> Backen
     )
 
 
-def _container_names(snapshot: Snapshot, task: Task, template: Template, project: str) -> tuple[str, ...]:
+def _container_names(snapshot: Snapshot, task: Task, template: Template) -> tuple[str, ...]:
     """Return the container's Docker-compatible DNS names, other than its task name and short ID."""
     if not task.attachments:
         return ()
-    names = []
-    if project:
-        names.append(
-            compose_container_name(
-                project, template.service_name, format_replica_name(snapshot, slot_of(task))
-            )
-        )
-    elif RUN_OF in template.service_labels:
-        stack = template.service_labels.get(STACK_LABEL, "")
-        names.append(f"{stack}-{template.service_name.removeprefix(f'{stack}_')}")
+    names = [get_compose_name(snapshot, task)]
     hostname = template.spec.container.hostname or task.hostname
     # The node rejects a task whose template is invalid.
     with suppress(TemplateError):

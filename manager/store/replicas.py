@@ -32,6 +32,7 @@ from shoal_common.api.services.replicas import (
     ANONYMOUS_VOLUMES,
     RUN_OF,
     anonymous_volume_name,
+    compose_container_name,
     default_hostname,
 )
 from shoal_common.api.services.sidecars import NETWORK, parse_main_service
@@ -183,6 +184,18 @@ def format_replica_name(snapshot: Snapshot, slot: Slot) -> str:
     """Return the replica's identifier for use in names: its slot number, or its node for a global service."""
     _, number, node_id = slot
     return str(number) if number else snapshot.hostname_of(node_id) or node_id
+
+
+def get_compose_name(snapshot: Snapshot, task: Task) -> str:
+    """Return the name that Compose would give the task's container, or "" outside a project."""
+    template = snapshot.template_of(task)
+    if project := get_project_id(snapshot, template):
+        replica = format_replica_name(snapshot, slot_of(task))
+        return compose_container_name(project, template.service_name, replica)
+    if RUN_OF in template.service_labels:
+        stack = template.service_labels.get(STACK_LABEL, "")
+        return f"{stack}-{template.service_name.removeprefix(f'{stack}_')}"
+    return ""
 
 
 def choose_replica_hostname(snapshot: Snapshot, service: Service, slot: Slot) -> str:

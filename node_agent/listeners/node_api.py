@@ -9,7 +9,7 @@ from node_agent.config import Config, parse_host
 from node_agent.dependencies import NodeDependencies
 from node_agent.docker_api.http.origin_guard import OriginGuard
 from node_agent.docker_api.http.server import ApiServer
-from node_agent.docker_api.passthrough.container_names import NamedContainers
+from node_agent.docker_api.passthrough.container_names import ContainerNames, NamedContainers
 from node_agent.docker_api.passthrough.engine_proxy import EngineProxy
 from node_agent.docker_api.passthrough.remote_containers import RemoteContainers
 from node_agent.docker_api.passthrough.request_rewriter import RequestRewriter
@@ -64,12 +64,13 @@ class NodeApi:
         events, mapper = dependencies.events, SwarmNetworkMapper(swarm, dependencies.networks)
         # Bind mounts of the engine's socket are rewritten to this socket.
         shoal_socket = config.socket_path if config.socket_rewrite else None
+        names = ContainerNames(client, swarm.list_local_tasks, swarm.local_snapshot)
         rewriter = RequestRewriter(
-            client, mapper, clock, api_socket=shoal_socket, sticky_volumes=swarm.sticky_volumes
+            client, mapper, clock, api_socket=shoal_socket, sticky_volumes=swarm.sticky_volumes, names=names
         )
         self._builds = BuildMonitor(client, clock)
         self.system = SystemHandlers(product, client, swarm, hostname=config.hostname, builds=self._builds)
-        self.networks = NetworksResource(swarm, client, clock, mapper)
+        self.networks = NetworksResource(swarm, client, clock, mapper, swarm.get_plane_state)
         self.metrics = MetricsEndpoint(VERSION, swarm, dependencies.snapshot_status, clock)
         event_stream = EventsResource(
             client,
@@ -93,7 +94,7 @@ class NodeApi:
 
         # Requests that match no route are proxied to the engine.
         self._origin_guard = OriginGuard(config.hostname, *(parse_host(host).host for host in config.hosts))
-        containers = NamedContainers(client, RemoteContainers(swarm, compose_names=True))
+        containers = NamedContainers(client, names, RemoteContainers(swarm, compose_names=True))
         self.proxy = EngineProxy(client, containers, dependencies.standstills, dependencies.start_gate)
         upstream = BuildTracker(self.proxy, dependencies.image_ledger, self._builds.track_build)
         self.server = ApiServer([], upstream, product=product.server, origin_guard=self._origin_guard)

@@ -32,7 +32,7 @@ from node_agent.state.quarantine import list_quarantined_logs
 from shoal_common.aio.byte_stream import ByteStream
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.watched_value import WatchedValue, wait_any_change
-from shoal_common.api.assignment import LogChunk
+from shoal_common.api.assignment import AssignedTask, LogChunk
 from shoal_common.api.contracts import ImageRetention, VolumeNames, Volumes
 from shoal_common.api.errors import Conflict, ManagerStopped, ShoalError, Unavailable
 from shoal_common.api.external_addresses import parse_public_address, select_external_address
@@ -45,6 +45,7 @@ from shoal_common.api.operations.membership import InitRequest, JoinRequest, Loc
 from shoal_common.api.outcome import Outcome
 from shoal_common.api.storage.cluster_backups import RecoveryFile
 from shoal_common.rpc.identity import Identity
+from worker.data_plane.plan.node_state import NodeNetworkState
 from worker.data_plane.web.metrics import SiteMetrics
 
 UNLOCK_TIMEOUT = 5.0
@@ -264,6 +265,14 @@ class SwarmBackend:
                 f"this node is {self.state.value}", code="node_not_active", state=self.state.value
             )
         return self._worker_side
+
+    def get_plane_state(self) -> NodeNetworkState:
+        worker_side = self._worker_side
+        return NodeNetworkState() if worker_side is None else worker_side.plane.state
+
+    def list_local_tasks(self) -> Sequence[AssignedTask]:
+        worker_side = self._worker_side
+        return () if worker_side is None else worker_side.worker.live_assignments
 
     def network_names(self) -> Mapping[Id, str]:
         """Return the names of the swarm networks known to this node, keyed by ID."""

@@ -500,7 +500,12 @@ class _ProjectNames:
         is_chance = len(name) < _MIN_ID_PREFIX and str(found.get("ID") or found.get("Id")).removeprefix(
             "sha256:"
         ).startswith(name)
-        return not is_chance or (found.get("Spec") or found).get("Name") in (name, f"/{name}")
+        # The daemon also resolves hostnames, and another stack can have a replica named `db-1`.
+        is_hostname = "-" in name and (found.get("Config") or {}).get("Hostname") == name
+        return not (is_chance or is_hostname) or (found.get("Spec") or found).get("Name") in (
+            name,
+            f"/{name}",
+        )
 
     def _get(self, path: str) -> Json:
         from shoal.client.connection.client import get_or_none  # noqa: PLC0415 - lazy import for startup time

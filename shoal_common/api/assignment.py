@@ -115,6 +115,11 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     """Anonymous volumes inherited from the replica's earlier tasks, keyed by mount target."""
     has_replica_volumes: bool = False
     """True outside projects if the task's anonymous volumes belong to a replica of a stateful service."""
+    # The node's API resolves the next two names to the container. Older nodes ignore them.
+    compose_name: str = ""
+    """The name that Compose would give the container, such as `shop-web-1`."""
+    replica_hostname: str = ""
+    """The hostname that Shoal chose in place of the container's short ID."""
 
     @property
     def keeps_volumes(self) -> bool:

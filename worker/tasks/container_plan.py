@@ -20,11 +20,11 @@ from shoal_common.api.services.templates import (
     expand_template,
 )
 from shoal_common.api.specs import ContainerSpec, Mount, VolumeOptions
+from shoal_common.api.storage.system_paths import is_engine_socket
 from shoal_common.api.storage.volumes import STICKY_LABEL
 from shoal_common.api.values import Value
 from worker.interfaces import CLUSTER_LABEL, NODE_LABEL, TASK_LABEL, ContainerPlan, SandboxPlan
 
-ENGINE_SOCKETS = frozenset({"/var/run/docker.sock", "/run/docker.sock"})
 DEFAULT_FILE_MODE = 0o444
 GPU_RESOURCE_KIND = "gpu"
 MAX_OWNER_ID = (1 << 32) - 2
@@ -162,7 +162,7 @@ def _rewrite_mount(mount: Mount, task: AssignedTask, host: HostInfo) -> Mount:
         return replace(
             mount, volume_options=replace(options, labels={**options.labels, STICKY_LABEL: "true"})
         )
-    if host.socket and mount.type in ("bind", "") and mount.source in ENGINE_SOCKETS:
+    if host.socket and mount.type in ("bind", "") and is_engine_socket(mount.source):
         return replace(mount, source=host.socket)
     return mount
 

@@ -40,6 +40,9 @@ class _Endpoint(Value, frozen=True, kw_only=True):
 
 class _HostConfig(Value, frozen=True, kw_only=True):
     network_mode: str | None = None
+    pid_mode: str | None = msgspec.field(default=None, name="PidMode")
+    ipc_mode: str | None = msgspec.field(default=None, name="IpcMode")
+    volumes_from: tuple[str, ...] | None = None
     binds: tuple[str, ...] | None = None
     mounts: tuple[_Mount, ...] | None = None
     dns: tuple[str, ...] | None = msgspec.field(default=None, name="Dns")

@@ -1,21 +1,32 @@
-"""Presents a task's container under its Compose `container_name`.
+"""Resolves the names that a task's container has in addition to the engine's.
 
 The engine names containers after their tasks, because a replacement is created while the old container still
-exists. The Compose name is a label, which applies while the container is running. A container that really
-has the name takes precedence.
+exists. The other names apply while the container is running, in this order:
+
+1. A container that really has the name.
+2. The Compose `container_name`, under which the container is also listed, and the replica's Compose name.
+3. The hostname that Shoal gave the replica. Programs expect it to be their container's ID.
+
+A name that several replicas have resolves to none. The replica's names come from the leader, because anyone
+who deploys a service can set labels. The handlers for teams resolve none of these names.
 """
 
 import re
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from urllib.parse import urlencode
 
 from node_agent.docker_api.http.filters import Filters
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, EnginePassthrough, Json, Query
+from node_agent.docker_api.manager_types import Snapshot
 from node_agent.docker_api.passthrough.engine_proxy import RemoteResolver
+from node_agent.docker_api.passthrough.remote_containers import list_named_tasks
+from shoal_common.api.assignment import AssignedTask
 from shoal_common.api.services.replicas import CONTAINER_NAME_LABEL
-from worker.engines.docker.client import EngineClient
+from worker.engines.docker.client import EngineClient, quote_path_segment
 from worker.interfaces import TASK_LABEL
 
+_SERVICE_LABEL = "com.docker.swarm.service.id"
 _NAMED_PATH = re.compile(r"/containers/(?!(?:[0-9a-f]{64}|create|json|prune)(?:/|$))([\w.-]+)(/.+)?")
 
 
@@ -40,33 +51,85 @@ async def _list_named_containers(client: EngineClient, selector: str) -> list[Js
     return list(reply.json() or ()) if reply.ok else []
 
 
-async def find_named_container(client: EngineClient, name: str) -> Json | None:
-    """Return the running local task container with this Compose name, unless several have it."""
-    containers = await _list_named_containers(client, f"{CONTAINER_NAME_LABEL}={name}")
-    return containers[0] if len(containers) == 1 else None
+class ContainerNames:
+    """Looks up local containers by their additional names."""
 
+    def __init__(
+        self,
+        client: EngineClient,
+        list_tasks: Callable[[], Sequence[AssignedTask]] = tuple,
+        get_snapshot: Callable[[], Snapshot | None] = lambda: None,
+    ) -> None:
+        self._client, self._list_tasks, self._get_snapshot = client, list_tasks, get_snapshot
 
-async def expand_name_filter(client: EngineClient, query: Query) -> str | None:
-    """Return a list query whose `name` filter also matches Compose names, or None if it needs no change."""
-    filters = Filters.parse(query.get("filters"))
-    if not filters.get("name"):
-        return None
-    task_ids = [
-        labels[TASK_LABEL]
-        for labels in (item["Labels"] for item in await _list_named_containers(client, CONTAINER_NAME_LABEL))
-        if any(filters.matches_pattern("name", slash + labels[CONTAINER_NAME_LABEL]) for slash in ("", "/"))
-    ]
-    if not task_ids:
-        return None
-    others = [(name, value) for name, value in query.pairs if name != "filters"]
-    return urlencode([*others, ("filters", filters.with_values("name", *task_ids).encode())])
+    async def find(self, name: str, *, replicas: bool = True) -> str:
+        """Return the ID of the running container with this additional name, or ""."""
+        named = await _list_named_containers(self._client, f"{CONTAINER_NAME_LABEL}={name}")
+        tasks = self._list_tasks() if replicas and name else ()
+        matches = [task for task in tasks if task.compose_name == name]
+        if named:
+            labels = named[0]["Labels"]
+            is_unique = len(named) == 1 and all(
+                task.service_id == labels.get(_SERVICE_LABEL) for task in matches
+            )
+            return named[0]["Id"] if is_unique else ""
+        matches = matches or [task for task in tasks if task.replica_hostname == name]
+        owners = {(task.service_id, task.slot) for task in matches}
+        if owners and (snapshot := self._get_snapshot()) is not None:
+            owners |= {(task.service_id, task.slot) for task in list_named_tasks(snapshot, name)}
+        if len(owners) != 1:
+            return ""
+        # Unlike a list, an inspection waits for a container that is just starting.
+        replies = [await self._client.request("GET", f"/containers/{task.name}/json") for task in matches]
+        running = [item for reply in replies if reply.ok and (item := reply.json())["State"]["Running"]]
+        # During a start-first update, it is the new container that looks itself up.
+        return max(running, key=lambda item: item["Created"])["Id"] if running else ""
+
+    async def translate(self, reference: str) -> str:
+        """Return the reference by which the engine knows a container."""
+        container_id = await self.find(reference)
+        path = f"/containers/{quote_path_segment(reference)}/json"
+        return (
+            container_id if container_id and not (await self._client.request("GET", path)).ok else reference
+        )
+
+    async def translate_host_config(self, host_config: Json) -> Json:
+        """Translate the containers whose volumes or namespaces a new container shares."""
+        result = dict(host_config)
+        for field in ("NetworkMode", "PidMode", "IpcMode"):
+            kind, _, reference = (host_config.get(field) or "").partition(":")
+            if kind == "container":
+                result[field] = f"container:{await self.translate(reference)}"
+        if sources := [source.partition(":") for source in host_config.get("VolumesFrom") or ()]:
+            result["VolumesFrom"] = [
+                await self.translate(name) + colon + mode for name, colon, mode in sources
+            ]
+        return result
+
+    async def expand_name_filter(self, query: Query) -> str | None:
+        """Return a list query whose `name` filter also matches Compose names, or None if none matches."""
+        filters = Filters.parse(query.get("filters"))
+        if not filters.get("name"):
+            return None
+        names = {task.id: task.compose_name for task in self._list_tasks() if task.compose_name}
+        for item in await _list_named_containers(self._client, CONTAINER_NAME_LABEL):
+            names[item["Labels"][TASK_LABEL]] = item["Labels"][CONTAINER_NAME_LABEL]
+        task_ids = [
+            task_id
+            for task_id, name in names.items()
+            if any(filters.matches_pattern("name", slash + name) for slash in ("", "/"))
+        ]
+        if not task_ids:
+            return None
+        others = [(name, value) for name, value in query.pairs if name != "filters"]
+        return urlencode([*others, ("filters", filters.with_values("name", *task_ids).encode())])
 
 
 class NamedContainers:
-    """Resolves the Compose names of local containers, and leaves other requests to `remote`."""
+    """Resolves the additional names of local containers, and leaves other requests to `remote`."""
 
-    def __init__(self, client: EngineClient, remote: RemoteResolver) -> None:
-        self._client, self._remote = client, remote
+    def __init__(self, client: EngineClient, names: ContainerNames, remote: RemoteResolver) -> None:
+        self._client, self._names, self._remote = client, names, remote
 
     def can_resolve(self, request: ApiRequest) -> bool:
         return bool(_NAMED_PATH.fullmatch(request.path)) or self._remote.can_resolve(request)
@@ -81,6 +144,8 @@ class NamedContainers:
                 and (await self._client.request("GET", f"/containers/{match[1]}/json")).ok
             ):
                 return None
-            if container := await find_named_container(self._client, match[1]):
-                return replace(passthrough, path=f"/containers/{container['Id']}{match[2] or ''}")
+            # Scripts remove or rename whichever container has the name that they want to use.
+            frees_name = method == "DELETE" or match[2] == "/rename"
+            if container_id := await self._names.find(match[1], replicas=not frees_name):
+                return replace(passthrough, path=f"/containers/{container_id}{match[2] or ''}")
         return await self._remote.resolve(method, path, passthrough)

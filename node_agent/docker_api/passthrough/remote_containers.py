@@ -33,6 +33,7 @@ from shoal_common.aio.byte_stream import ByteStream
 from shoal_common.api.errors import FailedPrecondition, InvalidArgument, ShoalError, Unavailable
 from shoal_common.api.ids import Id
 from shoal_common.api.services.replicas import CONTAINER_NAME_LABEL
+from shoal_common.api.specs import STACK_LABEL
 from shoal_common.api.states import TaskState
 from shoal_common.http.connection import AsyncConnection, HangupMonitor
 from worker.engines.docker.address import EngineAddress
@@ -264,16 +265,30 @@ def find_remote_task(snapshot: Snapshot, name: str, *, local_node_id: Id) -> Tas
     return None
 
 
+def list_named_tasks(snapshot: Snapshot, name: str) -> list[Task]:
+    """Return the started tasks with this `container_name`, or with a Compose name such as `shop-web-1`."""
+    from manager.store.replicas import get_compose_name  # noqa: PLC0415 - only on managers
+
+    tasks: list[Task] = []
+    for service in snapshot.services.values():
+        has_name = service.spec.labels.get(CONTAINER_NAME_LABEL) == name
+        if has_name or name.startswith(f"{service.spec.labels.get(STACK_LABEL, '')}-"):
+            tasks += (
+                task
+                for task in snapshot.tasks_of(service.id).values()
+                if task.state in (TaskState.STARTING, TaskState.RUNNING)
+                and (has_name or get_compose_name(snapshot, task) == name)
+            )
+    return tasks
+
+
 def _find_named_task(snapshot: Snapshot, name: str, local_node_id: Id) -> Task | None:
-    """Return the task on another node that runs under this Compose `container_name`, if it is unique."""
-    tasks = [
-        task
-        for service in snapshot.services.values()
-        if service.spec.labels.get(CONTAINER_NAME_LABEL) == name
-        for task in snapshot.tasks_of(service.id).values()
-        if task.state is TaskState.RUNNING
-    ]
-    return tasks[0] if len(tasks) == 1 and tasks[0].node_id != local_node_id else None
+    """Return the newest task on another node with this Compose name, unless several replicas have it."""
+    tasks = [task for task in list_named_tasks(snapshot, name) if _get_container_id(task)]
+    if len({(task.service_id, task.slot or task.node_id) for task in tasks}) != 1:
+        return None
+    newest = max(tasks, key=lambda task: (task.state, task.created_at))
+    return newest if newest.node_id != local_node_id else None
 
 
 def _get_container_id(task: Task) -> str:

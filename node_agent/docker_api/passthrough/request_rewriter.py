@@ -4,7 +4,6 @@ Mounts of the engine's socket are redirected to Shoal's, so that processes in th
 Network names are translated by `select_prunable_networks`.
 """
 
-import posixpath
 from collections.abc import Sequence
 from typing import Any
 
@@ -32,8 +31,7 @@ from node_agent.docker_api.passthrough.cluster_networks import (
 )
 from node_agent.docker_api.passthrough.container_lists import translate_container_query
 from node_agent.docker_api.passthrough.container_names import (
-    expand_name_filter,
-    find_named_container,
+    ContainerNames,
     mentions_container_name,
     with_compose_name,
 )
@@ -48,9 +46,9 @@ from node_agent.docker_api.passthrough.prune import (
 )
 from shoal_common.aio.clock import Clock
 from shoal_common.api.errors import InvalidArgument
+from shoal_common.api.storage.system_paths import is_engine_socket
 from worker.engines.docker.client import EngineClient, quote_path_segment
 from worker.engines.docker.responses import EngineResponse
-from worker.tasks.container_plan import ENGINE_SOCKETS
 
 
 # -- socket mounts -------------------------------------------------------------------------------------------
@@ -66,20 +64,15 @@ def redirect_socket_mounts(host_config: Json, *, socket_path: str) -> Json:
 
 def _redirect_bind(bind: str, socket_path: str) -> str:
     source, colon, rest = bind.partition(":")
-    if not _is_engine_socket(source):
+    if not is_engine_socket(source):
         return bind
     return f"{socket_path}{colon}{rest}"
 
 
 def _redirect_mount(mount: Json, socket_path: str) -> Json:
-    if mount.get("Type") != "bind" or not _is_engine_socket(mount.get("Source")):
+    if mount.get("Type") != "bind" or not is_engine_socket(mount.get("Source") or ""):
         return mount
     return {**mount, "Source": socket_path}
-
-
-def _is_engine_socket(path: object) -> bool:
-    """Return True if `path` is a well-known engine socket path."""
-    return isinstance(path, str) and path.startswith("/") and posixpath.normpath(path) in ENGINE_SOCKETS
 
 
 # -- routes --------------------------------------------------------------------------------------------------
@@ -98,7 +91,9 @@ class RequestRewriter:
         *,
         api_socket: str | None,
         sticky_volumes: StickyVolumeLookup = no_sticky_volumes,
+        names: ContainerNames | None = None,
     ) -> None:
+        self._names = names or ContainerNames(client)
         self._sticky_volumes = sticky_volumes
         self._client, self._mapper, self._clock, self._api_socket = client, mapper, clock, api_socket
 
@@ -131,8 +126,10 @@ class RequestRewriter:
         """
         body: Json = await request.json(dict[str, Any])
         validate_container_body(body)
-        if self._api_socket is not None and body.get("HostConfig"):
-            host_config = redirect_socket_mounts(body["HostConfig"], socket_path=self._api_socket)
+        if body.get("HostConfig"):
+            host_config = await self._names.translate_host_config(body["HostConfig"])
+            if self._api_socket is not None:
+                host_config = redirect_socket_mounts(host_config, socket_path=self._api_socket)
             body = {**body, "HostConfig": host_config}
         versions, name = await self._client.get_versions(), request.query.get("name")
         rewritten, endpoints = await rewrite_create_networks(body, self._mapper, versions, name=name)
@@ -149,7 +146,7 @@ class RequestRewriter:
 
     async def list_containers(self, request: ApiRequest) -> Response:
         """List containers, translating bridge names to swarm network names."""
-        expanded = await expand_name_filter(self._client, request.query)
+        expanded = await self._names.expand_name_filter(request.query)
         query = translate_container_query(
             Query(expanded) if expanded else request.query, self._mapper.find_bridge
         )
@@ -187,11 +184,11 @@ class RequestRewriter:
             raise InvalidArgument("Container is required", code="missing_field", field="Container")
         details = await self._inspect_container(reference)
         name = details.get("Name", "").lstrip("/")
-        if not name and (named := await find_named_container(self._client, reference)):
+        if not name and (container_id := await self._names.find(reference)):
             # The engine's DNS server knows only the task's name.
             config = body.get("EndpointConfig") or {}
             config = {**config, "Aliases": [*(config.get("Aliases") or ()), reference]}
-            body = {**body, "Container": named["Id"], "EndpointConfig": config}
+            body = {**body, "Container": container_id, "EndpointConfig": config}
         container = {"Name": name or reference}
         network, settings = request.params["id"], body.get("EndpointConfig") or {}
         endpoint = await self._mapper.prepare_endpoint(network, settings, container=container)
@@ -231,9 +228,13 @@ class RequestRewriter:
 
     async def disconnect(self, request: ApiRequest) -> Response:
         """Disconnect a container from a network. On a swarm network, its address is then released."""
-        bridge = self._mapper.find_bridge(request.params["id"])
+        fields = await request.json(dict[str, Any])
+        validate_container_body(fields)
+        if reference := fields.get("Container"):
+            fields["Container"] = await self._names.translate(reference)
+        body, bridge = msgspec.json.encode(fields), self._mapper.find_bridge(request.params["id"])
         if bridge is None:
-            return EnginePassthrough()
+            return EnginePassthrough(body=body)
 
         async def finish_disconnect(reply: EngineResponse) -> ApiResponse:
             if not reply.ok:
@@ -242,5 +243,7 @@ class RequestRewriter:
             return to_api_response(reply)
 
         return EnginePassthrough(
-            path=f"/networks/{quote_path_segment(bridge)}/disconnect", transform_response=finish_disconnect
+            path=f"/networks/{quote_path_segment(bridge)}/disconnect",
+            body=body,
+            transform_response=finish_disconnect,
         )

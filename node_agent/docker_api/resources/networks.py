@@ -3,8 +3,8 @@
 The bridges that back the overlays are hidden.
 """
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 import msgspec
@@ -33,8 +33,13 @@ from shoal_common.api.operations.membership import LocalState
 from shoal_common.api.specs import NetworkSpec
 from shoal_common.api.states import Kind
 from shoal_common.text.suggestion import Suggestion
+from worker.data_plane.plan.node_state import NodeNetworkState
+from worker.data_plane.plan.object_names import GATEWAY_BRIDGE
 from worker.engines.docker.client import EngineClient, quote_path_segment
 from worker.engines.docker.responses import EngineDown, EngineResponse
+
+if TYPE_CHECKING:
+    from node_agent.docker_api.resources.network_views import WorkerNetwork
 
 FILTERS = ("dangling", "driver", "id", "label", "name", "scope", "type")
 _DETACH_TIMEOUT = 1.5
@@ -64,7 +69,15 @@ class _NewNetwork(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 class NetworksResource:
     """Handlers for swarm and engine networks."""
 
-    def __init__(self, swarm: AdminSwarm, client: EngineClient, clock: Clock, mapper: NetworkMapper) -> None:
+    def __init__(
+        self,
+        swarm: AdminSwarm,
+        client: EngineClient,
+        clock: Clock,
+        mapper: NetworkMapper,
+        get_plane_state: Callable[[], NodeNetworkState] = NodeNetworkState,
+    ) -> None:
+        self._get_plane_state = get_plane_state
         self._swarm = swarm
         self._client = client
         self._clock = clock
@@ -79,7 +92,7 @@ class NetworksResource:
         )
 
     async def _read_snapshot(self) -> Snapshot | None:
-        """Return a snapshot to read overlays from, or None on a worker, which lists only engine networks."""
+        """Return a snapshot to read overlays from, or None on a worker."""
         if not self._swarm.is_manager:
             return None
         # Without a leader, fall back to the local snapshot, so that networks can still be listed.
@@ -104,6 +117,8 @@ class NetworksResource:
                 views.network_to_json(network, snapshot, version=request.version) for network in matching
             ]
             headers = build_index_header(snapshot)
+        else:
+            overlays += self._list_worker_overlays(request, filters)
 
         async def merge(reply: EngineResponse) -> ApiResponse:
             if not reply.ok and not overlays:
@@ -112,6 +127,30 @@ class NetworksResource:
             return json_response([*local_networks, *overlays], headers=headers)
 
         return EnginePassthrough(transform_response=merge)
+
+    def _list_worker_overlays(self, request: ApiRequest, filters: Filters) -> Sequence[dict[str, Any]]:
+        from node_agent.docker_api.resources import network_views  # noqa: PLC0415 - keeps idle workers small
+
+        state = self._get_plane_state()
+        return [
+            network_views.overlay_to_json(network, request.version, {})
+            | network_views.build_peers_field(state.view, network.id)
+            for network in network_views.iter_worker_networks(state)
+            if matches_network_filters(network, filters)
+        ]
+
+    async def _inspect_worker_overlay(self, request: ApiRequest) -> ApiResponse | None:
+        from node_agent.docker_api.resources import network_views  # noqa: PLC0415 - keeps idle workers small
+
+        state = self._get_plane_state()
+        network = network_views.find_worker_network(state, request.params["id"])
+        if network is None:
+            return None
+        containers = await self._fetch_local_containers(network.id)
+        result = network_views.overlay_to_json(network, request.version, containers)
+        if request.query.get_bool("verbose"):
+            result["Services"] = network_views.worker_services_to_json(state.view, network.id)
+        return json_response(result | network_views.build_peers_field(state.view, network.id))
 
     async def inspect(self, request: ApiRequest) -> Response:
         """Inspect a network.
@@ -133,6 +172,8 @@ class NetworksResource:
             )
         # Engine networks have scope `local`.
         if scope in {"swarm", "global"}:
+            if snapshot is None and (response := await self._inspect_worker_overlay(request)):
+                return response
             message = f"network {reference} not found"
             if self._swarm.is_manager and await self._engine_has_network(reference):
                 message += (
@@ -143,11 +184,13 @@ class NetworksResource:
 
         # A bridge that backs an overlay is visible only under the overlay's name.
         async def hide_task_bridge(reply: EngineResponse) -> ApiResponse:
-            if not reply.ok or is_task_bridge(reply.json()):
-                raise NotFound(
-                    f"network {reference} not found", code="not_found", kind="network", name=reference
-                )
-            return to_api_response(reply)
+            details = reply.json() if reply.ok else None
+            # The gateway bridge backs no overlay, and containers show its own name and ID.
+            if details and (details.get("Name") == GATEWAY_BRIDGE or not is_task_bridge(details)):
+                return to_api_response(reply)
+            if snapshot is None and not scope and (response := await self._inspect_worker_overlay(request)):
+                return response
+            raise NotFound(f"network {reference} not found", code="not_found", kind="network", name=reference)
 
         return EnginePassthrough(transform_response=hide_task_bridge)
 
@@ -155,20 +198,20 @@ class NetworksResource:
         self, overlay: Network, snapshot: Snapshot, request: ApiRequest
     ) -> dict[str, Any]:
         """Return an overlay as JSON, including its containers."""
-        from node_agent.docker_api.resources import views  # noqa: PLC0415 - only on managers
+        from node_agent.docker_api.resources import network_views, views  # noqa: PLC0415 - only on managers
 
         containers = {
-            **await self._fetch_local_containers(overlay),
+            **await self._fetch_local_containers(overlay.id),
             **views.remote_containers_to_json(overlay, self._swarm.node_id),
         }
         verbose = request.query.get_bool("verbose")
         return views.network_to_json(
             overlay, snapshot, version=request.version, containers=containers, verbose=verbose
-        )
+        ) | network_views.build_peers_field(self._get_plane_state().view, overlay.id)
 
-    async def _fetch_local_containers(self, network: Network) -> Mapping[str, Any]:
+    async def _fetch_local_containers(self, network_id: str) -> Mapping[str, Any]:
         """Return the local containers on an overlay's bridge, keyed by ID."""
-        bridge = self._mapper.find_bridge(network.id)
+        bridge = self._mapper.find_bridge(network_id)
         if bridge is None:
             return {}
         try:
@@ -315,7 +358,7 @@ def find_overlay(snapshot: Snapshot, reference: str) -> Network | None:
     return None if network.pending_delete else network
 
 
-def matches_network_filters(network: Network, filters: Filters) -> bool:
+def matches_network_filters(network: "Network | WorkerNetwork", filters: Filters) -> bool:
     return (
         not network.pending_delete
         and filters.matches_prefix("id", network.id)

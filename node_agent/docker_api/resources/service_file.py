@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from manager.controlapi.normalize import keep_unset_defaults
 from manager.store.snapshot import Snapshot
 from manager.store.stack_compression import decompress_services
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response, parse_int64
@@ -105,6 +106,7 @@ class ServiceFileWriter:
         extensions = resolve_extensions(header, proposed, previous=service, replace_all=whole)
         # The client's spec includes the defaults that the API filled in, so compare against the same view.
         spec = convert_json(views.service_spec_to_json(service.spec), ServiceSpec)
+        spec, proposed = keep_unset_defaults(spec, service.spec), keep_unset_defaults(proposed, service.spec)
         before = DeployedService(spec=spec, extensions=service.extensions)
         after = DeployedService(spec=proposed, extensions=extensions or service.extensions)
         # Run in a thread because large stacks are slow to process.

@@ -99,6 +99,7 @@ class ServiceHandlers:
             defaults=request.query.get_bool("insertDefaults"),
             status=request.query.get_bool("status"),
             at=self._clock.wall(),
+            user_agent=request.headers.get("user-agent"),
         )
         return await encode_list_response(map(to_json, matching), snapshot)
 
@@ -108,7 +109,14 @@ class ServiceHandlers:
         service: Service = resolve_object(snapshot, Kind.SERVICE, request.params["id"])
         defaults, at = request.query.get_bool("insertDefaults"), self._clock.wall()
         return json_response(
-            views.service_to_json(service, snapshot, version=request.version, defaults=defaults, at=at)
+            views.service_to_json(
+                service,
+                snapshot,
+                version=request.version,
+                defaults=defaults,
+                at=at,
+                user_agent=request.headers.get("user-agent"),
+            )
         )
 
     async def create(self, request: ApiRequest) -> ApiResponse:

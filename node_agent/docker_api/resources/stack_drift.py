@@ -260,7 +260,13 @@ def find_service_drift(
     managed_paths = {f"Labels.{STACK_IMAGE_LABEL}"}
     if after.extensions.autoscale is not None:
         managed_paths.add("Mode.Replicated.Replicas")
-    for change in diff_specs(normalize_for_diff(before, networks), normalize_for_diff(after, networks)):
+    changes = diff_specs(*(normalize_for_diff(service, networks) for service in (before, after)))
+    if changes:
+        # Clients that request `insertDefaults` send all defaults back.
+        effective = (normalize_for_diff(service, networks, defaults=True) for service in (before, after))
+        paths = {change.path for change in diff_specs(*effective)}
+        changes = [change for change in changes if change.path in paths]
+    for change in changes:
         # `restart` uploads edited directories, which changes their content tag but not the stack file.
         is_content_change = directory_image_tag(change.before) and directory_image_tag(change.after)
         if change.path not in managed_paths and not is_content_change:

@@ -63,6 +63,7 @@ def task_to_json(task: Task, snapshot: Snapshot, *, shared_views: ViewProvider =
         "ServiceID": task.service_id,
         "Status": _task_status(task, snapshot),
         "DesiredState": task.desired_state.api_name,
+        "Volumes": None,
         "Shoal": {"Ready": task.is_ready, "SpecVersion": task.template_version},
     }
     if role := _role(task, snapshot):

@@ -12,6 +12,7 @@ from manager.orchestrator.drift import list_equivalent_versions
 from manager.store.snapshot import Snapshot
 from manager.web.certificates.selection import HostCertificate, iter_host_certificates
 from node_agent.docker_api.http.timestamps import format_rfc3339
+from node_agent.docker_api.resources.network_views import options_to_json, overlay_to_json, pools_to_json
 from node_agent.docker_api.resources.run_views import run_summary_to_json
 from node_agent.docker_api.resources.swap_fields import SWAP_FIELDS_VERSION, add_swap_fields
 from shoal_common.api.errors import Details
@@ -33,7 +34,16 @@ from shoal_common.api.objects import (
     UpdateStatus,
 )
 from shoal_common.api.operations.membership import ManagerView
-from shoal_common.api.specs import SECOND, EndpointSpec, Mode, PortConfig, ServiceSpec, TaskSpec, service_mode
+from shoal_common.api.specs import (
+    SECOND,
+    STACK_LABEL,
+    EndpointSpec,
+    Mode,
+    PortConfig,
+    ServiceSpec,
+    TaskSpec,
+    service_mode,
+)
 from shoal_common.api.states import NodeState, TaskState, UpdateState
 from shoal_common.api.update_codes import UpdateCode, get_update_code, get_update_failure
 from shoal_common.api.values import wire_name
@@ -41,6 +51,7 @@ from worker.data_plane.plan.object_names import derive_mac
 from worker.engines.docker.versions import ApiVersion
 
 Json = dict[str, Any]
+_SHOAL_CLIENTS = ("shoal", "shoal-console")
 _JOB_MODES = frozenset({Mode.REPLICATED_JOB, Mode.GLOBAL_JOB})
 _COMPLETED_UPDATE_STATES = frozenset({UpdateState.COMPLETED, UpdateState.ROLLBACK_COMPLETED})
 
@@ -74,14 +85,25 @@ def task_spec_to_json(spec: TaskSpec, *, defaults: bool = False) -> Json:
             container.setdefault("StopGracePeriod", 10_000_000_000)
             container.setdefault("DNSConfig", {})
         result.setdefault("Resources", {"Limits": {}, "Reservations": {}})
-        result.setdefault("RestartPolicy", {"Condition": "any", "Delay": 5_000_000_000, "MaxAttempts": 0})
+        result.setdefault("RestartPolicy", {}).setdefault("Delay", 5_000_000_000)
         result.setdefault("Placement", {})
+    if "RestartPolicy" in result:
+        result["RestartPolicy"] = {"Condition": "any", **result["RestartPolicy"]}
+        result["RestartPolicy"].setdefault("MaxAttempts", 0)
     return result
 
 
 def _normalize_container_spec(container: Json) -> None:
     """Add the ContainerSpec fields that Docker always emits, and remove those that it does not define."""
     container.setdefault("Isolation", "default")
+    # `docker stack deploy` always sends privileges, and admission drops them if they are empty.
+    if "Privileges" in container or STACK_LABEL in container.get("Labels", ()):
+        privileges = container["Privileges"] = _PRIVILEGE_DEFAULTS | container.get("Privileges", {})
+        if privileges["SELinuxContext"] is not None:
+            privileges["SELinuxContext"] = _SELINUX_DEFAULTS | privileges["SELinuxContext"]
+    for ulimit in container.get("Ulimits", ()):
+        ulimit.setdefault("Soft", 0)
+        ulimit.setdefault("Hard", 0)
     # Older versions accepted any string. Docker CLI 29 and later parse each address, and fail to list
     # services if one is invalid.
     if nameservers := container.get("DNSConfig", {}).get("Nameservers"):
@@ -95,6 +117,8 @@ def _normalize_container_spec(container: Json) -> None:
             file.setdefault("Mode", 0)
 
 
+_PRIVILEGE_DEFAULTS: Json = {"CredentialSpec": None, "SELinuxContext": None, "NoNewPrivileges": False}
+_SELINUX_DEFAULTS: Json = {"Disable": False, "User": "", "Role": "", "Type": "", "Level": ""}
 _UPDATE_DEFAULTS = {
     "Parallelism": 1,
     "FailureAction": "pause",
@@ -105,7 +129,10 @@ _UPDATE_DEFAULTS = {
 
 
 def service_spec_to_json(spec: ServiceSpec, *, defaults: bool = False) -> Json:
-    """Return a service spec as JSON. Clients modify and resubmit it, so it must be valid in an update."""
+    """Return a service spec as JSON. Clients modify and resubmit it, so it must be valid in an update.
+
+    Admission must undo each default that is always added here. See `manager.controlapi.normalize`.
+    """
     result: Json = msgspec.to_builtins(spec)
     result.setdefault("Name", "")
     result.setdefault("Labels", {})
@@ -114,6 +141,10 @@ def service_spec_to_json(spec: ServiceSpec, *, defaults: bool = False) -> Json:
     for config in (result.get("UpdateConfig"), result.get("RollbackConfig")):
         if config is not None and config.get("Monitor") is None:
             config.pop("Monitor", None)
+            if defaults:
+                config["Monitor"] = _UPDATE_DEFAULTS["Monitor"]
+    if "EndpointSpec" in result:
+        result["EndpointSpec"] = {"Mode": "vip", **result["EndpointSpec"]}
     # Jobs reject update settings, and clients would post these defaults back.
     if defaults and service_mode(spec) not in _JOB_MODES:
         result.setdefault("UpdateConfig", dict(_UPDATE_DEFAULTS))
@@ -129,6 +160,7 @@ def service_to_json(
     defaults: bool = False,
     status: bool = False,
     at: int = 0,
+    user_agent: str = "",
 ) -> Json:
     """Return a service as JSON. `at` is the wall-clock time, for time-dependent fields."""
     result = {
@@ -138,6 +170,12 @@ def service_to_json(
     }
     if service.previous_spec is not None:
         result["PreviousSpec"] = service_spec_to_json(service.previous_spec, defaults=defaults)
+    # Up to version 1.2, Shoal's clients would report this default as a change in each plan. Jobs reject it.
+    if not defaults and (user_agent in _SHOAL_CLIENTS or service_mode(service.spec) in _JOB_MODES):
+        for key, spec in (("Spec", service.spec), ("PreviousSpec", service.previous_spec)):
+            policy = None if spec is None else spec.task_template.restart_policy
+            if policy is not None and not policy.condition:
+                del result[key]["TaskTemplate"]["RestartPolicy"]["Condition"]
     if version >= SWAP_FIELDS_VERSION:
         for key, options in (("Spec", service.extensions), ("PreviousSpec", service.previous_extensions)):
             if key in result and options is not None:
@@ -212,6 +250,8 @@ def _endpoint_to_json(service: Service, snapshot: Snapshot) -> Json:
     # Fall back to the spec until ports and addresses are allocated.
     endpoint = service.endpoint or Endpoint(spec=service.spec.endpoint_spec or EndpointSpec())
     result: Json = {"Spec": msgspec.to_builtins(endpoint.spec)}
+    if service.spec.endpoint_spec is not None:
+        result["Spec"] = {"Mode": "vip", **result["Spec"]}
     # Host-mode ports need no allocation, so they appear only in the spec.
     host_ports = [port for port in endpoint.spec.ports if port.publish_mode == "host"]
     ports = [*endpoint.ports, *host_ports]
@@ -411,31 +451,7 @@ def network_to_json(
     verbose: bool = False,
 ) -> Json:
     """Return an overlay network in the format of `GET /networks`."""
-    ipam: Json = {"Driver": "default", "Options": None, "Config": None}
-    if network.spec.ipam is not None:
-        ipam["Driver"] = network.spec.ipam.driver or "default"
-        ipam["Options"] = dict(network.spec.ipam.options) or None
-    if network.subnet:
-        ipam["Config"] = _ipam_configs(network)
-    result: Json = {
-        "Name": network.spec.name,
-        "Id": network.id,
-        "Created": format_rfc3339(network.created_at),
-        "Scope": "swarm",
-        "Driver": network.spec.driver,
-        # Added in API 1.48.
-        **({"EnableIPv4": True} if version >= (1, 48) else {}),
-        "EnableIPv6": bool(network.ipv6_subnet),
-        "IPAM": ipam,
-        "Internal": network.spec.internal,
-        "Attachable": network.spec.attachable,
-        "Ingress": network.spec.ingress,
-        "ConfigFrom": {"Network": ""},
-        "ConfigOnly": False,
-        "Containers": containers or None,
-        "Options": _network_options(network),
-        "Labels": dict(network.spec.labels),
-    }
+    result = overlay_to_json(network, version, containers or None)
     if extension_fields := _network_extension_fields(network, snapshot):
         result["Shoal"] = extension_fields
     if verbose:
@@ -443,31 +459,32 @@ def network_to_json(
     return result
 
 
-def _ipam_configs(network: Network) -> list[Json]:
-    """Return a network's subnets and gateways."""
-    pools = [{"Subnet": network.subnet, "Gateway": network.gateway}]
-    if network.ipv6_subnet:
-        pools.append({"Subnet": network.ipv6_subnet, "Gateway": network.ipv6_gateway})
-    return pools
-
-
 def task_network_to_json(network: Network) -> Json:
     """Return a network in the format of a task's `NetworksAttachments`."""
-    ipam = _ipam_configs(network) if network.subnet else []
+    driver: Json = {"Name": network.spec.driver}
+    if network.spec.options:
+        driver["Options"] = dict(network.spec.options)
+    requested: Json = {"Driver": {"Name": "default"}}
+    for pool in () if network.spec.ipam is None else network.spec.ipam.config:
+        fields = {"Subnet": pool.subnet, "Range": pool.ip_range, "Gateway": pool.gateway}
+        requested.setdefault("Configs", []).append({name: value for name, value in fields.items() if value})
     return {
         **object_metadata(network),
         "Spec": {
             "Name": network.spec.name,
             "Labels": dict(network.spec.labels),
-            "DriverConfiguration": {"Name": network.spec.driver},
-            "IPAMOptions": {"Driver": {"Name": "default"}},
+            "DriverConfiguration": driver,
+            "IPAMOptions": requested,
             "Attachable": network.spec.attachable,
             "Internal": network.spec.internal,
             "Ingress": network.spec.ingress,
             "Scope": "swarm",
         },
-        "DriverState": {"Name": network.spec.driver, "Options": _network_options(network)},
-        "IPAMOptions": {"Driver": {"Name": "default"}, "Configs": ipam},
+        "DriverState": {"Name": network.spec.driver, "Options": options_to_json(network)},
+        "IPAMOptions": {
+            "Driver": {"Name": "default"},
+            "Configs": pools_to_json(network, range_field="Range"),
+        },
     }
 
 
@@ -510,14 +527,6 @@ def ipv6_cidr_for(network: Network, address: str) -> str:
     """Return the IPv6 address paired with an IPv4 address, in CIDR notation. Empty if IPv6 is disabled."""
     ipv6_address = derive_ipv6(network.ipv6_subnet, address)
     return f"{ipv6_address}/{network.ipv6_subnet.partition('/')[2]}" if ipv6_address else ""
-
-
-def _network_options(network: Network) -> dict[str, str]:
-    options = dict(network.spec.options)
-    if network.vni:
-        # Docker reports the VXLAN ID as a driver option.
-        options["com.docker.network.driver.overlay.vxlanid_list"] = str(network.vni)
-    return options
 
 
 def _network_services_to_json(network: Network, snapshot: Snapshot) -> Json:
@@ -575,9 +584,11 @@ def cluster_to_json(cluster: Cluster, *, tls_info: Json) -> Json:
     }
 
 
-def normalize_for_diff(service: DeployedService, networks: Mapping[str, Network]) -> Json:
+def normalize_for_diff(
+    service: DeployedService, networks: Mapping[str, Network], *, defaults: bool = False
+) -> Json:
     """Normalize a service for diffing: networks by name, and the environment as a mapping."""
-    spec = service_spec_to_json(service.spec)
+    spec = service_spec_to_json(service.spec, defaults=defaults)
     for attachment in spec["TaskTemplate"].get("Networks", ()):
         network = networks.get(attachment["Target"])
         if network is not None:

@@ -16,7 +16,7 @@ from node_agent.host_tools.adoption.plan_entries import (
     get_container_spec,
 )
 from shoal_common.api.specs import Mode, ServiceSpec, service_mode
-from worker.tasks.container_plan import ENGINE_SOCKETS
+from shoal_common.api.storage.system_paths import is_engine_socket
 
 _OPTION_FIELDS = {"TaskTemplate.Resources.SwapBytes", "TaskTemplate.Resources.MemorySwappiness"}
 """Migrated as service options."""
@@ -63,7 +63,7 @@ def find_services_mounting_socket(specs: Mapping[str, ServiceSpec]) -> tuple[str
     """Return the services that mount the host's engine socket."""
     services = []
     for name, spec in specs.items():
-        if any(mount.source in ENGINE_SOCKETS for mount in get_container_spec(spec).mounts):
+        if any(is_engine_socket(mount.source) for mount in get_container_spec(spec).mounts):
             services.append(name)
     return tuple(services)
 

@@ -23,12 +23,12 @@ from node_agent.host_tools.engine_journal import DetachRequest
 from node_agent.host_tools.find_daemon import find_running_daemons, resolve_config
 from node_agent.host_tools.http_client import container_name
 from shoal_common.api.errors import ShoalError, Unavailable
+from shoal_common.api.storage.system_paths import ENGINE_SOCKETS
 from shoal_common.api.values import Value
 from shoal_common.kernel.netlink import Netlink
 from shoal_common.kernel.rtnetlink import list_links, list_routes
 from shoal_common.version import VERSION
 from worker.data_plane.kernel.port_reservations import find_port_owners
-from worker.tasks.container_plan import ENGINE_SOCKETS
 
 TASK_ID_LABEL = "com.docker.swarm.task.id"
 MANAGER_PORTS = (2377, 7946)

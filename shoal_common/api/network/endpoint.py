@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from shoal_common.api.ids import Id
 from shoal_common.api.ingress.web import WebProxyConfig, WebSite
 from shoal_common.api.network.wireguard import WireGuardPlan, WireGuardStatus
-from shoal_common.api.specs import Labels, PortConfig
+from shoal_common.api.specs import Labels, NetworkSpec, PortConfig
 from shoal_common.api.values import Value
 
 CLIENT_IP = "client-ip"
@@ -106,6 +106,9 @@ class OverlayNetwork(Value, frozen=True, kw_only=True):
     ipv6_subnet: str = msgspec.field(default="", name="IPv6Subnet")
     """Empty for an IPv4-only network. See `shoal_common.api.network.addresses.derive_ipv6`."""
     ipv6_gateway: str = msgspec.field(default="", name="IPv6Gateway")
+    # The next two fields are only displayed. Older leaders omit them, and older nodes ignore them.
+    spec: NetworkSpec | None = None
+    created_at: int = 0
 
     @property
     def encrypted(self) -> bool:

@@ -243,6 +243,12 @@ def test_name_stays_if_it_may_belong_to_something_else(notes, resolve, line, tar
     assert resolve(line) == line
 
 
+def test_hostname_of_another_replica_is_not_meant(notes, resolve):
+    expected = resolve("exec db-1 ls")
+    notes.responses["/containers/db-1/json"] = {"Id": "12", "Name": "/db.1.t", "Config": {"Hostname": "db-1"}}
+    assert resolve("exec db-1 ls") == expected
+
+
 def test_id_that_happens_to_start_with_the_name_is_not_meant(notes, resolve):
     notes.responses["/containers/db/json"] = {"Id": "db12", "Name": "/other"}
     assert resolve("exec db psql") == "project exec db psql"

@@ -188,6 +188,7 @@ def test_a_task_in_brief_says_the_same_where_it_is_and_how_it_does() -> None:
             status = brief.pop("Status")
             assert brief == {name: whole[name] for name in brief}
             assert set(whole) - set(brief) == {
+                "Volumes",
                 "Status",
                 "Version",
                 "CreatedAt",
