@@ -15,7 +15,7 @@ PYTHONS ?= 3.13 3.14
 ON_ENGINE = $(if $(ENGINE),export PATH="$(CURDIR)/.engines/$(ENGINE)/bin:$$PATH" SHOAL_TEST_ENGINE=$(ENGINE);)
 unexport PYTHONDONTWRITEBYTECODE  # see conftest.py
 
-.PHONY: help setup engines other-engines lint format docs test check check-rest check-tools check-static test-fast test-slow test-smoke test-unprivileged test-newest-python test-pythons test-integration test-newest-engine test-apps test-week test-guides test-rollouts test-backup-faults test-vm test-security-profiles sim chaos soak test-upgrade release-check release-status demo console-demo console-picture console-pages bench test-ansible deb dist clean
+.PHONY: help setup engines other-engines lint format docs test check check-rest check-tools check-static test-fast test-slow test-smoke test-unprivileged test-newest-python test-pythons test-integration test-newest-engine test-apps test-week test-guides test-rollouts test-backup-faults test-vm test-security-profiles sim chaos soak test-upgrade release-check release-status demo console-demo console-picture console-pages bench test-swarm-clients test-ansible deb dist clean
 
 help:  ## List the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 24
@@ -181,6 +181,7 @@ release-status: setup  ## Show on which commit each part of release-check last p
 
 soak: setup-test setup-apps setup-postgres  ## Run the long test scenarios and extended property tests (root)
 	@packaging/engines.sh 26 28-containerd buildx || echo "Some tests of builds will be skipped."
+	@packaging/engines.sh traefik || echo "The test of Traefik will be skipped."
 	$(PY) -m pytest -q -n 3 --dist loadgroup --no-loadscope-reorder tests integration -m "soak or hypothesis" \
 		--hypothesis-profile=seeded
 
@@ -198,6 +199,10 @@ console-picture: setup-browser  ## Regenerate the screenshot in README.md
 
 console-pages: setup-test  ## Save console screenshots in build/pages, and report low contrast and clipped text (root)
 	$(ALONE) integration.console.pictures build/pages
+
+test-swarm-clients: setup-test  ## Compare the API with Docker's swarm mode, and run Traefik and Prometheus (root)
+	@packaging/engines.sh 28 traefik
+	$(PY) -m pytest -q integration/third_party -m "soak or not soak"
 
 test-ansible: setup-demo  ## Check that an Ansible playbook is idempotent, using a temporary Ansible installation (root)
 	$(ALONE) integration.third_party

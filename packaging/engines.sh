@@ -14,7 +14,7 @@
 #     rclone                               an S3 and REST server for backup tests; Debian's cannot serve S3
 #     restic                               the newest version, for the backup fault tests
 #     sops                                 for the guide to secret stores
-#     nomad, traefik                       benchmark baselines
+#     nomad, traefik                       benchmark baselines; Traefik is also tested as a client
 # From npm:
 #     oidc-provider                        an identity provider for SSO tests
 set -eu
