@@ -3,7 +3,8 @@
 import re
 from typing import NamedTuple
 
-DOCKER_HUB = "docker.io"
+from shoal_common.text.registries import HUB, split_domain
+
 # The patterns are compiled on first use. Compiling them at import would slow down every service listing.
 _ID = r"[a-f0-9]{64}"
 """Image ID without the algorithm prefix."""
@@ -35,7 +36,7 @@ class Reference(NamedTuple):
     def familiar(self) -> str:
         """The short form, without the `docker.io` and `library/` prefixes."""
         name = f"{self.domain}/{self.path}"
-        if self.domain == DOCKER_HUB:
+        if self.domain == HUB:
             is_official = self.path.count("/") == 1
             name = self.path.removeprefix("library/") if is_official else self.path
         if self.tag:
@@ -84,7 +85,7 @@ def parse(image: str) -> Reference:
     """
     if re.fullmatch(_ID, image):
         raise ValueError(f"expected an image name, got image ID {image!r}")
-    domain, remainder = _split_domain(image)
+    domain, remainder = split_domain(image)
     path = remainder.partition(":")[0]
     # The pattern below also rejects uppercase, but with a less specific error.
     if path != path.lower():
@@ -101,26 +102,10 @@ def parse(image: str) -> Reference:
 
 def _split_reference(image: str) -> Reference:
     """Split a reference without validating it."""
-    domain, remainder = _split_domain(image)
+    domain, remainder = split_domain(image)
     name, _, digest = remainder.partition("@")
     path, _, tag = name.partition(":")
     return Reference(domain, path, tag, digest)
-
-
-def _split_domain(image: str) -> tuple[str, str]:
-    """Return the registry and the remainder, applying the Docker Hub defaults."""
-    domain, remainder = DOCKER_HUB, image
-    first, slash, after = image.partition("/")
-    # Repository names are lowercase, so a component with uppercase letters must be a registry.
-    is_registry = first == "localhost" or "." in first or ":" in first or first != first.lower()
-    if slash and is_registry:
-        domain, remainder = first, after
-    # Legacy Docker Hub domain.
-    if domain == "index.docker.io":
-        domain = DOCKER_HUB
-    if domain == DOCKER_HUB and "/" not in remainder:
-        remainder = f"library/{remainder}"
-    return domain, remainder
 
 
 def _is_digest(text: str) -> bool:

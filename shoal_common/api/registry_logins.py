@@ -15,20 +15,18 @@ import json
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from shoal_common.text.registries import normalize_registry, split_domain
+
 if TYPE_CHECKING:
     from shoal_common.api.objects import Service
 
 _ALL_LOGINS = "shoal-logins"
 _SECRET_FIELDS = ("password", "auth", "identitytoken", "registrytoken")
-_HUB = "docker.io"
-_HUB_ALIASES = ("index.docker.io", "registry-1.docker.io", "registry.hub.docker.com", "hub.docker.com")
 
 
 def get_registry(image: str) -> str:
     """Return the canonical name of an image's registry."""
-    first, slash, _ = image.partition("/")
-    is_host = first == "localhost" or "." in first or ":" in first or first != first.lower()
-    return _normalize_address(first) if slash and is_host else _HUB
+    return normalize_registry(split_domain(image)[0])
 
 
 def parse_logins(auth: str, image: str) -> dict[str, str]:
@@ -77,12 +75,7 @@ def _is_login(auth: object) -> bool:
 
 
 def _get_server(auth: str) -> str:
-    return _normalize_address(str((_decode(auth) or {}).get("serveraddress") or ""))
-
-
-def _normalize_address(address: str) -> str:
-    host = address.lower().split("://", 1)[-1].partition("/")[0].removesuffix(":443")
-    return _HUB if host in _HUB_ALIASES else host
+    return normalize_registry(str((_decode(auth) or {}).get("serveraddress") or ""))
 
 
 def _decode(auth: str) -> dict[str, Any] | None:

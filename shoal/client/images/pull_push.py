@@ -16,6 +16,7 @@ from shoal.client.context import ClientContext
 from shoal.client.images import registry_auth
 from shoal.client.images.progress import display_progress, notify_if_slow
 from shoal.client.images.references import build_platform_query, build_pull_query, parse_reference
+from shoal_common.text.registries import HUB
 from stack_specs import images
 
 
@@ -55,7 +56,7 @@ def _transfer(
     Prints a waiting message if the registry does not respond within a second.
     """
     server = parse_reference(name).domain
-    waiting_message = f"waiting for {'Docker Hub' if server == images.DOCKER_HUB else server} to respond"
+    waiting_message = f"waiting for {'Docker Hub' if server == HUB else server} to respond"
     headers = {"X-Registry-Auth": registry_auth.load_auth_header(session, name)}
     with (
         notify_if_slow(session, waiting_message) as timer,

@@ -16,10 +16,9 @@ from typing import Any
 from shoal.client.connection.docker_config import read_config
 from shoal.client.context import ClientContext
 from shoal.client.errors import CliError
+from shoal_common.text.registries import HUB, HUB_LOGIN_KEY, HUB_NAMES
 from stack_specs import images
 
-INDEX_SERVER = "https://index.docker.io/v1/"
-"""The key for Docker Hub in credential stores. For historical reasons, it is the v1 API URL."""
 AUTH_CONFIG_ENV = "DOCKER_AUTH_CONFIG"
 
 
@@ -33,8 +32,8 @@ def get_auth_server(image: str) -> str:
     try:
         domain = images.parse(image).domain
     except ValueError:  # an image ID, or an invalid name that the daemon will reject
-        domain = images.DOCKER_HUB
-    return INDEX_SERVER if domain == images.DOCKER_HUB else domain
+        domain = HUB
+    return HUB_LOGIN_KEY if domain == HUB else domain
 
 
 def load_credentials(session: ClientContext, server: str) -> dict[str, str]:
@@ -117,8 +116,8 @@ def get_credential_helper(config: Mapping[str, Any], server: str) -> str:
 def normalize_server(name: str) -> str:
     """Normalize a server name to its credential store key. All Docker Hub aliases share one key."""
     server = extract_host(name)
-    if server in {"", images.DOCKER_HUB, "index.docker.io", "registry-1.docker.io"}:
-        return INDEX_SERVER
+    if server in ("", *HUB_NAMES):
+        return HUB_LOGIN_KEY
     return server
 
 

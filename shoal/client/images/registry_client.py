@@ -22,9 +22,8 @@ from shoal_common.http.registry import (
     find_certs_dir,
 )
 from shoal_common.http.registry import RegistryClient as Client
-from stack_specs.images import DOCKER_HUB, Reference
-
-HUB_REGISTRY = "registry-1.docker.io"
+from shoal_common.text.registries import HUB, HUB_HOST
+from stack_specs.images import Reference
 
 
 class Manifest(NamedTuple):
@@ -44,7 +43,7 @@ class RegistryClient:
 
     def __init__(self, reference: Reference, credentials: Mapping[str, str], *, is_insecure: bool) -> None:
         """`is_insecure` disables certificate verification and falls back to plain HTTP."""
-        server = HUB_REGISTRY if reference.domain == DOCKER_HUB else reference.domain
+        server = HUB_HOST if reference.domain == HUB else reference.domain
         self._name = reference._replace(tag="", digest="").familiar
         self._is_insecure = is_insecure
         fields = ("username", "password", "identitytoken", "registrytoken")

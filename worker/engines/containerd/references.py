@@ -2,10 +2,10 @@
 
 import re
 
+from shoal_common.text.registries import HUB, split_domain
+
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 _ID = re.compile(r"(?:sha256:)?[0-9a-f]{6,64}")
-HUB, HUB_HOST = "docker.io", "registry-1.docker.io"
-"""Docker Hub's domain in image references, and its API host."""
 DANGLING_NAME = "shoal.invalid/loaded"
 """Internal name for untagged images, followed by `@DIGEST`. containerd discards images without a name."""
 
@@ -13,17 +13,7 @@ DANGLING_NAME = "shoal.invalid/loaded"
 def normalize_reference(reference: str) -> str:
     """Return the fully qualified reference, adding `:latest` if it has neither tag nor digest."""
     name, at, digest = reference.partition("@")
-    domain, slash, remainder = name.partition("/")
-    if not slash:
-        name = f"{HUB}/library/{name}"
-    # Docker's rule for whether the first component is a registry domain.
-    elif not ("." in domain or ":" in domain or domain == "localhost" or domain != domain.lower()):
-        name = f"{HUB}/{name}"
-    elif domain == "index.docker.io":
-        name = f"{HUB}/{remainder}"
-    # docker.io/nginx is short for docker.io/library/nginx.
-    if name.startswith(f"{HUB}/") and name.count("/") == 1:
-        name = name.replace("/", "/library/", 1)
+    name = "/".join(split_domain(name))
     # A colon before the last slash belongs to the registry's port.
     tagged = ":" in name.rpartition("/")[2]
     return f"{name}{at}{digest}" if at or tagged else f"{name}:latest"

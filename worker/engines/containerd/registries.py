@@ -7,13 +7,12 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from shoal_common.http.registry import Credentials, list_image_platforms
+from shoal_common.text.registries import HUB, HUB_NAMES
 from worker.engines.containerd.downloads import ImageDownloader, document_to_descriptor
 from worker.engines.containerd.image_store import ContainerdImageStore
 from worker.engines.containerd.images import ImageService
 from worker.engines.containerd.messages import Descriptor, Progress
 from worker.engines.containerd.references import (
-    HUB,
-    HUB_HOST,
     extract_digest,
     familiar_name,
     is_possible_image_id,
@@ -145,7 +144,7 @@ class RegistryService:
         """
         host = server.rpartition("://")[2].partition("/")[0]
         # Without a server argument, `docker login` sends Docker Hub's legacy address.
-        registry = HUB if host in ("", "index.docker.io", HUB_HOST) else host
+        registry = HUB if host in ("", *HUB_NAMES) else host
         endpoints = (
             await run_in_registry_thread(resolve_registry_endpoints, registry, self._settings)
         ).without_mirrors()

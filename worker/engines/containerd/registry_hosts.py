@@ -24,7 +24,8 @@ from shoal_common.http.registry import (
     RegistryUnreachable,
     find_certs_dir,
 )
-from worker.engines.containerd.references import HUB, HUB_HOST, extract_registry
+from shoal_common.text.registries import HUB, HUB_HOST
+from worker.engines.containerd.references import extract_registry
 from worker.interfaces import EngineError
 
 _LOOPBACK_SUBNETS = ("127.0.0.0/8", "::1/128")

@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 
 from shoal_common.aio.supervise import wait_first
 from shoal_common.http.registry import Credentials
+from shoal_common.text.registries import HUB, HUB_HOST
 from worker.engines.containerd.client import ContainerdClient, TransferStream
 from worker.engines.containerd.codec import Message, encode
 from worker.engines.containerd.manifests import HOST_PLATFORM
@@ -26,7 +27,7 @@ from worker.engines.containerd.messages import (
     UnpackConfiguration,
     WindowUpdate,
 )
-from worker.engines.containerd.references import HUB, HUB_HOST, extract_registry
+from worker.engines.containerd.references import extract_registry
 
 _TYPE_URL_PREFIX = "containerd.types.transfer."
 _MAX_CHUNK_SIZE = 32 << 10

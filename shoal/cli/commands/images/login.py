@@ -18,6 +18,7 @@ from shoal.client.errors import CliError
 from shoal.client.flags.key_values import FILTER, group_filters
 from shoal.client.flags.parser import INT, SWITCH, TEXT, Flag, ParsedArguments
 from shoal.client.images import credential_store, registry_auth
+from shoal_common.text.registries import HUB_LOGIN_KEY
 
 COLUMNS = (
     Column("Name", "NAME", lambda result, _: result["name"]),
@@ -111,7 +112,7 @@ def _logout(session: Session, parsed: ParsedArguments) -> None:
     """Remove stored credentials. As in the Docker CLI, succeeds if there are none."""
     server = registry_auth.normalize_server(parsed.args[0] if parsed.args else "")
     _warn_if_overridden(session)
-    display_name = "Docker Hub" if server == registry_auth.INDEX_SERVER else server
+    display_name = "Docker Hub" if server == HUB_LOGIN_KEY else server
     if credential_store.erase_credentials(session.config_dir, server):
         session.print_line(f"Removing login credentials for {display_name}")
     else:

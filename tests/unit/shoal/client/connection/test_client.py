@@ -30,6 +30,7 @@ from shoal.client.flags.parser import Flags
 from shoal.client.images import digests, registry_auth
 from shoal.client.services import extensions
 from shoal_common.http.sync_client import Body
+from shoal_common.text.registries import HUB_LOGIN_KEY
 from stack_specs.images import without_digest
 from testkit.assertions import GoldenTable
 from testkit.certificates import Authority
@@ -296,11 +297,11 @@ BASIC = {"auth": base64.b64encode(b"user:pass:word").decode()}
 @pytest.mark.parametrize(
     ("config", "server", "found"),
     [
-        ({}, registry_auth.INDEX_SERVER, {}),
+        ({}, HUB_LOGIN_KEY, {}),
         (
-            {"auths": {registry_auth.INDEX_SERVER: BASIC}},
-            registry_auth.INDEX_SERVER,
-            {"username": "user", "password": "pass:word", "serveraddress": registry_auth.INDEX_SERVER},
+            {"auths": {HUB_LOGIN_KEY: BASIC}},
+            HUB_LOGIN_KEY,
+            {"username": "user", "password": "pass:word", "serveraddress": HUB_LOGIN_KEY},
         ),
         (
             {"auths": {"https://reg:5000/v2/": BASIC}},
