@@ -154,8 +154,8 @@ def test_without_it_the_reason_names_the_cure(manager: Daemon) -> None:
     create(manager, "here", "--no-resolve-image", image="lab.invalid/here")
 
     def reason() -> str:
-        shown = manager.shoal("service", "ps", "--no-trunc", "here")
-        return shown if "shoal service update --image-from nodes here" in shown else ""
+        shown = manager.shoal("service", "why", "here")
+        return shown if "service update --image-from nodes here" in " ".join(shown.split()) else ""
 
     wait_until(reason, what="a node that lacks the image says what helps")
     manager.shoal("service", "update", "--detach", "--image-from", "nodes", "here")

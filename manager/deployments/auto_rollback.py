@@ -4,7 +4,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from manager.store.image_versions import omit_image_copy_hint
 from manager.store.revisions import is_revisioned, unpack_content
 from manager.store.secret_versions import get_file_references, with_data_versions
 from manager.store.snapshot import Snapshot
@@ -66,7 +65,7 @@ def mark_commit_rejected(snapshot: Snapshot, failed: Deployment) -> list[Change]
     stack, commit = snapshot.stacks[failed.stack], snapshot.revisions[failed.id].options.commit
     if stack.gitops is None or not commit.id or stack.gitops.rejected.id:
         return []
-    sync = replace(stack.gitops, rejected=stack.gitops.deployed, problem=omit_image_copy_hint(failed.message))
+    sync = replace(stack.gitops, rejected=stack.gitops.deployed, problem=failed.message)
     return [Put(object=replace(stack, gitops=sync), base=stack.version)]
 
 

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from manager.controlapi.rebuild import can_rebuild
 from manager.diagnostics.admission import can_set_primary
+from manager.diagnostics.pull_failures import suggest_pull_fix
 from manager.jobs.states import get_effective_mode
 from manager.orchestrator import policies
 from manager.orchestrator.dependencies import creation_order, get_wait_reason
@@ -18,7 +19,6 @@ from manager.orchestrator.handover import explain_engine_wait
 from manager.orchestrator.working_version import has_left_port_unserved, has_quit
 from manager.scheduler.explain import lacks_generic_resources
 from manager.scheduler.volume_affinity import VolumeAffinityResolver, format_primary_node
-from manager.store.image_versions import omit_unusable_hint
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
 from manager.store.volumes import format_node_name, is_same_host
@@ -42,6 +42,8 @@ def iter_task_reasons(snapshot: Snapshot, task: Task) -> Iterator[str]:
         restart_note = _describe_next_retry(task) or explain_no_restart(snapshot, task)
         if restart_note:
             yield restart_note
+        if fix := suggest_pull_fix(snapshot, task):
+            yield f"{fix.text[0].lower()}{fix.text[1:]}: `{fix.command}`"
         return
 
     node_failure = _describe_node_failure(snapshot, task)
@@ -98,7 +100,7 @@ def summarize_task_state(snapshot: Snapshot, task: Task) -> str:
     """
     if task.status.err:
         # The error from the node or scheduler is the most specific reason.
-        return omit_unusable_hint(snapshot, task, format_task_error(task.status.err))
+        return format_task_error(task.status.err)
     if not task.state.is_terminal:
         node = snapshot.nodes.get(task.node_id)
         name = format_node_name(snapshot, task.node_id)
@@ -418,7 +420,7 @@ def describe_task_exit(snapshot: Snapshot, task: Task) -> str:
     if has_quit(snapshot, task) or has_left_port_unserved(snapshot, task):
         return "exited with code 0, although its service takes traffic"
     text = task.state.api_name
-    details = omit_unusable_hint(snapshot, task, format_task_error(task.status.err)) or task.status.message
+    details = format_task_error(task.status.err) or task.status.message
     container = task.status.container
     if container is not None and container.exit_code:
         text += f" with exit code {container.exit_code}"

@@ -4,24 +4,18 @@ With automatic updates enabled, a service may run a newer image than its stack f
 same image reference preserves the newer image, just as it preserves an autoscaled replica count.
 """
 
-import re
 from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from manager.store.snapshot import Snapshot
 from shoal_common.api.images.image_updates import (
     ImageUpdateState,
-    parse_update_policy,
     try_parse_update_policy,
 )
 from shoal_common.api.images.images import split_tag, strip_digest
-from shoal_common.api.objects import Service, Task
-from shoal_common.api.services.exit_reasons import IMAGE_COPY_HINT
+from shoal_common.api.objects import Service
 from shoal_common.api.services.extensions import Extensions
-from shoal_common.api.services.hooks import get_hook_owner_name
 from shoal_common.api.specs import Placement, Platform, ServiceSpec
-from shoal_common.api.states import Kind
 from shoal_common.text.suggestion import Suggestion
 
 
@@ -147,19 +141,3 @@ def is_automatic_update(service: Service) -> bool:
         and bool(state.requested_image)
         and previous not in ("", get_spec_image(service.spec))
     )
-
-
-def omit_unusable_hint(snapshot: Snapshot, task: Task, error: str) -> str:
-    """Return a task's error without the hint `--image-from nodes`, if automatic updates rule that out."""
-    cause, hint, _ = error.partition(IMAGE_COPY_HINT)
-    if hint:
-        name = get_hook_owner_name(snapshot.template_of(task).service_name)
-        service = snapshot.get_by_name(Kind.SERVICE, name)
-        if isinstance(service, Service) and parse_update_policy(service.extensions.auto_update) is not None:
-            return cause
-    return error
-
-
-def omit_image_copy_hint(message: str) -> str:
-    """Return the message of a past failure without the hint, whose service may no longer exist."""
-    return re.sub(rf"{IMAGE_COPY_HINT}shoal service update --image-from nodes \S*\w", "", message)

@@ -32,7 +32,9 @@ PROTOCOL_STRINGS = [
     (exit_reasons.START_FAILED, "starting container failed: "),
     (exit_reasons.PROCESS_EXITED, "task: its process has ended"),
     (exit_reasons.WAITING_FOR_SERVICE, "waiting for service "),
-    (exit_reasons.IMAGE_COPY_HINT, "; to copy it from another node, run: "),
+    (exit_reasons.NO_SUCH_IMAGE, "No such image: "),
+    (exit_reasons.PULL_DENIED, "Registry denied access: "),
+    (exit_reasons.PULL_RATE_LIMITED, "Registry rate limit reached: "),
     (exit_reasons.PROMOTION_COUNTDOWN, ", promoted in "),
     (volumes.TASK_RECORD_LOST, "task: the node has neither a record nor a container of this task"),
     (volumes.TASK_ENDED_BEFORE_RECOVERY, "task: it had ended before the swarm was recovered from older data"),
@@ -64,12 +66,6 @@ def console_matcher(path, pattern):
     """Return the string that a console module matches on."""
     [matcher] = re.findall(pattern, (CONSOLE / path).read_text())
     return matcher
-
-
-def test_console_recognizes_the_image_copy_hint():
-    assert re.fullmatch(
-        console_matcher("words.js", r"reason\.replace\(/(.+)/s,"), exit_reasons.IMAGE_COPY_HINT + "command"
-    )
 
 
 @pytest.mark.parametrize("path", ["pages/volumes.js", "service/staying.js", "volumes/acts.js"])

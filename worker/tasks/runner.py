@@ -510,7 +510,7 @@ class TaskRunner:
             raise
         except EngineError as error:
             await self._context.ensure_engine_not_stopping()
-            self._recorder.reject(format_image_error(str(error), self._context.host.hostname, self.task))
+            self._recorder.reject(format_image_error(str(error), self._context.host.hostname))
 
     def _report_pull_progress(self, progress: str) -> None:
         self._recorder.report(
@@ -528,7 +528,7 @@ class TaskRunner:
         except NoSuchImage as error:
             # The image was removed externally after the pull, so pull it again.
             if not self._try_schedule_recreate():
-                self._recorder.reject(format_image_error(str(error), context.host.hostname, task))
+                self._recorder.reject(format_image_error(str(error), context.host.hostname))
         except RemovedExternally as error:
             await context.sandbox.repair()
             if not self._try_schedule_recreate():

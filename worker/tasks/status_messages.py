@@ -7,16 +7,13 @@ import re
 
 from shoal_common.aio.log_throttle import LogThrottle, format_repeat_suffix
 from shoal_common.api.assignment import AssignedTask
-from shoal_common.api.images.images import FROM_NODES, FROM_NODES_AUTO, FROM_REGISTRY_OR_NODES, image_digest
 from shoal_common.api.reports import TaskStatus
 from shoal_common.api.services.exit_reasons import (
-    IMAGE_COPY_HINT,
     OUT_OF_MEMORY,
     PROCESS_EXITED,
     START_FAILED,
     UNHEALTHY,
 )
-from shoal_common.api.services.hooks import get_hook_owner_name
 from shoal_common.api.specs import Resources
 from shoal_common.api.states import TaskState
 from worker.interfaces import ContainerState
@@ -105,19 +102,9 @@ def format_unhealthy_error(container: ContainerState) -> str:
     return f"{UNHEALTHY}: {output[:_MAX_OUTPUT_LENGTH]}"
 
 
-def format_image_error(reason: str, hostname: str, task: AssignedTask) -> str:
-    """Return an image pull error that names the node, since other nodes may have the image.
-
-    If only registries were tried, the message suggests `--image-from nodes`.
-    """
-    text, image = f"{reason} (on node {hostname})", task.spec.container.image
-    if task.image_from in (FROM_NODES, FROM_NODES_AUTO) or (
-        task.image_from == FROM_REGISTRY_OR_NODES and image_digest(image)
-    ):
-        # Other nodes have already been tried.
-        return text
-    fix_command = f"shoal service update --image-from nodes {get_hook_owner_name(task.service_name)}"
-    return f"{text}{IMAGE_COPY_HINT}{fix_command}"
+def format_image_error(reason: str, hostname: str) -> str:
+    """Return an image pull error that names the node, since other nodes may have the image."""
+    return f"{reason} (on node {hostname})"
 
 
 def format_start_error(reason: str) -> str:

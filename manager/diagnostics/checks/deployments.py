@@ -9,7 +9,6 @@ from manager.deployments.progress import get_service_progress
 from manager.diagnostics.admission import is_admitted
 from manager.diagnostics.checks.services import ROLLBACK_REPORT_PERIOD
 from manager.diagnostics.problem import Problem, Remediation
-from manager.store.image_versions import omit_image_copy_hint
 from manager.store.revisions import describe_origin, find_rollback_cause, has_failed
 from manager.store.snapshot import Snapshot
 from shoal_common.api.commands import RollbackStack
@@ -85,7 +84,7 @@ def _failure_problem(
         kind=Kind.STACK,
         ids=(deployment.stack,),
         title=f"{deployment.stack} failed to deploy revision {deployment.number}",
-        reason=omit_image_copy_hint(deployment.message),
+        reason=deployment.message,
         remediation=remediation,
         is_note=is_note,
         details={"stack": deployment.stack, "revision": deployment.number, "reason": deployment.code},

@@ -28,7 +28,6 @@ from shoal.deploy.wait import (
     stack_path,
     wait_for_services,
 )
-from shoal_common.api.services.exit_reasons import IMAGE_COPY_HINT
 from shoal_common.api.services.hooks import pre_start_job_name
 from shoal_common.api.services.progress import ProgressCode
 from shoal_common.api.stacks.deployments import format_rollback_command
@@ -93,14 +92,12 @@ def extract_failure(explanation: Json) -> Failure:
 
 
 def _shorten_reason(reason: str) -> str:
-    """Strip runtime prefixes and standalone-service hints from a task's failure reason."""
-    # The hint does not apply, because the Compose file determines the image source.
-    text = reason.partition(IMAGE_COPY_HINT)[0]
-    shortened = text
+    """Strip runtime prefixes from a task's failure reason."""
+    shortened = reason
     for wrapper in _RUNTIME_ERROR_PREFIXES:
         shortened = shortened.removeprefix(wrapper)
-    if shortened == text:
-        return text
+    if shortened == reason:
+        return reason
     return f"cannot start: {shortened.removesuffix(': unknown')}"
 
 

@@ -39,13 +39,15 @@ OUT_OF_MEMORY = "out of memory"
 START_FAILED = "starting container failed: "
 """Docker's error prefix for a container that failed to start."""
 
+NO_SUCH_IMAGE, PULL_DENIED = "No such image: ", "Registry denied access: "
+PULL_RATE_LIMITED = "Registry rate limit reached: "
+"""Error prefixes of a task whose image could not be pulled."""
+
 # Clients of all versions match on these strings. Do not reword them.
 PROCESS_EXITED = "task: its process has ended"
 """Error prefix of a task that is still reported as running while its node fetches the exit code."""
 WAITING_FOR_SERVICE = "waiting for service "
 """Status prefix of a task that waits for a dependency. The name of the dependency follows."""
-IMAGE_COPY_HINT = "; to copy it from another node, run: "
-"""Separator between a missing-image error and the suggested command."""
 PROMOTION_COUNTDOWN = ", promoted in "
 """Separator between the status of a canary update and the time left until promotion."""
 

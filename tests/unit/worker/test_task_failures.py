@@ -2,13 +2,11 @@
 
 import re
 
-from msgspec.structs import replace
-
 from shoal_common.api.reports import TaskStatus
 from shoal_common.api.states import TaskState
 from testkit.assertions import GoldenTable
 from tests.unit.worker.worker_fixtures import assigned
-from worker.tasks.status_messages import TaskFailureLog, format_image_error
+from worker.tasks.status_messages import TaskFailureLog
 
 GOLDEN = GoldenTable("task_failures")
 
@@ -38,8 +36,3 @@ def test_a_crash_loop_of_an_hour_is_a_handful_of_lines_that_count() -> None:
     ]
     assert len(lines) == 6
     assert re.search(r"died \(repeated 12\b", lines[1])
-
-
-def test_the_fix_for_a_missing_image_of_a_hook_updates_its_service() -> None:
-    hook = replace(assigned("t1"), service_name="db.pre-start")
-    assert format_image_error("No such image", "n1", hook).endswith("--image-from nodes db")

@@ -127,18 +127,16 @@ const NO_IMAGE = new RegExp(
   "i",
 );
 /** True if a task ended because its node found the image nowhere. */
-export const lacksImage = (reason) => NO_IMAGE.test(reason);
+export const lacksImage = (reason) => NO_IMAGE.test(reason) && !reason.includes("Registry rate limit");
 
 /**
- * Return a reason without the command that the page has a button for, and a missing image in one short
- * sentence.
+ * Return a reason, or one short sentence if the image is missing.
  * `image`: that of the service.
  */
 export function reasonText(reason, image = "") {
-  const short = reason.replace(/; to copy it from another node, run: .*$/s, "");
-  return lacksImage(short) && image
+  return lacksImage(reason) && image
     ? `image ${image.split("@")[0]} not found, or the registry is unreachable`
-    : short;
+    : reason;
 }
 
 /** True for an image that a project built, whose tag is a hash that says nothing to a reader. */

@@ -26,7 +26,6 @@ from shoal_common.api.commands import (
 from shoal_common.api.errors import Forbidden, Unavailable
 from shoal_common.api.operations.notifications import parse_receivers
 from shoal_common.api.secret_references import ConfigReference, FileTarget
-from shoal_common.api.services.exit_reasons import IMAGE_COPY_HINT
 from shoal_common.api.services.replicas import RUN_OF
 from shoal_common.api.specs import (
     SECOND,
@@ -230,16 +229,6 @@ async def test_rollback_skips_a_superseded_revision_that_equals_the_failed_one(r
     await sleep(700)
     assert rig.states == ["superseded", "superseded", "failed", "failed", "successful"]
     assert rig.image("app") == "v1"
-
-
-@with_rig
-async def test_a_failed_deployment_recommends_no_update_of_a_removed_service(rig):
-    await rig.deploy(service("app", "pulling"), progress_deadline=30 * 10**9)
-    await sleep(60)
-    hint = f"{IMAGE_COPY_HINT}shoal service update --image-from nodes shop_removed"
-    failed = replace(rig.deployment, message=f"No such image: i{hint}. Not rolled back")
-    await rig.proposer.propose([Put(object=failed, base=failed.version)])
-    assert [problem.reason for problem in find_problems(rig)] == ["No such image: i. Not rolled back"]
 
 
 async def set_members(rig, members):

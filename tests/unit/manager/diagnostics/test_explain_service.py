@@ -4,14 +4,13 @@ import pytest
 from msgspec.structs import replace
 
 from manager.diagnostics import explain_service, explain_task
-from manager.dispatcher.statuses import plan_status_changes
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from node_agent.docker_api.resources import views
 from node_agent.docker_api.resources.task_views import task_to_brief_json
 from shoal_common.api.changes import Change, Put, TaskChange
 from shoal_common.api.objects import Network, Node, NodeStatus, Service, Task, UpdateStatus
 from shoal_common.api.reports import ContainerStatus, EngineDescription, NodeDescription, TaskStatus
-from shoal_common.api.services.exit_reasons import IMAGE_COPY_HINT, PROCESS_EXITED
+from shoal_common.api.services.exit_reasons import PROCESS_EXITED
 from shoal_common.api.services.extensions import Dependency, Extensions
 from shoal_common.api.specs import (
     SECOND,
@@ -309,16 +308,11 @@ def test_a_port_that_another_program_has_on_a_node_is_part_of_its_services_answe
 
 @pytest.mark.parametrize("auto_update", ["", "off", "digest"])
 def test_copying_an_image_from_nodes_is_not_recommended_with_auto_update(auto_update):
-    error = f"No such image: i{IMAGE_COPY_HINT}shoal service update --image-from nodes web"
-    snapshot = after(node("n1"), service(extensions=Extensions(auto_update=auto_update)))
-    snapshot = task(snapshot, "t1", TaskState.REJECTED, err=error, node_id="n1")
-    expected = "No such image: i" if auto_update == "digest" else error
-    assert explain_task.summarize_task_state(snapshot, snapshot.tasks["t1"]) == expected
-    assert explain_task.describe_task_exit(snapshot, snapshot.tasks["t1"]) == f"rejected: {expected}"
-
-    starting = task(snapshot, "t2", TaskState.PREPARING, node_id="n1")
-    [change] = plan_status_changes(starting, {"t2": ("n1", snapshot.tasks["t1"].status)})
-    assert change.status.err == expected
+    snapshot = after(node("n1"), node("n2"), service(extensions=Extensions(auto_update=auto_update)))
+    snapshot = task(snapshot, "t1", TaskState.REJECTED, err="No such image: i", node_id="n1")
+    error, *advice = explain_task.iter_task_reasons(snapshot, snapshot.tasks["t1"])
+    assert error == "rejected: No such image: i"
+    assert ("--image-from nodes" in str(advice)) == (auto_update != "digest")
 
 
 def test_image_errors_exits_and_tasks_that_are_not_ready_are_told_by_their_own_words() -> None:

@@ -37,9 +37,7 @@ def explained(state: str, *reasons: str, nodes: tuple[dict[str, Any], ...] = ())
             'cannot start: exec: "serve": not found',
         ),
         (
-            explained(
-                "rejected", "rejected: No such image: x (on node n1); to copy it from another node, run: y"
-            ),
+            explained("rejected", "rejected: No such image: x (on node n1)"),
             "rejected: No such image: x (on node n1)",
         ),
         (explained("starting", "starting on n1: it is running once its health check passes"), None),
