@@ -53,6 +53,10 @@ class NoSuchImage(EngineError):
     code = "image_not_found"
 
 
+class PullRateLimited(NoSuchImage):
+    """The registry refuses further pulls for now."""
+
+
 class RemovedExternally(EngineError):
     """Another process removed the container or one of its networks.
 

@@ -14,12 +14,16 @@ from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 import msgspec
+from msgspec.structs import replace
 
 from manager.store.store import Store
 from manager.streams.image_sources import (
     MIN_COPIES,
     is_authorized_for_image,
+    is_registry_image,
     list_image_sharing_nodes,
+    list_other_platforms,
+    may_copy_image,
     rank_image_sources,
 )
 from manager.streams.stream_broker import (
@@ -100,9 +104,18 @@ class ImageBroker:
         except msgspec.MsgspecError as error:
             raise InvalidArgument(f"malformed image request: {error}", code="malformed_request") from error
         self._authorize(caller.node_id, request)
+        snapshot = self._store.snapshot
+        if is_from_registry := is_registry_image(snapshot, request.reference, request.task_id):
+            request = replace(
+                request, avoid=(*request.avoid, *list_other_platforms(snapshot, caller.node_id))
+            )
         async with AsyncExitStack() as stack:
             node_id, handler = await self._connect(request, caller.node_id, stack)
-            source = ImageSource(node_id=node_id, name=get_node_name(self._store.snapshot, node_id))
+            source = ImageSource(
+                node_id=node_id,
+                name=get_node_name(self._store.snapshot, node_id),
+                is_from_registry=is_from_registry,
+            )
             yield StreamChunk(content=msgspec.json.encode(source))
             async for chunk in await stack.enter_async_context(aclosing(handler(requests))):
                 yield chunk
@@ -130,6 +143,14 @@ class ImageBroker:
                 code="permission_denied",
                 node=node_id,
                 image=request.reference,
+            )
+        task = snapshot.tasks[request.task_id]
+        template = snapshot.template_of(task)
+        is_mounted = request.reference != template.spec.container.image
+        if not is_mounted and not may_copy_image(snapshot, task.service_id, template):
+            # A node would retry after Forbidden.
+            raise NotFound(
+                "the service has not run this image on another node", kind="image", name=request.reference
             )
 
     async def _connect(

@@ -9,15 +9,22 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from manager.store.snapshot import Snapshot
-from shoal_common.api.constraints import Constraint, InvalidConstraint, matches_constraints, parse_constraints
-from shoal_common.api.features import SHARED_IMAGES
+from shoal_common.api.cluster_spec import SHARE_IMAGES_LABEL
+from shoal_common.api.constraints import (
+    Constraint,
+    InvalidConstraint,
+    matches_constraints,
+    matches_platform,
+    parse_constraints,
+)
+from shoal_common.api.features import RUNNING_IMAGE_COPIES, SHARED_IMAGES
 from shoal_common.api.ids import Id
-from shoal_common.api.images.images import directory_image_tag
-from shoal_common.api.objects import Node, Service, Task
+from shoal_common.api.images.images import FROM_NODES, FROM_NODES_AUTO, FROM_REGISTRY, directory_image_tag
+from shoal_common.api.objects import Node, Service, Task, Template
 from shoal_common.api.reports import DISK_PROBLEM
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.services.sidecars import parse_main_service
-from shoal_common.api.specs import ServiceSpec
+from shoal_common.api.specs import STACK_LABEL, ServiceSpec
 from shoal_common.api.states import Availability, Kind, NodeState, TaskState
 
 MIN_COPIES = 2
@@ -38,6 +45,55 @@ def is_authorized_for_image(snapshot: Snapshot, task_id: Id, *, node_id: Id, ref
     if task is None or task.node_id != node_id or task.state.is_terminal:
         return False
     return reference in get_task_images(snapshot, task)
+
+
+def may_copy_image(snapshot: Snapshot, service_id: Id, template: Template) -> bool:
+    """Return True if a task may get its container's image from other nodes.
+
+    A copy bypasses the registry's access control. By default, naming a digest is therefore not enough: the
+    service or its stack must already have run that image.
+    """
+    if template.image_from:
+        return template.image_from != FROM_REGISTRY
+    if snapshot.settings.get(SHARE_IMAGES_LABEL) == "true":
+        return True
+    image, related = template.spec.container.image, [service_id]
+    if "@" not in image or snapshot.feature_level < RUNNING_IMAGE_COPIES.level:
+        return False
+    if (service := snapshot.services.get(service_id)) is not None and service.hook_run is not None:
+        related.append(service.hook_run.service_id)
+    if stack := template.service_labels.get(STACK_LABEL):
+        related += snapshot.services_of_stack(stack)
+    return any(
+        (task.has_run or TaskState.READY <= task.state < TaskState.RUNNING)
+        and snapshot.template_of(task).spec.container.image == image
+        for related_id in related
+        for task in snapshot.tasks_of(related_id).values()
+    )
+
+
+def is_registry_image(snapshot: Snapshot, reference: str, task_id: Id) -> bool:
+    """Return True if the task, or without one any service, pins this reference to a registry's digest."""
+    if "@" not in reference:
+        return False
+    if (task := snapshot.tasks.get(task_id)) is not None:
+        return snapshot.template_of(task).image_from not in (FROM_NODES, FROM_NODES_AUTO)
+    sources = {
+        service.extensions.image_from
+        for service in snapshot.services.values()
+        if service.spec.task_template.container.image == reference
+    }
+    return bool(sources) and sources.isdisjoint((FROM_NODES, FROM_NODES_AUTO))
+
+
+def list_other_platforms(snapshot: Snapshot, node_id: Id) -> list[Id]:
+    """Return the nodes for which a registry's digest can stand for another image than for this node."""
+    node = snapshot.nodes.get(node_id)
+    return [
+        other.id
+        for other in snapshot.nodes.values()
+        if node is not None and not matches_platform(node.description.platform, other.description.platform)
+    ]
 
 
 def list_image_sharing_nodes(snapshot: Snapshot) -> list[Id]:

@@ -368,6 +368,10 @@ service rolls back alone and without a trial.
 """
 CHECKOUT_OPTIONS = Feature(16, "syncing several Compose files, profiles or local files")
 """See `Repository.has_checkout_options`. Also GitOpsState.found_path."""
+RUNNING_IMAGE_COPIES = Feature(16, "copying a running service's registry image between nodes")
+"""ImageSource.is_from_registry. Implicit: below this level, only `--share-images` makes nodes ask for such a
+copy, because an older manager would not check that the service already runs the image.
+"""
 SUCCESSOR_TASKS = Feature(16, "retrying a replacement task that never started")
 """Task.is_successor. Implicit: below this level, the restart policy applies to such a task."""
 ADDRESSED_ADVICE = Feature(16, "suggesting commands with the client's flags")

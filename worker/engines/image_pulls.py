@@ -4,21 +4,16 @@ Concurrent pulls of an image are deduplicated, and local images remain usable wh
 """
 
 import asyncio
-import re
 from enum import Enum
 from typing import Protocol
 
 from shoal_common.aio.clock import Clock
-from worker.interfaces import EngineError, EngineUnavailable, NoSuchImage
+from shoal_common.api.services.exit_reasons import NO_SUCH_IMAGE, PULL_DENIED, PULL_RATE_LIMITED
+from shoal_common.text.registries import is_access_denied, is_rate_limited
+from worker.interfaces import EngineError, EngineUnavailable, NoSuchImage, PullRateLimited
 
 REGISTRY_RESPONSE_TIMEOUT = 15.0
 """Seconds to wait for a registry's first response if the image is already present."""
-_ACCESS_DENIED = re.compile(
-    r"unauthorized|access denied|authoriz\w+ failed|no basic auth|authentication required"
-    r"|incorrect username or password|denied: denied",
-    re.IGNORECASE,
-)
-"""Engines report a registry's 401 only as text."""
 _REGISTRY_RETRY_DELAY = 60.0
 """Seconds to skip pulling a locally present image after its registry failed."""
 
@@ -94,8 +89,10 @@ class ImagePuller:
             raise
         except (EngineError, TimeoutError) as error:
             if not is_present:
-                summary = "Registry denied access" if _ACCESS_DENIED.search(str(error)) else "No such image"
-                raise NoSuchImage(f"{summary}: {image}: {error}") from error
+                if is_rate_limited(str(error)):
+                    raise PullRateLimited(f"{PULL_RATE_LIMITED}{image}: {error}") from error
+                summary = PULL_DENIED if is_access_denied(str(error)) else NO_SUCH_IMAGE
+                raise NoSuchImage(f"{summary}{image}: {error}") from error
             self._failed_at[image] = self._clock.monotonic()
         else:
             self._failed_at.pop(image, None)
@@ -105,14 +102,14 @@ class ImagePuller:
         try:
             await self._source.pull(image, registry_auth=registry_auth, response_timeout=response_timeout)
         except EngineError as error:
-            if not registry_auth or not _ACCESS_DENIED.search(str(error)):
+            if not registry_auth or not is_access_denied(str(error)):
                 raise
             try:
                 await self._source.pull(image, registry_auth="", response_timeout=response_timeout)
             except EngineUnavailable:
                 raise
-            except EngineError:
-                raise error from None
+            except EngineError as anonymous_error:
+                raise (anonymous_error if is_rate_limited(str(anonymous_error)) else error) from None
 
 
 class _SharedPull:

@@ -45,6 +45,7 @@ from manager.store.volumes import (
 from manager.store.volumes import (
     abort_move as abort_volume_move,
 )
+from manager.streams.image_sources import may_copy_image
 from manager.volumes.steps import (
     MAX_CONSECUTIVE_FAILURES,
     RequestStop,
@@ -59,11 +60,9 @@ from manager.volumes.steps import (
     wait_if_unresponsive,
 )
 from shoal_common.api.changes import Change, ChangeSet, Put, TaskChange
-from shoal_common.api.cluster_spec import SHARE_IMAGES_LABEL
 from shoal_common.api.commands import MoveVolume
 from shoal_common.api.errors import FailedPrecondition, Internal, ShoalError, Unavailable
 from shoal_common.api.ids import Id
-from shoal_common.api.images.images import FROM_NODES, FROM_NODES_AUTO
 from shoal_common.api.objects import Node, Task, Volume
 from shoal_common.api.registry_logins import get_saved_login
 from shoal_common.api.services.probes import probe_command
@@ -398,7 +397,6 @@ class RequiredImage(NamedTuple):
 
 def find_required_images(snapshot: Snapshot, tasks: Iterable[Task]) -> Collection[RequiredImage]:
     """Return the images of the tasks that will start on the target."""
-    is_sharing_enabled = snapshot.settings.get(SHARE_IMAGES_LABEL) == "true"
     by_name = {}
     for task in tasks:
         service, template = (
@@ -408,7 +406,7 @@ def find_required_images(snapshot: Snapshot, tasks: Iterable[Task]) -> Collectio
         container = template.spec.container_spec
         if service is None or container is None or task.state.is_terminal:
             continue
-        from_nodes = is_sharing_enabled or template.image_from in (FROM_NODES, FROM_NODES_AUTO)
+        from_nodes = may_copy_image(snapshot, service.id, template)
         login = get_saved_login(service, container.image)
         by_name[container.image] = RequiredImage(container.image, login, from_nodes)
     return by_name.values()

@@ -68,6 +68,8 @@ class ImageSource(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=Tru
 
     node_id: Id
     name: str
+    is_from_registry: bool = False
+    """True if the transfer replaces a pull by digest, which moves no tag."""
 
 
 class ImageProgress(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):

@@ -252,7 +252,7 @@ OPTIONS = (
         "ImageFrom",
         ValueSyntax.TEXT,
         "Image source (registry, or nodes to copy the image from other nodes)",
-        default='"registry"',
+        default="the registry, then nodes that run the image",
         complete="registry|nodes",
         feature=features.SHARED_IMAGES,
         for_teams=True,

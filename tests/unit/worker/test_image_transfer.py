@@ -28,6 +28,7 @@ from shoal_common.api.images.images import (
 )
 from shoal_common.api.objects import Cluster, Node, NodeStatus, Service, Task
 from shoal_common.api.reports import NodeDescription, TaskStatus
+from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import ContainerSpec, ServiceSpec, TaskSpec
 from shoal_common.api.states import NodeState, Role, TaskState
 from testkit.assertions import GoldenTable
@@ -102,7 +103,7 @@ class Machine:
 
 
 class Swarm:
-    def __init__(self, **machines: tuple[LocalImage, ...]) -> None:
+    def __init__(self, image_from: str = FROM_NODES, **machines: tuple[LocalImage, ...]) -> None:
         self.clock = ManualClock()
         ready = NodeStatus(state=NodeState.READY)
         nodes = [
@@ -122,8 +123,9 @@ class Swarm:
             )
             for at, name in enumerate(machines, 1)
         ]
+        service = replace(SERVICE, extensions=Extensions(image_from=image_from))
         known = [
-            Put(object=one) for one in (Cluster(id="c", feature_level=FEATURE_LEVEL), SERVICE, *nodes, *tasks)
+            Put(object=one) for one in (Cluster(id="c", feature_level=FEATURE_LEVEL), service, *nodes, *tasks)
         ]
         snapshot = apply_changes(EMPTY_SNAPSHOT, *known)
         self.store = Store(snapshot)

@@ -59,7 +59,7 @@ async def test_copies_follow_nodes_that_join_and_leave():
 
 
 async def test_images_for_rollbacks_are_copied_but_registry_images_are_not():
-    rig = Rig(n1=(WEB, BASE), n2=())
+    rig = Rig("", n1=(WEB, BASE), n2=())
     async with rig.lead():
         assert await rig.settle() == {"n1"}
         spec = rig.store.snapshot.services["s"].spec
