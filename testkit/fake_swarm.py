@@ -31,6 +31,7 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
+from manager.diagnostics.problem import Problem
 from manager.load.load_history import BUCKET_SECONDS, BUCKETS_PER_DAY, CLUSTER_SERIES_ID, UsagePoint
 from manager.load.utilization_history import CapacityResource, Forecast
 from manager.store.snapshot import Snapshot
@@ -332,6 +333,9 @@ class FakeMetrics:
         self.urls = UrlChecker(SystemClock())
 
     async def fetch_scaling_decisions(self) -> Sequence[AutoscaleReport]:
+        return ()
+
+    async def find_unpullable_images(self, _snapshot: Snapshot) -> Sequence[Problem]:
         return ()
 
     async def fetch_forecasts(self) -> Sequence[Forecast]:

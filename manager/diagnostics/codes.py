@@ -29,6 +29,7 @@ PROBLEM_CODES: Mapping[str, str] = {
     "no-primary": "no_primary",
     "ipv4-only": "ipv6_not_listening",
     "image-gone": "image_missing",
+    "image-not-pullable": "image_not_pullable",
     "image-single-copy": "image_single_copy",
     "disruption-budget": "disruption_budget",
     "update-paused": "update_paused",

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from manager.controlapi.rollback_images import CheckImages
+    from manager.diagnostics.problem import Problem
     from manager.load.load_history import UsagePoint
     from manager.load.utilization_history import Forecast
     from manager.store.snapshot import Snapshot
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 else:
     Command = Network = Task = Any
     CheckImages = Forecast = ImageLocation = UsagePoint = LogRequest = Any
-    NodeStream = RepositoryBackup = Snapshot = TrafficHistory = UrlChecker = Any
+    NodeStream = Problem = RepositoryBackup = Snapshot = TrafficHistory = UrlChecker = Any
 
 __all__ = [
     "CheckImages",
@@ -32,6 +33,7 @@ __all__ = [
     "LogRequest",
     "Network",
     "NodeStream",
+    "Problem",
     "RepositoryBackup",
     "Snapshot",
     "Task",

@@ -6,6 +6,7 @@ directly, honoring the engine's mirrors and insecure registries.
 
 import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import TypeVar
 
@@ -21,6 +22,7 @@ from shoal_common.http.registry import (
     list_image_platforms,
     parse_json_object,
 )
+from shoal_common.text.registries import is_access_denied
 from worker.engines.containerd.references import extract_digest, normalize_reference
 from worker.engines.containerd.registry_hosts import (
     RegistryEndpoints,
@@ -85,6 +87,11 @@ class ImageRegistries:
             hosts = select_hosts(await resolve_image_endpoints(name, await self._fetch_settings()))
             return await try_endpoints(name, hosts, decode_registry_auth(auth), operation)
         except (EngineError, RegistryError) as error:
+            if auth and is_access_denied(str(error)):
+                with suppress(
+                    NotFound, Unavailable
+                ):  # like a node, which may pull a public image anonymously
+                    return await self._query(image, "", operation, select_hosts)
             error_type = NotFound if isinstance(error.__cause__, NotInRegistry) else Unavailable
             raise error_type(str(error)) from error
         except (ValueError, KeyError, TypeError, AttributeError) as parse_error:

@@ -5,11 +5,14 @@ scaled to 0 has no containers, so `docker system prune -af` deletes its image an
 """
 
 from collections.abc import Collection, Iterator, Mapping
+from functools import partial
+from itertools import islice
 
 from manager.deployments.images import find_shared_images, iter_service_versions, iter_shared_images
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.jobs.cron import next_run_time
 from manager.jobs.messages import format_schedule_time
+from manager.scheduler.filters import supports_platform
 from manager.store.snapshot import Snapshot
 from manager.streams.image_sources import (
     MIN_COPIES,
@@ -113,6 +116,31 @@ def check_single_copies(snapshot: Snapshot, single_copies: Mapping[str, Id]) -> 
             title=f"Only node {node} has the image or files of {format_name_list(names)}",
             reason=f"if {node} fails, the tasks cannot start on another node",
             context=context,
+            is_note=True,
+            details={"node": node},
+        )
+
+
+def check_single_platforms(snapshot: Snapshot, single_copies: Collection[str]) -> Iterator[Problem]:
+    """Yield a note for each node that alone can run a built image. A spare copy then only preserves it."""
+    nodes = [snapshot.nodes[node_id] for node_id in list_image_sharing_nodes(snapshot)]
+    affected: dict[Id, dict[Id, str]] = {}
+    for service in snapshot.services.values() if len(nodes) >= MIN_COPIES else ():
+        template = service.spec.task_template
+        is_built = service.extensions.image_from in (FROM_NODES, FROM_NODES_AUTO)
+        if is_built and template.placement is not None and template.container.image not in single_copies:
+            suitable = [*islice(filter(partial(supports_platform, template.placement.platforms), nodes), 2)]
+            if len(suitable) == 1:
+                affected.setdefault(suitable[0].id, {})[service.id] = service.spec.name
+    for node_id, services in sorted(affected.items()):
+        node = get_node_name(snapshot, node_id)
+        yield Problem(
+            type_key=f"image-single-copy {node_id} platform",
+            kind=Kind.SERVICE,
+            ids=tuple(sorted(services)),
+            title=f"Only node {node} can run the image of {format_name_list(sorted(services.values()))}",
+            reason=f"if {node} fails, the tasks cannot start on another node",
+            context="no other available node has the platform that the image was built for",
             is_note=True,
             details={"node": node},
         )

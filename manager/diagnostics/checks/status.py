@@ -21,7 +21,7 @@ from manager.diagnostics.checks.forecasts import forecast_problems
 from manager.diagnostics.checks.gitops import check_gitops_stacks
 from manager.diagnostics.checks.host_access import check_host_access
 from manager.diagnostics.checks.image_updates import check_image_updates
-from manager.diagnostics.checks.images import check_lost_images, check_single_copies
+from manager.diagnostics.checks.images import check_lost_images, check_single_copies, check_single_platforms
 from manager.diagnostics.checks.jobs import check_jobs
 from manager.diagnostics.checks.leader_loops import check_leader_controllers
 from manager.diagnostics.checks.maintenance import check_maintenance
@@ -72,6 +72,7 @@ def build_cluster_status(
     scaling: Sequence[AutoscaleReport] = (),
     lost_images: Collection[str] = (),
     single_copies: Mapping[str, Id] | None = None,
+    unpullable: Sequence[Problem] = (),
     forecasts: Sequence[Forecast] = (),
     traffic: TrafficHistory | None = None,
     full_snapshot: Snapshot | None = None,
@@ -84,7 +85,7 @@ def build_cluster_status(
     `scan_slots` as `scan`.
 
     The other arguments are not in the store: `scaling` holds the leader's autoscaling reports, `lost_images`
-    the images that no node has, `single_copies` those that one node has,
+    the images that no node has, `single_copies` those that one node has, `unpullable` notes on registries,
     `traffic` the recent requests, and `forecasts` the predicted disk and memory exhaustion.
     """
     scan = scan or run_at_once(scan_slots(snapshot, at))
@@ -104,6 +105,8 @@ def build_cluster_status(
         *annotated,
         *check_requests(snapshot, traffic or TrafficHistory(), at),
         *check_single_copies(snapshot, single_copies or {}),
+        *check_single_platforms(snapshot, single_copies or {}),
+        *(note for note in unpullable if note.ids[0] in snapshot.services),
         *check_replica_identity(snapshot),
         *check_disruption_budgets(snapshot),
         *check_roles(snapshot, at),

@@ -27,6 +27,7 @@ def build_team_status(
     *,
     at: int,
     forecasts: Sequence[Forecast] = (),
+    unpullable: Sequence[Problem] = (),
     traffic: TrafficHistory | None = None,
 ) -> ClusterStatus:
     """Return the status visible to `scope`.
@@ -42,7 +43,12 @@ def build_team_status(
     )
     team_forecasts = [forecast for forecast in forecasts if forecast.resource.id in team_snapshot.services]
     summary = build_cluster_status(
-        snapshot, at=at, forecasts=team_forecasts, traffic=traffic, full_snapshot=full_snapshot
+        snapshot,
+        at=at,
+        forecasts=team_forecasts,
+        unpullable=unpullable,
+        traffic=traffic,
+        full_snapshot=full_snapshot,
     )
 
     def filter_and_redact(problems: Iterable[Problem]) -> tuple[Problem, ...]:

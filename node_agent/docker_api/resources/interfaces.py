@@ -15,6 +15,7 @@ from node_agent.docker_api.manager_types import (
     ImageLocation,
     LogRequest,
     NodeStream,
+    Problem,
     RepositoryBackup,
     Snapshot,
     TrafficHistory,
@@ -166,6 +167,10 @@ class ManagerQueries(Protocol):
 
     async def send_test_notifications(self, team: str = "") -> Sequence[DeliveryTestResult]:
         """Send a test notification from this node to each receiver of a team, or of the swarm."""
+        ...
+
+    async def find_unpullable_images(self, snapshot: Snapshot) -> Sequence[Problem]:
+        """Return a note for each service that could not get its image after the loss of its node."""
         ...
 
     def create_image_check(self) -> CheckImages:

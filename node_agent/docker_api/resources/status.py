@@ -97,6 +97,7 @@ class StatusHandlers:
             title = "This manager has dropped out of the swarm, which continues without it"
             return _no_leader_status(no_leader_problem(str(error), code=error.code, title=title))
         forecasts = await self._swarm.manager().fetch_forecasts()
+        unpullable = await self._swarm.manager().find_unpullable_images(snapshot) if with_notes else ()
         at = self._clock.wall()
         response = build_status_json(
             snapshot,
@@ -105,6 +106,7 @@ class StatusHandlers:
             scaling=scaling,
             lost_images=lost_images,
             single_copies=single_copies,
+            unpullable=unpullable,
             forecasts=forecasts,
             traffic=self._swarm.manager().traffic,
         )
@@ -154,6 +156,7 @@ def build_status_json(
     scaling: Sequence[AutoscaleReport] = (),
     lost_images: Collection[str] = (),
     single_copies: Mapping[str, Id] | None = None,
+    unpullable: Sequence[Problem] = (),
     forecasts: Sequence[Forecast] = (),
     traffic: TrafficHistory | None = None,
 ) -> Json:
@@ -167,6 +170,7 @@ def build_status_json(
         scaling=scaling,
         lost_images=lost_images,
         single_copies=single_copies,
+        unpullable=unpullable,
         forecasts=forecasts,
         traffic=traffic,
     )

@@ -238,6 +238,7 @@ class TeamSwarm:
             self._scope,
             at=at,
             forecasts=forecasts,
+            unpullable=await self._swarm.manager().find_unpullable_images(full_snapshot),
             traffic=self.traffic,
         )
 

@@ -380,6 +380,7 @@ class Swarm:
         self.ping, self.warnings, self.managers = (lambda: "active/manager"), tuple, dict
         self.info = AsyncMock(return_value={})
         self.sticky_volumes = self.wake_event_watchers = self.wait_for_local_snapshot = MagicMock()
+        self.find_unpullable_images = AsyncMock(return_value=())
         self.find_image = self.fetch_forecasts = self.fetch_scaling_decisions = AsyncMock(return_value=())
         self.send_test_notifications = AsyncMock(return_value=())
 

@@ -57,6 +57,9 @@ class Swarm:
         status = TeamStatusHandlers(TeamSwarm(cast("Any", self), scope), ManualClock(wall=SECOND))
         return msgspec.json.decode((await status.get_status(cast("Any", None))).body)
 
+    async def find_unpullable_images(self, _):
+        return ()
+
     async def fetch_forecasts(self) -> Sequence[Forecast]:
         subjects = (
             CapacityResource("bank_web"),
