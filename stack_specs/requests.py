@@ -65,6 +65,12 @@ class ServiceRequest(Request, frozen=True, kw_only=True):
     """True if a Compose file sets no restart policy, so that the one in the body is only a default."""
 
     @property
+    def registry_images(self) -> tuple[str, ...]:
+        """The images that may need a login: those of the hooks, and the service's own unless it is built."""
+        is_from_nodes = self.extensions.get("image_from") == "nodes"
+        return (*self.hook_images, *(() if is_from_nodes else (self.image,)))
+
+    @property
     def hook_images(self) -> list[str]:
         """The images that pre-start hooks use instead of the service's."""
         option = self.extensions.get("pre_start")

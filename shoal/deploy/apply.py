@@ -67,7 +67,7 @@ def with_registry_auth(context: ClientContext, manifest: Manifest) -> Manifest:
     for service in manifest.objects.services:
         if only is None or service.stack_name in only:
             logins = {}
-            for image in (*service.hook_images, service.image):
+            for image in service.registry_images:
                 server = registry_auth.get_auth_server(image)
                 if server not in by_server:
                     by_server[server] = registry_auth.load_auth_header(context, image)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from shoal_common.text.registries import normalize_registry, split_domain
@@ -64,6 +64,22 @@ def get_saved_logins(service: Service) -> dict[str, str]:
 def get_saved_login(service: Service, image: str) -> str:
     """Return the only login of the service that may be sent to the image's registry, or an empty string."""
     return get_saved_logins(service).get(get_registry(image), "") if service.registry_auth else ""
+
+
+def _list_registries(service: Service) -> set[str]:
+    """Return the registries of the service's image and of its hooks."""
+    hooks = (hook.image for hook in service.extensions.pre_start if hook.image)
+    return set(map(get_registry, (service.spec.task_template.container.image, *hooks)))
+
+
+def merge_saved_logins(services: Iterable[Service]) -> dict[str, str]:
+    """Return the logins that the services use, by registry. The service that changed last prevails."""
+    return {
+        registry: login
+        for service in sorted(services, key=lambda service: (service.version, service.id))
+        for registry, login in get_saved_logins(service).items()
+        if service.hook_run is None and registry in _list_registries(service)
+    }
 
 
 def _is_login(auth: object) -> bool:

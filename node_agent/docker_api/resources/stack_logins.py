@@ -2,14 +2,16 @@
 
 The planner cannot do this, because no route returns a saved login. A new login is saved even if nothing else
 changes. An expired one on a colleague's computer looks just as new, so the registry is asked first.
+Where a manifest has no login, the saved one is used, so that the result doesn't depend on who deploys.
 """
 
 import asyncio
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from manager.controlapi.revisions import list_repositories
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.resources.planner_api import ReadOnlyRoutes
 from node_agent.docker_api.resources.shared_images import REGISTRY_LOOKUP_TIMEOUT
@@ -17,12 +19,19 @@ from shoal.client.connection.client import build_target
 from shoal.client.images.digests import build_distribution_request
 from shoal.deploy.manifest import Manifest
 from shoal.deploy.plan import Plan, PlanStep
-from shoal_common.api.images.images import FROM_NODES, FROM_NODES_AUTO
-from shoal_common.api.registry_logins import format_logins, get_registry, get_saved_login, parse_logins
+from shoal_common.api.images.images import FROM_NODES, FROM_NODES_AUTO, split_tag
+from shoal_common.api.objects import Service
+from shoal_common.api.registry_logins import (
+    format_logins,
+    get_registry,
+    get_saved_login,
+    parse_logins,
+)
+from stack_specs.requests import ServiceRequest
 
 
 class NewLogin(NamedTuple):
-    """A login that differs from the one that a deployed service has for an image."""
+    """A login that differs from the one that is saved for an image. Either can be empty."""
 
     service: str
     image: str
@@ -30,17 +39,25 @@ class NewLogin(NamedTuple):
     saved: str
 
 
-def iter_new_logins(snapshot: Snapshot, manifest: Manifest) -> Iterator[NewLogin]:
+def iter_new_logins(snapshot: Snapshot, manifest: Manifest, shared: Mapping[str, str]) -> Iterator[NewLogin]:
+    """`shared` has the stack's logins, by registry, for the images that are new to a service."""
     deployed = {service.spec.name: service for service in snapshot.services_of_stack(manifest.stack).values()}
     for request in manifest.objects.services:
-        if (service := deployed.get(request.name)) is None:
-            continue
+        service = deployed.get(request.name)
         logins = parse_logins(manifest.registry_auth.get(request.stack_name, ""), request.image)
-        is_from_nodes = service.extensions.image_from in (FROM_NODES, FROM_NODES_AUTO)
-        for image in request.hook_images if is_from_nodes else (request.image, *request.hook_images):
-            offered, saved = logins.get(get_registry(image)), get_saved_login(service, image)
-            if offered and offered != saved:
+        for image in request.registry_images:
+            saved = "" if service is None else get_saved_login(service, image)
+            if not saved and (service is None or split_tag(image)[0] not in list_repositories(service)):
+                saved = shared.get(get_registry(image), "")
+            offered = logins.get(get_registry(image), "")
+            if offered != saved and (
+                saved or (service is not None and not _is_copied(service, request, image))
+            ):
                 yield NewLogin(request.name, image, offered, saved)
+
+
+def _is_copied(service: Service, request: ServiceRequest, image: str) -> bool:
+    return image == request.image and service.extensions.image_from in (FROM_NODES, FROM_NODES_AUTO)
 
 
 async def find_rejected_logins(reads: ReadOnlyRoutes, logins: Sequence[NewLogin]) -> list[NewLogin]:
@@ -58,17 +75,17 @@ async def find_rejected_logins(reads: ReadOnlyRoutes, logins: Sequence[NewLogin]
         # Engines report some rejections with status 404 or 500.
         return await query(image, offered) in (401, 403, 404, 500) and await query(image, saved) == 200
 
-    checks = [*{login[1:] for login in logins}]  # services often share an image
+    checks = [*{login[1:] for login in logins if login.offered}]  # services often share an image
     results = dict(zip(checks, await asyncio.gather(*(is_rejected(*check) for check in checks)), strict=True))
-    return [login for login in logins if results[login[1:]]]
+    return [login for login in logins if results.get(login[1:])]
 
 
-def omit_logins(manifest: Manifest, omitted: Iterable[NewLogin]) -> Manifest:
+def use_saved_logins(manifest: Manifest, replaced: Iterable[NewLogin]) -> Manifest:
     requests, auths = {item.name: item for item in manifest.objects.services}, dict(manifest.registry_auth)
-    for login in omitted:
+    for login in replaced:
         request = requests[login.service]
-        logins = parse_logins(auths[request.stack_name], request.image)
-        logins.pop(get_registry(login.image), None)
+        logins = parse_logins(auths.get(request.stack_name, ""), request.image)
+        logins[get_registry(login.image)] = login.saved
         auths[request.stack_name] = format_logins(logins, request.image)
     return replace(manifest, registry_auth=auths)
 

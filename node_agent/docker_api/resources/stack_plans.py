@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from manager.access.teams.admission import check_stack_access
 from manager.access.teams.scope import Scope
+from manager.access.teams.services import is_restricted
 from manager.allocator.capacity import iter_shortage_warnings
 from manager.controlapi.stacks import MAX_STACK_FILE_BYTES, get_stack_file_size
 from manager.store.snapshot import Snapshot
@@ -59,6 +60,7 @@ from shoal_common.api.commands import (
 from shoal_common.api.errors import Conflict, Forbidden, InvalidArgument, OutOfSequence, ShoalError, TooLarge
 from shoal_common.api.features import VALUE_CHANGES
 from shoal_common.api.ids import Id
+from shoal_common.api.registry_logins import merge_saved_logins
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import StackSpec
 from shoal_common.api.stacks.deployments import (
@@ -226,11 +228,18 @@ class StackDeployer:
     ) -> tuple[PlannedDeployment, Snapshot]:
         """Run the planner. Also returns the caller's view of the cluster from before its first read."""
         stack, received_at = request.manifest.stack, self._clock.wall()
-        await self.authorize(stack)
-        logins = [*stack_logins.iter_new_logins(await self._swarm.read(), request.manifest)]
+        snapshot = await self.authorize(stack)
+        shared = merge_saved_logins(
+            service
+            for service in snapshot.services_of_stack(stack).values()
+            if service.registry_auth
+            and (self._member is None or not is_restricted(snapshot, self._member.scope, service))
+        )
+        logins = [*stack_logins.iter_new_logins(await self._swarm.read(), request.manifest, shared)]
         async with self._slots:
             rejected = await stack_logins.find_rejected_logins(self._reads, logins)
-        manifest = stack_logins.omit_logins(request.manifest, rejected)
+        accepted = {login for login in logins if login.offered} - {*rejected}
+        manifest = stack_logins.use_saved_logins(request.manifest, {*logins} - accepted)
 
         def run(api: PlannerApi) -> PlannedDeployment:
             # Most daemons never plan, and the import would block the event loop.
@@ -244,7 +253,6 @@ class StackDeployer:
                 planned = await self._threads.run(self._reads, run)
             rejection = planned.plan.rejection
             if rejection is None:
-                accepted = stack_logins.iter_new_logins(before, manifest)
                 plan = stack_logins.describe_logins(planned.plan, accepted, rejected)
                 plan = await asyncio.to_thread(_confirm_values, before, manifest, plan, received_at)
                 return planned._replace(plan=plan), before

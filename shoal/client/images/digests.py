@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from shoal.client.connection.client import ApiReader, Client, Headers
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import Flags
+from shoal_common.text.registries import is_access_denied
 from stack_specs import images
 
 
@@ -37,7 +38,9 @@ def resolve_digest(client: ApiReader, image: str, auth: str | None) -> ResolvedI
     path, headers = build_distribution_request(image, auth)
     try:
         response = client.get(path, headers=headers)
-    except CliError:
+    except CliError as error:
+        if auth and is_access_denied(error.message):  # an expired login is rejected even for a public image
+            return resolve_digest(client, image, None)
         # The digest is optional, so the caller only warns.
         return None
     # Preserve a user-specified digest.

@@ -22,9 +22,21 @@ from stack_specs import images
 AUTH_CONFIG_ENV = "DOCKER_AUTH_CONFIG"
 
 
+class CredentialHelperError(CliError):
+    """A credential helper is missing, or has failed."""
+
+
 def load_auth_header(session: ClientContext, image: str) -> str:
-    """Return the X-Registry-Auth value for the image's registry, even if there are no credentials."""
-    return encode_auth(load_credentials(session, get_auth_server(image)))
+    """Return the X-Registry-Auth value for the image's registry, even if there are no credentials.
+
+    As in Docker, a broken credential helper is no error: the image may be public, or have a saved login.
+    """
+    server = get_auth_server(image)
+    try:
+        return encode_auth(load_credentials(session, server))
+    except CredentialHelperError as error:
+        session.warn_once(f"WARNING: continuing without credentials for {server}: {error.message}")
+        return encode_auth({})
 
 
 def get_auth_server(image: str) -> str:
@@ -157,14 +169,14 @@ def run_credential_helper(name: str, action: str, stdin: str, server: str) -> st
             [executable, action], input=stdin, capture_output=True, text=True, timeout=60, check=False
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise CliError(f"cannot run credential helper {executable}: {error}") from error
+        raise CredentialHelperError(f"cannot run credential helper {executable}: {error}") from error
     if result.returncode == 0:
         return result.stdout
     message = (result.stdout or result.stderr).strip()
     # The protocol's standard message for a missing entry.
     if "credentials not found" in message:
         return ""
-    raise CliError(f"credential helper {executable} failed for {server}: {message}")
+    raise CredentialHelperError(f"credential helper {executable} failed for {server}: {message}")
 
 
 def _load_from_helper(name: str, server: str) -> dict[str, str]:
@@ -173,7 +185,9 @@ def _load_from_helper(name: str, server: str) -> dict[str, str]:
     try:
         response = json.loads(text or "{}")
     except ValueError as error:
-        raise CliError(f"credential helper docker-credential-{name} returned invalid JSON") from error
+        raise CredentialHelperError(
+            f"credential helper docker-credential-{name} returned invalid JSON"
+        ) from error
     if not response:
         return {}
     if response.get("Username") == "<token>":

@@ -7,6 +7,7 @@ services are configured to copy it from the nodes that have it.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 
 from msgspec.structs import replace
 
@@ -17,6 +18,8 @@ from shoal.client.util import humanize
 from shoal.deploy.plan import ResolvedImage
 from shoal.deploy.planner.api import Lookup, PlannerApi
 from shoal.deploy.planner.existing import ExistingStack
+from shoal_common.api.registry_logins import select_login
+from shoal_common.text.registries import is_access_denied, is_rate_limited
 from stack_specs import images
 from stack_specs.errors import FieldError
 from stack_specs.names import STACK_IMAGE_LABEL
@@ -56,6 +59,11 @@ class ImageLookups:
                 self._responses[_cache_key(lookup)] = _to_response(self._given[image])
         self._fetch(lookup for _, lookup in lookups)
         for image, lookup in lookups:
+            response = self._responses[_cache_key(lookup)]
+            # An expired login is rejected even for a public image.
+            if lookup[1] and isinstance(response, CliError) and is_access_denied(response.message):
+                with suppress(CliError):
+                    self._responses[_cache_key(lookup)] = self.get(lookup[0])
             resolved = _from_response(self._responses[_cache_key(lookup)])
             if resolved.digest or image not in self.digests:
                 self.digests[image] = resolved
@@ -171,13 +179,19 @@ def diagnose_missing_image(api: ApiReader, request: ServiceRequest, auth: str | 
     """Query the registry and return an error that explains why the image is unavailable."""
     path, image = ("services", request.stack_name, "image"), request.image
     try:
-        target, headers = build_distribution_request(image, auth)
+        target, headers = build_distribution_request(image, select_login(auth or "", image))
         api.get(target, headers=headers)
     except ApiError as error:
         if error.status == 400:
             return FieldError(path, error.daemon_message, "expected an image reference such as `nginx:1.27`")
+        if error.status == 429 or is_rate_limited(error.daemon_message):
+            return FieldError(
+                path,
+                f"cannot look up image {image}, because the registry's rate limit has been reached",
+                "try again later, or run `shoal login` for a higher limit",
+            )
         # Registries do not distinguish missing images from private ones.
-        if error.status not in (401, 403, 404):
+        if error.status not in (401, 403, 404) and not is_access_denied(error.daemon_message):
             return FieldError(
                 path,
                 f"image {image} is not on any node, and its registry is unreachable: {error.daemon_message}",
