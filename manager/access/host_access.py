@@ -55,6 +55,7 @@ _SAFE_SECURITY_OPT = re.compile(
     r"no-new-privileges.*|seccomp[=:]builtin|apparmor[=:](?!unconfined$).+|label[=:]level:.+"
     r"|writable-cgroups[=:]false"
 )
+_TIME_ZONE_FILES = ("/etc/localtime", "/etc/timezone")
 _SERVICE_NAME, _TEMPLATE = "{{.Service.Name}}", re.compile(r"\{\{.*?\}\}")
 
 
@@ -105,7 +106,7 @@ def _find_privilege_access(privileges: Privileges) -> Iterator[HostAccess]:
 
 
 def _find_mount_access(mount: Mount) -> Iterator[HostAccess]:
-    if mount.type == "bind":
+    if mount.type == "bind" and not (mount.read_only and mount.source in _TIME_ZONE_FILES):
         yield host_access_for_path("a mount of", mount.source)
     if mount.type != "volume" or mount.driver is None:
         return

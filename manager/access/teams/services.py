@@ -152,6 +152,10 @@ _ALLOWED_LOG_OPTIONS = frozenset(
     }
 )
 """If no driver is specified, the options apply to the engine's default driver, which could be any."""
+_HOST_PATH_HINT = (
+    " (use a named volume instead, or a config for a single file, or ask for the path to be allowed with "
+    "--allow-host-path)"
+)
 _CDI_GPU = re.compile(r"(nvidia|amd|intel)\.com/gpu=.+")
 _SERVICE_NAME = "{{.Service.Name}}"
 _TASK_PLACEHOLDER = re.compile(r"\{\{ *\.(?:Task\.(?:Slot|ID)|Node\.(?:ID|Hostname)|Service\.ID) *\}\}")
@@ -176,6 +180,8 @@ def check_service_policy(
 
     `before` is the existing service, if any.
     """
+    if before is not None and {*extensions.sticky_paths} <= {*before.extensions.sticky_paths}:
+        extensions = replace(extensions, sticky_paths=())  # an administrator has pinned these paths
     violations = chain(
         _find_privilege_violations(snapshot, scope, spec, extensions),
         find_foreign_aliases(snapshot, scope, spec),
@@ -420,7 +426,7 @@ def _find_privilege_violations(
     bind_sources = {mount.source for mount in container.mounts if mount.type == "bind"}
     for access in find_access_outside_allowlist(snapshot, spec, extensions):
         has_alternative = reveal_names and access.path in bind_sources
-        hint = " (use a named volume instead, or a config for a single file)" if has_alternative else ""
+        hint = _HOST_PATH_HINT if has_alternative else ""
         yield Violation("host_access", f"{access.description} grants host access{hint}")
     yield from _find_disallowed_fields(task, _ALLOWED_TASK_FIELDS)
     yield from _find_disallowed_fields(

@@ -84,7 +84,7 @@ def place(
     sources = data.sources
     if not sources:
         if not services:
-            _check_compose_stopped(api, data.project, _query_nodes(api, data, (), required=False))
+            _check_compose_stopped(api, data.project, _query_nodes(api, data, ()))
         return PlacementPlan()
     prefix = f"{data.project}_"
     deployed = {name.removeprefix(prefix): _extract_placement(service) for name, service in services.items()}
@@ -101,7 +101,7 @@ def place(
         if not data.local_node_id:
             _check_reachable(sources, pinned_paths)
         sources = add_anonymous_volumes(data, api.list("/shoal/volumes"))
-    nodes = _query_nodes(api, data, sources, required=not is_unchanged)
+    nodes = _query_nodes(api, data, sources)
     diverged = [source for source in sources if find_diverged_nodes(source, nodes)]
     notes = tuple(_build_divergence_note(source, nodes) for source in diverged if source.name in in_use)
 
@@ -112,7 +112,7 @@ def place(
     _check_compose_stopped(api, data.project, nodes)
     # The node list is only empty for team members, who cannot query nodes.
     if not nodes:
-        return PlacementPlan()
+        return _keep_deployed_placement(sources, deployed)
     select_nodes: NodeSelector = partial(
         _select_nodes, api, {request.stack_name: request for request in requests}
     )
@@ -226,6 +226,29 @@ def _get_deployed_plan(
     )
 
 
+def _keep_deployed_placement(
+    sources: Sequence[MountSource], deployed: Mapping[str, DeployedPlacement]
+) -> PlacementPlan:
+    """Keep services with the host paths that they are pinned to, and note the paths without a pin."""
+    constraints, sticky_paths, notes = {}, {}, []
+    for name in sorted({name for source in sources if source.is_path for name in source.services}):
+        paths = [source for source in sources if source.is_path and name in source.services]
+        before = deployed.get(name) or DeployedPlacement(frozenset(), (), (), frozenset())
+        kept = (path for path in before.sticky_paths if any(is_subpath(item.name, path) for item in paths))
+        constraints[name], sticky_paths[name] = before.pin_constraints, tuple(kept)
+        if not (constraints[name] or sticky_paths[name]):
+            notes += [
+                PlanNote(
+                    path=("services", name, "volumes"),
+                    text=f"{item.name} is mounted from whichever node runs the task. If its data is on only "
+                    "one of several nodes, add a placement constraint",
+                )
+                for item in paths
+                if item.name not in before.sources and name not in item.global_services
+            ]
+    return PlacementPlan(constraints=constraints, sticky_paths=sticky_paths, notes=tuple(notes))
+
+
 def _is_running_with(source: MountSource, service: DeployedPlacement | None) -> bool:
     """Return True if the deployed service is running and mounts `source`."""
     return service is not None and service.is_running and source.name in service.sources
@@ -330,12 +353,11 @@ def _check_reachable(sources: Iterable[MountSource], pinned_paths: Mapping[str, 
 
 
 def _query_nodes(
-    api: PlannerApi, data: DataRequirements, sources: Iterable[MountSource], *, required: bool
+    api: PlannerApi, data: DataRequirements, sources: Iterable[MountSource]
 ) -> list[NodeDataReport]:
     """Query all nodes for their copies of the volumes and host paths that the project mounts.
 
-    Team members are denied this query, so they get an empty result and cannot mount host paths. `required` is
-    False if the result cannot affect the placement.
+    Team members are denied this query, so they get an empty result. Admission decides what they may mount.
     """
     source_list = [*sources]
     paths = [source.name for source in source_list if source.is_path]
@@ -356,12 +378,6 @@ def _query_nodes(
             return []
         if error.status != _FORBIDDEN:
             raise
-        for source in source_list:
-            if source.is_path and required:
-                raise source.make_error(
-                    "is a host path, which only administrators can mount",
-                    "add `:ro` if it is a read-only file, or use a named volume",
-                ) from error
         return []
     return sorted(nodes, key=lambda node: node.name)
 
