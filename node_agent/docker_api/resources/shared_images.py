@@ -10,6 +10,7 @@ import re
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
+from urllib.parse import quote
 
 import msgspec
 from msgspec.structs import replace
@@ -125,7 +126,7 @@ class SharedImages:
         known = _find_registry_pin(visible, image, current_service) if is_new and not images else None
         if known is not None and await self._is_registry_down(image, auth) and not await self._find(image):
             return _reuse_pin(spec, extensions, known)
-        if not images or await self._exists_in_registry(image, auth):
+        if not images or await self.exists_in_registry(image, auth):
             return ResolvedImageSpec(_with_image(spec, image), extensions)
         chosen = _require_unique(image, images)
         warning = (
@@ -173,7 +174,7 @@ class SharedImages:
         local_images = await self._swarm.find_image(image, everywhere=False)
         return local_images or await self._swarm.find_image(image, everywhere=True)
 
-    async def _exists_in_registry(self, image: str, auth: str) -> bool:
+    async def exists_in_registry(self, image: str, auth: str) -> bool:
         """True if a registry has the image, in which case it is pulled from there as in Docker."""
         return await self._query_registry(image, auth) < 300
 
@@ -183,12 +184,15 @@ class SharedImages:
 
     async def _query_registry(self, image: str, auth: str) -> int:
         """Look up an image in its registry, and return the HTTP status."""
+        if ".." in image.split("/"):  # the engine would redirect to another route
+            return 400
+        path = f"/distribution/{quote(image, safe='/:@')}/json"
         headers = [("X-Registry-Auth", auth)] if auth else []
         try:
             async with (
                 asyncio.timeout(REGISTRY_LOOKUP_TIMEOUT),
                 # Go through the engine, which applies this host's registry settings, such as mirrors.
-                self._engine.open_request("GET", f"/distribution/{image}/json", headers=headers) as response,
+                self._engine.open_request("GET", path, headers=headers) as response,
             ):
                 return response.head.status
         except (ShoalError, TimeoutError):

@@ -69,6 +69,7 @@ async def _skip_network_check(_: str) -> None:
 def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Sequence[Route]:
     """Return all candidate routes. `routes.filter_allowed_routes` selects those that the user may call."""
     engine, events, clock, images, system, node_resources, planner_threads, content = dependencies
+    swarm.can_pull = images.exists_in_registry
 
     # The `resources` handlers see only the filtered view. The others filter the full state themselves.
     live = LiveEvents(events, swarm, clock, redact=swarm.filter_event)

@@ -8,12 +8,13 @@ It does not implement the administrator interface. The few administrator queries
 each have a method here.
 """
 
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from typing import get_args
 
 from msgspec.structs import replace
 
 from manager.access.teams.hints import redact_hints
+from manager.access.teams.images import find_foreign_images
 from manager.access.teams.scope import Scope, can_view_backup, can_view_volume, filter_snapshot, infer_stack
 from manager.access.teams.services import (
     check_container_access,
@@ -45,7 +46,15 @@ from node_agent.docker_api.resources.swarm_events import SWARM_LABEL_PREFIX
 from shoal_common.aio.byte_stream import ByteStream
 from shoal_common.api.access.teams import Team
 from shoal_common.api.assignment import LogChunk
-from shoal_common.api.commands import AsUser, Command, Outcome, UserCommand
+from shoal_common.api.commands import (
+    AsUser,
+    Command,
+    CreateService,
+    DeployStack,
+    Outcome,
+    UpdateService,
+    UserCommand,
+)
 from shoal_common.api.contracts import AutoscaleReport, UsagePage
 from shoal_common.api.errors import Forbidden, NotFound
 from shoal_common.api.ids import Id
@@ -71,6 +80,8 @@ class TeamSwarm:
         self._swarm, self._scope = swarm, scope
         self._cached_view: tuple[Snapshot, Snapshot] | None = None
         """The most recent snapshot and its filtered view."""
+        self.can_pull: Callable[[str, str], Awaitable[bool]] | None = None
+        """Asks a registry whether a login has access to an image. Set with the user's routes."""
 
     @property
     def user(self) -> str:
@@ -128,7 +139,20 @@ class TeamSwarm:
                 code="permission_denied",
                 required_role="admin",
             )
+        if isinstance(command, CreateService | UpdateService | DeployStack):
+            await self._check_image_access(command)
         return await self._swarm.execute(AsUser(person=self._scope.user, command=command))
+
+    async def _check_image_access(self, command: Command) -> None:
+        snapshot = await self._swarm.read()
+        for image, login in sorted(find_foreign_images(snapshot, self._filter_snapshot(snapshot), command)):
+            if not (self.can_pull and (await self.can_pull(image, login) or await self.can_pull(image, ""))):
+                raise Forbidden(
+                    f"the registry did not confirm your access to image {image}. Log in to the registry, "
+                    "and deploy with that login",
+                    code="permission_denied",
+                    image=image,
+                )
 
     def logs(self, request: LogRequest) -> AsyncIterator[LogChunk]:
         """Stream the logs of a service or task that is visible to the user.
