@@ -70,6 +70,7 @@ def serve_registry(hosts: Sequence[Host], directory: Path) -> Iterator[str]:
 
     Images persist in `directory`. Its file `requests.log` has a line `STATUS METHOD URL` for each request,
     and `logins.log` a line `REGISTRY USER:PASSWORD` for each login. A file `password` replaces PASSWORD.
+    While a file `rate-limit` exists, downloads of manifests get status 429.
     """
     if shutil.which("docker-registry") is None:
         pytest.skip("needs docker-registry (apt-get install docker-registry)")
@@ -332,6 +333,11 @@ class _Handler(BaseHTTPRequestHandler):
                 log.write(f"{registry} {base64.b64decode(credentials).decode()}\n")
 
     def _forward(self) -> None:
+        is_pull = self.command == "GET" and "/manifests/" in self.path and "Authorization" in self.headers
+        if is_pull and (self.server.directory / "rate-limit").exists():
+            body = b'{"errors": [{"code": "TOOMANYREQUESTS", "message": "You have reached your limit."}]}'
+            self._respond(429, body, {"Content-Type": "application/json"})
+            return
         with closing(HTTPConnection(REGISTRY)) as backend:
             backend.sock = socket.socket(socket.AF_UNIX)
             backend.sock.connect(str(self.server.backend))

@@ -469,6 +469,8 @@ def _check_replica(
     if max(len(failed), last.quick_failures) < CRASH_LOOP_THRESHOLD:
         return None
     cause = next((task for task in reversed(replica.current) if _is_failure(snapshot, task)), last)
+    if not failed and cause.state is TaskState.REJECTED and not last.state.is_terminal:
+        return None  # the cause of the earlier rejections may be gone, which this attempt will show
     message = f"{_name_replica(snapshot, last)} is failing repeatedly{_format_error(cause)}"
     return _fail(progress, ProgressCode.CRASH_LOOP, message, cause.id)
 

@@ -11,7 +11,7 @@ from urllib.parse import quote, urlencode
 
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response, to_api_response
 from shoal_common.api.errors import Unavailable
-from shoal_common.api.images.images import directory_image_tag, image_digest
+from shoal_common.api.images.images import directory_image_tag, image_digest, split_tag
 from shoal_common.text.suggestion import Suggestion
 from worker.engines.docker.client import EngineClient, quote_path_segment
 from worker.engines.docker.image_mounts import remove_unused_mount_volumes
@@ -37,12 +37,21 @@ async def prune_images(client: EngineClient, request: ApiRequest, keep: Collecti
     await remove_unused_mount_volumes(client)
     names = {image if directory_image_tag(image) else image_digest(image) or image for image in images}
     names.discard("")
+    tags: dict[str, str] = {}
     for name in sorted(names):
-        names.update(await _list_competing_tags(client, name))
-    async with _pin_images(client, sorted(names)):
-        return to_api_response(
-            await client.request("POST", IMAGE_PRUNE_PATH, query=build_prune_query(request, keep))
-        )
+        tags |= await _find_competing_tags(client, name)
+    async with _pin_images(client, sorted({*names, *tags})):
+        reply = await client.request("POST", IMAGE_PRUNE_PATH, query=build_prune_query(request, keep))
+        if not reply.ok or not tags:
+            return to_api_response(reply)
+        report = reply.json()
+        removed = report.get("ImagesDeleted") or ()
+        # The classic image store removes all tags but one even from an image that it keeps.
+        for name in tags.keys() & {item.get("Untagged") for item in removed}:
+            repository, tag = split_tag(name)
+            await client.request("POST", f"/images/{tags[name]}/tag", query={"repo": repository, "tag": tag})
+    removed = [item for item in removed if item.get("Untagged") not in tags]
+    return json_response({**report, "ImagesDeleted": removed or None})
 
 
 async def prune_for_manager(client: EngineClient, reused: Container[str], request: ApiRequest) -> ApiResponse:
@@ -63,11 +72,11 @@ async def prune_for_manager(client: EngineClient, reused: Container[str], reques
     return json_response({"ImagesDeleted": removed})
 
 
-async def _list_competing_tags(client: EngineClient, image: str) -> Sequence[str]:
-    """Return an image's tags if it has several. The containerd store prunes those that no container names."""
+async def _find_competing_tags(client: EngineClient, image: str) -> dict[str, str]:
+    """Map an image's tags to its ID if it has several. A prune removes those that no container names."""
     reply = await client.request("GET", f"/images/{quote(image, safe='/:@')}/json")
     tags = (reply.json().get("RepoTags") or ()) if reply.ok else ()
-    return tags if len(tags) > 1 else ()
+    return dict.fromkeys(tags, reply.json()["Id"]) if len(tags) > 1 else {}
 
 
 @asynccontextmanager

@@ -31,7 +31,7 @@ from worker.engines.docker.create import (
 from worker.engines.docker.events import EventParser, build_event_filters
 from worker.engines.docker.health_checks import HEALTH_RESULT_DELAY, SYSTEMD_RUNTIME_DIR, PodmanHealthChecker
 from worker.engines.docker.image_mounts import emulate_image_mounts, needs_emulation, verify_emulated_mounts
-from worker.engines.docker.images import DockerImages, inspect_image
+from worker.engines.docker.images import DockerImages, fetch_image_config
 from worker.engines.docker.log_limit import LogDriverSelector
 from worker.engines.docker.logs import ATTRIBUTE_OPTIONS, MultiplexedLogParser, TtyLogParser, build_log_query
 from worker.engines.docker.lost_containers import LostContainers
@@ -255,10 +255,10 @@ class DockerEngine:
         return strip_prune_guard(details.get("Options"))
 
     async def get_image_volumes(self, image: str) -> Sequence[str]:
-        description = await inspect_image(self._client, image)
-        if description is None:
+        config = await fetch_image_config(self._client, image)
+        if config is None:
             raise NoSuchImage(f"No such image: {image}")
-        return sorted((description.get("Config") or {}).get("Volumes") or ())
+        return sorted(config.get("Volumes") or ())
 
     async def adopt_volumes(self, container_id: str) -> Mapping[str, str]:
         """Return the generated names of the anonymous volumes, which another container can mount directly."""

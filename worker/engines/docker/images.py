@@ -22,9 +22,12 @@ class DockerImages:
 
     async def check_presence(self, image: str) -> ImagePresence:
         """Check whether the image is present, and whether its registry could have a newer one."""
-        details = await inspect_image(self._client, image)
+        details = await inspect_image(self._client, image, allow_incomplete=True)
         if details is None:
             return ImagePresence.ABSENT
+        if not _is_complete(details):
+            can_run = await _probe_config(self._client, image) is not None
+            return ImagePresence.PRESENT if can_run else ImagePresence.ABSENT
         arch = (await self._client.get_versions()).arch
         if is_pinned_reference(image, details, arch=arch):
             return ImagePresence.PINNED
@@ -60,9 +63,38 @@ async def inspect_image(
         if error.status in (400, 404):  # 400: invalid reference, which the pull will report
             return None
         raise
-    # The containerd image store still lists images whose content was removed.
-    has_content = (description.get("RootFS") or {}).get("Type")
-    return description if has_content or allow_incomplete else None
+    return description if allow_incomplete or _is_complete(description) else None
+
+
+def _is_complete(description: Mapping[str, Any]) -> bool:
+    """The containerd image store still lists an image that lacks some of its content, but without details."""
+    return bool((description.get("RootFS") or {}).get("Type"))
+
+
+async def fetch_image_config(client: EngineClient, image: str) -> Mapping[str, Any] | None:
+    """Return the image's defaults for containers, or None if the engine cannot run it."""
+    description = await inspect_image(client, image, allow_incomplete=True)
+    if description is None:
+        return None
+    if _is_complete(description):
+        return description.get("Config") or {}
+    return await _probe_config(client, image)
+
+
+async def _probe_config(client: EngineClient, image: str) -> Mapping[str, Any] | None:
+    """Read the config of an incomplete image from a container that is never started.
+
+    Docker 28 doesn't download a layer that it has already unpacked from another blob. Such an image runs.
+    """
+    body = {"Image": image, "Cmd": ["true"], "HostConfig": {"NetworkMode": "none"}}
+    created = await client.request("POST", "/containers/create", json=body)
+    if not created.ok:
+        return None
+    path = f"/containers/{created.json()['Id']}"
+    try:
+        return (await client.request_checked("GET", f"{path}/json")).json().get("Config") or {}
+    finally:
+        await client.request("DELETE", path, query="force=1&v=1")
 
 
 def parse_progress_error(line: bytes) -> str:
