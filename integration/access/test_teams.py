@@ -737,3 +737,39 @@ def test_a_teams_data_survives_the_removal_of_its_stack_and_volume(blog: Blog) -
     member.shoal(*blog.restore_command(blog.find_backup("blog_pg_data"), "blog_pg_data"))
     member.shoal("up", "-d", "-f", blog.own_file)
     assert member.shoal("exec", "blog_app.1", "cat", "/db/rows") == "saved"
+
+
+def test_member_mounts_an_allowed_host_path_with_up(world: World, tmp_path: Path) -> None:
+    manager, share, file = world.manager, tmp_path / "share", tmp_path / "app" / "compose.yaml"
+    for directory in (share, file.parent):
+        directory.mkdir()
+    (share / "file").write_text("shared")
+    manager.shoal("team", "create", "paths", "--stack", "paths")
+    token = manager.shoal("user", "token", "pat", "--team", "paths", "--role", "deploy").strip()
+    (tmp_path / "config.json").write_text(json.dumps({"HttpHeaders": {"Authorization": f"Bearer {token}"}}))
+    member = Person(world.people["ann"].socket, tmp_path, token)
+
+    def up(client: Person | Daemon, *volumes: str) -> None:
+        web = {
+            "image": "shoal-lab",
+            "pull_policy": "never",
+            "command": "sleep 1000",
+            "stop_grace_period": "0s",
+            "deploy": {"update_config": {"monitor": "100ms"}},
+            "volumes": [f"{share}:/share", "/etc/localtime:/etc/localtime:ro", *volumes],
+        }
+        file.write_text(json.dumps({"services": {"web": web}, "volumes": {"data": {}}}))
+        client.shoal("up", "-d", "-p", "paths", "-f", str(file))
+
+    with pytest.raises(CommandFailed, match="--allow-host-path"):
+        up(member)
+    manager.shoal("swarm", "update", "--allow-host-path", str(share))
+    up(member)
+    assert member.shoal("exec", "paths_web.1", "cat", "/share/file") == "shared"
+    with pytest.raises(CommandFailed, match="host access"):
+        up(member, "/etc/timezone:/writable")
+    up(manager)
+    for volumes in ((), ("data:/data",)):
+        up(member, *volumes)
+        assert manager.get("/services/paths_web")["Shoal"]["StickyPaths"] == [str(share)]
+    member.shoal("down", "-p", "paths")

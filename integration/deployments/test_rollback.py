@@ -303,6 +303,7 @@ def test_prune_keeps_the_tag_that_a_revision_uses(manager, shop):
         shop.deploy()
     shop.wait_for_old_containers()
     manager.shoal("image", "prune", "--all", "--force", "--filter", "label=tagged")
+    assert all(f"localhost/{name}" in manager.engine("images") for name in ("a ", "app", "z"))
     shop.stack("rollback")
     assert shop.get() == "1"
 

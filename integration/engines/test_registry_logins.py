@@ -130,8 +130,19 @@ def test_unchanged_up_saves_a_renewed_login_from_a_helper(project: Project) -> N
 
 def test_revoked_login_does_not_block_a_public_image(project: Project) -> None:
     project.write(image=PUBLIC, replicas=0)
-    project.up(OWN)
     (project.registry / "password").write_text("second")
+    project.up(OWN)
+    project.check_starts()
+
+
+def test_colleague_deploys_a_new_tag_with_the_saved_login(project: Project) -> None:
+    project.write(image=APP, replicas=0)
+    project.up(OWN)
+    archive = saved_image(project.directory, "any", {"Env": ["PATH=/bin", f"BUILD={uuid.uuid4()}"]})
+    push(project.manager.host, archive, "private/login-app:2")
+    project.write(image=f"{REGISTRY}/private/login-app:2", replicas=0)
+    (project.directory / "config.json").write_text(json.dumps({"credsStore": "missing.exe"}))
+    project.manager.shoal("--config", str(project.directory), "up", "-d", "-f", str(project.file))
     project.check_starts()
 
 

@@ -7,9 +7,10 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote
 
+from shoal_common.text.registries import is_rate_limited
 from worker.engines.docker.client import EngineClient
 from worker.engines.docker.responses import EngineApiError
-from worker.engines.image_pulls import ImagePresence
+from worker.engines.image_pulls import REGISTRY_RESPONSE_TIMEOUT, ImagePresence
 
 _DIGEST = re.compile(r"@[a-z0-9]+:[0-9a-f]{32,}\Z")
 
@@ -36,6 +37,26 @@ class DockerImages:
     async def pull(self, image: str, *, registry_auth: str, response_timeout: float | None) -> None:
         """Pull an image. `response_timeout` applies only until the registry first responds."""
         headers = [("X-Registry-Auth", registry_auth)] if registry_auth else []
+        try:
+            await self._pull_once(image, headers, response_timeout)
+        except EngineApiError as error:
+            if "error from registry" not in str(error) or is_rate_limited(str(error)):
+                raise
+            # The containerd image store drops the registry's error code from a pull, but not from a lookup.
+            path = f"/distribution/{quote(image, safe='/:@')}/json"
+            try:
+                async with (
+                    asyncio.timeout(REGISTRY_RESPONSE_TIMEOUT),
+                    self._client.stream("GET", path, headers=headers),
+                ):
+                    pass
+            except TimeoutError:
+                raise error from None
+            await self._pull_once(image, headers, response_timeout)  # the refusal has just ended
+
+    async def _pull_once(
+        self, image: str, headers: list[tuple[str, str]], response_timeout: float | None
+    ) -> None:
         query = {"fromImage": image}
         if not _has_tag_or_digest(image):
             query["tag"] = "latest"

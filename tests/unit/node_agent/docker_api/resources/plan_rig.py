@@ -145,6 +145,8 @@ class Engine:
             await self.gate()
         if request.params["name"].startswith("missing"):
             raise NotFound("manifest unknown")
+        if request.params["name"].startswith("private/") and not request.headers.get("x-registry-auth"):
+            raise NotFound("pull access denied")
         platforms = [{"architecture": "amd64", "os": "linux"}]
         return json_response({"Descriptor": {"digest": self.digest}, "Platforms": platforms})
 

@@ -1,0 +1,95 @@
+"""A node gets a registry's image from other nodes only for a stack that has already run it."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from shoal_common.api.changes import Put
+from shoal_common.api.images.images import FROM_REGISTRY_OR_NODES
+from shoal_common.api.objects import Task
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.specs import STACK_LABEL, Placement, Platform
+from shoal_common.api.states import TaskState
+from shoal_common.text.registries import is_access_denied, is_rate_limited
+from testkit.memory_proposer import MemoryProposer
+from tests.remedies.admission import status
+from tests.unit.manager.deployments.test_image_copies import Rig
+from tests.unit.worker.test_image_transfer import NAME, SERVICE, WEB
+from worker.interfaces import NoSuchImage, PullRateLimited
+
+RUNNING = TaskStatus(state=TaskState.RUNNING)
+
+
+async def start_on_n2(rig):
+    work = asyncio.ensure_future(rig["n2"].run_task(image_from=FROM_REGISTRY_OR_NODES))
+    async with rig.at_work():
+        await rig.done(work)
+    return work.result()
+
+
+async def set_architectures(rig, **architectures):
+    for name, architecture in architectures.items():
+        node, platform = rig.store.snapshot.nodes[name], Platform(os="linux", architecture=architecture)
+        await rig.change(node, description=replace(node.description, platform=platform))
+
+
+async def test_only_the_stack_that_runs_an_image_gets_a_copy():
+    rig = Rig("", n1=(WEB,), n2=())
+    proposer = MemoryProposer(rig.store, rig.clock)
+    spec = replace(SERVICE.spec, name="bank_web", labels={STACK_LABEL: "bank"})
+    await proposer.propose([Put(object=replace(SERVICE, id="b", spec=spec))])
+    version = rig.store.snapshot.services["b"].template_version
+    task = Task(id="tb", service_id="b", template_version=version, slot=1, node_id="n1", status=RUNNING)
+    await proposer.propose([Put(object=task)])
+    with pytest.raises(NoSuchImage):
+        await start_on_n2(rig)
+    await rig.change(rig.store.snapshot.tasks["tn1"], status=RUNNING)
+    assert await start_on_n2(rig) == WEB.id
+    assert await rig["n2"].store.find(NAME) is None
+
+
+async def test_digest_is_not_copied_from_another_platform():
+    rig = Rig("", n1=(WEB,), n2=())
+    await rig.change(rig.store.snapshot.tasks["tn1"], status=RUNNING)
+    await set_architectures(rig, n1="aarch64", n2="x86_64")
+    with pytest.raises(NoSuchImage):
+        await start_on_n2(rig)
+
+
+async def test_endless_rate_limit_is_named_and_frees_the_task_for_another_node():
+    async def refuse(*_, **__):
+        raise PullRateLimited("limit")
+
+    rig = Rig("", n2=())
+    rig["n2"].images._engine.pull = refuse
+    with pytest.raises(PullRateLimited):
+        await start_on_n2(rig)
+    assert "rate limit" in rig["n2"].told[0]
+
+
+@pytest.mark.parametrize("other", ["aarch64", "x86_64"])
+async def test_spare_copy_on_another_platform_leaves_the_note(other):
+    rig = Rig(n1=(WEB,), n2=(WEB,))
+    await set_architectures(rig, n1="x86_64", n2=other)
+    placement = Placement(platforms=(Platform(os="linux", architecture="amd64"),))
+    template = replace(SERVICE.spec.task_template, placement=placement)
+    await rig.share(spec=replace(SERVICE.spec, task_template=template))
+    codes = [note.code for note in status(rig.store.snapshot, at=0).notes]
+    assert ("image_single_copy" in codes) == (other == "aarch64")
+
+
+@pytest.mark.parametrize(
+    ("error", "kind"),
+    [
+        ("denied: Your authorization token has expired. Reauthenticate and try again.", "denied"),
+        ('Head "https://ghcr.io/v2/a/b/manifests/1": denied', "denied"),
+        ("failed to fetch oauth token: unexpected status: 403 Forbidden", "denied"),
+        ("toomanyrequests: Rate exceeded", "limited"),
+        ("unexpected status from HEAD request: 429 Too Many Requests", "limited"),
+        ("manifest for app:429 not found: manifest unknown", ""),
+        ("open /var/lib/docker/tmp: permission denied", ""),
+    ],
+)
+def test_registry_errors_are_classified(error, kind):
+    assert (is_access_denied(error), is_rate_limited(error)) == (kind == "denied", kind == "limited")
